@@ -102,8 +102,17 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Two ends of a pipe: what is [rung](ring) at one wakes whoever waits at the other.
+pub(crate) fn bell() -> Result<(UnixStream, UnixStream)> {
+    let (one, other) = UnixStream::pair().map_err(Error::io("making a pipe"))?;
+    for end in [&one, &other] {
+        end.set_nonblocking(true).map_err(Error::io("making a pipe"))?;
+    }
+    Ok((one, other))
+}
+
 /// One byte into a pipe that is read whole; if it is full, its reader wakes anyway.
-fn ring(mut bell: &UnixStream) {
+pub(crate) fn ring(mut bell: &UnixStream) {
     let _ = bell.write(&[1]);
 }
 
@@ -250,14 +259,8 @@ impl Control {
         silence: Silence,
         last_act: LastAct,
     ) -> Result<Control> {
-        let pipe = || -> std::io::Result<(UnixStream, UnixStream)> {
-            let (a, b) = UnixStream::pair()?;
-            a.set_nonblocking(true)?;
-            b.set_nonblocking(true)?;
-            Ok((a, b))
-        };
-        let (to_control, control_bell) = pipe().map_err(Error::io("making a pipe"))?;
-        let (to_rank, bell) = pipe().map_err(Error::io("making a pipe"))?;
+        let (to_control, control_bell) = bell()?;
+        let (to_rank, bell) = bell()?;
         let shared = Arc::new(Shared {
             rank,
             clock: Clock::start(),

@@ -82,6 +82,31 @@ impl Frame {
         HEADER_BYTES + self.head.len() + self.body.len()
     }
 
+    /// The frames that it goes in: itself, or several if its body is longer than that of a frame may be. The first has the head.
+    pub(crate) fn cut(mut self) -> impl Iterator<Item = Frame> {
+        let count = self.body.len().div_ceil(MAX_BODY).max(1);
+        (0..count).map(move |part| {
+            let end = self.body.len().min((part + 1) * MAX_BODY);
+            let body = match count {
+                1 => self.body.clone(),
+                _ => Arc::new(Buffer::from(&self.body.bytes()[part * MAX_BODY..end])),
+            };
+            Frame { head: std::mem::take(&mut self.head), body, rest: (count - part - 1) as u32, ..self }
+        })
+    }
+
+    /// Adds the body of this frame to the one that was `begun`; gives the whole once nothing is missing.
+    pub(crate) fn join(self, begun: &mut Option<Frame>) -> Option<Frame> {
+        let rest = self.rest;
+        match begun {
+            None => *begun = Some(self),
+            Some(begun) => {
+                Arc::make_mut(&mut begun.body).extend(self.body.bytes());
+            }
+        }
+        begun.take_if(|_| rest == 0)
+    }
+
     /// The header of this frame, checksum included.
     ///
     /// # Errors

@@ -12,18 +12,16 @@
 use super::door::{Door, Identity, Patience, Role, Welcome, call_on};
 use super::{resolve, sealed};
 use crate::connection::{Connection, Pool, Progress, note, wait};
-use crate::control::silence;
+use crate::control::{self, ring, silence};
 use crate::message::{Channel, Message};
 use crate::time::Clock;
-use crate::wire::{Frame, Kind, MAX_BODY};
-use crate::{Buffer, Error, Result, Time};
+use crate::wire::{Frame, Kind};
+use crate::{Error, Result, Time};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use rustix::event::{PollFd, PollFlags};
 use std::collections::{BTreeMap, VecDeque};
-use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -83,10 +81,7 @@ enum Order {
 
 impl Mail {
     pub(crate) fn start(identity: Identity, door: Door, lost_after: Duration) -> Result<Mail> {
-        let (bell, inner) = UnixStream::pair().map_err(Error::io("making a pipe"))?;
-        for end in [&bell, &inner] {
-            end.set_nonblocking(true).map_err(Error::io("making a pipe"))?;
-        }
+        let (bell, inner) = control::bell()?;
         let (orders, taken) = unbounded();
         let (told, news) = unbounded();
         let name = identity.address.clone();
@@ -116,7 +111,9 @@ impl Mail {
 
     /// Sends `message` to the one of that name. Never blocks; if it cannot be reached, that is [`News::Gone`].
     pub fn send(&self, to: &str, channel: Channel, message: &Message) {
-        let order = Order::Send { to: to.into(), frames: frames(channel, message) };
+        let (head, body) = (message.head.clone(), message.body.clone());
+        let frame = Frame { channel: channel.0, body, ..note(Kind::Data, 0, 0, head) };
+        let order = Order::Send { to: to.into(), frames: frame.cut().collect() };
         let _ = self.orders.send(order); // the postman is there as long as this is
         ring(&self.bell);
     }
@@ -143,31 +140,6 @@ impl Drop for Mail {
         }
         sealed::settle();
     }
-}
-
-/// One byte into a pipe that is read whole; if it is full, its reader wakes anyway.
-fn ring(mut bell: &UnixStream) {
-    let _ = bell.write(&[1]);
-}
-
-/// A message as frames: one, unless its body is very long.
-fn frames(channel: Channel, message: &Message) -> Vec<Frame> {
-    let frame = |head: Vec<u8>, body: Arc<Buffer>, rest: usize| Frame {
-        channel: channel.0,
-        rest: rest as u32,
-        body,
-        ..note(Kind::Data, 0, 0, head)
-    };
-    if message.body.len() <= MAX_BODY {
-        return vec![frame(message.head.clone(), message.body.clone(), 0)];
-    }
-    let pieces = message.body.bytes().chunks(MAX_BODY);
-    let count = pieces.len();
-    let piece = |(at, bytes): (usize, &[u8])| {
-        let head = if at == 0 { message.head.clone() } else { Vec::new() };
-        frame(head, Arc::new(Buffer::from(bytes)), count - 1 - at)
-    };
-    pieces.enumerate().map(piece).collect()
 }
 
 /// A connection to another.
@@ -416,31 +388,18 @@ impl Heard {
 
     /// The message that `frame` ends, with what came of it before.
     fn complete(&mut self, frame: Frame) -> Result<Option<Frame>> {
-        let whole = match self.begun.take() {
-            None => frame,
-            Some(begun) => {
-                let mut body = Arc::unwrap_or_clone(begun.body);
-                if body.len() + frame.body.len() > MOST {
-                    return Err(Error::BadFrame(format!("a message of more than {MOST} bytes")));
-                }
-                let start = body.len();
-                body.resize(start + frame.body.len());
-                body.bytes_mut()[start..].copy_from_slice(frame.body.bytes());
-                Frame { rest: frame.rest, body: Arc::new(body), ..begun }
-            }
-        };
-        if whole.rest == 0 {
-            return Ok(Some(whole));
+        let before = self.begun.as_ref().map_or(0, |begun| begun.body.len());
+        if before + frame.body.len() > MOST {
+            return Err(Error::BadFrame(format!("a message of more than {MOST} bytes")));
         }
-        self.begun = Some(whole);
-        Ok(None)
+        Ok(frame.join(&mut self.begun))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Hosts;
+    use crate::{Buffer, Hosts};
 
     fn hosts(port: u16, token: &str) -> Hosts {
         Hosts {

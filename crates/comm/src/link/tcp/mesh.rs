@@ -4,11 +4,10 @@
 use crate::connection::{Connection, Pool, Progress, note, wait};
 use crate::control::{Shared, silence};
 use crate::message::{Channel, Message, Outbox, Service};
-use crate::wire::{Frame, Kind, MAX_BODY};
-use crate::{Buffer, Error, Result};
+use crate::wire::{Frame, Kind};
+use crate::{Error, Result};
 use rustix::event::{PollFd, PollFlags};
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -189,7 +188,7 @@ impl Mesh {
                 peer.seen += 1;
                 frame.sequence = 0; // counted
                 if frame.rest > 0 || peer.begun.is_some() {
-                    let joined = self.ready.remove(index).and_then(|frame| join(&mut peer.begun, frame));
+                    let joined = self.ready.remove(index).and_then(|frame| frame.join(&mut peer.begun));
                     let Some(whole) = joined else { continue };
                     self.ready.insert(index, whole);
                 }
@@ -244,17 +243,10 @@ impl Mesh {
         let Some(at) = self.places.get(usize::from(frame.to)).copied().flatten() else {
             return Err(Error::BadFrame(format!("for rank {} of {}", frame.to, self.places.len())));
         };
-        let count = frame.body.len().div_ceil(MAX_BODY).max(1);
-        for part in 0..count {
-            let body = match count {
-                1 => frame.body.clone(),
-                _ => Arc::new(Buffer::from(&frame.body.bytes()[share(frame.body.len(), part)])),
-            };
-            let (head, rest) = (std::mem::take(&mut frame.head), (count - part - 1) as u32);
+        frame.cut().try_for_each(|piece| {
             self.peers[at].sent += 1;
-            self.write(at, Frame { sequence: self.peers[at].sent, head, body, rest, ..frame })?;
-        }
-        Ok(())
+            self.write(at, Frame { sequence: self.peers[at].sent, ..piece })
+        })
     }
 
     fn write(&mut self, at: usize, frame: Frame) -> Result<()> {
@@ -282,24 +274,6 @@ impl Mesh {
     pub(super) fn is_done(&self) -> bool {
         self.peers.iter().all(|peer| peer.is_closed || (peer.is_gone && !peer.connection.is_writing()))
     }
-}
-
-/// The bytes of part `part` of a body that is larger than a frame.
-fn share(length: usize, part: usize) -> Range<usize> {
-    part * MAX_BODY..length.min((part + 1) * MAX_BODY)
-}
-
-/// Adds the body of `frame` to the message that was `begun`; the whole of it once nothing is missing.
-fn join(begun: &mut Option<Frame>, frame: Frame) -> Option<Frame> {
-    let rest = frame.rest;
-    match begun {
-        None => *begun = Some(frame),
-        Some(begun) => {
-            let body = Arc::make_mut(&mut begun.body);
-            body.extend(frame.body.bytes());
-        }
-    }
-    begun.take_if(|_| rest == 0)
 }
 
 fn for_service(frame: &Frame) -> bool {
