@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from copy import deepcopy
 from hashlib import blake2b
 from io import BytesIO
+from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -49,6 +50,8 @@ class Layers:
         self._schedule, self._clip, self._seed = schedule, clip, seed
         self._ties = _untie(self._modules)
         self._parameters = [[each for each in module.parameters() if each.requires_grad] for module in self._modules]
+        #: How many numbers each tie has: where its first layer is not kept, that layer's parameters are empty.
+        self._tied = [self._parameters[at][number].numel() for (at, number), *_ in self._ties]
         for at, module in enumerate(self._modules):
             wrong = {str(each.dtype) for each in module.parameters() if each.element_size() > 4}
             if wrong:
@@ -125,20 +128,19 @@ class Layers:
         import torch
 
         del step
-        sums, norm = [], 0.0
+        sums, norm, places = [], 0.0, self._places()
         for tie in self._ties:
-            places = [self._place(at, number) for at, number in tie]
-            total = gradient[places[0]].copy()
-            for place in places[1:]:
-                total += gradient[place]
-                gradient[place] = 0
-            gradient[places[0]] = total
+            first, *others = [places[at][number] for at, number in tie]
+            total = gradient[first].copy()
+            for other in others:
+                total += gradient[other]
+                gradient[other] = 0
+            gradient[first] = total
             sums.append(total)
         scale = 1.0
         if self._clip is not None:
-            for at in range(len(self)):
-                start, end = self._start(at), self._start(at) + sum(each.numel() for each in self._parameters[at])
-                part = torch.from_numpy(gradient[start:end])
+            for own in filter(None, places):
+                part = torch.from_numpy(gradient[own[0].start : own[-1].stop])
                 norm += float(torch.linalg.vector_norm(part, dtype=torch.float64)) ** 2
             scale = min(1.0, self._clip / (norm**0.5 + 1e-6))
         return np.concatenate([np.array([scale], np.float32), *sums]).view(np.uint8)
@@ -150,8 +152,7 @@ class Layers:
         known = torch.from_numpy(settled.view(np.float32))
         scale, sums = float(known[0]), known[1:]
         shared: dict[tuple[int, int], Tensor] = {}
-        for tie in self._ties:
-            size = self._parameters[tie[0][0]][tie[0][1]].numel()
+        for tie, size in zip(self._ties, self._tied, strict=True):
             shared.update(dict.fromkeys(tie, sums[:size]))
             sums = sums[size:]
         left = torch.from_numpy(gradient)
@@ -360,16 +361,14 @@ class Layers:
         named = dict(self._modules[at].named_buffers()) if self._running[at] else {}
         return [named[name] for name in self._running[at]]
 
-    def _start(self, at: int) -> int:
-        """Where the numbers of a layer begin in the whole gradient."""
-        sizes = [
-            sum(each.numel() for each in [*self._parameters[before], *self._buffers(before)]) for before in range(at)
-        ]
-        return sum(sizes)
-
-    def _place(self, at: int, number: int) -> slice:
-        start = self._start(at) + sum(each.numel() for each in self._parameters[at][:number])
-        return slice(start, start + self._parameters[at][number].numel())
+    def _places(self) -> list[list[slice]]:
+        """Where the parameters of each layer are in the whole gradient; its running numbers come behind them."""
+        places, end = [], 0
+        for at, parameters in enumerate(self._parameters):
+            ends = list(accumulate((each.numel() for each in parameters), initial=end))
+            places.append([slice(*pair) for pair in pairwise(ends)])
+            end = ends[-1] + sum(each.numel() for each in self._buffers(at))
+        return places
 
 
 def _draw_from(seed: int) -> None:

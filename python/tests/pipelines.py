@@ -1,6 +1,6 @@
 """A training program of somebody: `test_spot.py` starts it, alone and as several processes.
 
-usage: pipelines.py OUT [FAULT=COUNT]...
+usage: pipelines.py OUT [memory=BYTES] [FAULT=COUNT]...
 
 FAULT is work-NAME, which kills the first worker that has read more than COUNT samples, work-notice, which tells it to
 leave, or lead-NAME, which kills whoever leads after so many steps. Each happens once.
@@ -66,6 +66,7 @@ class Head(nn.Module):  # type: ignore[misc]
 def main() -> None:
     out = Path(sys.argv[1])
     faults = {word.split("=")[0]: int(word.split("=")[1]) for word in sys.argv[2:]}
+    memory = faults.pop("memory", 0) / 2**30
     if os.environ.get("DUNLIN_SPOT_ROLE") == "work":
         torch.manual_seed(os.getpid())  # nobody has to begin like the others
     else:
@@ -95,6 +96,7 @@ def main() -> None:
         clip=1.0,
         schedule=rate,
         save_every=0.2,
+        memory=memory or None,
     )
     state = [each for layer in layers for each in layer.state_dict().values()]
     digest = hashlib.md5(b"".join(each.numpy().tobytes() for each in state)).hexdigest()

@@ -48,6 +48,13 @@ def test_machines_come_and_go_and_the_bits_stay(tmp_path: Path, alone: list[str]
         assert [event for event in events if event["event"] == "gone" and event["handed_over"]]
 
 
+def test_a_network_that_no_machine_can_hold_learns_in_stages(tmp_path: Path, alone: list[str]) -> None:
+    launcher = (str(PROGRAM), "spot", "run", "--workers", "3", "--")
+    assert run(tmp_path, "memory=24000", "work-1=60", launcher=launcher)[:3] == alone[:3]
+    events = [json.loads(line) for line in (tmp_path / "run" / "ledger.jsonl").read_text().splitlines()]
+    assert min(event["stages"] for event in events if event["event"] == "layout" and event["workers"]) > 1
+
+
 def test_a_run_goes_on_from_its_folder(tmp_path: Path, alone: list[str]) -> None:
     """Asked for again, it is there at once."""
     assert run(tmp_path)[:3] == alone[:3]
