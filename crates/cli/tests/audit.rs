@@ -59,7 +59,7 @@ fn write(folder: &Folder, events: Vec<(f64, Event)>) {
     let after: Vec<f64> = events.iter().map(|event| event.0).collect();
     events.into_iter().for_each(|event| ledger.write(event.1).unwrap());
     let (mut at, mut text) = (1.8e9, String::new());
-    for (mut line, seconds) in ledger::read(&run).unwrap().unwrap().into_iter().zip(after) {
+    for (mut line, seconds) in ledger::read(&run).unwrap().unwrap().lines.into_iter().zip(after) {
         at += seconds;
         line.at = at;
         text += &(serde_json::to_string(&line).unwrap() + "\n");

@@ -9,11 +9,11 @@
 //! That a step counts is one assignment, `self.steps += 1`. Whoever is lost before it has the step done again by others; after it, all that are
 //! left learn from it, since everybody has the whole gradient of the layers it holds.
 
+mod roles;
+
 use crate::ledger::Event;
 use crate::network::Course;
-use crate::places::cheapest;
 use crate::word::{Letter, Machine, Role, Standing, Word};
-use crate::worker::gone;
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_spot::Layout;
 use std::collections::{BTreeMap, BTreeSet};
@@ -421,96 +421,15 @@ impl Lead {
         }
         self.view = self.view.max(self.latest) + 1;
         let mut roles = self.roles(&able, layout);
-        let bytes = self.choose.bytes().to_vec();
-        let mut given: BTreeMap<u64, f64> = BTreeMap::new();
-        let mut letters = Vec::new();
-        for (id, member) in &self.members {
-            let role = roles.remove(id);
-            let mut fetch = Vec::new();
-            for layer in role
-                .iter()
-                .flat_map(|role| role.layers.clone())
-                .filter(|layer| !member.layers.contains(layer))
-            {
-                let holders = self.members.iter().filter(|(_, other)| other.layers.contains(&layer));
-                // Whoever has given least; the keeper has more to do than others.
-                let order = |id: &u64| (given.get(id).copied().unwrap_or(0.0), *id == KEEPER);
-                let from = holders.min_by(|(a, _), (b, _)| {
-                    let (a, b) = (order(a), order(b));
-                    a.0.total_cmp(&b.0).then(a.1.cmp(&b.1))
-                });
-                let Some((from, holder)) = from else {
-                    return Err(gone(format!(
-                        "layer {layer} was lost with the last machine that had it as it is after step {}; run the same again to go on from \
-                         what was saved",
-                        self.steps
-                    )));
-                };
-                *given.entry(*from).or_default() += bytes.get(layer as usize).copied().unwrap_or(0.0);
-                fetch.push((layer, holder.name.clone()));
-            }
-            letters.push((*id, role, fetch));
-        }
-        let awaits = letters.iter().filter(|(_, role, _)| role.is_some()).map(|(id, ..)| *id).collect();
-        self.phase = Phase::Moving { awaits, bytes: 0 };
+        let mut sources = self.sources(&roles)?;
+        self.phase = Phase::Moving { awaits: roles.keys().copied().collect(), bytes: 0 };
         let (view, steps, settled) = (self.view, self.steps, self.settled.clone());
-        for (id, role, fetch) in letters {
+        for id in self.members.keys().copied().collect::<Vec<_>>() {
+            let (role, fetch) = (roles.remove(&id), sources.remove(&id).unwrap_or_default());
             self.members.entry(id).and_modify(|member| member.role = role.clone());
             self.send(id, Word::Layout { view, steps, role, fetch }, &settled);
         }
         Ok(())
-    }
-
-    /// The role of each that has one: those for which the fewest bytes have to move.
-    fn roles(&self, able: &[u64], layout: Layout) -> BTreeMap<u64, Role> {
-        let name = |id: &u64| self.members.get(id).map(|member| member.name.clone()).unwrap_or_default();
-        let (stages, pipelines) = (self.choose.cut(layout.stages), layout.pipelines as usize);
-        let slots = (0..layout.machines() as usize).map(|slot| (slot / pipelines, slot % pipelines));
-        let slots: Vec<(usize, usize)> = slots.collect();
-        let bytes = self.choose.bytes();
-        let missing = |id: &u64, stage: usize| -> f64 {
-            let has = self.members.get(id).map(|member| &member.layers);
-            let lacks = |layer: &u32| has.is_none_or(|has| !has.contains(layer));
-            stages[stage]
-                .0
-                .clone()
-                .filter(lacks)
-                .map(|layer| bytes.get(layer as usize).copied().unwrap_or(1.0))
-                .sum()
-        };
-        let cost: Vec<Vec<f64>> =
-            slots.iter().map(|(stage, _)| able.iter().map(|id| missing(id, *stage)).collect()).collect();
-        let places = cheapest(&cost);
-        let at = |stage: usize, pipeline: usize| able[places[stage * pipelines + pipeline]];
-        let keeper = name(&KEEPER);
-        let whole = Role {
-            pipeline: None,
-            stage: 0,
-            pipelines: layout.pipelines,
-            stages: layout.stages,
-            layers: 0..self.course.layers,
-            lean: false,
-            before: None,
-            after: None,
-            replicas: Vec::new(),
-            keeper,
-        };
-        let mut roles = BTreeMap::from([(KEEPER, whole.clone())]);
-        for (stage, pipeline) in slots {
-            let (layers, lean) = stages[stage].clone();
-            let role = Role {
-                pipeline: Some(pipeline as u32),
-                stage: stage as u32,
-                layers,
-                lean,
-                before: stage.checked_sub(1).map(|before| name(&at(before, pipeline))),
-                after: (stage + 1 < stages.len()).then(|| name(&at(stage + 1, pipeline))),
-                replicas: (0..pipelines).map(|other| name(&at(stage, other))).collect(),
-                ..whole.clone()
-            };
-            roles.insert(at(stage, pipeline), role);
-        }
-        roles
     }
 
     /// All have what they need: the first step of the layout begins, and whoever is not needed may go.
@@ -582,14 +501,10 @@ impl Lead {
         let Phase::Training { since, losses, digest, settled, .. } = &mut self.phase else { return Ok(()) };
         losses.sort_by_key(|(lane, _)| *lane);
         let loss: f64 = losses.iter().map(|(_, loss)| loss).sum();
-        let event = Event::Step {
-            step: self.steps,
-            samples: self.course.places(self.steps).len() as u32,
-            digest: format!("{digest:016x}"),
-            loss,
-            seconds: now - *since,
-        };
-        self.choose.measure(self.layout, self.course.places(self.steps).len() as u32, now - *since);
+        let (samples, seconds) = (self.course.places(self.steps).len() as u32, now - *since);
+        let event =
+            Event::Step { step: self.steps, samples, digest: format!("{digest:016x}"), loss, seconds };
+        self.choose.measure(self.layout, samples, seconds);
         self.settled = std::mem::take(settled);
         self.steps += 1;
         self.misses = 0;

@@ -7,7 +7,7 @@ use dunlin_comm::time::unix_time;
 use dunlin_comm::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 /// The file in a run folder.
@@ -224,23 +224,53 @@ impl Ledger {
     }
 }
 
-/// Reads the ledger in `folder`; none if the run has none. What is no line of one, such as the last of a process that was killed, is left out.
+/// What a ledger says.
+#[derive(Clone, Debug, Default)]
+pub struct Read {
+    /// Its lines.
+    pub lines: Vec<Line>,
+    /// Numbers of those that are none, from 1: such as the last of a process that was killed.
+    pub damaged: Vec<usize>,
+}
+
+/// Reads the ledger in `folder`; none if there is none.
 ///
 /// # Errors
 /// [`Error::Io`].
-pub fn read(folder: &Path) -> Result<Option<Vec<Line>>> {
+pub fn read(folder: &Path) -> Result<Option<Read>> {
     let path = folder.join(FILE);
-    let text = match std::fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(Error::io(format!("reading {}", path.display()))(error)),
+    let bytes = match std::fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return Ok(None);
+        }
+        Err(error) => return Err(Error::io(format!("cannot read {}", path.display()))(error)),
     };
-    Ok(Some(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()))
+    let mut read = Read::default();
+    for (number, text) in (1..).zip(bytes.split(|byte| *byte == b'\n')) {
+        match serde_json::from_slice(text) {
+            Ok(line) => read.lines.push(line),
+            Err(_) if text.iter().all(u8::is_ascii_whitespace) => {}
+            Err(_) => read.damaged.push(number),
+        }
+    }
+    Ok(Some(read))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_loss_that_is_no_number_is_read_as_such() {
+        let event = Event::Step { step: 3, samples: 2, digest: "ab".into(), loss: f64::NAN, seconds: 1.0 };
+        let text = serde_json::to_vec(&Line { at: 1.5, event }).unwrap();
+        let Ok(Line { at, event: Event::Step { step, loss, .. } }) = serde_json::from_slice(&text) else {
+            panic!("{text:?}")
+        };
+        assert!(at == 1.5 && step == 3 && loss.is_nan());
+        assert!(serde_json::from_slice::<Line>(&text[..text.len() / 2]).is_err());
+    }
 
     #[test]
     fn one_process_writes_and_a_torn_line_harms_no_other() {
@@ -249,12 +279,12 @@ mod tests {
         let error = Ledger::open(&folder).err().unwrap().to_string();
         assert!(error.contains("another process leads"), "{error}");
         ledger.write(Event::Remark { text: "one".into() }).unwrap();
-        ledger.file.write_all(b"{\"at\": 1, \"ev").unwrap();
+        ledger.file.write_all(b"{\"at\": 1, \"\xff").unwrap();
         drop(ledger);
         let step = Event::Step { step: 0, samples: 1, digest: "0".into(), loss: f64::NAN, seconds: 1.0 };
         Ledger::open(&folder).unwrap().write(step).unwrap();
-        let lines = read(&folder).unwrap().unwrap();
-        assert_eq!(lines.len(), 2, "{lines:?}");
+        let Read { lines, damaged } = read(&folder).unwrap().unwrap();
+        assert_eq!((lines.len(), damaged), (2, vec![2]), "{lines:?}");
         assert!(matches!(lines[1].event, Event::Step { loss, .. } if loss.is_nan()), "no number stays none");
         std::fs::remove_dir_all(&folder).unwrap();
     }

@@ -237,7 +237,7 @@ impl Books {
         let mut ledger = None;
         if let Some(out) = out {
             ledger = Some(Ledger::open(out)?);
-            let lines = ledger::read(out)?.unwrap_or_default();
+            let lines = ledger::read(out)?.unwrap_or_default().lines;
             let known = lines.iter().find_map(|line| match line.event {
                 Event::Begun { run, .. } => Some(run),
                 _ => None,

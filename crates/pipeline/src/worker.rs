@@ -293,8 +293,11 @@ impl Worker {
                 format!("layers {:?} are wanted here for step {step}, and some are not there", role.layers);
             return Err(Error::Body(text));
         }
-        self.layers = role.layers.clone().collect();
-        network.keep(role.layers.clone());
+        if self.busy.is_none() {
+            // The first step of a layout: the others have the same layers.
+            self.layers = role.layers.clone().collect();
+            network.keep(role.layers.clone());
+        }
         let all = passes.course.lanes_of(step);
         let lanes = match role.pipeline {
             Some(pipeline) => {

@@ -3,11 +3,10 @@
 mod text;
 
 use crate::commands::show::books::Books;
-use crate::commands::spot::{open, read_profile, told};
+use crate::commands::spot::{read_prices, read_profile, told};
 use crate::console::{note, out};
 use dunlin::{Error, Result};
 use dunlin_pipeline::audit::{Bill, Instead, Proof};
-use dunlin_spot::market::PriceSeries;
 use dunlin_spot::profile::{Dollars, Profile};
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -64,14 +63,7 @@ impl Audit {
     }
 
     fn compare(&self, books: &Books) -> Result<Compared> {
-        let series = match &self.prices {
-            None => None,
-            Some(file) => {
-                let name = if file == "-" { "standard input" } else { file };
-                Some(PriceSeries::read(open(file)?, name).map_err(told)?)
-            }
-        };
-        series.iter().flat_map(PriceSeries::notes).for_each(|line| note(line));
+        let series = self.prices.as_deref().map(read_prices).transpose()?;
         let mut compared = Compared::default();
         let audit = &books.audit;
         let profile = match self.profile() {

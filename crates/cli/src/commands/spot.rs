@@ -6,8 +6,10 @@ mod replay;
 mod run;
 mod trace;
 
+use crate::console::note;
 use dunlin::{Error, Result};
 use dunlin_spot::cost::{CostModel, Rules};
+use dunlin_spot::market::PriceSeries;
 use dunlin_spot::policy::Notice;
 use dunlin_spot::profile::{BUILT_IN, Profile};
 use dunlin_spot::trace::{ReadOptions, Source, read};
@@ -129,6 +131,17 @@ pub(crate) fn open(source: &str) -> Result<Box<dyn BufRead>> {
 pub(crate) fn read_trace(source: &str, options: &ReadOptions) -> Result<Source> {
     let name = if source == "-" { "standard input" } else { source };
     read(open(source)?, name, options).map_err(told)
+}
+
+/// Reads the prices in the file `source`, or from standard input for `-`, and says what is odd about them.
+///
+/// # Errors
+/// Those of [`open`] and [`PriceSeries::read`].
+pub(crate) fn read_prices(source: &str) -> Result<PriceSeries> {
+    let name = if source == "-" { "standard input" } else { source };
+    let series = PriceSeries::read(open(source)?, name).map_err(told)?;
+    series.notes().iter().for_each(|line| note(line));
+    Ok(series)
 }
 
 /// Milliseconds of the seconds that the user gave to `flag`.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 use ureq::http::{Response, Uri};
-use ureq::{Agent, Body};
+use ureq::{Agent, Body, RequestBuilder};
 
 /// A longer answer is none: the longest that is documented names every machine of a group.
 const MOST_BYTES: u64 = 1 << 20;
@@ -60,10 +60,7 @@ impl Client {
         headers: Headers<'_>,
         patience: Duration,
     ) -> Result<Answer, Trouble> {
-        let question = self.agent.get(self.url(path)).config().timeout_global(Some(patience)).build();
-        let question =
-            headers.iter().fold(question, |question, (name, value)| question.header(*name, *value));
-        read(question.call())
+        read(with(self.agent.get(self.url(path)), headers, patience).call())
     }
 
     /// The same, as a PUT of nothing.
@@ -73,15 +70,17 @@ impl Client {
         headers: Headers<'_>,
         patience: Duration,
     ) -> Result<Answer, Trouble> {
-        let question = self.agent.put(self.url(path)).config().timeout_global(Some(patience)).build();
-        let question =
-            headers.iter().fold(question, |question, (name, value)| question.header(*name, *value));
-        read(question.send_empty())
+        read(with(self.agent.put(self.url(path)), headers, patience).send_empty())
     }
 
     fn url(&self, path: &str) -> String {
         format!("{}{path}", self.address)
     }
+}
+
+fn with<B>(question: RequestBuilder<B>, headers: Headers<'_>, patience: Duration) -> RequestBuilder<B> {
+    let question = question.config().timeout_global(Some(patience)).build();
+    headers.iter().fold(question, |question, (name, value)| question.header(*name, *value))
 }
 
 fn read(answer: Result<Response<Body>, ureq::Error>) -> Result<Answer, Trouble> {

@@ -1,7 +1,6 @@
 //! What is aimed at, and what machines cost.
 
-use crate::commands::spot::{open, told};
-use crate::console::note;
+use crate::commands::spot::{read_prices, told};
 use dunlin::{Error, Result};
 use dunlin_spot::cost::CostModel;
 use dunlin_spot::market::{Market, PriceSeries};
@@ -74,14 +73,7 @@ impl Aims {
                 self.draws
             )));
         }
-        let series = match &self.prices {
-            None => None,
-            Some(file) => {
-                let name = if file == "-" { "standard input" } else { file };
-                Some(PriceSeries::read(open(file)?, name).map_err(told)?)
-            }
-        };
-        series.iter().flat_map(PriceSeries::notes).for_each(|line| note(line));
+        let series = self.prices.as_deref().map(read_prices).transpose()?;
         Ok(Aimed { aims: self, objective, series })
     }
 }

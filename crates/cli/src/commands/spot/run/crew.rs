@@ -313,7 +313,8 @@ impl Crew {
             };
             let why = format!("it ended with {status}");
             self.write(Event::Gone { worker: worker.number, handed_over: status.success(), why })?;
-            let is_first = left.is_empty() && self.is_classical && worker.number == self.first();
+            // Of `dunlin train` the first leads.
+            let is_first = self.is_classical && worker.number == 1;
             if worker.doomed.is_some() || (status.success() && !is_first) {
                 self.over += usize::from(worker.doomed.is_none());
                 continue; // as it was to be, or the run is over
@@ -358,11 +359,6 @@ impl Crew {
             self.tell_all(Signal::KILL);
         }
         Ok(Ended::No)
-    }
-
-    /// The number of the worker of `dunlin train` that leads.
-    fn first(&self) -> u64 {
-        1
     }
 }
 
