@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import ClassifierMixin, RegressorMixin
+from sklearn.utils import assert_all_finite
 from sklearn.utils.extmath import safe_sparse_dot, softmax
 from sklearn.utils.multiclass import check_classification_targets
 from sklearn.utils.validation import check_is_fitted
@@ -211,7 +212,8 @@ class ElasticNet(RegressorMixin, _Linear):
 
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Trains on rows X with targets y, each of which counts like `sample_weight` rows."""
-        X, y = self._checked(X, y, y_numeric=True)
+        # Training looks at every value that counts, and one more look would take a tenth of its time.
+        X, y = self._checked(X, y, y_numeric=True, ensure_all_finite=sample_weight is not None)
         settings = {
             "lambda": self.alpha,
             "l1_ratio": self._share(),
@@ -219,7 +221,11 @@ class ElasticNet(RegressorMixin, _Linear):
             "tolerance": self.tol,
         }
         rows = (X, np.asarray(y, dtype=np.float64), self._weights(X, sample_weight))
-        run = self._train("lasso", rows, settings)
+        try:
+            run = self._train("lasso", rows, settings)
+        except ValueError:
+            assert_all_finite(X, estimator_name=type(self).__name__, input_name="X")  # in the words that users know
+            raise
         coefficients, _ = _weights(run, "coefficients", X.shape[1])
         self.coef_ = coefficients[0]
         intercept = float(run.table("intercept")[0, 0])

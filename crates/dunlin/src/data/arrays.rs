@@ -5,6 +5,7 @@
 
 mod dense;
 mod marks;
+mod pages;
 mod sparse;
 #[cfg(test)]
 mod tests;

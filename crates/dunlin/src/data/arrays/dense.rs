@@ -1,5 +1,6 @@
 //! Rows with every value at hand.
 
+use super::pages::room_for;
 use super::{Marks, Rows, Weighted, check_sizes};
 use crate::data::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};
 use crate::{Error, Result};
@@ -97,7 +98,7 @@ impl<T: Copy + Into<f64>> Table<'_, T> {
     }
 
     fn dense(&self, rows: Range<usize>) -> Contents {
-        let mut values = Vec::with_capacity(rows.len() * self.columns);
+        let mut values = room_for(rows.len() * self.columns);
         let from = &self.values[rows.start * self.columns..rows.end * self.columns];
         match self.origins.is_empty() {
             true => values.extend(from.iter().map(|value| (*value).into() as f32)),
@@ -155,7 +156,13 @@ fn origins<T: Copy + Into<f64>>(
     let (mut least, mut most) = (vec![f64::INFINITY; columns], vec![f64::NEG_INFINITY; columns]);
     // How far single precision moves a value of the column at most.
     let mut moved = vec![0.0f64; columns];
-    for row in values.chunks_exact(columns).step_by(rows.div_ceil(LOOKED_AT)) {
+    for (seen, row) in values.chunks_exact(columns).step_by(rows.div_ceil(LOOKED_AT)).enumerate() {
+        // Rounding moves a value by 6e-8 of itself, and none is further from 0 than the first and the span together: a column that spans a
+        // tenth of its first value needs no origin, whatever comes.
+        let is_wide = |column: usize| most[column] - least[column] >= 0.1 * values[column].into().abs();
+        if seen.is_power_of_two() && (0..columns).all(is_wide) {
+            return Vec::new();
+        }
         for (((value, least), most), moved) in row.iter().zip(&mut least).zip(&mut most).zip(&mut moved) {
             let value: f64 = (*value).into();
             let way = (value - f64::from(value as f32)).abs();
