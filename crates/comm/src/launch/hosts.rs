@@ -181,8 +181,22 @@ impl Hosts {
 
     /// Rank 0, while the cluster is open: true if somebody waits to take part, and there is room.
     pub fn is_called(&self) -> bool {
+        self.callers() > 0
+    }
+
+    /// Rank 0, while the cluster is open: how many wait to take part, as far as there is room.
+    pub fn callers(&self) -> usize {
         let memory = self.kept.lock();
-        !memory.callers.is_empty() && memory.members.len() < self.size()
+        memory.callers.len().min(self.size().saturating_sub(memory.members.len()))
+    }
+
+    /// `address`, a `host:port`, with this host in the place of that one, by the number that it has on the way there. Nothing is sent.
+    ///
+    /// # Errors
+    /// [`Error::Launch`] for a name that is not known; [`Error::Io`] if there is no way.
+    pub fn facing(address: &str) -> Result<SocketAddr> {
+        let there = resolve(address)?;
+        Ok(SocketAddr::new(meeting::way_to(there)?, there.port()))
     }
 
     pub(crate) fn run<J: Job>(&self, job: &J) -> Result<Vec<J::Out>> {

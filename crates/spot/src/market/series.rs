@@ -25,6 +25,8 @@ const MOST_ROWS: usize = 10_000_000;
 pub struct PriceSeries {
     /// By zone: (seconds, dollars an hour), seconds rising; never empty.
     zones: BTreeMap<String, Vec<(f64, f64)>>,
+    /// If the rows have dates: that of second 0, in seconds since 1970.
+    dated: Option<f64>,
     notes: Vec<String>,
 }
 
@@ -114,7 +116,24 @@ impl PriceSeries {
                 times(read - kept)
             ));
         }
-        PriceSeries { zones, notes }
+        PriceSeries { zones, dated: from_first.then_some(start), notes }
+    }
+
+    /// The same for a real run that has begun at `unix` seconds since 1970: rows with dates hold from those dates on.
+    ///
+    /// # Examples
+    /// ```
+    /// use dunlin_spot::market::PriceSeries;
+    /// let rows = "date,dollars_per_hour\n1970-01-02T00:00,1\n1970-01-03T00:00,2\n";
+    /// let series = PriceSeries::read(rows.as_bytes(), "rows").unwrap().begun_at(2.0 * 86_400.0 - 30.0);
+    /// assert_eq!(series.mean("", 0.0, 60.0), Some(1.5));
+    /// ```
+    pub fn begun_at(mut self, unix: f64) -> PriceSeries {
+        if let Some(start) = &mut self.dated {
+            let later = std::mem::replace(start, unix) - unix;
+            self.zones.values_mut().flatten().for_each(|(seconds, _)| *seconds += later);
+        }
+        self
     }
 
     /// The zones by name; one without a name if the rows have no zones.

@@ -79,7 +79,7 @@ pub(super) fn find_rank_0(
 }
 
 /// The address of this host on the way to `centre`. Nothing is sent.
-fn way_to(centre: SocketAddr) -> Result<IpAddr> {
+pub(super) fn way_to(centre: SocketAddr) -> Result<IpAddr> {
     let any: IpAddr = match centre {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
