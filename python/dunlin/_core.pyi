@@ -89,6 +89,7 @@ def spot_lead(
     watch: object,
     *,
     place: Place | None,
+    host: str,
     wanted: int,
     samples: int,
     batch: int,
@@ -101,11 +102,12 @@ def spot_lead(
     hidden: int,
     memory_gib: float,
     name: str,
+    stages: int | None,
     interval: float,
     save_every: float,
     out: PathLike[str] | None,
-    deadline: float | None,
-) -> tuple[int, int]: ...
+    terms: str,
+) -> tuple[int | None, int]: ...
 def spot_work(
     network: object, watch: object, place: Place, machine: tuple[str, str | None, bool], data: int
 ) -> int: ...

@@ -288,6 +288,12 @@ class Layers:
             measured.append((f"{at} {name}", 1e3 * forth, 1e3 * back, kept[0] / 2 / 2**20, float(parameters), size))
         return measured, hidden
 
+    def warm_up(self) -> None:
+        """Makes an optimiser, for which PyTorch 2 imports for seconds the first time: later all others would wait."""
+        for parameters in filter(None, self._parameters):
+            self._make(parameters)
+            return
+
     def data(self) -> int:
         """A number that other data do not have, by some of the samples."""
         count = len(self._dataset)

@@ -58,6 +58,7 @@ def train(
     optimizer: Make | None = None,
     global_batch: int = 256,
     micro_batches: int = 8,
+    stages: int | None = None,
     epochs: int = 1,
     steps: int | None = None,
     out: str | os.PathLike[str] | None = None,
@@ -96,6 +97,8 @@ def train(
         Samples of a step, whatever machines there are.
     micro_batches
         Into how many parts a step is cut. Machines take these in turns; their number decides the bits.
+    stages
+        Into how many stages the network is cut on several machines. What is fastest, if left out.
     epochs, steps
         How long it trains: times through the data set, or steps.
     out
@@ -117,8 +120,8 @@ def train(
     verbose
         Whether to tell of progress. It does under ``dunlin spot run``.
     """
-    if global_batch < 1 or micro_batches < 1 or epochs < 1:
-        raise ValueError("global_batch, micro_batches and epochs are at least 1")
+    if global_batch < 1 or micro_batches < 1 or epochs < 1 or (stages is not None and stages < 1):
+        raise ValueError("global_batch, micro_batches, stages and epochs are at least 1")
     if not hasattr(dataset, "__getitem__") or not hasattr(dataset, "__len__"):
         raise TypeError(
             f"dataset: a {type(dataset).__name__}; wanted is what has a length and gives a pair for a number"
@@ -150,6 +153,7 @@ def train(
     with watch:
         if works and place:
             machine = socket.gethostname(), here.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in here
+            network.warm_up()
             sys.exit(spot_work(network, watch, place, machine, network.data()))
         workers = int(here.get("DUNLIN_SPOT_WORKERS", "1"))
         each = min(samples, -(-min(global_batch, samples) // micro_batches))
@@ -158,6 +162,7 @@ def train(
             network,
             watch,
             place=place,
+            host=socket.gethostname(),
             wanted=workers,
             samples=samples,
             batch=global_batch,
@@ -170,13 +175,19 @@ def train(
             hidden=hidden,
             memory_gib=memory or _memory(workers),
             name=Path(sys.argv[0]).stem or "network",
+            stages=stages,
             interval=interval,
             save_every=save_every,
             out=None if out is None else Path(out),
-            deadline=float(here["DUNLIN_SPOT_DEADLINE"]) if "DUNLIN_SPOT_DEADLINE" in here else None,
+            terms=here.get("DUNLIN_SPOT_TERMS", "{}"),
         )
+    if done is None:
+        print("dunlin: the run has ended meanwhile; the same again gives what it has learned", file=sys.stderr)
+        sys.exit(0)
     network.tie_again()
     if done < wanted:
+        if watch.has_resigned:
+            sys.exit(0)
         words = f"stopped after {done} of {wanted} steps" + ("; the same again goes on" if out else "")
         if place is None:
             raise KeyboardInterrupt(words)
@@ -225,6 +236,9 @@ class _Watch:
     def __init__(self, works: bool, verbose: bool) -> None:
         self._works, self._verbose = works, verbose
         self.losses: list[float] = []
+        self.has_resigned = False
+        # Where whoever has started this process writes who leads, if that may change.
+        self._chair = os.environ.get("DUNLIN_SPOT_CHAIR")
         self._asked: list[tuple[str, float | None]] = []
         self._before: dict[int, Any] = {}
         self._said, self._samples, self._steps, self._layout = time.monotonic(), 0, 0, ""
@@ -245,13 +259,22 @@ class _Watch:
 
     def _hear(self, number: int, _: object) -> None:
         if not self._works:
-            self._asked.append(("stop", None))
+            self.has_resigned = self._chair is not None and number == signal.SIGTERM
+            self._asked.append(("leave" if self.has_resigned else "stop", None))
         elif number == signal.SIGTERM:  # a Ctrl-C is for whoever leads
             self._asked.append(_notice())
 
     def wish(self) -> tuple[str, float | None] | None:
         """What is asked of this process."""
         return self._asked.pop(0) if self._asked else None
+
+    def lead(self) -> str | None:
+        """Where whoever leads is, as far as that is known. Has it looked up again: it is missed here."""
+        if self._chair is None:
+            return None
+        chair = Path(self._chair)
+        chair.with_suffix(".missed").touch()
+        return chair.read_text() if chair.exists() else None
 
     def tell(self, text: str) -> None:
         """Something has happened."""
@@ -303,16 +326,7 @@ def _words(event: dict[str, Any]) -> str | None:
             return f"{many} of {stages}{pause}: {event['why']}"
         case "layout":
             return f"waiting for machines: {event['why']}"
-        case "due":
-            odds = f"done in {event['seconds'] / 3600:.1f} h with a chance of {event['chance']:.0%}"
-            match event["more"]:
-                case 0:
-                    return odds
-                case None:
-                    return f"{odds}; more machines would not make it likely"
-                case more:
-                    return f"{odds}; {more} more that stay would make it likely"
-        case "remark":
+        case "due" | "wired" | "priced" | "released" | "wanted" | "remark":
             return str(event["text"])
         case "ended":
             return f"ended after {event['step']} steps: {event['reason']}"

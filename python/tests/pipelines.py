@@ -4,12 +4,15 @@ usage: pipelines.py OUT [memory=BYTES] [FAULT=COUNT]...
 
 FAULT is work-NAME, which kills the first worker that has read more than COUNT samples, work-notice, which tells it to
 leave, or lead-NAME, which kills whoever leads after so many steps. Each happens once.
+While there is a file OUT/slow, a step takes a second.
 """
 
 import hashlib
 import os
 import signal
+import socket
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -65,6 +68,7 @@ class Head(nn.Module):  # type: ignore[misc]
 
 def main() -> None:
     out = Path(sys.argv[1])
+    socket.gethostname = lambda: os.environ.get("MACHINE", "here")
     faults = {word.split("=")[0]: int(word.split("=")[1]) for word in sys.argv[2:]}
     memory = faults.pop("memory", 0) / 2**30
     if os.environ.get("DUNLIN_SPOT_ROLE") == "work":
@@ -82,6 +86,8 @@ def main() -> None:
 
     def rate(step: int) -> float:
         points.meet("lead", step)
+        if (out / "slow").exists():
+            time.sleep(1 / len(layers))
         return min(1.0, (step + 1) / 10)
 
     done = spot.train(
@@ -96,6 +102,7 @@ def main() -> None:
         clip=1.0,
         schedule=rate,
         save_every=0.2,
+        interval=1,
         memory=memory or None,
     )
     state = [each for layer in layers for each in layer.state_dict().values()]

@@ -38,7 +38,9 @@ def test_machines_come_and_go_and_the_bits_stay(tmp_path: Path, alone: list[str]
     # Whoever leads after another has not seen all losses.
     assert found[:3] == alone[:3]
     assert all((tmp_path / f"{fault.split('=')[0]}.done").exists() for fault in faults)
-    audit = subprocess.run([PROGRAM, "audit", tmp_path / "run", "--json"], capture_output=True, text=True, check=False)
+    audit = subprocess.run(
+        [PROGRAM, "audit", tmp_path / "run", "--json", "--replay"], capture_output=True, text=True, check=False
+    )
     assert audit.returncode == 0, audit.stderr
     assert "every sample" in audit.stdout or "holds" in audit.stdout
     events = [json.loads(line) for line in (tmp_path / "run" / "ledger.jsonl").read_text().splitlines()]

@@ -30,7 +30,7 @@ const MEETING: f64 = 3600.0;
 /// The same for those that a launcher starts.
 const LAUNCHED: f64 = 300.0;
 /// The port of `join:HOST`.
-const PORT: u16 = 7000;
+pub(crate) const PORT: u16 = 7000;
 
 /// What only some kinds of cluster need.
 #[derive(Clone, Debug, Default)]

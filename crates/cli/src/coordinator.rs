@@ -10,7 +10,7 @@ use dunlin::comm::time::sleep;
 use dunlin::train::JOINING;
 use dunlin::{Error, Result};
 use serde_json::{Value, json};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -23,6 +23,8 @@ const PATIENCE: Duration = Duration::from_secs(2);
 struct Name {
     /// `host:port` of each node.
     nodes: Vec<String>,
+    /// Which has answered last. It is asked first: a lease is too short to wait for a silent one each time.
+    answering: AtomicUsize,
     key: String,
     agent: ureq::Agent,
     /// What holds it for this process, and the address that stands there.
@@ -66,11 +68,17 @@ impl Coordinator {
         self.nodes[0].rsplit_once(':').map_or("", |(host, _)| host)
     }
 
+    /// What the run is called there.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Asks etcd for rank 0, and is it if nobody else is. The name is free again when this goes.
     pub(crate) fn chair(&self) -> Chair {
         let agent = ureq::Agent::config_builder().timeout_global(Some(PATIENCE)).proxy(None).build();
         let name = Arc::new(Name {
             nodes: self.nodes.clone(),
+            answering: AtomicUsize::new(0),
             key: BASE64_STANDARD.encode(format!("dunlin/{}", self.name)),
             agent: agent.into(),
             held: Mutex::new(None),
@@ -158,10 +166,14 @@ impl Name {
     /// What the first node that answers says.
     fn ask(&self, what: &str, question: &Value) -> std::result::Result<Value, String> {
         let mut last = String::new();
-        for node in &self.nodes {
+        let nodes = self.nodes.iter().enumerate().cycle().skip(self.answering.load(Ordering::Relaxed));
+        for (at, node) in nodes.take(self.nodes.len()) {
             let answer = self.agent.post(format!("http://{node}/v3/{what}")).send_json(question);
             match answer.and_then(|mut answer| answer.body_mut().read_json()) {
-                Ok(answer) => return Ok(answer),
+                Ok(answer) => {
+                    self.answering.store(at, Ordering::Relaxed);
+                    return Ok(answer);
+                }
                 Err(error) => last = format!("{node}: {error}"),
             }
         }

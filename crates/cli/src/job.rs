@@ -6,6 +6,7 @@ use crate::interrupt;
 use crate::losses::Losses;
 use crate::places::{check_file, no_folder};
 use crate::source::read_source;
+use crate::usher::Usher;
 use dunlin::bring::bring;
 use dunlin::comm::Job;
 use dunlin::comm::{self, Cluster, Comm};
@@ -40,6 +41,9 @@ pub(crate) struct TrainJob {
     source: Option<Arc<Source>>,
     /// The same run was begun before and has lost a rank: how the data were understood is known.
     is_again: bool,
+    /// Who lets newcomers in, if that is planned. Ranks other than 0 have none.
+    #[serde(skip)]
+    usher: Option<Arc<Mutex<Usher>>>,
 }
 
 impl TrainJob {
@@ -68,8 +72,15 @@ impl TrainJob {
         }
         let (mut cluster, mut losses) = (cluster, Losses::default());
         let text = |run: &Run| serde_json::to_string(run).map_err(|error| Error::Usage(error.to_string()));
-        let mut job =
-            TrainJob { run: text(&run)?, quiet, events, source: source.map(Arc::new), is_again: false };
+        let usher = Usher::new(&run, &mut cluster).map(|usher| Arc::new(Mutex::new(usher)));
+        let mut job = TrainJob {
+            run: text(&run)?,
+            quiet,
+            events,
+            source: source.map(Arc::new),
+            is_again: false,
+            usher,
+        };
         loop {
             JOINING.store(false, Ordering::Relaxed);
             let ended = cluster.run(&job);
@@ -85,7 +96,7 @@ impl TrainJob {
             let way_on = if is_elastic { losses.way_on(&error, clock, &run, &cluster) } else { None };
             if let Some(way) = way_on {
                 (run, cluster) = way;
-                job = TrainJob { run: text(&run)?, quiet, events, source: None, is_again: true };
+                job = TrainJob { run: text(&run)?, source: None, is_again: true, ..job };
                 continue;
             }
             return Err(match error {
@@ -171,6 +182,7 @@ impl TrainJob {
         }
         let mut observer = Watcher {
             console: (comm.rank() == 0 && !self.quiet).then(Console::new),
+            usher: self.usher.clone(),
             prints: comm.rank() == 0 && self.events,
             folder: match &run.out {
                 Some(out) if comm.rank() == 0 => {
@@ -210,6 +222,7 @@ struct Watcher {
     /// True to print events for another program.
     prints: bool,
     folder: Option<RunFolder>,
+    usher: Option<Arc<Mutex<Usher>>>,
 }
 
 impl Observer for Watcher {
@@ -223,6 +236,9 @@ impl Observer for Watcher {
         }
         self.console.iter_mut().for_each(|console| console.event(event));
         self.folder.iter_mut().for_each(|folder| folder.event(event));
+        if let Some(usher) = &self.usher {
+            usher.lock().unwrap_or_else(PoisonError::into_inner).event(event);
+        }
     }
 
     fn check(&mut self) -> Result<()> {

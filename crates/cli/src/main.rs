@@ -19,6 +19,7 @@ mod places;
 mod seen;
 mod settings;
 mod source;
+mod usher;
 
 use clap::Parser;
 use dunlin::{Error, comm};

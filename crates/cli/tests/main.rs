@@ -28,6 +28,7 @@ mod spot;
 mod spot_aims;
 mod spot_profile;
 mod spot_replay;
+mod spot_run;
 mod stored;
 mod tables;
 mod travel;

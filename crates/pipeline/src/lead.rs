@@ -10,39 +10,17 @@
 //! left learn from it, since everybody has the whole gradient of the layers it holds.
 
 mod roles;
+mod sounding;
 
-use crate::ledger::Event;
+use crate::choose::{Choose, Present, Situation};
+use crate::ledger::{Event, HANDED_OVER};
 use crate::network::Course;
 use crate::word::{Letter, Machine, Role, Standing, Word};
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_spot::Layout;
+use sounding::Sounding;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::Arc;
-
-/// Which layouts there can be, and which is wanted.
-pub trait Choose {
-    /// The layout on `machines` machines after `current` at `now` seconds, and why. A `current` that can go on may be given back; idle if
-    /// nothing fits. Never takes long.
-    fn choose(&mut self, machines: u32, current: Layout, now: f64) -> (Layout, String);
-
-    /// A step of so many samples took so long in `layout`.
-    fn measure(&mut self, _layout: Layout, _samples: u32, _seconds: f64) {}
-
-    /// A change from one layout to another took so long.
-    fn paused(&mut self, _seconds: f64) {}
-
-    /// What there is to tell of it since this was asked last.
-    fn events(&mut self) -> Vec<Event> {
-        Vec::new()
-    }
-
-    /// The layers of each of so many stages, and whether it has to be sparing with memory.
-    fn cut(&self, stages: u32) -> Vec<(Range<u32>, bool)>;
-
-    /// Bytes of what a layer has learned, by layers.
-    fn bytes(&self) -> &[f64];
-}
 
 /// Number of whoever keeps the network.
 const KEEPER: u64 = 0;
@@ -59,6 +37,7 @@ const GATHER_S: f64 = 10.0;
 /// One that is there.
 struct Member {
     name: String,
+    machine: Machine,
     /// As it came.
     standing: Standing,
     settled: Arc<Buffer>,
@@ -76,7 +55,7 @@ enum Phase {
     Gathering {
         since: f64,
     },
-    /// There are too few machines.
+    /// There are too few machines, or they are too dear.
     Waiting,
     /// For layers that go from one to another.
     Moving {
@@ -109,6 +88,7 @@ pub(crate) struct Lead {
     /// How many workers are waited for at the start.
     wanted: usize,
     members: BTreeMap<u64, Member>,
+    sounding: Sounding,
     last_worker: u64,
     /// How many steps counted before this one led.
     known: u64,
@@ -125,7 +105,8 @@ pub(crate) struct Lead {
     stopped: Option<(f64, f64)>,
     /// There was a layout before this one.
     has_trained: bool,
-    is_asked_to_stop: bool,
+    /// Why it is to end after the step at hand.
+    stops: Option<&'static str>,
     pub(crate) letters: Vec<Letter>,
     pub(crate) events: Vec<Event>,
 }
@@ -149,6 +130,7 @@ impl Lead {
             is_alone: wanted.is_none(),
             wanted: wanted.unwrap_or(0),
             members: BTreeMap::new(),
+            sounding: Sounding::default(),
             last_worker,
             known,
             view: 0,
@@ -160,7 +142,7 @@ impl Lead {
             why: String::new(),
             stopped: Some((now, 0.0)),
             has_trained: false,
-            is_asked_to_stop: false,
+            stops: None,
             letters: Vec::new(),
             events: Vec::new(),
         }
@@ -171,11 +153,6 @@ impl Lead {
         matches!(self.phase, Phase::Over)
     }
 
-    /// How many machines can have a role.
-    pub(crate) fn machines(&self) -> u32 {
-        self.able().count() as u32
-    }
-
     /// Steps that count.
     pub(crate) fn steps(&self) -> u64 {
         self.steps
@@ -183,16 +160,26 @@ impl Lead {
 
     /// Ends the run after the step at hand.
     pub(crate) fn stop(&mut self) {
-        self.is_asked_to_stop = true;
-        if !matches!(self.phase, Phase::Training { .. }) {
-            self.end("interrupted");
+        self.end_soon("interrupted");
+    }
+
+    /// Leads no more after the step at hand; the workers wait for another.
+    pub(crate) fn resign(&mut self) {
+        self.end_soon(HANDED_OVER);
+    }
+
+    fn end_soon(&mut self, reason: &'static str) {
+        let reason = *self.stops.get_or_insert(reason);
+        if !matches!(self.phase, Phase::Training { .. } | Phase::Over) {
+            self.end(reason);
         }
     }
 
     /// Workers that can have a role.
     fn able(&self) -> impl Iterator<Item = (&u64, &Member)> {
-        let is_alone = self.is_alone;
-        self.members.iter().filter(move |(id, member)| (**id == KEEPER) == is_alone && !member.is_leaving)
+        self.members.iter().filter(|(id, member)| {
+            (**id == KEEPER) == self.is_alone && !member.is_leaving && !self.sounding.holds(&member.name)
+        })
     }
 
     fn send(&mut self, to: u64, word: Word, body: &Arc<Buffer>) {
@@ -210,6 +197,9 @@ impl Lead {
     /// # Errors
     /// What went wrong at a worker; layers that nobody has.
     pub(crate) fn hear(&mut self, from: &str, word: Word, body: Arc<Buffer>, now: f64) -> Result<()> {
+        if self.is_over() {
+            return Ok(());
+        }
         if let Word::Here { machine, standing } = word {
             return self.admit(from, machine, standing, body, now);
         }
@@ -239,6 +229,13 @@ impl Lead {
                     self.count(now)?;
                 }
             }
+            (Word::Echo, _) => {
+                if let Some(wire) = self.sounding.echo(id, now) {
+                    self.choose.wired(id, wire);
+                    self.events.extend(self.choose.events());
+                }
+                self.look(now)?;
+            }
             // If it is gone, that will be heard soon.
             (Word::Missed { view, who }, _) if view == self.view => {
                 self.missed.push((now + SOON_S, view, (id, who)));
@@ -253,9 +250,6 @@ impl Lead {
             (Word::Staying, _) => {
                 self.members.entry(id).and_modify(|member| member.is_leaving = false);
                 self.events.push(Event::Remark { text: format!("machine {id} stays after all") });
-                if matches!(self.phase, Phase::Waiting) {
-                    self.lay_out(now)?;
-                }
             }
             (Word::Failed { text, status }, _) => {
                 let text = match id {
@@ -291,8 +285,9 @@ impl Lead {
     /// # Errors
     /// As [`Lead::hear`].
     pub(crate) fn lose(&mut self, name: &str, why: &str, now: f64) -> Result<()> {
-        let Some(id) = self.who(name).filter(|id| *id != KEEPER) else { return Ok(()) };
+        let Some(id) = self.who(name).filter(|id| *id != KEEPER && !self.is_over()) else { return Ok(()) };
         let Some(member) = self.members.remove(&id) else { return Ok(()) };
+        self.sounding.forget(id);
         let why = if member.may_go { "it has left" } else { why }.to_string();
         self.events.push(Event::Gone { worker: id, handed_over: member.may_go, why });
         match &self.phase {
@@ -314,6 +309,12 @@ impl Lead {
             if view == self.view && !self.is_over() {
                 self.miss(id, &who, now)?;
             }
+        }
+        if let Some((id, bytes)) = self.sounding.letter(now) {
+            self.send(id, Word::Sound, &Arc::new(Buffer::zeroed(bytes)));
+        }
+        if matches!(self.phase, Phase::Waiting) && !self.choice(now).0.is_idle() {
+            return self.lay_out(now);
         }
         let Phase::Gathering { since } = self.phase else { return Ok(()) };
         let (there, is_late) = (self.able().count(), now - since > GATHER_S);
@@ -345,21 +346,23 @@ impl Lead {
         let id = if self.members.is_empty() { KEEPER } else { self.last_worker + 1 };
         if id != KEEPER {
             self.last_worker = id;
-            let Machine { host, zone, stays } = machine;
+            let Machine { host, zone, stays } = machine.clone();
+            self.sounding.meet(id, from);
             self.events.push(Event::Came { worker: id, host, zone, stays });
         }
         self.latest = self.latest.max(standing.view);
+        self.known = self.known.max(standing.steps);
         let is_current = standing.steps == self.steps && !matches!(self.phase, Phase::Gathering { .. });
         let layers = if is_current { standing.layers.iter().copied().collect() } else { BTreeSet::new() };
         let name = from.to_string();
-        let member = Member { name, standing, settled, layers, role: None, is_leaving: false, may_go: false };
+        let member =
+            Member { name, machine, standing, settled, layers, role: None, is_leaving: false, may_go: false };
         self.members.insert(id, member);
         self.send(id, Word::Welcome { course: self.course.clone(), run: self.run }, &Arc::default());
-        match self.phase {
-            Phase::Gathering { .. } => self.look(now),
-            Phase::Waiting => self.lay_out(now),
-            _ => Ok(()),
+        if matches!(self.phase, Phase::Training { .. }) {
+            self.choice(now); // so that it is known what to do with it by the end of this step
         }
+        self.look(now)
     }
 
     /// Finds out how many steps count: the most that all layers are there of. A lead that was lost may have known more than the keeper of this
@@ -390,10 +393,20 @@ impl Lead {
         }
     }
 
-    fn choice(&mut self, machines: u32, now: f64) -> (Layout, String) {
-        let choice = self.choose.choose(machines, self.layout, now);
+    fn choice(&mut self, now: f64) -> (Layout, String) {
+        let is_moving = matches!(self.phase, Phase::Moving { .. });
+        let present =
+            |one: &Member| Present { machine: one.machine.clone(), is_busy: one.role.is_some() || is_moving };
+        let there = self.able().map(|(id, one)| (*id, present(one))).collect();
+        let samples = self.course.steps.saturating_sub(self.steps) as f64 * self.whole_step();
+        let choice = self.choose.choose(&Situation { there, layout: self.layout, samples, now });
         self.events.extend(self.choose.events());
         choice
+    }
+
+    /// Samples of a step that is not the last of its epoch.
+    fn whole_step(&self) -> f64 {
+        self.course.places(0).len() as f64
     }
 
     /// Gives everybody that can a role, and has them fetch what they lack.
@@ -408,7 +421,7 @@ impl Lead {
         let machines = able.len() as u32;
         let (layout, why) = match self.is_alone {
             true => (Layout::new(1, 1), "there is one machine".to_string()),
-            false => self.choice(machines, now),
+            false => self.choice(now),
         };
         (self.layout, self.why) = (layout, why);
         if layout.machines() > machines || layout.is_idle() {
@@ -504,8 +517,10 @@ impl Lead {
         let (samples, seconds) = (self.course.places(self.steps).len() as u32, now - *since);
         let event =
             Event::Step { step: self.steps, samples, digest: format!("{digest:016x}"), loss, seconds };
-        self.choose.measure(self.layout, samples, seconds);
         self.settled = std::mem::take(settled);
+        if f64::from(samples) >= self.whole_step() {
+            self.choose.measure(self.layout, samples.into(), seconds);
+        }
         self.steps += 1;
         self.misses = 0;
         // Who had no part in it has nothing that is up to date.
@@ -522,13 +537,11 @@ impl Lead {
             self.end("steps");
             return Ok(());
         }
-        if self.is_asked_to_stop {
-            self.end("interrupted");
+        if let Some(reason) = self.stops {
+            self.end(reason);
             return Ok(());
         }
-        let needs_change = self.members.values().any(|member| member.is_leaving && member.role.is_some());
-        let machines = self.able().count() as u32;
-        if needs_change || (!self.is_alone && self.choice(machines, now).0 != self.layout) {
+        if !self.is_alone && (self.choice(now).0 != self.layout || self.is_miscast()) {
             return self.lay_out(now);
         }
         self.part_with_idle();
@@ -547,7 +560,8 @@ impl Lead {
 
     fn end(&mut self, reason: &str) {
         let (steps, settled) = (self.steps, self.settled.clone());
-        for id in self.members.keys().copied().collect::<Vec<_>>() {
+        let told = self.members.keys().copied().filter(|id| *id == KEEPER || reason != HANDED_OVER);
+        for id in told.collect::<Vec<_>>() {
             self.send(id, Word::Over { steps }, &settled);
         }
         self.events.push(Event::Ended { step: steps, reason: reason.into() });

@@ -3,6 +3,9 @@
 //! It is enough to prove that every sample was trained on once in an epoch, and to say what each machine did all the time. Whoever reads it
 //! needs nothing else.
 
+mod words;
+
+use crate::survey::{Survey, Wire};
 use dunlin_comm::time::unix_time;
 use dunlin_comm::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -12,6 +15,9 @@ use std::path::{Path, PathBuf};
 
 /// The file in a run folder.
 pub const FILE: &str = "ledger.jsonl";
+
+/// Why a part of a run has [ended](Event::Ended) that another is to lead on.
+pub const HANDED_OVER: &str = "the lead is handed over";
 
 /// A line of the ledger.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -114,6 +120,25 @@ pub enum Event {
         /// How long it took.
         seconds: f64,
     },
+    /// A planner begins, and knows nothing but this.
+    Surveyed {
+        /// The network as it was measured.
+        survey: Survey,
+    },
+    /// The way from whoever leads to a machine was measured.
+    Wired {
+        /// To which.
+        worker: u64,
+        /// How fast it is.
+        wire: Wire,
+    },
+    /// What machines cost at the start, in dollars an hour.
+    Priced {
+        /// One that may be taken away, in the dearest zone.
+        spot: f64,
+        /// One that stays.
+        on_demand: f64,
+    },
     /// What the planner was told.
     Seen {
         /// Machines at the start of an interval.
@@ -138,6 +163,9 @@ pub enum Event {
         machines: u32,
         /// The layout now, as `2x3`.
         from: String,
+        /// If it is to be done in time for the least money.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        goal: Option<Goal>,
     },
     /// What it has decided.
     Decided {
@@ -159,6 +187,26 @@ pub enum Event {
         /// How many more machines that are not taken away would make it likely; none if no number of them would.
         more: Option<u32>,
     },
+    /// A machine is not worth its price, and has nothing that is needed: it can be switched off.
+    Released {
+        /// Which.
+        worker: u64,
+        /// What it is called.
+        host: String,
+        /// True if all other workers of that name are released too, and the run is not led there.
+        whole_host: bool,
+        /// What that saves.
+        dollars_per_hour: f64,
+    },
+    /// One more machine should be started.
+    Wanted {
+        /// True for one that is not taken away.
+        stays: bool,
+        /// Where, if it is one that was released there.
+        zone: Option<String>,
+        /// What that costs.
+        dollars_per_hour: f64,
+    },
     /// All that has been learned is on disk.
     Saved {
         /// Steps that are in it.
@@ -178,6 +226,19 @@ pub enum Event {
         /// Why: "steps" if all are done, "interrupted", "failed: ...".
         reason: String,
     },
+}
+
+/// What is to be done by when, and what that may be done with.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Goal {
+    /// Samples that are left.
+    pub samples: f64,
+    /// Seconds that are left.
+    pub seconds: f64,
+    /// How many of the machines are not taken away.
+    pub stay: u32,
+    /// Dollars an hour of each machine; empty if they are not known.
+    pub prices: Vec<f64>,
 }
 
 fn or_nan<'de, D: serde::Deserializer<'de>>(number: D) -> std::result::Result<f64, D::Error> {

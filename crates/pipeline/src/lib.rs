@@ -4,10 +4,11 @@
 //! which, and counts a step once its whole gradient is there. One more keeps the whole network, so that nothing is lost with any machine.
 //!
 //! Reading order: [`network`] (what is trained), [`order`] (which samples come when), `word` (what is said), `worker`, `lead`, [`places`] (who gets
-//! which role), [`planner`], `home`, `run` (with sockets and files), [`ledger`] (what happened), [`audit`] (what can be told from it).
+//! which role), `choose`, [`survey`] and [`planner`] (which layout), `home`, [`terms`] and `run` (with sockets and files),
+//! [`ledger`] (what happened), [`audit`] (what can be told from it).
 
 pub mod audit;
-mod due;
+mod choose;
 mod home;
 mod lead;
 pub mod ledger;
@@ -17,12 +18,14 @@ pub mod places;
 pub mod planner;
 mod run;
 mod saved;
+pub mod survey;
+pub mod terms;
 #[cfg(test)]
 mod tests;
 mod word;
 mod worker;
 
-pub use lead::Choose;
+pub use choose::{Choose, Present, Situation};
 pub use network::{Course, Gradient, Network, Pass, Passed};
 pub use planner::{Adviser, Planner};
 pub use run::{Setup, Watch, Wish, lead, work};

@@ -4,17 +4,23 @@
 //! [`Adviser`] has it think in a thread of its own, while training goes on.
 
 mod adviser;
+mod aside;
+mod budget;
+mod deadline;
+#[cfg(test)]
+mod tests;
 
-use crate::ledger::{Event, Line};
+use crate::ledger::{Event, Goal, Line};
+use crate::survey::{Survey, Wire};
 pub use adviser::Adviser;
+pub use budget::{Budget, Prices};
 use dunlin_comm::{Error, Result};
 use dunlin_spot::account::Standing;
 use dunlin_spot::cost::CostModel;
-use dunlin_spot::forecast::{FORECASTERS, Kind, Scoring, Settings as Forecast, score};
-use dunlin_spot::pipeline::{LayerTable, Settings, profile};
-use dunlin_spot::plan::{Drift, Odds, Use};
-use dunlin_spot::policy::{Chances, Decider, Notice, Sight, Walk};
-use dunlin_spot::profile::Profile;
+use dunlin_spot::forecast::{FORECASTERS, Forecaster, Kind, Scoring, Settings as Forecast, score};
+use dunlin_spot::pipeline::{Entry, LayerTable, MOST_MACHINES, Settings, profile};
+use dunlin_spot::policy::{Chances, Decider, Notice, Sight};
+use dunlin_spot::profile::{Dollars, Profile};
 use dunlin_spot::{Interval, Layout};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -23,18 +29,19 @@ use std::collections::BTreeMap;
 const MEMORY: usize = 240;
 /// From so many intervals on forecasters are compared.
 const JUDGE_FROM: usize = 30;
-/// A chance that is good enough for a deadline.
-const LIKELY: f64 = 0.9;
-/// Most machines that are asked for beside those that are there.
-const MOST_MORE: u32 = 32;
+/// Within so many intervals a layout for the time being has to make up for its pause.
+const PAYS_WITHIN: f64 = 6.0;
 /// What a change of layout takes until one was seen, milliseconds.
 const FIRST_PAUSE_MS: f64 = 300.0;
 
 /// What it knows.
 #[derive(Clone, Debug)]
 pub struct Planner {
+    survey: Survey,
+    /// The slowest that was measured.
+    wire: Option<Wire>,
     table: LayerTable,
-    interval_s: f64,
+    dollars: Dollars,
     /// Samples a second of layouts: reckoned by the table, and measured.
     reckoned: BTreeMap<Layout, f64>,
     measured: BTreeMap<Layout, f64>,
@@ -50,62 +57,95 @@ fn told(error: dunlin_spot::Error) -> Error {
 }
 
 impl Planner {
-    /// One that knows how long each layer takes, and decides every so many seconds.
+    /// One that knows how long each layer takes.
     ///
     /// # Errors
-    /// A layer that no machine can hold.
-    pub fn new(table: LayerTable, interval_s: f64) -> Result<Planner> {
+    /// A layer that no machine can hold; a number of stages that cannot be.
+    pub fn new(survey: Survey) -> Result<Planner> {
+        let refuse = |text: String| Err(Error::Failed { status: 2, text });
+        let (layers, gib) = (survey.layers.len() as u32, survey.memory_gib);
+        if let Some(stages) = survey.stages.filter(|stages| !(1..=layers).contains(stages)) {
+            return refuse(format!("stages={stages}: from 1 to the {layers} layers"));
+        }
+        if !(0.1..=86_400.0).contains(&survey.interval_s) {
+            return refuse(format!("interval={}: from 0.1 to 86400 seconds", survey.interval_s));
+        }
         let mut planner = Planner {
-            table,
-            interval_s,
+            wire: None,
+            table: survey.table(Wire::ASSUMED).map_err(told)?,
+            dollars: Dollars::default(),
             reckoned: BTreeMap::new(),
             measured: BTreeMap::new(),
-            reach: 0,
+            reach: layers.clamp(8, 64).max(survey.stages.unwrap_or(0)),
             pause_ms: FIRST_PAUSE_MS,
             intervals: Vec::new(),
+            survey,
         };
-        planner.reach_to(planner.table.layers.len().clamp(8, 64) as u32)?;
-        if planner.reckoned.is_empty() {
-            let layer = planner.table.layers.iter().max_by(|a, b| a.parameters.total_cmp(&b.parameters));
-            let name = layer.map_or("", |layer| &layer.name);
-            return Err(Error::Failed {
-                status: 2,
-                text: format!(
-                    "the network does not fit: its largest layer, {name}, needs a machine with more than {:.1} GiB; cut it into several",
-                    planner.table.memory_gib
-                ),
-            });
+        planner.reckon()?;
+        if !planner.reckoned.is_empty() {
+            return Ok(planner);
         }
-        Ok(planner)
-    }
-
-    /// The table of layers that it was made of.
-    pub fn table(&self) -> &LayerTable {
-        &self.table
+        let layer = planner.table.layers.iter().max_by(|a, b| a.parameters.total_cmp(&b.parameters));
+        let name = layer.map_or("", |layer| &layer.name);
+        refuse(match planner.survey.stages {
+            Some(stages) => format!(
+                "stages={stages}: one of them needs more than {gib:.1} GiB; give more, or leave it out"
+            ),
+            None => format!(
+                "the network does not fit: its largest layer, {name}, needs a machine with more than {gib:.1} GiB; cut it into several"
+            ),
+        })
     }
 
     /// Knows layouts of that many machines.
     fn reach_to(&mut self, machines: u32) -> Result<()> {
-        if machines <= self.reach {
+        if machines.min(MOST_MACHINES) <= self.reach {
             return Ok(());
         }
-        self.reach = machines.next_power_of_two();
+        self.reach = machines.min(MOST_MACHINES).next_power_of_two();
+        self.reckon()
+    }
+
+    /// Works out how fast layouts should be: an iteration of the table, and then the whole gradient goes to whoever keeps the network.
+    fn reckon(&mut self) -> Result<()> {
+        let (survey, wire) = (&self.survey, self.wire.unwrap_or(Wire::ASSUMED));
+        self.table = survey.table(wire).map_err(told)?;
+        let kept_ms = wire.ms(4.0 * survey.parameters());
         let entries = profile(&self.table, &Settings::default(), self.reach).map_err(told)?;
-        let rate = |entry: &dunlin_spot::pipeline::Entry| entry.samples_per_second(self.table.global_batch);
-        self.reckoned =
-            entries.iter().map(|entry| (entry.layout, rate(entry))).filter(|(_, rate)| *rate > 0.0).collect();
+        let allowed = entries.into_iter().filter(|Entry { layout, .. }| {
+            layout.pipelines <= survey.lanes && survey.stages.is_none_or(|stages| stages == layout.stages)
+        });
+        let rate = |entry: Entry| {
+            Some((entry.layout, 1e3 * f64::from(survey.batch) / (entry.iteration_ms? + kept_ms)))
+        };
+        self.reckoned = allowed.filter_map(rate).collect();
         Ok(())
     }
 
-    /// An interval is over.
-    pub fn see(&mut self, interval: Interval) {
-        self.intervals.push(interval);
-    }
-
-    /// How fast a layout was, and how long changes take.
-    pub fn measure(&mut self, layout: Layout, samples_per_second: f64, pause_seconds: f64) {
-        self.measured.insert(layout, samples_per_second);
-        self.pause_ms = 1e3 * pause_seconds;
+    /// Learns from what has happened. It learns from nothing else.
+    ///
+    /// # Errors
+    /// A wire that cannot be reckoned with.
+    pub fn hear(&mut self, event: &Event) -> Result<()> {
+        match *event {
+            Event::Seen { before, added, removed } => {
+                self.intervals.push(Interval { before, added, removed })
+            }
+            Event::Measured { ref layout, samples_per_second, pause_seconds } => {
+                self.measured.extend(Layout::parse(layout).map(|layout| (layout, samples_per_second)));
+                self.pause_ms = 1e3 * pause_seconds;
+            }
+            Event::Asked { machines, .. } => self.reach_to(machines)?,
+            Event::Priced { spot, on_demand } => self.dollars = Dollars { spot, on_demand },
+            Event::Wired { wire, .. }
+                if self.wire.is_none_or(|known| wire.bytes_per_second < known.bytes_per_second) =>
+            {
+                self.wire = Some(wire);
+                self.reckon()?;
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Samples a second of every layout: as measured, or else as reckoned and then corrected by how far that was from what was measured.
@@ -139,10 +179,12 @@ impl Planner {
             "groups": {"kind": "by-machine", "add_ms": 0.0, "remove_ms": 0.0}, "build_ms": {"1": 0.0},
             "save_and_load_ms": 14_000.0,
         });
+        let network = [0.0, 1e9].map(|bytes| (bytes, 1e3 * self.table.network.time_ms(bytes)));
         let profile = json!({
-            "name": self.table.model, "source": "measured by the run itself", "global_batch": self.table.global_batch,
+            "name": self.table.model, "source": "measured by the run itself", "global_batch": self.survey.batch,
             "micro_batch": self.table.micro_batch, "layers": layers, "throughput": throughput, "costs": costs,
-            "bytes_per_parameter": self.table.bytes_per_parameter,
+            "bytes_per_parameter": self.table.bytes_per_parameter, "network": network,
+            "dollars_per_hour": {"spot": self.dollars.spot, "on_demand": self.dollars.on_demand},
         });
         serde_json::to_string_pretty(&profile).unwrap_or_default()
     }
@@ -159,11 +201,12 @@ impl Planner {
         if less.machines() > 0 && self.reckoned.contains_key(&less) { less } else { self.best(machines) }
     }
 
-    /// The layout for the time to come on `machines` machines, after `from`, and why.
+    /// The layout for the time to come on `machines` machines, after `from`, and why: the one that trains most or, with a `goal`, the
+    /// cheapest that is likely to reach it.
     ///
     /// # Errors
     /// Those of a table that cannot be reckoned with.
-    pub fn decide(&mut self, machines: u32, from: Layout) -> Result<(Layout, String)> {
+    pub fn decide(&mut self, machines: u32, from: Layout, goal: Option<&Goal>) -> Result<(Layout, String)> {
         self.reach_to(machines)?;
         let profile = Profile::parse(&self.profile(), "of this run").map_err(told)?;
         if profile.fewest_machines() > machines {
@@ -175,81 +218,52 @@ impl Planner {
         let settings =
             Forecast { lowest: profile.fewest_machines(), history: Some(12), ..Forecast::default() };
         let forecaster = best_forecaster(seen, &settings).map_err(told)?;
-        let mut decider = Chances::new(forecaster, &costs, self.interval_s, Notice::None);
-        seen.iter().for_each(|interval| decider.observe(*interval));
-        let decision =
-            decider.decide(Standing { layout: from, owed_ms: 0.0 }, Sight { machines, certain: &[] });
-        // Without a notice a plan may want machines that are still to come.
-        let layout = if decision.layout.machines() <= machines {
-            decision.layout
-        } else {
-            self.shrunk(decision.layout, machines)
-        };
-        Ok((layout, decision.why))
-    }
-
-    /// The chance to train so many samples within so many seconds on `machines` machines that come and go as they did, and how many more that stay
-    /// would make it likely: 0 if none need be, nothing if no number does.
-    pub fn due(&mut self, machines: u32, samples: f64, seconds: f64) -> (f64, Option<u32>) {
-        if self.reach_to(machines + MOST_MORE).is_err() {
-            return (0.0, None);
-        }
-        let mut walk = Walk::new(0, self.interval_s);
-        self.intervals.iter().for_each(|interval| walk.observe(interval.after()));
-        let (drift, intervals) = (walk.drift(machines), seconds / self.interval_s);
-        let mut uses: Vec<Use> = Vec::new();
-        let rates = self.rates();
-        for machines in 1..=self.reach {
-            let fits = rates.iter().filter(|(layout, _)| layout.machines() == machines);
-            let samples = fits.map(|(_, rate)| rate * self.interval_s).fold(0.0, f64::max);
-            if samples > uses.last().map_or(0.0, |less| less.samples) {
-                uses.push(Use { machines, samples, money: 0.0 });
+        let (standing, sight) = (Standing { layout: from, owed_ms: 0.0 }, Sight { machines, certain: &[] });
+        let decision = match goal {
+            Some(goal) => self.thrifty(forecaster, &costs.releasing(), (standing, sight), goal),
+            None => {
+                let mut decider = Chances::new(forecaster, &costs, self.survey.interval_s, Notice::None);
+                seen.iter().for_each(|interval| decider.observe(*interval));
+                decider.decide(standing, sight)
             }
-        }
-        let chance_with = |more: u32| {
-            let mean = drift.mean + f64::from(more);
-            let drift = Drift { mean, lowest: drift.lowest + more, highest: drift.highest + more, ..drift };
-            Odds::new(drift, &uses, samples, intervals).at(intervals, machines + more, samples).chance
         };
-        let chance = chance_with(0);
-        let enough = (0..=MOST_MORE).filter(|more| more.count_ones() <= 1);
-        (
-            chance,
-            enough.into_iter().find(|more| chance >= LIKELY || (*more > 0 && chance_with(*more) >= LIKELY)),
-        )
-    }
-
-    /// Whether each decision in the ledger is what this planner decides, fed with what stands above it: those of the ledger and its own.
-    ///
-    /// # Errors
-    /// As [`Planner::decide`].
-    pub fn replay(mut self, lines: &[Line]) -> Result<Vec<(String, String)>> {
-        let layout = |text: &str| Layout::parse(text).unwrap_or(Layout::IDLE);
-        let (mut pairs, mut own) = (Vec::new(), None);
-        for line in lines {
-            match &line.event {
-                Event::Seen { before, added, removed } => {
-                    self.see(Interval { before: *before, added: *added, removed: *removed });
-                }
-                Event::Measured { layout: which, samples_per_second, pause_seconds } => {
-                    self.measure(layout(which), *samples_per_second, *pause_seconds);
-                }
-                Event::Asked { machines, from } => {
-                    own = Some(self.decide(*machines, layout(from))?.0.to_string())
-                }
-                Event::Decided { to, .. } => pairs.extend(own.take().map(|own| (to.clone(), own))),
-                _ => {}
-            }
+        if decision.layout.machines() <= machines {
+            return Ok((decision.layout, decision.why));
         }
-        Ok(pairs)
+        // Without a notice a plan may want machines that are still to come. It is asked again when they do.
+        let (best, rate) = (self.best(machines), |layout| profile.samples_per_second(layout));
+        let gained_s = (rate(best) - rate(from)) / rate(best) * PAYS_WITHIN * self.survey.interval_s;
+        let then = format!("{} once more machines are there", decision.layout);
+        Ok(match from.machines() > machines || gained_s > self.pause_ms / 1e3 {
+            true => (best, format!("the fastest on {machines} machines; {then}")),
+            false => (from, format!("no change pays on {machines} machines; {then}")),
+        })
     }
 }
 
+/// Makes each decision of a ledger again, by what stands above it. Gives the lines of the decisions, each with the layout that comes out now.
+///
+/// # Errors
+/// As [`Planner::new`] and [`Planner::hear`].
+pub fn replay(lines: &[Line]) -> Result<Vec<(&Line, Layout)>> {
+    let (mut pairs, mut planner, mut own) = (Vec::new(), None, None);
+    for line in lines {
+        match (&line.event, &mut planner) {
+            (Event::Surveyed { survey }, _) => planner = Some(Planner::new(survey.clone())?),
+            (Event::Asked { machines, from, goal }, Some(planner)) => {
+                let from = Layout::parse(from).unwrap_or(Layout::IDLE);
+                own = Some(planner.decide(*machines, from, goal.as_ref()));
+            }
+            (Event::Decided { .. }, _) => pairs.extend(own.take().transpose()?.map(|(own, _)| (line, own))),
+            (event, Some(planner)) => planner.hear(event)?,
+            (_, None) => {}
+        }
+    }
+    Ok(pairs)
+}
+
 /// The forecaster that has done best on what was seen; the one that learns chances until enough was.
-fn best_forecaster(
-    seen: &[Interval],
-    settings: &Forecast,
-) -> dunlin_spot::Result<Box<dyn dunlin_spot::forecast::Forecaster>> {
+fn best_forecaster(seen: &[Interval], settings: &Forecast) -> dunlin_spot::Result<Box<dyn Forecaster>> {
     let mut best = (Kind::named("hazard")?, f64::INFINITY);
     if seen.len() >= JUDGE_FROM && seen.iter().any(|interval| !interval.is_quiet()) {
         let scoring = Scoring { first: JUDGE_FROM / 3, horizon: 6, stride: 3 };
@@ -261,105 +275,4 @@ fn best_forecaster(
         }
     }
     best.0.make(settings)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::lead::Choose;
-    use dunlin_spot::pipeline::{Layer, Network};
-    use std::sync::mpsc::channel;
-
-    fn table(layers: usize, memory_gib: f64) -> LayerTable {
-        let layer = |at| Layer {
-            name: format!("layer {at}"),
-            forward_ms: 10.0,
-            backward_ms: 20.0,
-            optimizer_ms: 0.1,
-            activation_mib: 4.0,
-            parameters: 1e6,
-        };
-        LayerTable {
-            model: "test".into(),
-            global_batch: 64,
-            micro_batch: 8,
-            sequence: 1,
-            hidden: 1000,
-            memory_gib,
-            bytes_per_parameter: 12.0,
-            tied_embedding: false,
-            all_reduce_gbit: 10.0,
-            network: Network::ten_gigabit(),
-            layers: (0..layers).map(layer).collect(),
-        }
-    }
-
-    /// What an adviser says while machines come and go, every step taking a second.
-    fn run(machines: &[u32]) -> (Vec<Layout>, Vec<Event>) {
-        let mut adviser = Adviser::new(Planner::new(table(6, 8.0), 60.0).unwrap(), vec![12e6; 6]);
-        let (mut layout, mut layouts, mut events) = (Layout::IDLE, Vec::new(), Vec::new());
-        for (second, machines) in machines.iter().enumerate() {
-            let now = second as f64;
-            layout = adviser.choose(*machines, layout, now).0;
-            while let Some(thinking) = adviser.thinking.take() {
-                // In a run the answer comes some steps later.
-                let answer = thinking.recv().unwrap();
-                let (sender, receiver) = channel();
-                sender.send(answer).unwrap();
-                adviser.thinking = Some(receiver);
-                adviser.think(*machines, layout);
-            }
-            adviser.measure(layout, 64, 1.0);
-            layouts.push(layout);
-            events.extend(adviser.events());
-        }
-        (layouts, events)
-    }
-
-    #[test]
-    fn a_loss_is_answered_at_once_and_the_ledger_shows_why() {
-        let machines: Vec<u32> = (0..600).map(|second| [4, 4, 3, 5, 5][second / 120]).collect();
-        let (layouts, events) = run(&machines);
-        for (layout, machines) in layouts.iter().zip(&machines) {
-            assert!((1..=*machines).contains(&layout.machines()), "{layout} on {machines}");
-        }
-        assert!(layouts[599].machines() >= 4, "who comes is made use of: {}", layouts[599]);
-        let seen = events.iter().filter(|event| matches!(event, Event::Seen { .. })).count();
-        assert_eq!(seen, 9);
-        let lines: Vec<Line> = events.into_iter().map(|event| Line { at: 0.0, event }).collect();
-        let pairs = Planner::new(table(6, 8.0), 60.0).unwrap().replay(&lines).unwrap();
-        assert!(pairs.len() >= 9, "{pairs:?}");
-        assert!(pairs.iter().all(|(told, own)| told == own), "{pairs:?}");
-    }
-
-    #[test]
-    fn a_deadline_tells_how_many_machines_are_missing() {
-        let mut planner = Planner::new(table(6, 8.0), 60.0).unwrap();
-        (0..900).for_each(|_| planner.see(Interval { before: 4, added: 0, removed: 0 }));
-        let rates = planner.rates();
-        let hour = |machines| 3600.0 * rates[&planner.best(machines)];
-        let (four, eight) = (hour(4), hour(8));
-        assert_eq!(planner.clone().due(4, 0.7 * four, 3600.0).1, Some(0));
-        let (chance, more) = planner.clone().due(4, 0.5 * (four + eight), 3600.0);
-        assert!(chance < 0.5 && more.is_some_and(|more| (1..=8).contains(&more)), "{chance} {more:?}");
-        assert_eq!(planner.due(4, 1e3 * eight, 3600.0), (0.0, None));
-    }
-
-    #[test]
-    fn a_layer_that_no_machine_can_hold_is_named() {
-        let mut large = table(3, 1.0);
-        large.layers[1].parameters = 1e9;
-        let error = Planner::new(large, 60.0).unwrap_err().to_string();
-        assert!(error.contains("layer 1") && error.contains("1.0 GiB"), "{error}");
-    }
-
-    #[test]
-    fn stages_that_do_not_fit_otherwise_compute_twice() {
-        let mut tight = table(4, 0.06);
-        tight.layers.iter_mut().for_each(|layer| (layer.activation_mib, layer.parameters) = (20.0, 1e5));
-        let adviser = Adviser::new(Planner::new(tight, 60.0).unwrap(), vec![1.0; 4]);
-        let stages = adviser.cut(2);
-        assert_eq!(stages.iter().map(|(layers, _)| layers.len()).sum::<usize>(), 4);
-        assert!(stages[0].1, "{stages:?}");
-    }
 }

@@ -2,8 +2,9 @@
 
 mod toy;
 
+use crate::choose::{Choose, Situation};
 use crate::home::Home;
-use crate::lead::{Choose, Lead};
+use crate::lead::Lead;
 use crate::ledger::Event;
 use crate::network::{Course, Network, part};
 use crate::order;
@@ -19,11 +20,16 @@ use toy::{LAYERS, Toy};
 
 const HOME: &str = "home";
 
-/// The most machines in the deepest pipelines that fit, or what a seed says.
-struct Any(Stream, Vec<f64>);
+/// The most machines in the deepest pipelines that fit, or what a seed says; and a machine that is shunned.
+struct Any(Stream, Option<u64>);
 
 impl Choose for Any {
-    fn choose(&mut self, machines: u32, current: Layout, _: f64) -> (Layout, String) {
+    fn choose(&mut self, situation: &Situation) -> (Layout, String) {
+        let (machines, current) = (situation.there.len() as u32, situation.layout);
+        self.1 = situation.there.keys().copied().nth(self.0.below(16));
+        if self.0.below(40) == 0 {
+            return (Layout::IDLE, "they are too dear".into());
+        }
         let stays = current.machines() <= machines && !current.is_idle();
         if stays && self.0.below(8) > 0 {
             return (current, "it stays".into());
@@ -38,8 +44,12 @@ impl Choose for Any {
         (0..stages).map(|at| (stage(at).start as u32..stage(at).end as u32, at % 2 == 1)).collect()
     }
 
-    fn bytes(&self) -> &[f64] {
-        &self.1
+    fn shuns(&self, worker: u64) -> bool {
+        self.1 == Some(worker)
+    }
+
+    fn bytes(&self, _: u32) -> f64 {
+        1.0
     }
 }
 
@@ -67,7 +77,7 @@ fn begin(course: &Course, seed: u64, wanted: Option<usize>, saved: &Saved, born:
     for (layer, state) in saved.2.iter().enumerate() {
         keeper.restore(layer as u32, state).unwrap();
     }
-    let choose = Box::new(Any(stream(seed, "layouts", &[born]), vec![1.0; LAYERS as usize]));
+    let choose = Box::new(Any(stream(seed, "layouts", &[born]), None));
     let lead = Lead::new((course.clone(), 7), choose, wanted, (born, saved.0), 0.0);
     let worker =
         Worker::new((HOME.into(), HOME.into()), Machine::default(), 0..LAYERS, (saved.0, saved.1.clone()));

@@ -77,6 +77,9 @@ pub(crate) enum Word {
         course: Course,
         run: u64,
     },
+    /// Lead to worker, and back at once: to see how long that takes. Body of the first: any bytes.
+    Sound,
+    Echo,
     /// Lead to all: `steps` steps count. Fetch these layers from those that have them. Body: what is to be known of the last gradient.
     Layout {
         view: u64,
@@ -161,6 +164,7 @@ impl Word {
         matches!(
             self,
             Word::Here { .. }
+                | Word::Echo
                 | Word::Ready { .. }
                 | Word::Done { .. }
                 | Word::Leaving { .. }

@@ -12,7 +12,8 @@ use std::sync::Arc;
 /// One of the machines of a run.
 pub(crate) struct Worker {
     name: String,
-    lead: String,
+    /// Where whoever leads is written to.
+    pub(crate) lead: String,
     machine: Machine,
     passes: Option<Passes>,
     /// Tells runs apart.
@@ -187,6 +188,7 @@ impl Worker {
         }
         match word {
             Word::Welcome { course, run } => (self.passes, self.run) = (Some(Passes::new(course)), run),
+            Word::Sound => self.tell_lead(Word::Echo, Arc::default()),
             Word::Layout { view, steps, role, fetch } if view > self.view => {
                 self.lay_out(network, (view, steps), role, fetch, body)?;
             }

@@ -4,10 +4,10 @@ use crate::errors::raise;
 use dunlin::Error;
 use dunlin::comm::{self, Buffer, Hosts};
 use dunlin_pipeline::ledger::Event;
+use dunlin_pipeline::survey::{Survey, Timed};
 use dunlin_pipeline::{Course, Gradient, Machine, Network, Pass, Passed, Planner, Setup, Watch, Wish};
-use dunlin_spot::pipeline::{Layer, LayerTable, Network as Wires};
 use numpy::{PyArray1, PyReadonlyArray1};
-use pyo3::exceptions::PyValueError;
+use pyo3::exceptions::{PySystemExit, PyValueError};
 use pyo3::prelude::*;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -135,7 +135,7 @@ struct Watcher(Py<PyAny>);
 
 impl Watch for Watcher {
     fn tell(&mut self, event: &Event) {
-        let text = serde_json::to_string(event).unwrap_or_default();
+        let text = event.told().to_string();
         pyo3::Python::attach(|py| {
             if let Err(error) = self.0.bind(py).call_method1("tell", (text,)) {
                 error.write_unraisable(py, None);
@@ -166,7 +166,15 @@ fn run<T: Send>(
     let mut network = Python { object: network, watch, raised: None };
     let mut watcher = Watcher(network.watch.clone_ref(py));
     let outcome = py.detach(|| work(&mut network, &mut watcher));
-    outcome.map_err(|error| network.raised.take().unwrap_or_else(|| raise(Error::from(error))))
+    outcome.map_err(|error| match network.raised.take() {
+        Some(raised) => raised,
+        // By this status `dunlin spot run` knows that another lead can go on from what was saved.
+        None if error.status() == comm::Lost::GONE => {
+            watcher.tell(&Event::Remark { text: error.to_string() });
+            PySystemExit::new_err(comm::Lost::GONE)
+        }
+        None => raise(Error::from(error)),
+    })
 }
 
 /// Where all meet: address, token, and whether connections beyond this host may be in the clear.
@@ -179,15 +187,16 @@ fn hosts((address, token, insecure): Place) -> Hosts {
 /// Name, milliseconds forth and back for a lane, MiB that are kept between, parameters, bytes of the state.
 type Measured = (String, f64, f64, f64, f64, f64);
 
-/// Leads a run; alone without a `place`. Gives the steps that were done, and those that were to be.
+/// Leads a run; alone without a `place`. Gives the steps that were done, unless another has ended it, and those that were to be.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "Python calls it by name")]
-#[pyo3(signature = (network, watch, *, place, wanted, samples, batch, lanes, epochs, steps, seed, data, layers, hidden, memory_gib, name, interval, save_every, out, deadline))]
+#[pyo3(signature = (network, watch, *, place, host, wanted, samples, batch, lanes, epochs, steps, seed, data, layers, hidden, memory_gib, name, stages, interval, save_every, out, terms))]
 pub(crate) fn spot_lead(
     py: pyo3::Python,
     network: Py<PyAny>,
     watch: Py<PyAny>,
     place: Option<Place>,
+    host: String,
     wanted: usize,
     samples: u32,
     batch: u32,
@@ -200,11 +209,12 @@ pub(crate) fn spot_lead(
     hidden: u32,
     memory_gib: f64,
     name: String,
+    stages: Option<u32>,
     interval: f64,
     save_every: f64,
     out: Option<PathBuf>,
-    deadline: Option<f64>,
-) -> PyResult<(u64, u64)> {
+    terms: &str,
+) -> PyResult<(Option<u64>, u64)> {
     if samples == 0 || batch == 0 || lanes == 0 || layers.is_empty() {
         return Err(PyValueError::new_err("samples, batch, lanes and layers are at least 1"));
     }
@@ -212,42 +222,37 @@ pub(crate) fn spot_lead(
         let text = format!("interval={interval}, save_every={save_every}: at least 0.1 and 0 seconds");
         return Err(PyValueError::new_err(text));
     }
-    let bytes: Vec<f64> = layers.iter().map(|layer| layer.5).collect();
-    let parameters: f64 = layers.iter().map(|layer| layer.4).sum();
-    let table = LayerTable {
-        model: name,
-        global_batch: batch.min(samples),
-        micro_batch: batch.min(samples).div_ceil(lanes),
-        sequence: 1,
-        hidden: hidden.max(1),
-        memory_gib,
-        bytes_per_parameter: bytes.iter().sum::<f64>() / parameters.max(1.0),
-        tied_embedding: false,
-        all_reduce_gbit: 10.0,
-        network: Wires::ten_gigabit(),
-        layers: layers
-            .into_iter()
-            .map(|(name, forward_ms, backward_ms, activation_mib, parameters, _)| Layer {
-                name,
-                forward_ms,
-                backward_ms,
-                optimizer_ms: 0.0,
-                activation_mib,
-                parameters,
-            })
-            .collect(),
+    let terms = serde_json::from_str(terms)
+        .map_err(|error| PyValueError::new_err(format!("DUNLIN_SPOT_TERMS: {error}")))?;
+    let mut course = Course { samples, batch, lanes, steps: 0, seed, layers: layers.len() as u32, data };
+    let timed = |(name, forward_ms, backward_ms, activation_mib, parameters, bytes)| Timed {
+        name,
+        forward_ms,
+        backward_ms,
+        activation_mib,
+        parameters,
+        bytes,
     };
-    let mut course = Course { samples, batch, lanes, steps: 0, seed, layers: bytes.len() as u32, data };
+    let survey = Survey {
+        name,
+        batch: batch.min(samples),
+        lanes: course.lanes_of(0),
+        hidden,
+        memory_gib,
+        interval_s: interval,
+        stages,
+        layers: layers.into_iter().map(timed).collect(),
+    };
     course.steps = steps.unwrap_or(epochs * course.steps_per_epoch());
     let wanted_steps = course.steps;
-    let setup = Setup { hosts: place.map(hosts), wanted, course, out, save_every, deadline };
+    let setup = Setup { hosts: place.map(hosts), host, wanted, course, out, save_every, terms };
     run(py, (network, watch), move |network, watch| {
-        let done = dunlin_pipeline::lead(&setup, Planner::new(table, interval)?, bytes, network, watch)?;
+        let done = dunlin_pipeline::lead(&setup, Planner::new(survey)?, network, watch)?;
         Ok((done, wanted_steps))
     })
 }
 
-/// Works in the run that is led at `place`, until that is over or this machine may go. Gives the exit status.
+/// Works in the run that is led at `place` or where `watch.lead()` says, until that is over or this machine may go. Gives the exit status.
 #[pyfunction]
 pub(crate) fn spot_work(
     py: pyo3::Python,
@@ -259,7 +264,11 @@ pub(crate) fn spot_work(
 ) -> PyResult<u8> {
     let (host, zone, stays) = machine;
     let machine = Machine { host, zone, stays };
+    let asked = watch.clone_ref(py);
+    let chair =
+        move |_: &str| pyo3::Python::attach(|py| asked.bind(py).call_method0("lead").ok()?.extract().ok());
+    let hosts = Hosts { chair: Some(Arc::new(chair)), ..hosts(place) };
     run(py, (network, watch), move |network, watch| {
-        dunlin_pipeline::work(&hosts(place), (machine, data), network, watch)
+        dunlin_pipeline::work(&hosts, (machine, data), network, watch)
     })
 }

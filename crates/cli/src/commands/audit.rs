@@ -4,9 +4,11 @@ mod text;
 
 use crate::commands::show::books::Books;
 use crate::commands::spot::{read_prices, read_profile, told};
-use crate::console::{note, out};
+use crate::console::{note, out, plural};
 use dunlin::{Error, Result};
 use dunlin_pipeline::audit::{Bill, Instead, Proof};
+use dunlin_pipeline::ledger::Event;
+use dunlin_pipeline::{planner, terms};
 use dunlin_spot::profile::{Dollars, Profile};
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -21,9 +23,12 @@ Exit code 0 if the steps that count had every sample once an epoch, 1 if not, or
 pub(crate) struct Audit {
     /// The run folder, of a run that has ended or goes on
     run: PathBuf,
-    /// Prices over time: CSV with columns seconds (or date), zone, dollars_per_hour; - for standard input [default: those of the profile]
+    /// Prices over time: CSV with columns seconds (or date), zone, dollars_per_hour; - for standard input [default: those that the run was given, or those of the profile]
     #[arg(long, value_name = "FILE")]
     prices: Option<String>,
+    /// Make every decision of the planner again from the ledger; exit code 1 if one comes out otherwise
+    #[arg(long)]
+    replay: bool,
     /// Print one JSON object: also every machine, step, layout and decision, with its reason
     #[arg(long)]
     json: bool,
@@ -58,12 +63,32 @@ impl Audit {
                 "{}: the ledger does not prove that every sample was trained on once: {fault}",
                 self.run.display()
             ))),
+            _ if self.replay => self.decide_again(&books),
             _ => Ok(()),
         }
     }
 
+    fn decide_again(&self, books: &Books) -> Result<()> {
+        let pairs = planner::replay(&books.lines)?;
+        for (line, own) in &pairs {
+            if let Event::Decided { to, .. } = &line.event
+                && *to != own.to_string()
+            {
+                let (run, at) = (self.run.display(), line.at - books.audit.began);
+                return Err(Error::Damaged(format!(
+                    "{run}: after {at:.0} s the ledger has a decision for {to}; from what stands above it, this version decides for {own}"
+                )));
+            }
+        }
+        let all = plural(books.audit.decisions.len(), "decision");
+        note(&format!("dunlin: {} of {all} made again, with the same result", pairs.len()));
+        Ok(())
+    }
+
     fn compare(&self, books: &Books) -> Result<Compared> {
-        let series = self.prices.as_deref().map(read_prices).transpose()?;
+        let kept = self.run.join(terms::PRICES);
+        let prices = self.prices.as_deref().or(kept.to_str().filter(|_| kept.exists()));
+        let series = prices.map(read_prices).transpose()?.map(|series| series.begun_at(books.audit.began));
         let mut compared = Compared::default();
         let audit = &books.audit;
         let profile = match self.profile() {
@@ -83,7 +108,14 @@ impl Audit {
                 .notes
                 .push("machines that stay have no price without a profile: they count as free".into());
         }
-        let bill = audit.bill(dollars, series.as_ref()).map_err(told)?;
+        let bill = match audit.bill(dollars, series.as_ref()) {
+            // Prices that nobody has asked for here do not keep anybody from the proof.
+            Err(error) if self.prices.is_none() => {
+                compared.notes.push(format!("no bill: {error}"));
+                return Ok(compared);
+            }
+            bill => bill.map_err(told)?,
+        };
         compared.bill = Some(bill);
         // Commands with books of their own have no samples here that could be compared.
         if let (Some(profile), Some(_)) = (profile, &audit.plan) {

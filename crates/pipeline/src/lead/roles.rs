@@ -9,22 +9,26 @@ use dunlin_spot::Layout;
 use std::collections::BTreeMap;
 
 impl Lead {
-    /// The role of each that has one: those for which the fewest bytes have to move.
+    /// True if one has a role that is leaving, or is shunned while another could have it.
+    pub(super) fn is_miscast(&self) -> bool {
+        let has_spare = self.able().any(|(id, one)| one.role.is_none() && !self.choose.shuns(*id));
+        let mut cast = self.members.iter().filter(|(id, one)| **id != KEEPER && one.role.is_some());
+        cast.any(|(id, one)| one.is_leaving || (has_spare && self.choose.shuns(*id)))
+    }
+
+    /// The role of each that has one: of those that are not shunned, those for which the fewest bytes have to move.
     pub(super) fn roles(&self, able: &[u64], layout: Layout) -> BTreeMap<u64, Role> {
         let name = |id: &u64| self.members.get(id).map(|member| member.name.clone()).unwrap_or_default();
         let (stages, pipelines) = (self.choose.cut(layout.stages), layout.pipelines as usize);
         let slots = (0..layout.machines() as usize).map(|slot| (slot / pipelines, slot % pipelines));
         let slots: Vec<(usize, usize)> = slots.collect();
-        let bytes = self.choose.bytes();
+        let bytes = |layer: u32| self.choose.bytes(layer);
+        let more_than_all = 1.0 + (0..self.course.layers).map(bytes).sum::<f64>() * pipelines as f64;
         let missing = |id: &u64, stage: usize| -> f64 {
             let has = self.members.get(id).map(|member| &member.layers);
             let lacks = |layer: &u32| has.is_none_or(|has| !has.contains(layer));
-            stages[stage]
-                .0
-                .clone()
-                .filter(lacks)
-                .map(|layer| bytes.get(layer as usize).copied().unwrap_or(1.0))
-                .sum()
+            let toll = if self.choose.shuns(*id) { more_than_all } else { 0.0 };
+            toll + stages[stage].0.clone().filter(lacks).map(bytes).sum::<f64>()
         };
         let cost: Vec<Vec<f64>> =
             slots.iter().map(|(stage, _)| able.iter().map(|id| missing(id, *stage)).collect()).collect();
@@ -86,8 +90,7 @@ impl Lead {
                     self.steps
                 )));
             };
-            *given.entry(*from).or_default() +=
-                self.choose.bytes().get(layer as usize).copied().unwrap_or(0.0);
+            *given.entry(*from).or_default() += self.choose.bytes(layer);
             sources.entry(*id).or_default().push((layer, holder.name.clone()));
         }
         Ok(sources)

@@ -120,41 +120,7 @@ fn told(books: &Books, event: &Event) -> Option<String> {
         Some(machine) => format!("machine {worker} ({})", machine.host),
         None => format!("machine {worker}"),
     };
-    Some(match event {
-        Event::Step { .. } | Event::Seen { .. } | Event::Measured { .. } | Event::Asked { .. } => {
-            return None;
-        }
-        Event::Begun { step, .. } => format!("training begins with step {step}"),
-        Event::Came { worker, zone, stays, .. } => {
-            let zone = zone.as_ref().map_or(String::new(), |zone| format!(", {zone}"));
-            format!("{} comes{zone}{}", name(worker), if *stays { ", and stays" } else { "" })
-        }
-        Event::Noticed { worker, within } => {
-            let within = within.map_or(String::new(), |seconds| format!(" in {seconds:.0} s"));
-            format!("{} will be taken away{within}", name(worker))
-        }
-        Event::Gone { worker, handed_over, why } => {
-            let handed_over = if *handed_over { "; it had handed over what it had" } else { "" };
-            format!("{} is gone: {why}{handed_over}", name(worker))
-        }
-        Event::Layout { step, pipelines, stages, why, .. } => {
-            format!("layout {} from step {step} on: {why}", dunlin_spot::Layout::new(*pipelines, *stages))
-        }
-        Event::Decided { from, to, why, .. } if from == to => format!("the planner stays with {to}: {why}"),
-        Event::Decided { from, to, why, .. } => format!("the planner wants {to} instead of {from}: {why}"),
-        Event::Due { seconds, chance, more } => {
-            let more = match more {
-                Some(0) => String::new(),
-                Some(more) => format!("; {more} more machines that stay would make it likely"),
-                None => "; more machines would not make it likely".into(),
-            };
-            format!("done in {:.1} h with a chance of {:.0} %{more}", seconds / 3600.0, 100.0 * chance)
-        }
-        Event::Saved { step, seconds } => format!("saved after {step} steps, in {seconds:.1} s"),
-        Event::Remark { text } => text.clone(),
-        Event::Ended { step: 0, reason } => format!("ended: {reason}"),
-        Event::Ended { step, reason } => format!("ended after {step} steps: {reason}"),
-    })
+    event.words(name)
 }
 
 /// The page of a run that has no other record.

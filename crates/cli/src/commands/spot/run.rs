@@ -5,16 +5,22 @@
 
 mod chaos;
 mod crew;
+mod election;
 mod news;
+mod orders;
 
 use super::told;
+use crate::cluster::PORT;
 use crate::commands::run::find_port;
 use crate::console::{note, plural};
+use crate::coordinator::Coordinator;
 use crate::notice::{Heard, Listener, Source};
 use chaos::Chaos;
 use crew::{Crew, Ended};
+use dunlin::comm::Hosts;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
+use election::Election;
 use news::News;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::flag;
@@ -28,6 +34,8 @@ use std::time::Duration;
   dunlin spot run -- python train.py                                    (train.py calls dunlin.spot.train)
   dunlin spot run --listen 10.0.0.1:7000 --token-file secret -- python train.py
   dunlin spot run --join 10.0.0.1:7000 --token-file secret --notice aws -- python train.py      (on each other machine)
+  dunlin spot run --coordinator etcd://db:2379/gpt --token-file secret -- python train.py       (on all machines: any may lead)
+  dunlin spot run --deadline 6h --price-file prices.csv --on-demand 8 --on-event ./rent.sh -- python train.py
   dunlin spot run --workers 6 --chaos sample:p3@10 -- python train.py       (rehearse: real processes, killed as in a recorded trace)
   dunlin spot run --workers 4 -- train lda --train docs.txt --out run")]
 pub(crate) struct Run {
@@ -40,6 +48,9 @@ pub(crate) struct Run {
     /// Lead at this address, where others can join [default: this machine alone]
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<String>,
+    /// Let etcd say which machine leads, and which next when that is gone: etcd://HOST:PORT/NAME, the same on all machines
+    #[arg(long, value_name = "URL", conflicts_with = "join")]
+    coordinator: Option<String>,
     /// A file with a secret that all machines of the run share, of 16 characters or more
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
@@ -55,7 +66,17 @@ pub(crate) struct Run {
     /// When the run is to be done, such as 90m, 6h or 2d from now. It says how likely that is, and how many more machines that stay it would take
     #[arg(long, value_name = "TIME", value_parser = seconds_of)]
     deadline: Option<f64>,
-    /// Where this machine is rented, for the books
+    /// Meet the deadline for the least money, and say which machines to switch off and on. CSV with columns seconds (or date), zone,
+    /// dollars_per_hour; rows may be added while it runs
+    #[arg(long, alias = "prices", value_name = "FILE", requires = "deadline")]
+    price_file: Option<String>,
+    /// With --price-file: up to how many machines that stay it may ask for
+    #[arg(long, value_name = "N", default_value_t = 0, requires = "price_file", value_parser = clap::value_parser!(u32).range(..=512))]
+    on_demand: u32,
+    /// With --price-file: dollars an hour for a machine that stays [default: three times the dearest price at the start]
+    #[arg(long, value_name = "DOLLARS", requires = "price_file")]
+    on_demand_price: Option<f64>,
+    /// Where this machine is rented, for its price
     #[arg(long)]
     zone: Option<String>,
     /// This machine is not taken away, and has the price of such machines
@@ -109,16 +130,38 @@ impl Run {
             flag::register(signal, heard.clone()).map_err(Error::io("listening for signals"))?;
         }
         let listener = self.notice.as_ref().map(Listener::start).transpose()?;
-        let news = News::new(self.on_event.clone())?;
+        let mut news = News::new(self.on_event.clone())?;
         let wanted = chaos.as_ref().map_or(workers, |chaos| chaos.wanted(0.0));
-        let mut crew = Crew::new(self, (wanted, workers), &news)?;
+        let place = self.place()?;
+        let mut crew = Crew::new(self, place.clone(), (wanted, workers), &news)?;
+        let mut election =
+            self.coordinator()?.map(|coordinator| Election::start(&coordinator, &place, news.chair()));
         let clock = Clock::start();
         let now = || clock.now().seconds();
         crew.fill(wanted)?;
         // When the processes were asked to hand over, and whether to end.
         let (mut noticed, mut is_asked) = (None::<f64>, false);
         loop {
-            if (asked.swap(false, Ordering::Relaxed) || told.swap(false, Ordering::Relaxed)) && !is_asked {
+            if let Some(election) = &mut election {
+                if asked.swap(false, Ordering::Relaxed) && noticed.is_none() {
+                    note("dunlin: leaving the run, which goes on");
+                    noticed = Some(now());
+                    crew.leave(None)?;
+                }
+                // What has changed after a notice counts only if that is withdrawn.
+                if noticed.is_none()
+                    && !is_asked
+                    && let Some((address, is_here)) = election.change()?
+                {
+                    let who = if is_here { "this" } else { "another" };
+                    news.tell("elected", &format!("{who} machine leads, at {address}"));
+                    crew.elect(is_here)?;
+                }
+            }
+            if ((election.is_none() && asked.swap(false, Ordering::Relaxed))
+                || told.swap(false, Ordering::Relaxed))
+                && !is_asked
+            {
                 is_asked = true;
                 note("dunlin: stopping after this step; what was learned is saved if there is a run folder");
                 crew.stop();
@@ -143,8 +186,7 @@ impl Run {
                 }
             }
             let ended = crew.look(now(), noticed.is_some() || is_asked)?;
-            crew.events().into_iter().for_each(|(event, text)| news.pass(event, &text));
-            news.pass_on();
+            crew.events(news.fresh())?.iter().for_each(|event| news.pass(event));
             if let Ended::Code(code) = ended {
                 return Ok(code);
             }
@@ -181,7 +223,7 @@ impl Run {
         count.ok_or_else(|| Error::Usage(format!("--workers {}: auto, or from 1 to 1000", self.workers)))
     }
 
-    /// Where all meet.
+    /// Where all meet; with a coordinator, where they do if this machine leads.
     fn place(&self) -> Result<String> {
         match self.join.as_ref().or(self.listen.as_ref()) {
             Some(address) => {
@@ -193,16 +235,17 @@ impl Run {
                 }
                 Ok(address.clone())
             }
-            None => Ok(format!("127.0.0.1:{}", find_port()?)),
+            None => match self.coordinator()? {
+                Some(coordinator) => {
+                    Ok(Hosts::facing(&format!("{}:{PORT}", coordinator.host()))?.to_string())
+                }
+                None => Ok(format!("127.0.0.1:{}", find_port()?)),
+            },
         }
     }
 
-    /// The secret that all share; empty if there is none.
-    fn token(&self) -> Result<String> {
-        let Some(file) = &self.token_file else {
-            return Ok(std::env::var("DUNLIN_TOKEN").unwrap_or_default());
-        };
-        let text = std::fs::read_to_string(file).map_err(Error::io(format!("reading {}", file.display())))?;
-        Ok(text.trim().into())
+    /// A run that is given no name there is known by its command.
+    fn coordinator(&self) -> Result<Option<Coordinator>> {
+        self.coordinator.as_deref().map(|text| Coordinator::parse(text, &self.command.join(" "))).transpose()
     }
 }

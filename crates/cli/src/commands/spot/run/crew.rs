@@ -5,19 +5,21 @@ use super::chaos::Chaos;
 use super::news::News;
 use crate::commands::run::{exit_code, tell_child};
 use crate::console::note;
-use dunlin::comm::time::{Clock, sleep, unix_time};
+use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
 use dunlin_pipeline::ledger::{Event, Ledger};
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::net::TcpStream;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-/// How often a process is started again that was killed: what takes one away each time, such as too little memory, does not go by itself.
+/// How often in a row a process is started again that was killed: what takes one away each time, such as too little memory, does not go by itself.
 const MOST: usize = 20;
+/// After so many seconds without that, counting begins anew.
+const CALM_S: f64 = 600.0;
 /// How long workers may take to end once nobody leads any more, seconds.
 const LAST_WORDS: f64 = 10.0;
 /// The exit code of a run that lost what only one machine had, or rank 0.
@@ -46,6 +48,12 @@ pub(super) struct Crew {
     /// Trains rows and not a network: the first worker leads.
     is_classical: bool,
     leads: bool,
+    /// Another machine leads when this one goes.
+    is_elective: bool,
+    /// Whoever leads here is to go once the workers have.
+    resigns: bool,
+    /// All steps are done, and the program does what comes after them.
+    has_trained: bool,
     /// Others may join.
     is_open: bool,
     /// GPUs that a worker each is given.
@@ -56,8 +64,10 @@ pub(super) struct Crew {
     workers: Vec<Worker>,
     born: u64,
     restarts: usize,
+    /// When the last of them was.
+    restarted: f64,
     ledger: Option<Ledger>,
-    events: Vec<(&'static str, String)>,
+    events: Vec<Value>,
     /// Where all meet.
     place: String,
     /// The code that the run ends with, and since when.
@@ -65,57 +75,14 @@ pub(super) struct Crew {
 }
 
 impl Crew {
-    /// Of `first` workers at the start and `most` later.
-    pub(super) fn new(run: &Run, (first, most): (usize, usize), news: &News) -> Result<Crew> {
-        let place = run.place()?;
-        let mut command = run.command.clone();
-        let is_classical = match &command[..] {
-            [first, ..] if first == "train" => true,
-            [first, second, ..] if first == "dunlin" && second == "train" => true,
-            _ => false,
-        };
-        let mut ledger = None;
-        if is_classical {
-            let Some(out) = value_of(&command, "--out") else {
-                let text = "a run on machines that come and go needs a run folder: give `train` an --out";
-                return Err(Error::Usage(text.into()));
-            };
-            command.extend(["--cluster".into(), format!("join:{place}"), "--min-workers".into(), "1".into()]);
-            if value_of(&command, "--workers").is_none() {
-                command.extend(["--workers".into(), most.to_string()]);
-            }
-            if let Some(file) = &run.token_file {
-                command.extend(["--token-file".into(), file.display().to_string()]);
-            }
-            command.extend(run.insecure.then(|| "--insecure".into()));
-            if run.join.is_none() {
-                ledger = Some(Ledger::open(out.as_ref())?);
-            }
-        }
-        let mut variables = vec![
-            ("DUNLIN_SPOT", place.clone()),
-            ("DUNLIN_SPOT_WORKERS", first.to_string()),
-            ("DUNLIN_SPOT_NOTICE", news.notice().display().to_string()),
-            ("DUNLIN_TOKEN", run.token()?),
-        ];
-        variables.extend(news.events().map(|path| ("DUNLIN_SPOT_EVENTS", path.display().to_string())));
-        let deadline = run.deadline.map(|seconds| unix_time() + seconds);
-        variables.extend(deadline.map(|deadline| ("DUNLIN_SPOT_DEADLINE", deadline.to_string())));
-        variables.extend(run.insecure.then(|| ("DUNLIN_INSECURE", "1".into())));
-        variables.extend(run.zone.clone().map(|zone| ("DUNLIN_ZONE", zone)));
-        variables.extend(run.stays.then(|| ("DUNLIN_STAYS", "1".into())));
-        // Several that use all processors each are slower than one.
-        let mut usual = vec![("OMP_NUM_THREADS", "1")];
-        // Gradients come and go in large pieces. The GNU C library would give their memory back to the system each time, and a tenth of the time
-        // would go into asking for it again.
-        usual.extend([
-            ("MALLOC_TRIM_THRESHOLD_", "4000000000"),
-            ("MALLOC_MMAP_THRESHOLD_", "33000000"),
-            ("MALLOC_TOP_PAD_", "67108864"),
-        ]);
-        let is_open = |(name, _): &(&str, &str)| std::env::var_os(name).is_none();
-        variables.extend(usual.into_iter().filter(is_open).map(|(name, value)| (name, value.into())));
-        if let Some(address) = &run.listen {
+    /// Of `first` workers at the start and `most` later, which meet at `place`.
+    pub(super) fn new(run: &Run, place: String, (first, most): (usize, usize), news: &News) -> Result<Crew> {
+        let (is_classical, is_elective) = (run.is_classical(), run.coordinator.is_some());
+        let (command, out) = is_classical.then(|| run.classical(&place, most)).transpose()?.unzip();
+        let command = command.unwrap_or_else(|| run.command.clone());
+        let variables = run.variables(&place, first, news)?;
+        let ledger = out.filter(|_| run.join.is_none()).map(|out| Ledger::open(out.as_ref())).transpose()?;
+        if let (Some(address), false) = (&run.listen, is_elective) {
             note(&format!("dunlin: others join by `dunlin spot run --join {address}` with the same command"));
         }
         let mut crew = Crew {
@@ -123,14 +90,18 @@ impl Crew {
             variables,
             notice: news.notice(),
             is_classical,
-            leads: run.join.is_none(),
-            is_open: run.listen.is_some(),
+            leads: run.join.is_none() && !is_elective,
+            is_elective,
+            resigns: false,
+            has_trained: false,
+            is_open: run.listen.is_some() || is_elective,
             gpus: gpus(),
             over: 0,
             lead: None,
             workers: Vec::new(),
             born: 0,
             restarts: 0,
+            restarted: 0.0,
             ledger,
             events: Vec::new(),
             place,
@@ -140,6 +111,18 @@ impl Crew {
             crew.lead = Some(crew.start("lead", 0)?);
         }
         Ok(crew)
+    }
+
+    /// This machine `leads` from now on, or another does.
+    pub(super) fn elect(&mut self, leads: bool) -> Result<()> {
+        // It was cut off for so long that the others have gone on without it.
+        if let Some(mut lead) = self.lead.take() {
+            let _ = lead.kill(); // it may have ended
+            lead.wait().map_err(Error::io("waiting for whoever has led"))?;
+        }
+        self.leads = leads && self.code.is_none();
+        self.lead = self.leads.then(|| self.start("lead", 0)).transpose()?;
+        Ok(())
     }
 
     /// Starts a process; workers have the GPU that belongs to their `place`.
@@ -204,22 +187,33 @@ impl Crew {
         self.over > 0 || self.code.is_some()
     }
 
-    /// What has happened to the workers of `dunlin train` since this was asked last: kind and words.
-    pub(super) fn events(&mut self) -> Vec<(&'static str, String)> {
-        std::mem::take(&mut self.events)
+    /// What the user's command is to be told, now that whoever leads has said this.
+    pub(super) fn events(&mut self, said: Vec<Value>) -> Result<Vec<Value>> {
+        if !self.is_classical {
+            self.has_trained |= said.iter().any(|event| event["reason"] == "steps");
+            return Ok(said);
+        }
+        for event in said.into_iter().filter_map(|event| serde_json::from_value::<Event>(event).ok()) {
+            if let Event::Due { .. } | Event::Remark { .. } = event {
+                note(&format!("dunlin: {}", event.words(u64::to_string).unwrap_or_default()));
+            }
+            self.write(event)?;
+        }
+        Ok(std::mem::take(&mut self.events))
     }
 
+    /// Keeps the books for `dunlin train`; whoever leads a network has its own.
     fn write(&mut self, event: Event) -> Result<()> {
-        if self.is_classical {
-            self.events.extend(match &event {
-                Event::Came { worker, .. } => Some(("came", format!("worker {worker} is there"))),
-                Event::Noticed { worker, .. } => {
-                    Some(("noticed", format!("worker {worker} will be taken away")))
-                }
-                Event::Gone { worker, why, .. } => Some(("gone", format!("worker {worker} is gone: {why}"))),
-                Event::Ended { reason, .. } => Some(("ended", reason.clone())),
-                _ => None,
-            });
+        let is_news = matches!(
+            event,
+            Event::Came { .. }
+                | Event::Noticed { .. }
+                | Event::Gone { .. }
+                | Event::Due { .. }
+                | Event::Ended { .. }
+        );
+        if self.is_classical && is_news {
+            self.events.push(event.told());
         }
         self.ledger.as_mut().map_or(Ok(()), |ledger| Ok(ledger.write(event)?))
     }
@@ -248,7 +242,14 @@ impl Crew {
     pub(super) fn leave(&mut self, within: Option<f64>) -> Result<()> {
         let notice = json!({"within": within}).to_string();
         std::fs::write(&self.notice, notice).map_err(Error::io("writing a notice"))?;
-        self.tell_all(Signal::TERM);
+        if self.has_trained {
+            return Ok(()); // the time that is left is for writing the result
+        }
+        self.resigns = self.is_elective;
+        match self.resigns {
+            true => self.workers.iter().for_each(|worker| tell_child(&worker.child, Signal::TERM)),
+            false => self.tell_all(Signal::TERM),
+        }
         Ok(())
     }
 
@@ -256,6 +257,7 @@ impl Crew {
     pub(super) fn stay(&mut self) -> Result<()> {
         std::fs::write(&self.notice, json!({"stays": true}).to_string())
             .map_err(Error::io("writing a notice"))?;
+        self.resigns = false;
         if !self.is_classical {
             self.workers.iter().for_each(|worker| tell_child(&worker.child, Signal::TERM));
         }
@@ -266,6 +268,7 @@ impl Crew {
     pub(super) fn stop(&mut self) {
         let _ = std::fs::remove_file(&self.notice); // an earlier one counts no more
         match &self.lead {
+            Some(lead) if self.is_elective => tell_child(lead, Signal::INT),
             Some(lead) => tell_child(lead, Signal::TERM),
             None => self.tell_all(Signal::TERM),
         }
@@ -281,6 +284,12 @@ impl Crew {
 
     /// Looks who has ended, and starts those again that were killed, unless all are `leaving`.
     pub(super) fn look(&mut self, now: f64, leaving: bool) -> Result<Ended> {
+        if now - self.restarted > CALM_S {
+            self.restarts = 0;
+        }
+        if self.workers.is_empty() && std::mem::take(&mut self.resigns) && !self.has_trained {
+            self.tell_all(Signal::TERM);
+        }
         if let Some(lead) = &mut self.lead
             && let Some(status) = lead.try_wait().map_err(Error::io("waiting for whoever leads"))?
         {
@@ -291,7 +300,7 @@ impl Crew {
                 && self.restarts < MOST
                 && self.code.is_none()
             {
-                self.restarts += 1;
+                (self.restarts, self.restarted) = (self.restarts + 1, now);
                 note(&format!("dunlin: whoever leads has ended with {status}; another goes on"));
                 self.lead = Some(self.start("lead", 0)?);
                 // Those that had come to the end have to begin again too.
@@ -321,10 +330,12 @@ impl Crew {
             }
             let may_go_on = !leaving && self.restarts < MOST && self.code.is_none();
             if status.signal().is_some() && may_go_on && !is_first {
-                self.restarts += 1;
+                (self.restarts, self.restarted) = (self.restarts + 1, now);
                 killed += 1;
                 note(&format!("dunlin: a worker ended with {status}; another takes its place"));
-            } else if self.lead.is_none() || self.is_classical {
+            } else if self.is_classical && !is_first {
+                failed = Some(exit_code(status)); // it may only have waited too long for a place
+            } else if self.lead.is_none() {
                 self.code.get_or_insert((exit_code(status), now));
             } else {
                 failed = Some(exit_code(status)); // whoever leads may know why, and ends it
@@ -368,14 +379,5 @@ pub(super) fn gpus() -> Vec<String> {
     match std::env::var("CUDA_VISIBLE_DEVICES") {
         Ok(list) => list.split(',').map(|gpu| gpu.trim().to_string()).filter(|gpu| !gpu.is_empty()).collect(),
         Err(_) => (0..there).map(|gpu| gpu.to_string()).collect(),
-    }
-}
-
-/// What a flag of `command` was given, as `--flag value` or `--flag=value`.
-fn value_of(command: &[String], flag: &str) -> Option<String> {
-    let at = command.iter().position(|word| word == flag || word.starts_with(&format!("{flag}=")))?;
-    match command[at].split_once('=') {
-        Some((_, value)) => Some(value.into()),
-        None => command.get(at + 1).cloned(),
     }
 }

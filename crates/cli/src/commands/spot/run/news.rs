@@ -5,27 +5,32 @@ use crate::notice::call::call;
 use dunlin::Result;
 use dunlin::passing::Passing;
 use serde_json::{Value, json};
-use std::cell::RefCell;
 use std::fs::File;
-use std::io::{BufRead, BufReader};
+use std::io::Read;
 use std::path::PathBuf;
 
 /// A folder for what the processes are told and tell.
 pub(super) struct News {
     folder: Passing,
     command: Option<String>,
-    /// What whoever leads writes down.
-    events: RefCell<Option<BufReader<File>>>,
+    /// What whoever leads writes down, and a line of it that is not whole yet.
+    events: Option<File>,
+    begun: Vec<u8>,
 }
 
 impl News {
     pub(super) fn new(command: Option<String>) -> Result<News> {
-        Ok(News { folder: Passing::new("spot")?, command, events: RefCell::default() })
+        Ok(News { folder: Passing::new("spot")?, command, events: None, begun: Vec::new() })
     }
 
-    /// Where whoever leads writes down what happens; none if nobody asks.
-    pub(super) fn events(&self) -> Option<PathBuf> {
-        self.command.as_ref().map(|_| self.folder.path().join("events"))
+    /// Where whoever leads writes down what happens.
+    pub(super) fn events(&self) -> PathBuf {
+        self.folder.path().join("events")
+    }
+
+    /// Where workers find out who leads.
+    pub(super) fn chair(&self) -> PathBuf {
+        self.folder.path().join("chair")
     }
 
     /// Where workers find out why they are to go.
@@ -36,31 +41,26 @@ impl News {
     /// Says something, and tells the command.
     pub(super) fn tell(&self, event: &str, text: &str) {
         note(&format!("dunlin: {text}"));
-        self.pass(event, text);
+        self.pass(&json!({"event": event, "text": text}));
     }
 
     /// Tells the command alone.
-    pub(super) fn pass(&self, event: &str, text: &str) {
+    pub(super) fn pass(&self, event: &Value) {
         if let Some(command) = &self.command {
-            call(command, &json!({"event": event, "text": text}));
+            call(command, event);
         }
     }
 
-    /// Tells the command what whoever leads has written down since.
-    pub(super) fn pass_on(&self) {
-        let (Some(command), Some(path)) = (&self.command, self.events()) else { return };
-        let mut events = self.events.borrow_mut();
-        if events.is_none() {
-            *events = File::open(path).ok().map(BufReader::new);
+    /// What whoever leads has written down since this was asked last.
+    pub(super) fn fresh(&mut self) -> Vec<Value> {
+        if self.events.is_none() {
+            self.events = File::open(self.events()).ok();
         }
-        let Some(reader) = events.as_mut() else { return };
-        let mut line = String::new();
-        // Each line is written at once.
-        while reader.read_line(&mut line).is_ok_and(|count| count > 0) {
-            if let Ok(event) = serde_json::from_str::<Value>(&line) {
-                call(command, &event);
-            }
-            line.clear();
+        if let Some(file) = &mut self.events {
+            let _ = file.read_to_end(&mut self.begun); // the rest is read next time
         }
+        let whole = self.begun.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
+        let lines: Vec<u8> = self.begun.drain(..whole).collect();
+        lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok()).collect()
     }
 }

@@ -1,0 +1,125 @@
+//! What whoever starts a run asks of it beside training: by when, at what prices, and whether another may lead.
+
+use crate::planner::Prices;
+use crate::word::Machine;
+use dunlin_comm::time::unix_time;
+use dunlin_comm::{Error, Result};
+use dunlin_spot::market::PriceSeries;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+
+/// The copy of the prices that a run keeps in its folder.
+pub const PRICES: &str = "ledger.prices";
+
+/// Unless it is said, a machine that stays costs so many times the dearest other at the start.
+const DEARER: f64 = 3.0;
+
+/// As `dunlin spot run` tells its processes, in JSON.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Terms {
+    /// When `dunlin spot run` was started here: seconds since 1970.
+    pub started: f64,
+    /// When the run is to be done: seconds since 1970.
+    pub deadline: Option<f64>,
+    /// A file with the prices of machines that may be taken away.
+    pub prices: Option<PathBuf>,
+    /// Up to how many machines that stay it may ask for.
+    pub on_demand: u32,
+    /// Dollars an hour for each of them.
+    pub on_demand_price: Option<f64>,
+    /// What the run is called, if any of its machines may come to lead it.
+    pub name: Option<String>,
+}
+
+/// Prices in a file, to which rows may be added while the run goes on.
+pub(crate) struct PriceFile {
+    path: PathBuf,
+    copy: Option<PathBuf>,
+    /// As it was read last, whether that could be understood or not.
+    text: Vec<u8>,
+    series: PriceSeries,
+    on_demand: f64,
+    /// When the run began, in seconds since 1970, and how long it had gone on when this process began to lead.
+    began: f64,
+    before_s: f64,
+}
+
+fn parse(text: &[u8], path: &Path, began: f64) -> Result<PriceSeries> {
+    let series = PriceSeries::read(text, &path.display().to_string());
+    Ok(series.map_err(|error| Error::Failed { status: 2, text: error.to_string() })?.begun_at(began))
+}
+
+impl PriceFile {
+    /// That of `terms`, if they name one, for the run in `folder` that `began` so many seconds after 1970.
+    ///
+    /// # Errors
+    /// What cannot be read, understood or copied.
+    pub(crate) fn open(terms: &Terms, folder: Option<&Path>, began: f64) -> Result<Option<PriceFile>> {
+        let Some(path) = terms.prices.clone() else { return Ok(None) };
+        let text = std::fs::read(&path).map_err(Error::io(format!("reading {}", path.display())))?;
+        let series = parse(&text, &path, began)?;
+        let on_demand = terms.on_demand_price.unwrap_or(DEARER * dearest(&series, 0.0));
+        let copy = folder.map(|folder| folder.join(PRICES));
+        let file = PriceFile { path, copy, text, series, on_demand, began, before_s: unix_time() - began };
+        file.keep()?;
+        Ok(Some(file))
+    }
+
+    fn keep(&self) -> Result<()> {
+        let Some(copy) = &self.copy else { return Ok(()) };
+        std::fs::write(copy, &self.text).map_err(Error::io(format!("writing {}", copy.display())))
+    }
+}
+
+/// Dollars an hour in the dearest zone, so many `seconds` into the run.
+fn dearest(series: &PriceSeries, seconds: f64) -> f64 {
+    series.zones().filter_map(|zone| series.mean(zone, seconds, seconds)).fold(0.0, f64::max)
+}
+
+impl Prices for PriceFile {
+    fn of(&self, machine: &Machine, now: f64) -> f64 {
+        if machine.stays {
+            return self.on_demand;
+        }
+        let seconds = self.before_s + now;
+        let own = machine.zone.as_ref().and_then(|zone| self.series.mean(zone, seconds, seconds));
+        own.unwrap_or_else(|| dearest(&self.series, seconds))
+    }
+
+    fn renew(&mut self) -> Option<String> {
+        // One that is not there is about to be replaced, or has nothing new.
+        self.text = std::fs::read(&self.path).ok().filter(|text| *text != self.text)?;
+        match parse(&self.text, &self.path, self.began) {
+            Ok(series) => self.series = series,
+            Err(error) => return Some(format!("the prices stay as they were: {error}")),
+        }
+        self.keep().err().map(|error| error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_rows_count_and_wrong_ones_are_told_once() {
+        let path = std::env::temp_dir().join(format!("dunlin-prices-{}", std::process::id()));
+        let write = |rows: &str| {
+            std::fs::write(&path, format!("seconds,zone,dollars_per_hour\n0,a,1\n0,b,2\n{rows}")).unwrap()
+        };
+        write("");
+        let terms = Terms { prices: Some(path.clone()), ..Terms::default() };
+        let mut file = PriceFile::open(&terms, None, unix_time() - 5000.0).unwrap().unwrap();
+        let machine = |zone: &str, stays| Machine { zone: Some(zone.into()), stays, ..Machine::default() };
+        let machines = [machine("a", false), machine("unknown", false), machine("a", true)];
+        let prices = |file: &PriceFile| machines.each_ref().map(|machine| file.of(machine, 0.0));
+        assert_eq!(prices(&file), [1.0, 2.0, 6.0]);
+        write("4000,a,5\n9000,a,7\n");
+        assert_eq!((file.renew(), prices(&file)), (None, [5.0, 5.0, 6.0]));
+        write("4000,a,dear\n");
+        assert!(file.renew().unwrap().contains(":4:"));
+        assert_eq!((file.renew(), prices(&file)), (None, [5.0, 5.0, 6.0]));
+        std::fs::remove_file(path).unwrap();
+    }
+}
