@@ -2,7 +2,7 @@
 
 usage: shakespeare.py STEPS [OUT]
 
-WIDE, BLOCKS and BATCH come from the environment, and PAD: seconds that a lane takes in a layer beside its work.
+WIDE, BLOCKS, BATCH, LANES and STAGES come from the environment, and PAD: seconds that a lane sleeps in a block.
 It prints the last loss, a digest of the model, and the loss on text that it has not seen.
 """
 
@@ -22,8 +22,8 @@ from torch import Tensor, nn
 
 TEXT = Path(__file__).parent / "../../shared/data/tiny-shakespeare/input.txt"
 CONTEXT = 64
-WIDE, BLOCKS, BATCH = (
-    int(os.environ.get(name, usual)) for name, usual in [("WIDE", 192), ("BLOCKS", 6), ("BATCH", 16)]
+WIDE, BLOCKS, BATCH, LANES = (
+    int(os.environ.get(name, usual)) for name, usual in [("WIDE", 192), ("BLOCKS", 6), ("BATCH", 16), ("LANES", 8)]
 )
 PAD = float(os.environ.get("PAD", 0))
 
@@ -82,12 +82,17 @@ def loss(out: Tensor, target: Tensor) -> Tensor:
     return nn.functional.cross_entropy(out.flatten(0, 1), target.flatten())
 
 
+def network(letters: int) -> list[Any]:
+    """The layers, the same each time."""
+    torch.manual_seed(1)
+    head = nn.Sequential(nn.LayerNorm(WIDE), nn.Linear(WIDE, letters, bias=False))
+    return [Start(letters), *[Block() for _ in range(BLOCKS)], head]
+
+
 def main() -> None:
     """Trains, and says what came out."""
-    torch.manual_seed(1)
     texts = Texts(0, 0.9)
-    head = nn.Sequential(nn.LayerNorm(WIDE), nn.Linear(WIDE, texts.letters, bias=False))
-    layers: list[Any] = [Start(texts.letters), *[Block() for _ in range(BLOCKS)], head]
+    layers = network(texts.letters)
     steps = int(sys.argv[1])
     warm, half = max(steps // 20, 1), np.pi / max(steps, 1)
     done = spot.train(
@@ -98,6 +103,8 @@ def main() -> None:
         schedule=lambda step: min((step + 1) / warm, 0.55 + 0.45 * float(np.cos(half * step))),
         clip=1.0,
         global_batch=BATCH,
+        micro_batches=LANES,
+        stages=int(os.environ.get("STAGES", 0)) or None,
         steps=steps,
         out=sys.argv[2] if len(sys.argv) > 2 else None,
         interval=float(os.environ.get("INTERVAL", 60)),
@@ -106,7 +113,7 @@ def main() -> None:
     digest = hashlib.md5(b"".join(each.detach().numpy().tobytes() for layer in layers for each in layer.parameters()))
     rest = Texts(0.9, 1)
     with torch.no_grad():
-        x, y = (torch.stack(part) for part in zip(*[rest[at] for at in range(300)], strict=True))
+        x, y = (torch.stack(part) for part in zip(*[rest[at] for at in range(min(300, steps))], strict=True))
         for layer in layers:
             layer.eval()
             x = layer(x)

@@ -1,11 +1,12 @@
-"""What happens to a network on machines that come and go: real processes, started and killed by `dunlin spot run`.
+"""What happens to a network on machines that come and go: real processes, really killed.
 
 usage: spot.py seeds N            N random histories of kills, notices and newcomers: are the bits those of one process?
+       spot.py faults MINUTES N   one of N machines is killed and started again every 30 s, beside an undisturbed run
+       spot.py trace HOUR WHO     an hour of recorded machines, ten times as fast; WHO: dunlin, torchrun, torchrun-tuned
        spot.py text               2,000 steps of a small GPT through ten losses: the loss on text that it has not seen
-       spot.py trace [MINUTES]    recorded machines, ten times as fast, beside replays with the measured profile
-       spot.py stages             processor time of two workers beside one process
+       spot.py stages             a pipeline of two stages beside one process
 
-`DUNLIN` names the program, `PYTHON` a Python with PyTorch and the package.
+`DUNLIN` names the program, `PYTHON` a Python with PyTorch and the package, `KEEP` a folder in which the runs stay.
 """
 
 from __future__ import annotations
@@ -13,119 +14,206 @@ from __future__ import annotations
 import json
 import os
 import random
-import statistics
+import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from collections import Counter
+from itertools import pairwise
 from pathlib import Path
+from statistics import median
 from typing import Any
+
+from fleet import Fleet, address, family, kill, lines
 
 DUNLIN = os.environ.get("DUNLIN", "dunlin")
 PYTHON = os.environ.get("PYTHON", "python3")
-SCRIPT = Path(__file__).parent / "shakespeare.py"
+HERE = Path(__file__).parent
+#: A lane sleeps for most of its time, so that two processors can stand for six machines.
+PADDED = {"WIDE": 32, "BLOCKS": 2, "PAD": 0.1}
 
 
-def train(steps: int, out: Path, *launcher: str, **settings: Any) -> tuple[str, str, float]:
-    """The last loss, the digest and the loss on other text; everything else that is said goes to `out`/said."""
-    variables = {name: str(value) for name, value in settings.items()}
-    environment = {"OMP_NUM_THREADS": "1", **os.environ, **variables}
-    with (out.with_suffix(".said")).open("w") as said:
-        command = [*launcher, PYTHON, str(SCRIPT), str(steps), str(out)]
-        done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, stderr=said, text=True, check=False)
-    if done.returncode != 0:
-        raise SystemExit(f"{' '.join(command)} ended with {done.returncode}:\n{out.with_suffix('.said').read_text()}")
-    loss, digest, unseen = done.stdout.split()
-    return loss, digest, float(unseen)
+def environment(settings: dict[str, Any]) -> dict[str, str]:
+    """Ours, with settings for `shakespeare.py`."""
+    return {"OMP_NUM_THREADS": "1", **os.environ, **{name: str(value) for name, value in settings.items()}}
 
 
-def ledger(out: Path) -> list[dict[str, Any]]:
-    """The lines of a run."""
-    return [json.loads(line) for line in (out / "ledger.jsonl").read_text().splitlines()]
+def script(steps: int, out: Path) -> list[str]:
+    """The command of one process."""
+    return [PYTHON, str(HERE / "shakespeare.py"), str(steps), str(out)]
+
+
+def train(steps: int, out: Path, settings: dict[str, Any], *flags: str) -> list[str]:
+    """The last loss, the digest and the loss on other text; without `flags` for the launcher, of one process."""
+    launcher = [DUNLIN, "spot", "run", *flags, "--"] if flags else []
+    with Fleet(out, [*launcher, *script(steps, out)], [], environment(settings)) as fleet:
+        return fleet.result()
+
+
+def ours(steps: int, out: Path, settings: dict[str, Any]) -> Fleet:
+    """Machines of one worker each."""
+    rest = [address(), "--workers", "1", "--", *script(steps, out)]
+    first, other = ([DUNLIN, "spot", "run", flag, *rest] for flag in ("--listen", "--join"))
+    return Fleet(out, first, other, environment(settings))
+
+
+def theirs(out: Path, settings: dict[str, Any], tuned: bool) -> Fleet:
+    """The same of torchrun; `tuned`, it waits 1 s for latecomers instead of 30, and 3 s for the dead instead of 15."""
+    launcher = [PYTHON, "-m", "torch.distributed.run", "--nnodes=1:6", "--max-restarts=1000", "--local-addr=127.0.0.1"]
+    launcher += ["--rdzv-backend=c10d", f"--rdzv-endpoint={address()}"]
+    waits = ",last_call_timeout=1,keep_alive_interval=1" if tuned else ""
+    rest = [str(HERE / "elastic.py"), str(out)]
+    first, other = ([*launcher, f"--rdzv-conf=is_host={is_host}{waits}", *rest] for is_host in (1, 0))
+    # A store that outlives a restart would give the new processes the addresses of the old ones.
+    own = {"GLOO_SOCKET_IFNAME": "lo", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": 1}
+    return Fleet(out, first, other, environment({**settings, **own}))
+
+
+def is_proved(out: Path) -> bool:
+    """Every sample once, and every decision the same when it is made again."""
+    return subprocess.run([DUNLIN, "audit", "--replay", out], capture_output=True, check=False).returncode == 0
 
 
 def pauses(out: Path) -> list[float]:
-    """Seconds of every change from one layout to another."""
-    layouts = [line for line in ledger(out) if line["event"] == "layout" and line["workers"]]
-    return [line["paused_seconds"] for line in layouts[1:]]
+    """Seconds of every change from one layout to another under the same lead."""
+    told = sorted([*lines(out, "begun"), *lines(out, "layout")], key=lambda line: line["at"])
+    pairs = pairwise(told)
+    return [after["paused_seconds"] for before, after in pairs if before.get("workers") and after.get("workers")]
 
 
-def history(seed: int, path: Path) -> None:
-    """Two to six machines for ten minutes, which change every few seconds of theirs."""
-    draw = random.Random(seed)
-    path.write_text("minute,count\n" + "".join(f"{minute},{draw.randint(2, 6)}\n" for minute in range(10)))
+def tell_pauses(paused: list[float]) -> None:
+    """In a line."""
+    long = sum(seconds > 1 for seconds in paused)
+    print(f"{len(paused)} changes of layout: median {median(paused):.3f} s, worst {max(paused):.3f} s, {long} over 1 s")
+
+
+def history(fleet: Fleet, draw: random.Random) -> None:
+    """A kill, a notice of 5 s and newcomers at any moment and in any order; in one of five, the lead is killed too."""
+    machines = draw.randint(4, 6)
+    fleet.fill(machines)
+    fleet.until("machines", lambda: len(fleet.lines("came")) >= machines and fleet.lines("step"))
+    faults = ["kill", "notice"] + ["lead"] * (draw.random() < 0.2)
+    for fault in draw.sample(faults, len(faults)):
+        time.sleep(draw.uniform(0, 1.5))
+        if fault == "lead":
+            os.kill(family(fleet.first.pid)[1], signal.SIGKILL)
+            continue
+        victim = fleet.others.pop(draw.randrange(machines - 2))  # not the one that is still starting
+        if fault == "kill":
+            kill(victim)
+        else:
+            victim.terminate()
+            threading.Timer(5, kill, [victim]).start()
+        fleet.fill(machines)
 
 
 def seeds(folder: Path, count: int) -> None:
-    """Random histories."""
-    expected = train(20, folder / "alone", BATCH=8)
-    same, kills, notices, joins, paused = 0, 0, 0, 0, []
+    """Random histories, with 1, 2 or 3 stages or as the planner likes."""
+    steps, settings = 24, {"BATCH": 8}
+    expected = train(steps, folder / "alone", settings)
+    losses = {line["step"]: line["loss"] for line in lines(folder / "alone", "step")}
+    seen, paused = Counter[str](), []
     for seed in range(count):
-        trace, out = folder / f"{seed}.csv", folder / str(seed)
-        history(seed, trace)
-        grace = "5" if seed % 3 == 0 else "0"
-        flags = ["--workers", "6", "--chaos", f"{trace}@20", "--seed", str(seed), "--grace", grace]
-        found = train(20, out, DUNLIN, "spot", "run", *flags, "--", BATCH=8)
-        audit = subprocess.run([DUNLIN, "audit", str(out)], capture_output=True, check=False).returncode
-        same += found == expected and audit == 0
-        lines = ledger(out)
-        lost = [line for line in lines if line["event"] == "gone"]
-        notices += sum(line["handed_over"] for line in lost)
-        kills += sum(not line["handed_over"] for line in lost)
-        joins += sum(line["event"] == "came" for line in lines)
-        paused += pauses(out)
-        print(f"{seed + 1}: {same} the same; {kills} kills, {notices} handed over, {joins} came", flush=True)
-    print(f"changes of layout: {len(paused)}, median {statistics.median(paused):.3f} s, longest {max(paused):.3f} s")
+        with ours(steps, folder / str(seed), {**settings, "STAGES": seed % 4}) as fleet:
+            history(fleet, random.Random(seed))
+            is_same = fleet.result() == expected
+        is_same &= all(line["loss"] == losses[line["step"]] for line in fleet.lines("step"))
+        gone = fleet.lines("gone")
+        seen["the same"] += is_same and is_proved(fleet.out)
+        seen.update("handed over" if line["handed_over"] else "killed" for line in gone)
+        seen["notices"] += len(fleet.lines("noticed"))
+        seen["leads killed"] += len(fleet.lines("begun")) - 1
+        seen["came after a loss"] += sum(line["at"] > first["at"] for line in fleet.lines("came") for first in gone[:1])
+        paused += pauses(fleet.out)
+        print(f"{seed + 1}: {dict(seen)}", flush=True)
+    tell_pauses(paused)
+
+
+def faults(folder: Path, minutes: float, machines: int) -> None:
+    """Both runs at the same time. Four machines take two lanes each, so a fifth is a spare."""
+    steps, settings, draw = int(60 * minutes / 0.41), {**PADDED, "BATCH": 8}, random.Random(0)
+    with ours(steps, folder / "calm", settings) as calm, ours(steps, folder / "hit", settings) as hit:
+        calm.fill(machines)
+        hit.fill(machines)
+        hit.until("machines", lambda: min(len(fleet.lines("came")) for fleet in (calm, hit)) >= machines)
+        start = time.time()
+        for fault in range(int(2 * minutes)):
+            time.sleep(max(0, start + 15 + 30 * fault - time.time()))
+            kill(hit.others.pop(draw.randrange(machines - 1)))
+            hit.fill(machines)
+        is_same = calm.result() == hit.result() and is_proved(hit.out)
+    end = min(start + 60 * minutes, calm.lines("step")[-1]["at"])
+    done, wanted = (sum(start < line["at"] <= end for line in fleet.lines("step")) for fleet in (hit, calm))
+    print(f"{len(hit.lines('gone'))} kills in {end - start:.0f} s: {done} of {wanted} steps, {done / wanted:.1%}")
+    print(f"the same bits, and each sample once: {is_same}")
+    tell_pauses(pauses(hit.out))
+
+
+def trace(folder: Path, hour: int, who: str) -> None:
+    """A fifth of the recorded machines, killed without a notice. The hour begins once those of its start train."""
+    rows = [row.split(",") for row in (HERE / "../crates/spot/data/p3_minutes.csv").read_text().splitlines()]
+    counts = [round(int(row[1]) / 5) for row in rows if row[0].isdigit()][60 * hour :][:60]
+    out, settings, draw = folder / who, {**PADDED, "BATCH": 12, "LANES": 12, "INTERVAL": 6}, random.Random(0)
+    with ours(10**6, out, settings) if who == "dunlin" else theirs(out, settings, who != "torchrun") as fleet:
+        fleet.fill(counts[0])
+        fleet.until("step", lambda: fleet.lines("step"))
+        fleet.until("machines", lambda: counts[0] in (len(fleet.lines("came")), fleet.lines("step")[-1].get("workers")))
+        start = time.time()
+        for minute, count in enumerate(counts):
+            while 1 + len(fleet.others) > count:
+                kill(fleet.others.pop(draw.randrange(len(fleet.others))))
+            fleet.fill(count)
+            time.sleep(max(0, start + 6 * (minute + 1) - time.time()))
+        if any(machine.poll() is not None for machine in [fleet.first, *fleet.others]):
+            raise SystemExit(f"a machine has ended by itself:\n{out.with_suffix('.said').read_text()}")
+    print(f"{who}: {sum(line['samples'] for line in fleet.lines('step') if line['at'] > start)} samples")
+    if who == "dunlin":
+        replay = [DUNLIN, "spot", "replay", "-", "--profile", str(out / "profile.json"), "--interval", "6"]
+        series = json.dumps({"metadata": {"gap_seconds": 6}, "data": counts})
+        subprocess.run([*replay, "--policies", "dunlin,ideal", "--notice", "none"], input=series, text=True, check=True)
+        tell_pauses(pauses(out))
 
 
 def text(folder: Path) -> None:
-    """The small GPT of the published figure, undisturbed and through ten losses."""
-    setting = {"WIDE": 128, "BLOCKS": 4, "BATCH": 12, "SAVE": 20}
-    trace = folder / "losses.csv"
-    trace.write_text("minute,count\n" + "".join(f"{minute},{2 + minute % 2}\n" for minute in range(22)))
-    flags = ["--workers", "3", "--chaos", f"{trace}@12"]
-    found = train(2000, folder / "text", DUNLIN, "spot", "run", *flags, "--", **setting)
-    lost = sum(line["event"] == "gone" for line in ledger(folder / "text"))
-    print(f"loss on other text {found[2]:.3f} after {lost} losses")
-
-
-def trace(folder: Path, minutes: float) -> None:
-    """Recorded machines, a fifth of them. A lane takes a fixed time, so that two processors stand for six machines."""
-    started = time.time()
-    command = [DUNLIN, "spot", "run", "--workers", "6", "--chaos", "sample:p3@10", "--", PYTHON, str(SCRIPT)]
-    setting = {"WIDE": "32", "BLOCKS": "6", "BATCH": "12", "PAD": "0.03", "INTERVAL": "6", "OMP_NUM_THREADS": "1"}
-    run = subprocess.Popen([*command, "1000000", str(folder / "trace")], env={**os.environ, **setting})
-    time.sleep(60 * minutes)
-    run.terminate()
-    run.wait()
-    steps = [line for line in ledger(folder / "trace") if line["event"] == "step"]
-    print(f"{sum(line['samples'] for line in steps)} samples in {time.time() - started:.0f} s")
-    print(subprocess.run([DUNLIN, "audit", str(folder / "trace")], capture_output=True, text=True, check=False).stdout)
+    """The small GPT of the published figure, through ten losses or more."""
+    settings, losses = {"WIDE": 128, "BLOCKS": 4, "BATCH": 12, "SAVE": 20}, folder / "losses.csv"
+    losses.write_text("minute,count\n" + "".join(f"{minute},{2 + minute % 2}\n" for minute in range(22)))
+    found = train(2000, folder / "text", settings, "--workers", "3", "--chaos", f"{losses}@12")
+    print(f"loss on other text {found[2]} after {len(lines(folder / 'text', 'gone'))} losses")
 
 
 def stages(folder: Path) -> None:
-    """Processor seconds of all processes for the same steps."""
-    for name, launcher in [("one process", []), ("two workers", [DUNLIN, "spot", "run", "--workers", "2", "--"])]:
-        before = os.times()
-        train(40, folder / name.replace(" ", "-"), *launcher, BATCH=64)
-        after = os.times()
-        used = after.children_user + after.children_system - before.children_user - before.children_system
-        print(f"{name}: {used:.1f} s")
+    """Seconds of a step, turn by turn. Of M lanes, two stages can reach M / (M + 1) of twice the speed."""
+
+    def step(out: Path, lanes: int, *flags: str) -> float:
+        train(6, out, {"BATCH": 128, "LANES": lanes, "STAGES": 2}, *flags)
+        return float(median(line["seconds"] for line in lines(out, "step")[1:]))
+
+    for lanes in (8, 32):
+        outs = [folder / f"{lanes}-{turn}" for turn in range(6)]
+        taken = [step(out, lanes, *["--workers", "2"] * (turn % 2)) for turn, out in enumerate(outs)]
+        one, two = median(taken[::2]), median(taken[1::2])
+        print(f"{lanes} lanes: one process {one:.2f} s, two stages {two:.2f} s, {one / two / 2:.2f} a processor")
 
 
 def main() -> None:
     """Does what the first word says."""
-    words = sys.argv[1:]
-    with tempfile.TemporaryDirectory() as folder:
-        match words:
+    with tempfile.TemporaryDirectory() as passing:
+        folder = Path(os.environ.get("KEEP", passing))
+        folder.mkdir(exist_ok=True)
+        match sys.argv[1:]:
             case ["seeds", count]:
-                seeds(Path(folder), int(count))
+                seeds(folder, int(count))
+            case ["faults", minutes, machines]:
+                faults(folder, float(minutes), int(machines))
+            case ["trace", hour, "dunlin" | "torchrun" | "torchrun-tuned" as who]:
+                trace(folder, int(hour), who)
             case ["text"]:
-                text(Path(folder))
-            case ["trace", *minutes]:
-                trace(Path(folder), float((minutes or ["6"])[0]))
+                text(folder)
             case ["stages"]:
-                stages(Path(folder))
+                stages(folder)
             case _:
                 raise SystemExit(__doc__)
 
