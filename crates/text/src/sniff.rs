@@ -109,7 +109,13 @@ fn separator(head: &str) -> (Separator, Vec<Row>) {
     for separator in SEPARATORS.into_iter().filter(is_there) {
         let rows = rows(separator);
         let score = score(&rows);
-        if best.2.is_none() || score > best.0 + 1e-9 {
+        // `ann;Heat;3,5` has a greater share of numbers when it is cut at its comma, but the line of names above it has none.
+        let has_decimal_commas = best.1 == SEPARATORS[0]
+            && !first.contains(',')
+            && matches!(separator, Separator::Byte(_))
+            && score > 0.0
+            && rows.iter().all(|row| row.fields.len() == rows[0].fields.len());
+        if best.2.is_none() || score > best.0 + 1e-9 || has_decimal_commas {
             best = (score, separator, Some(rows));
         }
     }

@@ -18,6 +18,8 @@ fn separators_and_decimals_are_found() {
     for (text, separator, decimals) in [
         ("a,b,label\n1,2,0\n", "commas", Plain),
         ("a;b;label\n1,62;58,5;0\n1,75;70;0\n", "semicolons", Comma),
+        ("user;item;stars\na;x;3,5\nb;x;4,5\nc;y;0,5\nd;y;1,5\ne;z;2,5\n", "semicolons", Comma),
+        ("user\titem\tstars\na\tx\t3,5\nb\tx\t4,5\nc\ty\t0,5\nd\ty\t1,5\ne\tz\t2,5\n", "tabs", Comma),
         ("1,5;2,5;0\n1,75;2,25;1\n", "semicolons", Comma),
         ("a\tb\tlabel\n1,62\t58,5\t0\n", "tabs", Comma),
         ("a,b\n\"1,5\",2\n\"2,25\",3\n", "commas", Comma),
