@@ -168,9 +168,21 @@ impl PriceSeries {
 const WANTED: &str = "a line of names, seconds (or date),zone,dollars_per_hour, and rows such as 3600,us-east-1a,0.918 are wanted";
 
 fn columns(names: &[String]) -> std::result::Result<Columns, String> {
-    let names: Vec<String> = names.iter().map(|name| name.to_ascii_lowercase()).collect();
+    let names: Vec<String> = names.iter().map(|name| name.to_ascii_lowercase().replace(' ', "_")).collect();
     let at = |wanted: &str| names.iter().position(|name| name == wanted);
-    let known = ["seconds", "date", "zone", "dollars_per_hour"];
+    // Any other column might tell kinds of machines apart, whose prices would be mixed up.
+    let known = [
+        "seconds",
+        "date",
+        "zone",
+        "dollars_per_hour",
+        "note",
+        "notes",
+        "remark",
+        "remarks",
+        "comment",
+        "comments",
+    ];
     let odd = names.iter().enumerate().find(|(place, name)| {
         !known.contains(&name.as_str()) || names[..*place].contains(name) // twice
     });
@@ -208,10 +220,10 @@ fn row(fields: &[String], columns: Columns, table: &Table) -> std::result::Resul
     Ok(Row { seconds, zone: zone.into(), dollars })
 }
 
-/// Seconds since 1970 of 2024-05-31T13:45:10Z or without the seconds or the Z.
+/// Seconds since 1970 of 2024-05-31T13:45:10Z or without the seconds or the Z, for which +00:00 may stand.
 fn date(text: &str) -> Option<f64> {
     let (day, time) = text.split_once([' ', 'T'])?;
-    Some((days(day)? * 86_400_000 + time_of_day(time.trim())?) as f64 / 1000.0)
+    Some((days(day)? * 86_400_000 + time_of_day(time.trim().trim_end_matches("+00:00"))?) as f64 / 1000.0)
 }
 
 #[cfg(test)]
@@ -239,7 +251,7 @@ mod tests {
 
     #[test]
     fn dates_count_from_the_earliest_and_of_equal_ones_the_last_counts() {
-        let rows = "date,dollars_per_hour\n2024-05-31T12:01:00Z,3\n2024-05-31 12:00,1\n2024-05-31T12:01,2\n";
+        let rows = "date,dollars_per_hour\n2024-05-31T12:01:00Z,3\n2024-05-31 12:00,1\n2024-05-31T12:01:00+00:00,2\n";
         let series = read(rows).unwrap();
         assert_eq!(series.mean("", 0.0, 60.0), Some(1.0));
         assert_eq!(series.mean("", 60.0, 120.0), Some(2.0));
@@ -276,6 +288,7 @@ mod tests {
     fn tables_of_spreadsheets_are_read_as_such() {
         let plain = read("seconds,zone,dollars_per_hour\n0,a b,0.918\n60,a b,1.5\n").unwrap();
         for text in [
+            "Seconds,Zone,Dollars per hour,Remarks\n0,a b,0.918,usual\n60,a b,1.5,dear\n",
             "seconds;zone;dollars_per_hour\r\n0;a b;0,918\r\n60;a b;1,5\r\n",
             "\"zone\",\"dollars_per_hour\",\"seconds\"\n\"a b\",\"0.918\",\"0\"\n\"a b\",\"1.5\",\"60\"\n,,\n",
             "seconds\tzone\tdollars_per_hour\t\r0\ta b\t0.918\t\r60\ta b\t1.5\t\r",
