@@ -200,3 +200,10 @@ def test_fewer_different_rows_than_clusters_are_told() -> None:
         with pytest.warns(ConvergenceWarning, match="n_clusters=5"):
             model = KMeans(5, random_state=0).fit(rows)
         assert model.cluster_centers_.shape == (5, 3)
+
+
+def test_lasso_learns_targets_that_are_far_from_zero() -> None:
+    X = np.random.default_rng(0).normal(size=(200, 4))
+    model = Lasso(1e-4).fit(X, X @ [1, 2, 0, -3] + 1.7e9)
+    assert model.coef_ == pytest.approx([1, 2, 0, -3], abs=1e-3)
+    assert model.intercept_ == pytest.approx(1.7e9, abs=1e-3)

@@ -220,7 +220,10 @@ class ElasticNet(RegressorMixin, _Linear):
             "intercept": bool(self.fit_intercept),
             "tolerance": self.tol,
         }
-        rows = (X, np.asarray(y, dtype=np.float64), self._weights(X, sample_weight))
+        y, weights = np.asarray(y, dtype=np.float64), self._weights(X, sample_weight)
+        # Targets are kept in single precision, in which seconds since 1970 differ by minutes or not at all.
+        centre = float(np.average(y, weights=weights)) if self.fit_intercept else 0.0
+        rows = (X, y - centre, weights)
         try:
             run = self._train("lasso", rows, settings)
         except ValueError:
@@ -228,7 +231,7 @@ class ElasticNet(RegressorMixin, _Linear):
             raise
         coefficients, _ = _weights(run, "coefficients", X.shape[1])
         self.coef_ = coefficients[0]
-        intercept = float(run.table("intercept")[0, 0])
+        intercept = centre + float(run.table("intercept")[0, 0])
         origins = run._core.origins()
         self.intercept_ = intercept - float(self.coef_ @ np.array(origins)) if origins else intercept
         return self
