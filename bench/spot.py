@@ -21,6 +21,7 @@ import tempfile
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -185,17 +186,22 @@ def text(folder: Path) -> None:
 
 
 def stages(folder: Path) -> None:
-    """Seconds of a step, turn by turn. Of M lanes, two stages can reach M / (M + 1) of twice the speed."""
+    """Seconds of a step, turn by turn. Two unrelated processes at once show what the second processor is worth."""
+    # One process keeps its memory as workers do.
+    memory = {"MALLOC_TRIM_THRESHOLD_": 4 * 10**9, "MALLOC_MMAP_THRESHOLD_": 33 * 10**6, "MALLOC_TOP_PAD_": 2**26}
 
-    def step(out: Path, lanes: int, *flags: str) -> float:
-        train(6, out, {"BATCH": 128, "LANES": lanes, "STAGES": 2}, *flags)
-        return float(median(line["seconds"] for line in lines(out, "step")[1:]))
+    def step(name: str, *flags: str) -> float:
+        train(7, folder / name, {"BATCH": 128, "LANES": 32, "STAGES": 2, **memory}, *flags)
+        return float(median(line["seconds"] for line in lines(folder / name, "step")[2:]))
 
-    for lanes in (8, 32):
-        outs = [folder / f"{lanes}-{turn}" for turn in range(6)]
-        taken = [step(out, lanes, *["--workers", "2"] * (turn % 2)) for turn, out in enumerate(outs)]
-        one, two = median(taken[::2]), median(taken[1::2])
-        print(f"{lanes} lanes: one process {one:.2f} s, two stages {two:.2f} s, {one / two / 2:.2f} a processor")
+    def turn(at: int) -> list[float]:
+        with ThreadPoolExecutor() as pool:
+            both = median(pool.map(step, [f"left-{at}", f"right-{at}"]))
+        return [step(f"one-{at}"), both, step(f"stages-{at}", "--workers", "2")]
+
+    one, both, two = map(median, zip(*map(turn, range(3)), strict=True))
+    print(f"one process {one:.2f} s, beside another {both:.2f} s, two stages {two:.2f} s")
+    print(f"a processor: {one / two / 2:.2f} of one process, {both / two / 2:.2f} of one beside another")
 
 
 def main() -> None:

@@ -26,6 +26,11 @@ Bytes = NDArray[np.uint8]
 Numbers = NDArray[np.float32]
 #: Step, lane, samples, and their share of the samples of the step.
 Place = tuple[int, int, NDArray[np.uint32], float]
+#: Of a layer: name, milliseconds forth and back, MiB kept between, parameters, bytes with those of the optimiser.
+Timed = tuple[str, float, float, float, float, float]
+
+#: Layers are timed so many times, or for so many seconds.
+_ROUNDS, _TIMING = 8, 2.0
 
 #: Numbers that travel begin at multiples of this.
 _ALIGNED = 64
@@ -235,7 +240,7 @@ class Layers:
             for at, number in tie[1:]:
                 _replace(self._modules[at], self._parameters[at][number], first)
 
-    def measure(self, samples: int, exact: bool) -> tuple[list[tuple[str, float, float, float, float, float]], int]:
+    def measure(self, samples: int, exact: bool) -> tuple[list[Timed], int]:
         """How long each layer takes for so many samples, forth and back, what it keeps between, and how large it is.
 
         Also the most numbers of a sample that go from one to the next.
@@ -245,6 +250,17 @@ class Layers:
         ValueError
             If a layer does not give the same bits twice, and `exact` is wanted.
         """
+        best, hidden = self._time(samples, exact)
+        end = time.monotonic() + _TIMING
+        # Workers start meanwhile, on the same processors. One slow moment would cut the stages unevenly for good.
+        for _ in range(_ROUNDS - 1):
+            if time.monotonic() < end:
+                pairs = zip(best, self._time(samples, False)[0], strict=True)
+                best = [(one[0], min(one[1], new[1]), min(one[2], new[2]), *one[3:]) for one, new in pairs]
+        return best, hidden
+
+    def _time(self, samples: int, exact: bool) -> tuple[list[Timed], int]:
+        """One round of `measure`."""
         import torch
 
         now, target = self._batch(0, 0, list(range(samples)))
@@ -256,14 +272,14 @@ class Layers:
                 for _ in range(2):
                     own = [each.clone().requires_grad_(each.is_floating_point() and at > 0) for each in inputs]
                     before = {name: each.detach().clone() for name, each in module.named_buffers()}
-                    clock = time.perf_counter()
+                    clock = _clock()
                     out = self._through(at, own, (0, 0), False)
                     value = [self._loss(*out, target)] if at + 1 == len(self) else out
-                    middle = time.perf_counter()
+                    middle = _clock()
                     floats = [each for each in value if each.requires_grad]
                     if floats:
                         torch.autograd.backward(floats, [torch.ones_like(each) for each in floats])
-                    end = time.perf_counter()
+                    end = _clock()
                     grads = [each.grad for each in [*own, *self._parameters[at]] if each.grad is not None]
                     runs.append((middle - clock, end - middle, [*value, *grads]))
                     for each in self._parameters[at]:
@@ -375,6 +391,15 @@ class Layers:
             places.append([slice(*pair) for pair in pairwise(ends)])
             end = ends[-1] + sum(each.numel() for each in self._buffers(at))
         return places
+
+
+def _clock() -> float:
+    """Seconds, once a GPU has done what it was given."""
+    import torch
+
+    if torch.cuda.is_initialized():
+        torch.cuda.synchronize()
+    return time.perf_counter()
 
 
 def _draw_from(seed: int) -> None:

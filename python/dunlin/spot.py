@@ -326,10 +326,8 @@ def _words(event: dict[str, Any]) -> str | None:
             return f"{many} of {stages}{pause}: {event['why']}"
         case "layout":
             return f"waiting for machines: {event['why']}"
-        case "due" | "wired" | "priced" | "released" | "wanted" | "remark":
+        case "due" | "wired" | "priced" | "released" | "wanted" | "remark" | "ended":
             return str(event["text"])
-        case "ended":
-            return f"ended after {event['step']} steps: {event['reason']}"
     return None
 
 

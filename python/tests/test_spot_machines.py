@@ -135,6 +135,7 @@ def test_a_dear_machine_is_let_go_and_the_bill_has_its_price(machines: Machines,
     assert machines.all["dear"].wait(120) == 0
     assert machines.finish("cheap")[:3] == bits
     assert machines.events("due", "told")
+    assert " the deadline" in machines.events("remark")[-1]["text"]
     assert machines.events("wired")[0]["wire"]["bytes_per_second"] > 0
     done = machines.audit()
     assert done.returncode == 0, done.stderr
@@ -147,3 +148,14 @@ def test_a_dear_machine_is_let_go_and_the_bill_has_its_price(machines: Machines,
     forged = machines.audit()
     assert forged.returncode == 1
     assert "has a decision for 7x1" in forged.stderr
+
+
+def test_a_machine_that_only_leads_waits_for_others(machines: Machines, bits: list[str]) -> None:
+    place, script = address(), ["--", python(), str(SCRIPT), str(machines.folder)]
+    machines.start("lead", PROGRAM, "spot", "run", "--workers", "0", "--listen", place, *script)
+    machines.launch("first", "--join", place)
+    machines.until("step", lambda: machines.events("step"))
+    os.killpg(machines.all["first"].pid, signal.SIGKILL)
+    machines.until("word of it", lambda: "waiting for machines: there is none" in machines.said("lead"))
+    machines.launch("second", "--join", place)
+    assert machines.finish("lead")[:3] == bits

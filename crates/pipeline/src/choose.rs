@@ -29,6 +29,17 @@ pub struct Present {
     pub is_busy: bool,
 }
 
+/// The part of a network that one machine has.
+#[derive(Clone, Debug)]
+pub struct Stage {
+    /// Its layers.
+    pub layers: Range<u32>,
+    /// It keeps its input alone until the way back, to save memory.
+    pub lean: bool,
+    /// How many lanes it may have sent forth that are not back; at least as many as there are stages from it on.
+    pub ahead: u32,
+}
+
 /// Which layouts there can be, and which is wanted.
 pub trait Choose {
     /// The layout from now on, and why. It may be the one at hand, and is idle if nothing fits or pays. Never takes long.
@@ -53,8 +64,8 @@ pub trait Choose {
         Vec::new()
     }
 
-    /// The layers of each of so many stages, and whether it has to be sparing with memory.
-    fn cut(&self, stages: u32) -> Vec<(Range<u32>, bool)>;
+    /// The network in so many stages.
+    fn cut(&self, stages: u32) -> Vec<Stage>;
 
     /// Bytes of what a layer has learned.
     fn bytes(&self, layer: u32) -> f64;

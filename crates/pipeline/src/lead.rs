@@ -241,8 +241,10 @@ impl Lead {
                 self.missed.push((now + SOON_S, view, (id, who)));
             }
             (Word::Leaving { within }, _) => {
-                self.events.push(Event::Noticed { worker: id, within });
-                self.members.entry(id).and_modify(|member| member.is_leaving = true);
+                if let Some(member) = self.members.get_mut(&id).filter(|member| !member.is_leaving) {
+                    member.is_leaving = true;
+                    self.events.push(Event::Noticed { worker: id, within });
+                }
                 if matches!(self.phase, Phase::Waiting) {
                     self.part_with_idle();
                 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
+pub(crate) use words::span;
 
 /// The file in a run folder.
 pub const FILE: &str = "ledger.jsonl";

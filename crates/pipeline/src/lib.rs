@@ -25,7 +25,7 @@ mod tests;
 mod word;
 mod worker;
 
-pub use choose::{Choose, Present, Situation};
+pub use choose::{Choose, Present, Situation, Stage};
 pub use network::{Course, Gradient, Network, Pass, Passed};
 pub use planner::{Adviser, Planner};
 pub use run::{Setup, Watch, Wish, lead, work};

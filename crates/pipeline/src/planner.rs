@@ -195,6 +195,15 @@ impl Planner {
         fits.max_by(|a, b| a.1.total_cmp(&b.1)).map_or(Layout::IDLE, |(layout, _)| layout)
     }
 
+    /// Why nothing fits on so many machines.
+    fn too_few(&self, machines: u32) -> String {
+        match (self.reckoned.keys().map(|layout| layout.machines()).min(), self.survey.stages) {
+            (None | Some(1), _) => "there is none".into(),
+            (Some(fewest), Some(_)) => format!("{machines} of the {fewest} that stages={fewest} needs"),
+            (Some(fewest), None) => format!("{machines} of the {fewest} whose memory the network needs"),
+        }
+    }
+
     /// What becomes of `layout` at once when only `machines` are there: as many pipelines as can go on, or else the fastest that fits.
     fn shrunk(&self, layout: Layout, machines: u32) -> Layout {
         let less = Layout::new(machines.checked_div(layout.stages).unwrap_or(0), layout.stages);
@@ -210,8 +219,7 @@ impl Planner {
         self.reach_to(machines)?;
         let profile = Profile::parse(&self.profile(), "of this run").map_err(told)?;
         if profile.fewest_machines() > machines {
-            let fewest = profile.fewest_machines();
-            return Ok((Layout::IDLE, format!("{fewest} machines are needed, and {machines} are there")));
+            return Ok((Layout::IDLE, self.too_few(machines)));
         }
         let costs = CostModel::new(&profile);
         let seen = &self.intervals[self.intervals.len().saturating_sub(MEMORY)..];
@@ -235,8 +243,8 @@ impl Planner {
         let gained_s = (rate(best) - rate(from)) / rate(best) * PAYS_WITHIN * self.survey.interval_s;
         let then = format!("{} once more machines are there", decision.layout);
         Ok(match from.machines() > machines || gained_s > self.pause_ms / 1e3 {
-            true => (best, format!("the fastest on {machines} machines; {then}")),
-            false => (from, format!("no change pays on {machines} machines; {then}")),
+            true => (best, format!("the fastest on the {machines} at hand; {then}")),
+            false => (from, format!("no change pays on the {machines} at hand; {then}")),
         })
     }
 }

@@ -5,7 +5,7 @@ mod work;
 
 use crate::home::Home;
 use crate::lead::Lead;
-use crate::ledger::Event;
+use crate::ledger::{Event, span};
 use crate::network::{Course, Network};
 use crate::planner::{Adviser, Budget, Planner};
 use crate::saved::{self, Saver};
@@ -149,6 +149,12 @@ pub fn lead(
             Err(error) => Some(Event::Remark { text: format!("what was learned is not saved: {error}") }),
         };
         event.into_iter().try_for_each(|event| books.write(watch, event))?;
+    }
+    if let Some(deadline) = books.deadline.filter(|_| outcome.is_ok() && home.lead.steps() >= course.steps) {
+        let left = deadline - unix_time();
+        let text =
+            format!("done {} {} the deadline", span(left.abs()), if left < 0.0 { "after" } else { "before" });
+        books.write(watch, Event::Remark { text })?;
     }
     outcome
 }

@@ -2,7 +2,7 @@
 
 mod toy;
 
-use crate::choose::{Choose, Situation};
+use crate::choose::{Choose, Situation, Stage};
 use crate::home::Home;
 use crate::lead::Lead;
 use crate::ledger::Event;
@@ -14,7 +14,6 @@ use dunlin_comm::Buffer;
 use dunlin_rng::{Stream, cases, stream};
 use dunlin_spot::Layout;
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
 use std::sync::Arc;
 use toy::{LAYERS, Toy};
 
@@ -39,9 +38,15 @@ impl Choose for Any {
         (layout, "a seed says so".into())
     }
 
-    fn cut(&self, stages: u32) -> Vec<(Range<u32>, bool)> {
+    fn cut(&self, stages: u32) -> Vec<Stage> {
         let stage = |at| part(LAYERS as usize, at as usize, stages as usize);
-        (0..stages).map(|at| (stage(at).start as u32..stage(at).end as u32, at % 2 == 1)).collect()
+        (0..stages)
+            .map(|at| Stage {
+                layers: stage(at).start as u32..stage(at).end as u32,
+                lean: at % 2 == 1,
+                ahead: (stages - at) * (2 - at % 2),
+            })
+            .collect()
     }
 
     fn shuns(&self, worker: u64) -> bool {

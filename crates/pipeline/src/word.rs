@@ -48,6 +48,8 @@ pub(crate) struct Role {
     pub(crate) layers: Range<u32>,
     /// It keeps its input alone until the way back.
     pub(crate) lean: bool,
+    /// How many lanes it may have under way.
+    pub(crate) ahead: u32,
     /// Who has the stages before and after it.
     pub(crate) before: Option<String>,
     pub(crate) after: Option<String>,

@@ -328,7 +328,7 @@ impl Worker {
 
     /// Does the next piece of work; false if there is none until something is heard.
     ///
-    /// One lane forth, one back: a stage has as many lanes under way as there are stages from it on, and no more.
+    /// One lane forth, one back, once a stage has as many under way as its role allows.
     ///
     /// # Errors
     /// Those of the network.
@@ -337,7 +337,7 @@ impl Worker {
             return Ok(false);
         };
         let (is_first, is_last) = (role.stage == 0, role.stage + 1 == role.stages);
-        let may_go_forth = busy.forth < busy.lanes.end && busy.forth - busy.back < role.stages - role.stage;
+        let may_go_forth = busy.forth < busy.lanes.end && busy.forth - busy.back < role.ahead;
         if may_go_forth && (is_first || busy.inputs.contains_key(&busy.forth)) {
             let lane = busy.forth;
             let pass = passes.of(busy.step, lane);

@@ -1,6 +1,7 @@
 //! Who gets which role, and from whom the layers come that are lacking for it.
 
 use super::{KEEPER, Lead};
+use crate::choose::Stage;
 use crate::places::cheapest;
 use crate::word::Role;
 use crate::worker::gone;
@@ -28,7 +29,7 @@ impl Lead {
             let has = self.members.get(id).map(|member| &member.layers);
             let lacks = |layer: &u32| has.is_none_or(|has| !has.contains(layer));
             let toll = if self.choose.shuns(*id) { more_than_all } else { 0.0 };
-            toll + stages[stage].0.clone().filter(lacks).map(bytes).sum::<f64>()
+            toll + stages[stage].layers.clone().filter(lacks).map(bytes).sum::<f64>()
         };
         let cost: Vec<Vec<f64>> =
             slots.iter().map(|(stage, _)| able.iter().map(|id| missing(id, *stage)).collect()).collect();
@@ -42,6 +43,7 @@ impl Lead {
             stages: layout.stages,
             layers: 0..self.course.layers,
             lean: false,
+            ahead: 0,
             before: None,
             after: None,
             replicas: Vec::new(),
@@ -49,12 +51,13 @@ impl Lead {
         };
         let mut roles = BTreeMap::from([(KEEPER, whole.clone())]);
         for (stage, pipeline) in slots {
-            let (layers, lean) = stages[stage].clone();
+            let Stage { layers, lean, ahead } = stages[stage].clone();
             let role = Role {
                 pipeline: Some(pipeline as u32),
                 stage: stage as u32,
                 layers,
                 lean,
+                ahead,
                 before: stage.checked_sub(1).map(|before| name(&at(before, pipeline))),
                 after: (stage + 1 < stages.len()).then(|| name(&at(stage + 1, pipeline))),
                 replicas: (0..pipelines).map(|other| name(&at(stage, other))).collect(),

@@ -35,6 +35,7 @@ impl Event {
             Event::Decided { from, to, why, .. } => {
                 format!("the planner wants {to} instead of {from}: {why}")
             }
+            Event::Due { seconds: ..=0.0, .. } => "the deadline has passed; training goes on".into(),
             Event::Due { seconds, chance, more } => {
                 let more = match more {
                     Some(0) => String::new(),
@@ -51,6 +52,9 @@ impl Event {
             Event::Priced { spot, on_demand } => {
                 format!("a machine costs up to ${spot:.3} an hour, one that stays ${on_demand:.3}")
             }
+            Event::Released { worker, host, whole_host: false, .. } => {
+                format!("machine {worker} is not needed, but its host {host} still is")
+            }
             Event::Released { worker, host, dollars_per_hour, .. } => {
                 format!(
                     "machine {worker} ({host}) is not needed: switch it off to save ${dollars_per_hour:.3} an hour"
@@ -64,6 +68,7 @@ impl Event {
             Event::Saved { step, seconds } => format!("saved after {step} steps, in {seconds:.1} s"),
             Event::Remark { text } => text.clone(),
             Event::Ended { step: 0, reason } => format!("ended: {reason}"),
+            Event::Ended { step, reason } if reason == "steps" => format!("all {step} steps are done"),
             Event::Ended { step, reason } => format!("ended after {step} steps: {reason}"),
         })
     }
@@ -79,7 +84,7 @@ impl Event {
 }
 
 /// A time in the unit that suits it.
-fn span(seconds: f64) -> String {
+pub(crate) fn span(seconds: f64) -> String {
     match seconds {
         ..120.0 => format!("{seconds:.0} s"),
         ..7200.0 => format!("{:.0} min", seconds / 60.0),

@@ -2,15 +2,14 @@
 
 use super::aside::Aside;
 use super::{Budget, FIRST_PAUSE_MS, Planner};
-use crate::choose::{Choose, Situation};
+use crate::choose::{Choose, Situation, Stage};
 use crate::ledger::{Event, Goal};
-use crate::survey::Wire;
+use crate::survey::{Timed, Wire};
 use crate::word::Machine;
 use dunlin_comm::Result;
 use dunlin_spot::pipeline::{Settings, stages};
 use dunlin_spot::{Interval, Layout};
 use std::collections::VecDeque;
-use std::ops::Range;
 
 /// The speed of a layout is the median of its last steps, at least and at most so many. A layout that seemed slow is not tried again, so a
 /// newcomer's first step must not decide.
@@ -100,8 +99,8 @@ impl Adviser {
             self.interval = Interval { before: self.interval.after(), added: 0, removed: 0 };
             self.since += self.planner.survey.interval_s;
             self.is_news = true;
-            let wrong = self.budget.as_mut().and_then(|budget| budget.prices.renew());
-            self.events.extend(wrong.map(|text| Event::Remark { text }));
+            let news = self.budget.as_mut().and_then(|budget| budget.renew(situation.now));
+            self.events.extend(news.map(|text| Event::Remark { text }));
         }
         self.events.extend(self.budget.as_mut().and_then(|budget| budget.count(situation)));
         let machines = self.on_offer(situation).count() as u32;
@@ -136,7 +135,9 @@ impl Adviser {
             why: why.clone(),
         });
         if let (Some(budget), true) = (&mut self.budget, had_goal) {
-            budget.plan((to.machines(), machines), now, self.planner.survey.interval_s);
+            // Too few for any layout are kept until more come.
+            let needed = if self.planner.best(machines).is_idle() { machines } else { to.machines() };
+            budget.plan((needed, machines), now, self.planner.survey.interval_s);
         }
         self.wish = Some((machines, to, why));
     }
@@ -146,19 +147,19 @@ impl Adviser {
         let (there, current) = (situation.there.len() as u32, situation.layout);
         match (&self.wish, self.budget.as_ref().and_then(Budget::kept)) {
             // What is paid for is used, and what is missing is done without.
-            (Some((_, layout, why)), Some(kept)) if layout.machines() != kept.min(there) => {
+            (Some((_, layout, _)), Some(kept)) if layout.machines() != kept.min(there) => {
                 let paid = kept.min(there);
                 let goes_on = current.machines() == paid;
                 (
                     if goes_on { current } else { self.planner.best(paid) },
-                    format!("on the {paid} that are paid for; {why}"),
+                    format!("the plan is {layout}, and {paid} are paid for meanwhile"),
                 )
             }
             (Some((_, layout, why)), Some(_)) => (*layout, why.clone()),
             (Some((asked, layout, why)), None) if *asked == there => (*layout, why.clone()),
             _ if current.is_idle() => match self.planner.best(there) {
-                Layout::IDLE => (Layout::IDLE, format!("no layout fits on {there} machines")),
-                best => (best, format!("the fastest on {there} machines")),
+                Layout::IDLE => (Layout::IDLE, self.planner.too_few(there)),
+                best => (best, format!("the fastest on the {there} at hand")),
             },
             _ if current.machines() <= there => (current, "it goes on".into()),
             _ => (self.planner.shrunk(current, there), format!("{there} left")),
@@ -219,9 +220,18 @@ impl Choose for Adviser {
         (layout, why)
     }
 
-    fn cut(&self, count: u32) -> Vec<(Range<u32>, bool)> {
-        let stages = stages(&self.planner.table, &Settings::default(), count).unwrap_or_default();
-        stages.into_iter().map(|(layers, lean)| (layers.start as u32..layers.end as u32, lean)).collect()
+    fn cut(&self, count: u32) -> Vec<Stage> {
+        let Planner { survey, table, .. } = &self.planner;
+        let cuts = stages(table, &Settings::default(), count).unwrap_or_default();
+        let stages = cuts.into_iter().zip((1..=count).rev()).map(|((layers, lean), depth)| {
+            // With just one lane for each stage from here on, all wait for every letter and every slow pass. Twice as many hide both.
+            let bytes =
+                |layer: &Timed| layer.bytes + f64::from(2 * depth) * layer.activation_mib * 2f64.powi(20);
+            let gib = survey.layers[layers.clone()].iter().map(bytes).sum::<f64>() / 2f64.powi(30);
+            let ahead = if depth > 1 && gib <= survey.memory_gib / 2.0 { 2 * depth } else { depth };
+            Stage { layers: layers.start as u32..layers.end as u32, lean, ahead }
+        });
+        stages.collect()
     }
 
     fn bytes(&self, layer: u32) -> f64 {

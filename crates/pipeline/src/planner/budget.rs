@@ -27,6 +27,8 @@ pub trait Prices: Send {
 /// The machines that are there or can be had, and which of them are to be paid for.
 pub struct Budget {
     pub(super) prices: Box<dyn Prices>,
+    /// What was told last of spot machines.
+    told: f64,
     /// What the host is called that leads.
     home: String,
     there: BTreeMap<u64, Present>,
@@ -53,6 +55,7 @@ impl Budget {
     /// Of a run that is led on the host `home`, and may ask for machines that stay until it has `on_demand` of them.
     pub fn new(prices: Box<dyn Prices>, on_demand: u32, home: String) -> Budget {
         Budget {
+            told: prices.of(&Machine::default(), 0.0),
             prices,
             home,
             there: BTreeMap::new(),
@@ -94,6 +97,17 @@ impl Budget {
     pub(super) fn price(&self, machine: &Machine, now: f64) -> f64 {
         let price = self.prices.of(machine, now);
         if machine.host == self.home { price.min(self.prices.of(&Machine::default(), 0.0)) } else { price }
+    }
+
+    /// Looks for new prices; says what is wrong with them, or that they have changed by a tenth or more.
+    pub(super) fn renew(&mut self, now: f64) -> Option<String> {
+        self.prices.renew().or_else(|| {
+            let (price, told) = (self.prices.of(&Machine::default(), now), self.told);
+            (price.min(told) < CHEAPER * price.max(told)).then(|| {
+                self.told = price;
+                format!("a spot machine now costs up to ${price:.3} an hour, after ${told:.3}")
+            })
+        })
     }
 
     fn come(&mut self, machine: &Machine) {

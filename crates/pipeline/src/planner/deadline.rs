@@ -84,7 +84,7 @@ impl Planner {
         let decision = decider.decide(standing, sight, &books);
         if decider.chance().is_some_and(|chance| chance >= DOUBTFUL) {
             let cheap = self.cheap(goal, bill).filter(|cheap| cheap.machines() > decision.layout.machines());
-            let why = "a sample would cost no less later".into();
+            let why = "the fastest of the layouts in which a sample costs least".into();
             return cheap.map_or(decision, |layout| Decision { layout, why, forecast: Vec::new() });
         }
         let rate = self.rates().get(&standing.layout).copied().unwrap_or(0.0);

@@ -200,6 +200,16 @@ fn whoever_leads_next_counts_on_what_was_let_go_but_not_on_what_was_taken() {
 }
 
 #[test]
+fn machines_that_are_too_few_are_kept() {
+    let mut cloud = Cloud::new(1.0, None);
+    let planner = Planner::new(Survey { stages: Some(2), ..survey(6, 8.0) }).unwrap();
+    cloud.adviser = Adviser::new(planner, Some(HOUR), Some(Budget::new(Box::new(Usual), 0, "home".into())));
+    cloud.add(1, false);
+    cloud.until(600.0);
+    assert_eq!((cloud.situation.there.len(), cloud.situation.layout), (1, Layout::IDLE));
+}
+
+#[test]
 fn what_is_cheap_is_not_put_off() {
     let mut cloud = Cloud::new(0.2, Some(4));
     cloud.add(2, false);
@@ -272,6 +282,8 @@ fn stages_that_do_not_fit_otherwise_compute_twice() {
         (layer.activation_mib, layer.parameters, layer.bytes) = (20.0, 1e5, 12e5);
     }
     let stages = Adviser::new(Planner::new(tight).unwrap(), None, None).cut(2);
-    assert_eq!(stages.iter().map(|(layers, _)| layers.len()).sum::<usize>(), 4);
-    assert!(stages[0].1, "{stages:?}");
+    assert_eq!(stages.iter().map(|stage| stage.layers.len()).sum::<usize>(), 4);
+    assert!(stages[0].lean && stages[0].ahead == 2, "{stages:?}");
+    let roomy = Adviser::new(planner(), None, None).cut(2);
+    assert_eq!((roomy[0].lean, roomy[0].ahead, roomy[1].ahead), (false, 4, 1));
 }

@@ -1,6 +1,7 @@
 //! A process that works for whoever leads.
 
 use super::{PATIENCE, Watch, Wish, post};
+use crate::ledger::Event;
 use crate::network::Network;
 use crate::word::{Letter, Machine, Word};
 use crate::worker::{End, Worker};
@@ -13,6 +14,8 @@ use std::time::Duration;
 const LAST_WAIT: Duration = Duration::from_secs(3);
 /// How long a worker waits before it calls again on a lead that is gone.
 const AGAIN: Duration = Duration::from_millis(200);
+/// After how long without a lead it says so.
+const QUIET: Duration = Duration::from_secs(20);
 
 /// Works in the run that others lead at `hosts` on the same `data` ([`crate::Course::data`]), until it is over or this process may leave. Gives the exit
 /// status of the process: other than 0 if something went wrong elsewhere, where it was told.
@@ -31,7 +34,8 @@ pub fn work(
     let mail = hosts.mail(false)?;
     let names = (mail.name().into(), hosts.addresses[0].clone());
     let worker = Worker::new(names, machine, 0..0, (0, Arc::default()));
-    let mut hand = Hand { mail, worker, data, lead: Lead::Missed(Clock::start(), String::new()) };
+    let mut hand =
+        Hand { mail, worker, data, has_told: false, lead: Lead::Missed(Clock::start(), String::new()) };
     hand.worker.call();
     while hand.worker.end.is_none() && hand.goes_on(hosts, watch)? {
         hand.turn(network)?;
@@ -49,6 +53,8 @@ struct Hand {
     worker: Worker,
     data: u64,
     lead: Lead,
+    /// It has said that it misses the lead.
+    has_told: bool,
 }
 
 enum Lead {
@@ -68,6 +74,14 @@ impl Hand {
                 return Ok(false); // there is nobody to hand over to
             }
             let own = mail.name().split('/').next().unwrap_or_default();
+            if alone > QUIET && !std::mem::replace(&mut self.has_told, true) {
+                let text = format!(
+                    "waiting up to {} s for whoever leads at {}{last}",
+                    hosts.patience.as_secs(),
+                    worker.lead
+                );
+                watch.tell(&Event::Remark { text });
+            }
             if alone > hosts.patience {
                 let (centre, seconds) = (&worker.lead, hosts.patience.as_secs());
                 let text = format!(
@@ -108,7 +122,7 @@ impl Hand {
             Some(News::Message { from, message, .. }) => {
                 let word = message.head::<Word>()?;
                 if let Word::Welcome { course, .. } = &word {
-                    self.lead = Lead::Known(from.clone());
+                    (self.lead, self.has_told) = (Lead::Known(from.clone()), false);
                     if course.data != self.data {
                         let text = "the data set is another one here than where the run is led; is it split or shuffled without a seed?";
                         return Err(Error::Failed { status: 2, text: text.into() });

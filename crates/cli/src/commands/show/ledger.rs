@@ -104,8 +104,12 @@ pub(super) fn words(on: Use) -> &'static str {
 
 /// What happened and when, steps left out.
 fn events(books: &Books) -> Vec<(String, String)> {
-    let event = |line: &Line| Some((clock(line.at - books.audit.began), told(books, &line.event)?));
-    books.lines.iter().filter_map(event).collect()
+    let mut events: Vec<_> =
+        books.lines.iter().filter_map(|line| Some((line, told(books, &line.event)?))).collect();
+    // That the planner stays with a layout is said every minute.
+    let stays = |line: &Line| matches!(&line.event, Event::Decided { from, to, .. } if from == to);
+    events.dedup_by(|later, earlier| stays(later.0) && stays(earlier.0));
+    events.into_iter().map(|(line, text)| (clock(line.at - books.audit.began), text)).collect()
 }
 
 /// Seconds as hours, minutes and seconds.

@@ -39,7 +39,7 @@ use std::time::Duration;
   dunlin spot run --workers 6 --chaos sample:p3@10 -- python train.py       (rehearse: real processes, killed as in a recorded trace)
   dunlin spot run --workers 4 -- train lda --train docs.txt --out run")]
 pub(crate) struct Run {
-    /// How many workers on this machine, or auto: one for each GPU or, without any, for each processor
+    /// How many workers on this machine, or auto: one for each GPU or, without any, for each processor. With --listen, 0 to lead only
     #[arg(short = 'n', long, default_value = "auto")]
     workers: String,
     /// Work for the run that is led at this address, HOST:PORT
@@ -163,7 +163,6 @@ impl Run {
                 && !is_asked
             {
                 is_asked = true;
-                note("dunlin: stopping after this step; what was learned is saved if there is a run folder");
                 crew.stop();
             }
             while let Some(heard) = listener.as_ref().and_then(Listener::next) {
@@ -219,8 +218,11 @@ impl Run {
             note(&format!("dunlin: {}, one for each {of}", plural(workers, "worker")));
             return Ok(workers);
         }
-        let count = self.workers.parse().ok().filter(|count| (1..=1000).contains(count));
-        count.ok_or_else(|| Error::Usage(format!("--workers {}: auto, or from 1 to 1000", self.workers)))
+        let may_only_lead = self.listen.is_some() && self.coordinator.is_none() && !self.is_classical();
+        let least = usize::from(!may_only_lead);
+        let count = self.workers.parse().ok().filter(|count| (least..=1000).contains(count));
+        count
+            .ok_or_else(|| Error::Usage(format!("--workers {}: auto, or from {least} to 1000", self.workers)))
     }
 
     /// Where all meet; with a coordinator, where they do if this machine leads.

@@ -85,6 +85,9 @@ impl Crew {
         if let (Some(address), false) = (&run.listen, is_elective) {
             note(&format!("dunlin: others join by `dunlin spot run --join {address}` with the same command"));
         }
+        if let Some(address) = &run.join {
+            note(&format!("dunlin: joining the run at {address}; its progress is shown there"));
+        }
         let mut crew = Crew {
             command,
             variables,
@@ -266,6 +269,10 @@ impl Crew {
 
     /// Ends the run after the step at hand, or lets go of it if it is led elsewhere.
     pub(super) fn stop(&mut self) {
+        note(match self.leads {
+            true => "dunlin: stopping after this step; what was learned is saved if there is a run folder",
+            false => "dunlin: leaving the run, which goes on",
+        });
         let _ = std::fs::remove_file(&self.notice); // an earlier one counts no more
         match &self.lead {
             Some(lead) if self.is_elective => tell_child(lead, Signal::INT),
@@ -359,6 +366,11 @@ impl Crew {
             {
                 note(
                     "dunlin: the program has ended without a call of dunlin.spot.train; each process has run it as if it were alone",
+                );
+            }
+            if code == 0 && !self.leads && !leaving {
+                note(
+                    "dunlin: nothing more is to be done here; the machine that leads says how the run stands",
                 );
             }
             let reason =
