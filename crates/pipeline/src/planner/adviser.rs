@@ -162,7 +162,10 @@ impl Adviser {
                 best => (best, format!("the fastest on the {there} at hand")),
             },
             _ if current.machines() <= there => (current, "it goes on".into()),
-            _ => (self.planner.shrunk(current, there), format!("{there} left")),
+            _ => match self.planner.shrunk(current, there) {
+                Layout::IDLE => (Layout::IDLE, self.planner.too_few(there)),
+                less => (less, format!("{there} left")),
+            },
         }
     }
 
