@@ -11,6 +11,7 @@ from copy import deepcopy
 from hashlib import blake2b
 from io import BytesIO
 from itertools import accumulate, pairwise
+from math import prod
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -50,7 +51,12 @@ class Layers:
         clip: float | None,
         seed: int,
     ) -> None:
+        import torch
+
         self._modules = list(layers)
+        devices = [each.device for module in self._modules for each in module.parameters()]
+        self._device = devices[0] if devices else torch.device("cpu")
+        self._has_gpu = any(each.type != "cpu" for each in devices) or torch.cuda.device_count() > 0
         self._loss, self._dataset, self._make = loss, dataset, optimizer
         self._schedule, self._clip, self._seed = schedule, clip, seed
         self._ties = _untie(self._modules)
@@ -78,7 +84,7 @@ class Layers:
 
         step, lane, samples, _ = place
         target: Any = None
-        inputs: list[Any] = [] if taken is None else [each.to(self._device()) for each in _unpack(taken)]
+        inputs: list[Any] = [] if taken is None else [each.to(self._device) for each in _unpack(taken)]
         if first == 0 or last == len(self):
             own, target = self._batch(step, lane, samples.tolist())
             inputs = inputs or own
@@ -119,10 +125,10 @@ class Layers:
         parts, changed = [], iter(changes)
         for at in range(first, last):
             for each in self._parameters[at]:
-                parts.append(torch.zeros_like(each) if each.grad is None else each.grad)
-                each.grad = None
+                slope, each.grad = each.grad, None
+                parts.append(torch.zeros_like(each) if slope is None else slope)
             parts += [next(changed) * share for _ in self._running[at]]
-        own = [each.detach().reshape(-1).float().cpu().numpy() for each in parts]
+        own = [each.float().cpu().numpy().ravel() for each in parts]
         if first == 0:
             return None, own
         floats = [each for each in inputs if each.is_floating_point()]
@@ -154,22 +160,26 @@ class Layers:
         """Has the layers learn from their part of the gradient."""
         import torch
 
-        known = torch.from_numpy(settled.view(np.float32))
+        known = settled.view(np.float32)
         scale, sums = float(known[0]), known[1:]
-        shared: dict[tuple[int, int], Tensor] = {}
+        shared: dict[tuple[int, int], Numbers] = {}
         for tie, size in zip(self._ties, self._tied, strict=True):
             shared.update(dict.fromkeys(tie, sums[:size]))
             sums = sums[size:]
-        left = torch.from_numpy(gradient)
+        if scale < 1:
+            gradient *= scale
+            known[1:] *= scale
+        left = gradient
         with torch.no_grad():
             for at in range(first, last):
                 for number, each in enumerate(self._parameters[at]):
                     own, left = left[: each.numel()], left[each.numel() :]
-                    own = shared.get((at, number), own)
-                    each.grad = (own * scale if scale < 1 else own).reshape(each.shape).to(each.device, each.dtype)
+                    if (at, number) in shared:
+                        own = shared[at, number].copy()  # an optimiser may write into it
+                    each.grad = torch.from_numpy(own.reshape(each.shape)).to(each)
                 for buffer in self._buffers(at):
-                    change, left = left[: buffer.numel()].reshape(buffer.shape), left[buffer.numel() :]
-                    change = change.to(buffer.device)
+                    own, left = left[: buffer.numel()], left[buffer.numel() :]
+                    change = torch.from_numpy(own.reshape(buffer.shape)).to(buffer.device)
                     if not buffer.is_floating_point():
                         change = (buffer.double() + change.double()).round() - buffer.double()
                     buffer.data.copy_((buffer.double() + change).to(buffer.dtype))
@@ -180,7 +190,8 @@ class Layers:
                     for group in optimizer.param_groups:
                         group["lr"] = group["initial_lr"] * self._schedule(step)
                 optimizer.step()
-                optimizer.zero_grad(set_to_none=True)
+                for each in self._parameters[at]:
+                    each.grad = None
 
     def state(self, at: int) -> Bytes:
         """All that a layer has learned, and its optimiser knows."""
@@ -240,7 +251,7 @@ class Layers:
             for at, number in tie[1:]:
                 _replace(self._modules[at], self._parameters[at][number], first)
 
-    def measure(self, samples: int, exact: bool) -> tuple[list[Timed], int]:
+    def measure(self, samples: int, exact: bool, is_alone: bool) -> tuple[list[Timed], int]:
         """How long each layer takes for so many samples, forth and back, what it keeps between, and how large it is.
 
         Also the most numbers of a sample that go from one to the next.
@@ -253,7 +264,7 @@ class Layers:
         best, hidden = self._time(samples, exact)
         end = time.monotonic() + _TIMING
         # Workers start meanwhile, on the same processors. One slow moment would cut the stages unevenly for good.
-        for _ in range(_ROUNDS - 1):
+        for _ in range(0 if is_alone else _ROUNDS - 1):
             if time.monotonic() < end:
                 pairs = zip(best, self._time(samples, False)[0], strict=True)
                 best = [(one[0], min(one[1], new[1]), min(one[2], new[2]), *one[3:]) for one, new in pairs]
@@ -329,13 +340,12 @@ class Layers:
 
     def _batch(self, step: int, lane: int, samples: list[int]) -> tuple[list[Any], Any]:
         """Input and target of some samples."""
-        _draw_from(_key(self._seed, step, lane, -1))
+        self._draw_from(step, lane, -1)
         batch = _collate(self._dataset, samples)
         if not isinstance(batch, list | tuple) or len(batch) != 2:
             raise ValueError("a sample of the data set is wanted as a pair: input and target")
         own, target = batch
-        device = self._device()
-        return [each.to(device) for each in _listed(own)], _moved(target, device)
+        return [each.to(self._device) for each in _listed(own)], _moved(target, self._device)
 
     def _through(self, at: int, inputs: list[Any], place: tuple[int, int], lean: bool) -> list[Any]:
         """What a layer makes of `inputs`, as on any other machine."""
@@ -345,7 +355,7 @@ class Layers:
         self._before[at] = [each.detach().clone() for each in self._buffers(at)]
 
         def run(*inputs: Any) -> Any:
-            _draw_from(_key(self._seed, *place, at))
+            self._draw_from(*place, at)
             # A layer may work in place.
             try:
                 return self._modules[at](*(each.clone() if lean or each.is_leaf else each for each in inputs))
@@ -367,9 +377,18 @@ class Layers:
                 each.register_hook(lambda slope: slope.contiguous())
         return out
 
-    def _device(self) -> Any:
-        """Where the network is."""
-        return next((each.device for module in self._modules for each in module.parameters()), "cpu")
+    def _draw_from(self, *place: int) -> None:
+        """Begins all usual streams of random numbers anew, as any machine does at this step, lane and layer."""
+        import torch
+
+        seed = _key(self._seed, *place)
+        if self._has_gpu:
+            torch.manual_seed(seed)
+        else:
+            # The other writes down the whole stack for each kind of device that is not there.
+            torch.default_generator.manual_seed(seed)
+        random.seed(seed)
+        np.random.seed(seed % 2**32)
 
     def _changes(self, at: int) -> list[Any]:
         """How far the layer has just changed its running numbers, which begin each lane as they were."""
@@ -400,15 +419,6 @@ def _clock() -> float:
     if torch.cuda.is_initialized():
         torch.cuda.synchronize()
     return time.perf_counter()
-
-
-def _draw_from(seed: int) -> None:
-    """Begins all usual streams of random numbers anew."""
-    import torch
-
-    torch.manual_seed(seed)
-    random.seed(seed)
-    np.random.seed(seed % 2**32)
 
 
 def _key(*numbers: int) -> int:
@@ -458,7 +468,7 @@ def _pack(tensors: Sequence[Any]) -> Bytes:
     head = json.dumps([[str(each.dtype).removeprefix("torch."), list(each.shape)] for each in tensors]).encode()
     pieces = [f"{len(head):8}".encode() + head]
     pieces += [each.reshape(-1).view(torch.uint8).numpy() if each.numel() else b"" for each in tensors]
-    starts = np.cumsum([0] + [-(-len(piece) // _ALIGNED) * _ALIGNED for piece in pieces])
+    starts = list(accumulate((-(-len(piece) // _ALIGNED) * _ALIGNED for piece in pieces), initial=0))
     out = np.empty(starts[-1], np.uint8)
     for start, end, piece in zip(starts, starts[1:], pieces, strict=False):
         out[start : start + len(piece)] = np.frombuffer(piece, np.uint8)
@@ -474,7 +484,7 @@ def _unpack(taken: Bytes) -> list[Any]:
     start, tensors = -(-length // _ALIGNED) * _ALIGNED, []
     for kind, shape in json.loads(taken[8:length].tobytes()):
         dtype = getattr(torch, kind)
-        size = int(np.prod(shape)) * torch.empty(0, dtype=dtype).element_size()
+        size = prod(shape) * torch.empty(0, dtype=dtype).element_size()
         tensors.append(torch.from_numpy(taken[start : start + size]).view(dtype).reshape(shape))
         start += -(-size // _ALIGNED) * _ALIGNED
     return tensors

@@ -157,7 +157,7 @@ def train(
             sys.exit(spot_work(network, watch, place, machine, network.data()))
         workers = int(here.get("DUNLIN_SPOT_WORKERS", "1"))
         each = min(samples, -(-min(global_batch, samples) // micro_batches))
-        measured, hidden = network.measure(each, exact)
+        measured, hidden = network.measure(each, exact, is_alone=place is None)
         done, wanted = spot_lead(
             network,
             watch,
@@ -295,6 +295,8 @@ class _Watch:
 
     def _step(self, event: dict[str, Any]) -> None:
         """A line of progress now and then."""
+        if not self.losses:
+            self._said = time.monotonic() - event["seconds"]  # the wait for the first machines is no slowness
         self.losses.append(event["loss"])
         self._samples += event["samples"]
         now, done = time.monotonic(), event["step"] + 1
@@ -323,7 +325,8 @@ def _words(event: dict[str, Any]) -> str | None:
             many = "1 pipeline" if event["pipelines"] == 1 else f"{event['pipelines']} pipelines"
             stages = "1 stage" if event["stages"] == 1 else f"{event['stages']} stages"
             pause = f", after {event['paused_seconds']:.2f} s" if event["view"] > 1 else ""
-            return f"{many} of {stages}{pause}: {event['why']}"
+            kept = f"; of the step's micro-batches {event['kept_lanes']} kept" if event["kept_lanes"] else ""
+            return f"{many} of {stages}{pause}: {event['why']}{kept}"
         case "layout":
             return f"waiting for machines: {event['why']}"
         case "due" | "wired" | "priced" | "released" | "wanted" | "remark" | "ended":

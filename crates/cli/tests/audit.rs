@@ -39,6 +39,8 @@ fn layout(step: u64, workers: &[u64], lost_seconds: [f64; 2], why: &str) -> Even
         stages: 1,
         workers: workers.to_vec(),
         why: why.into(),
+        kept_lanes: 0,
+        kept_seconds: 0.0,
         repeated_seconds: lost_seconds[0],
         paused_seconds: lost_seconds[1],
         moved_bytes: 1 << 20,

@@ -6,10 +6,12 @@
 //!                 ▲          │ one with a role is gone, or others are better placed
 //!                 └──────────┘
 //! ```
-//! That a step counts is one assignment, `self.steps += 1`. Whoever is lost before it has the step done again by others; after it, all that are
+//! That a step counts is one assignment, `self.steps += 1`. Whoever is lost before it has its lanes done again by others; after it, all that are
 //! left learn from it, since everybody has the whole gradient of the layers it holds.
 
+mod admission;
 mod roles;
+mod salvage;
 mod sounding;
 
 use crate::choose::{Choose, Present, Situation};
@@ -18,6 +20,7 @@ use crate::network::Course;
 use crate::word::{Letter, Machine, Role, Standing, Word};
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_spot::Layout;
+use salvage::Salvage;
 use sounding::Sounding;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,6 +36,9 @@ const MISSES: usize = 3;
 
 /// How long a lead waits for workers that may know more than it does, seconds.
 const GATHER_S: f64 = 10.0;
+
+/// How often within a step it asks which layout is wanted, seconds: so that the answer is to the machines of the moment when the step ends.
+const ASK_S: f64 = 0.1;
 
 /// One that is there.
 struct Member {
@@ -61,16 +67,35 @@ enum Phase {
     Moving {
         awaits: BTreeSet<u64>,
         bytes: u64,
+        salvage: Salvage,
     },
     /// For the gradient of a step.
     Training {
         since: f64,
+        /// No lane was done before: it shows how fast the layout is.
+        is_whole: bool,
         awaits: BTreeSet<u64>,
         losses: Vec<(u32, f64)>,
         digest: u64,
         settled: Arc<Buffer>,
     },
     Over,
+}
+
+/// A time in which nobody trains.
+#[derive(Clone, Copy)]
+struct Pause {
+    since: f64,
+    /// How long a step had gone on that was broken off, and on how many workers.
+    broken_s: f64,
+    workers: u32,
+}
+
+impl Pause {
+    /// One between two steps.
+    fn since(since: f64) -> Pause {
+        Pause { since, broken_s: 0.0, workers: 1 }
+    }
 }
 
 /// See the module.
@@ -101,8 +126,9 @@ pub(crate) struct Lead {
     phase: Phase,
     layout: Layout,
     why: String,
-    /// Since when nobody trains, and how long a step went on before that is done again.
-    stopped: Option<(f64, f64)>,
+    pause: Option<Pause>,
+    /// When it asked last which layout is wanted.
+    asked: f64,
     /// There was a layout before this one.
     has_trained: bool,
     /// Why it is to end after the step at hand.
@@ -140,7 +166,8 @@ impl Lead {
             phase: Phase::Gathering { since: now },
             layout: Layout::IDLE,
             why: String::new(),
-            stopped: Some((now, 0.0)),
+            pause: Some(Pause::since(now)),
+            asked: now,
             has_trained: false,
             stops: None,
             letters: Vec::new(),
@@ -205,9 +232,12 @@ impl Lead {
         }
         let Some(id) = self.who(from) else { return Ok(()) };
         match (word, &mut self.phase) {
-            (Word::Ready { view, bytes }, Phase::Moving { awaits, bytes: all }) if view == self.view => {
-                if let Some(member) = self.members.get_mut(&id) {
-                    member.layers.extend(member.role.iter().flat_map(|role| role.layers.clone()));
+            (Word::Ready { view, bytes, lanes }, Phase::Moving { awaits, bytes: all, salvage })
+                if view == self.view =>
+            {
+                if let Some(Member { layers, role: Some(role), .. }) = self.members.get_mut(&id) {
+                    layers.extend(role.layers.clone());
+                    salvage.add(role.stage, lanes);
                 }
                 *all += bytes;
                 awaits.remove(&id);
@@ -236,9 +266,9 @@ impl Lead {
                 }
                 self.look(now)?;
             }
-            // If it is gone, that will be heard soon.
-            (Word::Missed { view, who }, _) if view == self.view => {
-                self.missed.push((now + SOON_S, view, (id, who)));
+            // If it is gone, that will be heard soon. What was lost may be of this layout even if the worker has not heard of that yet.
+            (Word::Missed { who }, Phase::Moving { .. } | Phase::Training { .. }) => {
+                self.missed.push((now + SOON_S, self.view, (id, who)));
             }
             (Word::Leaving { within }, _) => {
                 if let Some(member) = self.members.get_mut(&id).filter(|member| !member.is_leaving) {
@@ -265,7 +295,7 @@ impl Lead {
         Ok(())
     }
 
-    /// Worker `id` misses `who`, though both are there: what they had to say to each other is lost, and all is done anew.
+    /// Worker `id` misses `who`, though both are there: what they had to say to each other is lost, and the layout is made anew.
     fn miss(&mut self, id: u64, who: &str, now: f64) -> Result<()> {
         let other = self.who(who).filter(|other| *other != KEEPER);
         let (Some(other), true) = (other, self.members.contains_key(&id)) else { return Ok(()) };
@@ -276,8 +306,13 @@ impl Lead {
             self.send(other, Word::Leave, &Arc::default());
             return self.lose(who, "others do not reach it", now);
         }
+        self.break_off(now)
+    }
+
+    /// Makes another layout without waiting for the end of the step at hand.
+    fn break_off(&mut self, now: f64) -> Result<()> {
         if let Phase::Training { since, .. } = self.phase {
-            self.stopped = Some((now, now - since));
+            self.pause = Some(Pause { since: now, broken_s: now - since, workers: self.layout.machines() });
         }
         self.lay_out(now)
     }
@@ -293,10 +328,7 @@ impl Lead {
         let why = if member.may_go { "it has left" } else { why }.to_string();
         self.events.push(Event::Gone { worker: id, handed_over: member.may_go, why });
         match &self.phase {
-            Phase::Training { since, .. } if member.role.is_some() => {
-                self.stopped = Some((now, now - since));
-                self.lay_out(now)
-            }
+            Phase::Training { .. } if member.role.is_some() => self.break_off(now),
             Phase::Moving { .. } => self.lay_out(now),
             _ => Ok(()),
         }
@@ -318,6 +350,9 @@ impl Lead {
         if matches!(self.phase, Phase::Waiting) && !self.choice(now).0.is_idle() {
             return self.lay_out(now);
         }
+        if matches!(self.phase, Phase::Training { .. }) && !self.is_alone && now - self.asked >= ASK_S {
+            self.choice(now);
+        }
         let Phase::Gathering { since } = self.phase else { return Ok(()) };
         let (there, is_late) = (self.able().count(), now - since > GATHER_S);
         if self.members.contains_key(&KEEPER) && (there >= self.wanted.max(1) || is_late) {
@@ -330,72 +365,8 @@ impl Lead {
         Ok(())
     }
 
-    /// Lets one in that says it is there.
-    fn admit(
-        &mut self,
-        from: &str,
-        machine: Machine,
-        standing: Standing,
-        settled: Arc<Buffer>,
-        now: f64,
-    ) -> Result<()> {
-        self.lose(from, "it has come again", now)?;
-        if ![0, self.run].contains(&standing.run) && !self.members.is_empty() {
-            // What it has learned is of another run, and so may be its program.
-            self.letters.push(Letter { to: from.into(), word: Word::Leave, body: Arc::default() });
-            return Ok(());
-        }
-        let id = if self.members.is_empty() { KEEPER } else { self.last_worker + 1 };
-        if id != KEEPER {
-            self.last_worker = id;
-            let Machine { host, zone, stays } = machine.clone();
-            self.sounding.meet(id, from);
-            self.events.push(Event::Came { worker: id, host, zone, stays });
-        }
-        self.latest = self.latest.max(standing.view);
-        self.known = self.known.max(standing.steps);
-        let is_current = standing.steps == self.steps && !matches!(self.phase, Phase::Gathering { .. });
-        let layers = if is_current { standing.layers.iter().copied().collect() } else { BTreeSet::new() };
-        let name = from.to_string();
-        let member =
-            Member { name, machine, standing, settled, layers, role: None, is_leaving: false, may_go: false };
-        self.members.insert(id, member);
-        self.send(id, Word::Welcome { course: self.course.clone(), run: self.run }, &Arc::default());
-        if matches!(self.phase, Phase::Training { .. }) {
-            self.choice(now); // so that it is known what to do with it by the end of this step
-        }
-        self.look(now)
-    }
-
-    /// Finds out how many steps count: the most that all layers are there of. A lead that was lost may have known more than the keeper of this
-    /// one does; its workers know.
-    fn agree(&mut self) {
-        let all: BTreeSet<u32> = (0..self.course.layers).collect();
-        let mut counts: Vec<u64> = self.members.values().map(|member| member.standing.steps).collect();
-        counts.sort_unstable();
-        for steps in counts.into_iter().rev() {
-            let has = |member: &Member| {
-                let Standing { steps: own, has_next, .. } = member.standing;
-                own == steps || (own + 1 == steps && has_next)
-            };
-            let layers =
-                |member: &Member| -> BTreeSet<u32> { member.standing.layers.iter().copied().collect() };
-            let there: BTreeSet<u32> =
-                self.members.values().filter(|one| has(one)).flat_map(&layers).collect();
-            if there == all {
-                let knows = |member: &&Member| member.standing.steps == steps;
-                self.settled =
-                    self.members.values().find(knows).map_or_else(Arc::default, |one| one.settled.clone());
-                self.steps = steps;
-                for member in self.members.values_mut() {
-                    member.layers = if has(member) { layers(member) } else { BTreeSet::new() };
-                }
-                return;
-            }
-        }
-    }
-
     fn choice(&mut self, now: f64) -> (Layout, String) {
+        self.asked = now;
         let is_moving = matches!(self.phase, Phase::Moving { .. });
         let present =
             |one: &Member| Present { machine: one.machine.clone(), is_busy: one.role.is_some() || is_moving };
@@ -418,7 +389,7 @@ impl Lead {
             self.end("steps"); // it was done already, and is asked for again
             return Ok(());
         }
-        self.stopped.get_or_insert((now, 0.0));
+        self.pause.get_or_insert(Pause::since(now));
         let able: Vec<u64> = self.able().map(|(id, _)| *id).collect();
         let machines = able.len() as u32;
         let (layout, why) = match self.is_alone {
@@ -430,14 +401,15 @@ impl Lead {
             self.layout = Layout::IDLE;
             self.phase = Phase::Waiting;
             self.members.values_mut().for_each(|member| member.role = None);
-            self.tell_layout(now, 0);
+            self.tell_layout(now, 0, &Salvage::default());
             self.part_with_idle();
             return Ok(());
         }
         self.view = self.view.max(self.latest) + 1;
         let mut roles = self.roles(&able, layout);
         let mut sources = self.sources(&roles)?;
-        self.phase = Phase::Moving { awaits: roles.keys().copied().collect(), bytes: 0 };
+        self.phase =
+            Phase::Moving { awaits: roles.keys().copied().collect(), bytes: 0, salvage: Salvage::default() };
         let (view, steps, settled) = (self.view, self.steps, self.settled.clone());
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             let (role, fetch) = (roles.remove(&id), sources.remove(&id).unwrap_or_default());
@@ -449,8 +421,9 @@ impl Lead {
 
     /// All have what they need: the first step of the layout begins, and whoever is not needed may go.
     fn begin(&mut self, now: f64) {
-        let Phase::Moving { bytes, .. } = self.phase else { return };
-        self.tell_layout(now, bytes);
+        let Phase::Moving { bytes, ref mut salvage, .. } = self.phase else { return };
+        let salvage = std::mem::take(salvage);
+        self.tell_layout(now, bytes, &salvage);
         for member in self.members.values_mut() {
             member.layers = member.role.iter().flat_map(|role| role.layers.clone()).collect();
         }
@@ -458,14 +431,14 @@ impl Lead {
             return self.end("steps"); // the keeper has got it from the others
         }
         self.part_with_idle();
-        self.go(now);
+        self.go(now, &salvage);
     }
 
-    fn tell_layout(&mut self, now: f64, moved_bytes: u64) {
-        let (since, repeated_seconds) = match self.layout.is_idle() {
-            true => self.stopped.map_or((now, 0.0), |(_, repeated)| (now, repeated)),
-            false => self.stopped.take().unwrap_or((now, 0.0)),
-        };
+    fn tell_layout(&mut self, now: f64, moved_bytes: u64, salvage: &Salvage) {
+        let pause = self.pause.take().unwrap_or(Pause::since(now));
+        let since = if self.layout.is_idle() { now } else { pause.since };
+        let kept = f64::from(salvage.holders(self.layout.stages)) / f64::from(pause.workers);
+        let kept_seconds = pause.broken_s * kept.min(1.0);
         if std::mem::replace(&mut self.has_trained, !self.layout.is_idle()) && !self.layout.is_idle() {
             self.choose.paused(now - since);
         }
@@ -478,12 +451,14 @@ impl Lead {
             stages: self.layout.stages,
             workers: workers.map(|(id, _)| *id).collect(),
             why: self.why.clone(),
-            repeated_seconds,
+            kept_lanes: salvage.lanes(self.layout.stages).len() as u32,
+            kept_seconds,
+            repeated_seconds: pause.broken_s - kept_seconds,
             paused_seconds: now - since,
             moved_bytes,
         });
         if self.layout.is_idle() {
-            self.stopped = Some((now, 0.0));
+            self.pause = Some(Pause::since(now));
         }
     }
 
@@ -499,28 +474,39 @@ impl Lead {
         self.members.entry(id).and_modify(|member| member.may_go = true);
     }
 
-    /// Has the next step done.
-    fn go(&mut self, now: f64) {
-        let roles = self.members.iter().filter(|(_, member)| member.role.is_some());
-        let awaits: BTreeSet<u64> = roles.map(|(id, _)| *id).collect();
-        let (view, step, settled) = (self.view, self.steps, self.settled.clone());
-        for id in &awaits {
-            self.send(*id, Word::Go { view, step }, &settled);
+    /// Has the next step done, or what is left of it.
+    fn go(&mut self, now: f64, salvage: &Salvage) {
+        let (kept, mut awaits) = (salvage.by_stage(self.layout.stages), BTreeSet::new());
+        for (id, member) in &self.members {
+            let Some(role) = &member.role else { continue };
+            let word =
+                Word::Go { view: self.view, step: self.steps, kept: kept[role.stage as usize].clone() };
+            self.letters.push(Letter { to: member.name.clone(), word, body: self.settled.clone() });
+            awaits.insert(*id);
         }
-        self.phase =
-            Phase::Training { since: now, awaits, losses: Vec::new(), digest: 0, settled: Arc::default() };
+        let is_whole = kept.iter().all(|kept| kept.everywhere.is_empty());
+        self.phase = Phase::Training {
+            since: now,
+            is_whole,
+            awaits,
+            losses: Vec::new(),
+            digest: 0,
+            settled: Arc::default(),
+        };
     }
 
     /// All have the gradient of the step at hand: it counts.
     fn count(&mut self, now: f64) -> Result<()> {
-        let Phase::Training { since, losses, digest, settled, .. } = &mut self.phase else { return Ok(()) };
+        let Phase::Training { since, is_whole, losses, digest, settled, .. } = &mut self.phase else {
+            return Ok(());
+        };
         losses.sort_by_key(|(lane, _)| *lane);
         let loss: f64 = losses.iter().map(|(_, loss)| loss).sum();
         let (samples, seconds) = (self.course.places(self.steps).len() as u32, now - *since);
         let event =
             Event::Step { step: self.steps, samples, digest: format!("{digest:016x}"), loss, seconds };
         self.settled = std::mem::take(settled);
-        if f64::from(samples) >= self.whole_step() {
+        if *is_whole && f64::from(samples) >= self.whole_step() {
             self.choose.measure(self.layout, samples.into(), seconds);
         }
         self.steps += 1;
@@ -547,7 +533,7 @@ impl Lead {
             return self.lay_out(now);
         }
         self.part_with_idle();
-        self.go(now);
+        self.go(now, &Salvage::default());
         Ok(())
     }
 

@@ -100,7 +100,13 @@ pub enum Event {
         workers: Vec<u64>,
         /// Why this one.
         why: String,
-        /// Seconds before this line in which a step was begun that is done again.
+        /// Lanes of a step that was broken off which need not be done again.
+        #[serde(default)]
+        kept_lanes: u32,
+        /// The seconds that this step had gone on, times the share of its workers that have such lanes.
+        #[serde(default)]
+        kept_seconds: f64,
+        /// The rest of those seconds.
         repeated_seconds: f64,
         /// Seconds after those, up to this line, in which nobody trained.
         paused_seconds: f64,

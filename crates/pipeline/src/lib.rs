@@ -7,6 +7,7 @@
 //! which role), `choose`, [`survey`] and [`planner`] (which layout), `home`, [`terms`] and `run` (with sockets and files),
 //! [`ledger`] (what happened), [`audit`] (what can be told from it).
 
+mod aside;
 pub mod audit;
 mod choose;
 mod home;
@@ -29,4 +30,5 @@ pub use choose::{Choose, Present, Situation, Stage};
 pub use network::{Course, Gradient, Network, Pass, Passed};
 pub use planner::{Adviser, Planner};
 pub use run::{Setup, Watch, Wish, lead, work};
+pub use saved::replace;
 pub use word::Machine;

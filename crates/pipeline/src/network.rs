@@ -43,9 +43,9 @@ impl Gradient {
         *at += piece.len();
     }
 
-    /// Another lane comes.
-    pub(crate) fn next(&mut self) {
-        self.at = Some(0);
+    /// For a lane that is added to these.
+    pub(crate) fn onto(numbers: Vec<f32>) -> Gradient {
+        Gradient { numbers, at: Some(0) }
     }
 
     /// True if each lane had as many numbers as the first.

@@ -4,7 +4,6 @@
 //! [`Adviser`] has it think in a thread of its own, while training goes on.
 
 mod adviser;
-mod aside;
 mod budget;
 mod deadline;
 #[cfg(test)]
@@ -45,14 +44,16 @@ pub struct Planner {
     /// Samples a second of layouts: reckoned by the table, and measured.
     reckoned: BTreeMap<Layout, f64>,
     measured: BTreeMap<Layout, f64>,
-    /// The most machines of a layout that was reckoned.
+    /// The most machines of a layout that is to be reckoned.
     reach: u32,
+    /// The wire and the reach that `reckoned` is of. It takes long, so it lags until somebody has time.
+    basis: (Option<Wire>, u32),
     pause_ms: f64,
     intervals: Vec<Interval>,
 }
 
 /// An error of planning is one of the run.
-fn told(error: dunlin_spot::Error) -> Error {
+pub(crate) fn told(error: dunlin_spot::Error) -> Error {
     Error::Failed { status: 2, text: error.to_string() }
 }
 
@@ -77,6 +78,7 @@ impl Planner {
             reckoned: BTreeMap::new(),
             measured: BTreeMap::new(),
             reach: layers.clamp(8, 64).max(survey.stages.unwrap_or(0)),
+            basis: (None, 0),
             pause_ms: FIRST_PAUSE_MS,
             intervals: Vec::new(),
             survey,
@@ -97,17 +99,28 @@ impl Planner {
         })
     }
 
-    /// Knows layouts of that many machines.
-    fn reach_to(&mut self, machines: u32) -> Result<()> {
-        if machines.min(MOST_MACHINES) <= self.reach {
-            return Ok(());
+    /// Layouts of that many machines are to be known.
+    fn reach_to(&mut self, machines: u32) {
+        if machines.min(MOST_MACHINES) > self.reach {
+            self.reach = machines.min(MOST_MACHINES).next_power_of_two();
         }
-        self.reach = machines.min(MOST_MACHINES).next_power_of_two();
-        self.reckon()
+    }
+
+    /// Takes over what a `copy` of it has reckoned, if that still holds.
+    pub(crate) fn adopt(&mut self, copy: Planner) {
+        if copy.basis == (self.wire, self.reach) {
+            (self.table, self.reckoned, self.basis) = (copy.table, copy.reckoned, copy.basis);
+        }
     }
 
     /// Works out how fast layouts should be: an iteration of the table, and then the whole gradient goes to whoever keeps the network.
-    fn reckon(&mut self) -> Result<()> {
+    ///
+    /// # Errors
+    /// A wire that cannot be reckoned with.
+    pub(crate) fn reckon(&mut self) -> Result<()> {
+        if self.basis == (self.wire, self.reach) {
+            return Ok(());
+        }
         let (survey, wire) = (&self.survey, self.wire.unwrap_or(Wire::ASSUMED));
         self.table = survey.table(wire).map_err(told)?;
         let kept_ms = wire.ms(4.0 * survey.parameters());
@@ -119,14 +132,12 @@ impl Planner {
             Some((entry.layout, 1e3 * f64::from(survey.batch) / (entry.iteration_ms? + kept_ms)))
         };
         self.reckoned = allowed.filter_map(rate).collect();
+        self.basis = (self.wire, self.reach);
         Ok(())
     }
 
-    /// Learns from what has happened. It learns from nothing else.
-    ///
-    /// # Errors
-    /// A wire that cannot be reckoned with.
-    pub fn hear(&mut self, event: &Event) -> Result<()> {
+    /// Learns from what has happened. It learns from nothing else. Never takes long.
+    pub fn hear(&mut self, event: &Event) {
         match *event {
             Event::Seen { before, added, removed } => {
                 self.intervals.push(Interval { before, added, removed })
@@ -135,17 +146,15 @@ impl Planner {
                 self.measured.extend(Layout::parse(layout).map(|layout| (layout, samples_per_second)));
                 self.pause_ms = 1e3 * pause_seconds;
             }
-            Event::Asked { machines, .. } => self.reach_to(machines)?,
+            Event::Asked { machines, .. } => self.reach_to(machines),
             Event::Priced { spot, on_demand } => self.dollars = Dollars { spot, on_demand },
             Event::Wired { wire, .. }
                 if self.wire.is_none_or(|known| wire.bytes_per_second < known.bytes_per_second) =>
             {
                 self.wire = Some(wire);
-                self.reckon()?;
             }
             _ => {}
         }
-        Ok(())
     }
 
     /// Samples a second of every layout: as measured, or else as reckoned and then corrected by how far that was from what was measured.
@@ -216,7 +225,8 @@ impl Planner {
     /// # Errors
     /// Those of a table that cannot be reckoned with.
     pub fn decide(&mut self, machines: u32, from: Layout, goal: Option<&Goal>) -> Result<(Layout, String)> {
-        self.reach_to(machines)?;
+        self.reach_to(machines);
+        self.reckon()?;
         let profile = Profile::parse(&self.profile(), "of this run").map_err(told)?;
         if profile.fewest_machines() > machines {
             return Ok((Layout::IDLE, self.too_few(machines)));
@@ -252,7 +262,7 @@ impl Planner {
 /// Makes each decision of a ledger again, by what stands above it. Gives the lines of the decisions, each with the layout that comes out now.
 ///
 /// # Errors
-/// As [`Planner::new`] and [`Planner::hear`].
+/// As [`Planner::new`] and [`Planner::decide`].
 pub fn replay(lines: &[Line]) -> Result<Vec<(&Line, Layout)>> {
     let (mut pairs, mut planner, mut own) = (Vec::new(), None, None);
     for line in lines {
@@ -263,7 +273,7 @@ pub fn replay(lines: &[Line]) -> Result<Vec<(&Line, Layout)>> {
                 own = Some(planner.decide(*machines, from, goal.as_ref()));
             }
             (Event::Decided { .. }, _) => pairs.extend(own.take().transpose()?.map(|(own, _)| (line, own))),
-            (event, Some(planner)) => planner.hear(event)?,
+            (event, Some(planner)) => planner.hear(event),
             (_, None) => {}
         }
     }

@@ -174,3 +174,13 @@ fn fill(
     }
     Ok(())
 }
+
+/// Writes a small file so that whoever reads it meanwhile gets all of the old or all of the new.
+///
+/// # Errors
+/// [`Error::Io`].
+pub fn replace(path: &Path, bytes: &[u8]) -> Result<()> {
+    let fresh = path.with_added_extension("new");
+    let written = std::fs::write(&fresh, bytes).and_then(|()| std::fs::rename(&fresh, path));
+    written.map_err(Error::io(format!("writing {}", path.display())))
+}

@@ -1,12 +1,15 @@
 //! What whoever starts a run asks of it beside training: by when, at what prices, and whether another may lead.
 
-use crate::planner::Prices;
+use crate::aside::Aside;
+use crate::planner::{Prices, told};
+use crate::saved::replace;
 use crate::word::Machine;
 use dunlin_comm::time::unix_time;
 use dunlin_comm::{Error, Result};
 use dunlin_spot::market::PriceSeries;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The copy of the prices that a run keeps in its folder.
 pub const PRICES: &str = "ledger.prices";
@@ -34,20 +37,40 @@ pub struct Terms {
 
 /// Prices in a file, to which rows may be added while the run goes on.
 pub(crate) struct PriceFile {
-    path: PathBuf,
-    copy: Option<PathBuf>,
-    /// As it was read last, whether that could be understood or not.
-    text: Vec<u8>,
+    source: Source,
+    /// The disk may be another machine's.
+    reading: Aside<(Source, Result<Option<PriceSeries>>)>,
     series: PriceSeries,
     on_demand: f64,
-    /// When the run began, in seconds since 1970, and how long it had gone on when this process began to lead.
-    began: f64,
+    /// How long the run had gone on when this process began to lead.
     before_s: f64,
 }
 
-fn parse(text: &[u8], path: &Path, began: f64) -> Result<PriceSeries> {
-    let series = PriceSeries::read(text, &path.display().to_string());
-    Ok(series.map_err(|error| Error::Failed { status: 2, text: error.to_string() })?.begun_at(began))
+#[derive(Clone)]
+struct Source {
+    path: PathBuf,
+    copy: Option<PathBuf>,
+    /// As it was read last, whether that could be understood or not.
+    text: Arc<[u8]>,
+    /// When the run began, in seconds since 1970.
+    began: f64,
+}
+
+impl Source {
+    /// The prices of its text, which is copied if it has some.
+    fn take_in(&self) -> Result<PriceSeries> {
+        let series = PriceSeries::read(&*self.text, &self.path.display().to_string()).map_err(told)?;
+        if let Some(copy) = &self.copy {
+            replace(copy, &self.text)?;
+        }
+        Ok(series.begun_at(self.began))
+    }
+
+    /// The prices of the file, if that has changed. One that is not there is about to be replaced, or has nothing new.
+    fn read_again(&mut self) -> Option<Result<PriceSeries>> {
+        self.text = std::fs::read(&self.path).ok().filter(|text| **text != *self.text)?.into();
+        Some(self.take_in())
+    }
 }
 
 impl PriceFile {
@@ -57,18 +80,17 @@ impl PriceFile {
     /// What cannot be read, understood or copied.
     pub(crate) fn open(terms: &Terms, folder: Option<&Path>, began: f64) -> Result<Option<PriceFile>> {
         let Some(path) = terms.prices.clone() else { return Ok(None) };
-        let text = std::fs::read(&path).map_err(Error::io(format!("reading {}", path.display())))?;
-        let series = parse(&text, &path, began)?;
+        let text = std::fs::read(&path).map_err(Error::io(format!("reading {}", path.display())))?.into();
+        let source = Source { path, copy: folder.map(|folder| folder.join(PRICES)), text, began };
+        let series = source.take_in()?;
         let on_demand = terms.on_demand_price.unwrap_or(DEARER * dearest(&series, 0.0));
-        let copy = folder.map(|folder| folder.join(PRICES));
-        let file = PriceFile { path, copy, text, series, on_demand, began, before_s: unix_time() - began };
-        file.keep()?;
-        Ok(Some(file))
-    }
-
-    fn keep(&self) -> Result<()> {
-        let Some(copy) = &self.copy else { return Ok(()) };
-        std::fs::write(copy, &self.text).map_err(Error::io(format!("writing {}", copy.display())))
+        Ok(Some(PriceFile {
+            source,
+            reading: Aside::new(),
+            series,
+            on_demand,
+            before_s: unix_time() - began,
+        }))
     }
 }
 
@@ -83,24 +105,42 @@ impl Prices for PriceFile {
             return self.on_demand;
         }
         let seconds = self.before_s + now;
-        let own = machine.zone.as_ref().and_then(|zone| self.series.mean(zone, seconds, seconds));
+        let own = self
+            .series
+            .zone_of(machine.zone.as_deref())
+            .and_then(|zone| self.series.mean(zone, seconds, seconds));
         own.unwrap_or_else(|| dearest(&self.series, seconds))
     }
 
-    fn renew(&mut self) -> Option<String> {
-        // One that is not there is about to be replaced, or has nothing new.
-        self.text = std::fs::read(&self.path).ok().filter(|text| *text != self.text)?;
-        match parse(&self.text, &self.path, self.began) {
-            Ok(series) => self.series = series,
+    fn renew(&mut self) {
+        if !self.reading.is_busy() {
+            let mut source = self.source.clone();
+            self.reading.start(move || {
+                let series = source.read_again().transpose();
+                (source, series)
+            });
+        }
+    }
+
+    fn news(&mut self) -> Option<String> {
+        let (source, series) = self.reading.take()?;
+        self.source = source;
+        match series {
+            Ok(series) => self.series = series?,
             Err(error) => return Some(format!("the prices stay as they were: {error}")),
         }
-        self.keep().err().map(|error| error.to_string())
+        None
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn renewed(file: &mut PriceFile) -> Option<String> {
+        file.renew();
+        std::iter::from_fn(|| file.reading.is_busy().then(|| file.news())).last()?
+    }
 
     #[test]
     fn new_rows_count_and_wrong_ones_are_told_once() {
@@ -116,10 +156,10 @@ mod tests {
         let prices = |file: &PriceFile| machines.each_ref().map(|machine| file.of(machine, 0.0));
         assert_eq!(prices(&file), [1.0, 2.0, 6.0]);
         write("4000,a,5\n9000,a,7\n");
-        assert_eq!((file.renew(), prices(&file)), (None, [5.0, 5.0, 6.0]));
+        assert_eq!((renewed(&mut file), prices(&file)), (None, [5.0, 5.0, 6.0]));
         write("4000,a,dear\n");
-        assert!(file.renew().unwrap().contains(":4:"));
-        assert_eq!((file.renew(), prices(&file)), (None, [5.0, 5.0, 6.0]));
+        assert!(renewed(&mut file).unwrap().contains(":4:"));
+        assert_eq!((renewed(&mut file), prices(&file)), (None, [5.0, 5.0, 6.0]));
         std::fs::remove_file(path).unwrap();
     }
 }

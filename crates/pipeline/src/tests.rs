@@ -58,6 +58,23 @@ impl Choose for Any {
     }
 }
 
+/// As many pipelines of so many stages as fit.
+struct Deep(u32);
+
+impl Choose for Deep {
+    fn choose(&mut self, situation: &Situation) -> (Layout, String) {
+        (Layout::new(situation.there.len() as u32 / self.0, self.0), String::new())
+    }
+
+    fn cut(&self, stages: u32) -> Vec<Stage> {
+        Any(stream(0, "unused", &[]), None).cut(stages)
+    }
+
+    fn bytes(&self, _: u32) -> f64 {
+        1.0
+    }
+}
+
 /// What is on disk: steps, what was settled before the last, and each layer's state.
 type Saved = (u64, Arc<Buffer>, Vec<Buffer>);
 
@@ -77,12 +94,21 @@ struct World {
     born: u64,
 }
 
-fn begin(course: &Course, seed: u64, wanted: Option<usize>, saved: &Saved, born: u64) -> (Home, Toy) {
+fn begin(
+    course: &Course,
+    (seed, stages): (u64, Option<u32>),
+    wanted: Option<usize>,
+    saved: &Saved,
+    born: u64,
+) -> (Home, Toy) {
     let mut keeper = Toy::new();
     for (layer, state) in saved.2.iter().enumerate() {
         keeper.restore(layer as u32, state).unwrap();
     }
-    let choose = Box::new(Any(stream(seed, "layouts", &[born]), None));
+    let choose: Box<dyn Choose> = match stages {
+        Some(stages) => Box::new(Deep(stages)),
+        None => Box::new(Any(stream(seed, "layouts", &[born]), None)),
+    };
     let lead = Lead::new((course.clone(), 7), choose, wanted, (born, saved.0), 0.0);
     let worker =
         Worker::new((HOME.into(), HOME.into()), Machine::default(), 0..LAYERS, (saved.0, saved.1.clone()));
@@ -93,7 +119,7 @@ fn begin(course: &Course, seed: u64, wanted: Option<usize>, saved: &Saved, born:
 impl World {
     fn new(course: Course, seed: u64, wanted: Option<usize>) -> World {
         let saved = (0, Arc::default(), Vec::new());
-        let (home, keeper) = begin(&course, seed, wanted, &saved, 0);
+        let (home, keeper) = begin(&course, (seed, None), wanted, &saved, 0);
         World {
             course,
             seed,
@@ -152,6 +178,10 @@ impl World {
     fn part(&mut self, stream: &mut Stream) {
         let names: Vec<String> = self.workers.keys().cloned().collect();
         let [one, other] = [(); 2].map(|()| names[stream.below(names.len())].clone());
+        self.sever((one, other));
+    }
+
+    fn sever(&mut self, (one, other): (String, String)) {
         if one != other && self.wires.remove(&(one.clone(), other.clone())).is_some() {
             self.workers.get_mut(&other).unwrap().0.misses(one);
             self.post(&other);
@@ -162,7 +192,7 @@ impl World {
     fn lose_home(&mut self) {
         self.wires.retain(|(from, to), _| from != HOME && to != HOME);
         let known = self.events.iter().filter(|event| matches!(event, Event::Came { .. })).count() as u64;
-        (self.home, self.keeper) = begin(&self.course, self.seed, Some(2), &self.saved, known);
+        (self.home, self.keeper) = begin(&self.course, (self.seed, None), Some(2), &self.saved, known);
         // Each notices when it does.
         for name in self.workers.keys().cloned().collect::<Vec<_>>() {
             self.workers.get_mut(&name).unwrap().0.call();
@@ -209,9 +239,22 @@ impl World {
         let name = &names[stream.below(names.len())];
         match self.workers.get_mut(name) {
             Some((worker, toy)) => worker.work(toy).map(|_| ()).unwrap(),
-            None => self.home.work(&mut self.keeper, self.now).map(|_| ()).unwrap(),
+            None => {
+                let worked = self.home.work(&mut self.keeper, self.now);
+                self.post(HOME);
+                self.mend(worked.map(|_| ()));
+            }
         }
         self.post(name);
+    }
+
+    /// The loss of each step, as it was told last.
+    fn losses(&self) -> Vec<f64> {
+        let losses = self.events.iter().filter_map(|event| match event {
+            Event::Step { step, loss, .. } => Some((*step, *loss)),
+            _ => None,
+        });
+        BTreeMap::from_iter(losses).into_values().collect()
     }
 
     /// Every sample once an epoch, as the workers say that they have read them.
@@ -251,21 +294,13 @@ fn alone() -> (Vec<u32>, World) {
 
 #[test]
 fn one_machine_trains_alone_and_learns() {
-    let (_, world) = alone();
-    let losses: Vec<f64> = world
-        .events
-        .iter()
-        .filter_map(|event| match event {
-            Event::Step { loss, .. } => Some(*loss),
-            _ => None,
-        })
-        .collect();
+    let losses = alone().1.losses();
     assert!(losses[10] < losses[0] / 2.0, "{losses:?}");
 }
 
 #[test]
 fn whatever_happens_to_the_machines_the_bits_are_those_of_one() {
-    let expected = alone().0;
+    let (expected, one) = alone();
     for seed in 0..cases(300, 20_000) as u64 {
         let mut stream = stream(seed, "faults", &[]);
         let mut world = World::new(course(), seed, Some(3));
@@ -302,6 +337,7 @@ fn whatever_happens_to_the_machines_the_bits_are_those_of_one() {
         }
         world.check();
         assert!(world.keeper.bits() == expected, "seed {seed}: other bits");
+        assert_eq!(world.losses(), one.losses(), "seed {seed}");
     }
 }
 
@@ -330,4 +366,64 @@ fn a_machine_that_is_told_in_time_leaves_without_a_step_done_again() {
         assert!(world.events.iter().any(|event| matches!(event, Event::Gone { handed_over: true, .. })));
         assert!(world.keeper.bits() == expected);
     }
+}
+
+#[test]
+fn only_the_lanes_of_machines_that_are_lost_are_done_again() {
+    let (expected, one) = alone();
+    let mut kept = [0; 3];
+    for seed in 0..cases(300, 20_000) as u64 {
+        let (mut stream, stages) = (stream(seed, "kept", &[]), 1 + seed as u32 % 3);
+        let (mut world, machines) = (World::new(course(), seed, None), 2 * stages as usize + 1);
+        (world.home, world.keeper) = begin(&course(), (seed, Some(stages)), Some(machines), &world.saved, 0);
+        (0..machines).for_each(|_| world.join());
+        // What each had done when the step at hand began, and what the dead have done in steps that count.
+        let (mut before, mut steps, mut of_dead) = (BTreeMap::new(), 0, 0);
+        while !world.home.is_over() {
+            world.turn(&mut stream);
+            if std::mem::replace(&mut steps, world.home.lead.steps()) != steps {
+                before = world.workers.iter().map(|(name, (_, toy))| (name.clone(), toy.done)).collect();
+            }
+            if steps > 0 && stream.below(60 * stages as usize) == 0 {
+                let victim = world.workers.keys().nth(stream.below(machines)).unwrap().clone();
+                of_dead += before.remove(&victim).unwrap_or(0);
+                world.kill(&victim);
+                world.join();
+            }
+        }
+        world.check();
+        assert!(world.keeper.bits() == expected && world.losses() == one.losses(), "seed {seed}");
+        let done = of_dead + world.workers.values().map(|(_, toy)| toy.done).sum::<usize>();
+        assert!(stages > 1 || done == one.keeper.done, "seed {seed}: {done} lanes for {}", one.keeper.done);
+        let keeps = |event: &&Event| matches!(event, Event::Layout { kept_lanes: 1.., .. });
+        kept[stages as usize - 1] += world.events.iter().filter(keeps).count();
+    }
+    assert!(kept.iter().all(|layouts| *layouts > 100), "{kept:?}");
+}
+
+#[test]
+fn a_letter_that_is_lost_before_its_receiver_knows_the_layout_is_missed() {
+    let expected = alone().0;
+    let mut lost = 0;
+    for seed in 0..200 {
+        let (mut world, mut stream) = (World::new(course(), seed, Some(4)), stream(seed, "early", &[]));
+        (0..4).for_each(|_| world.join());
+        let before = lost;
+        while !world.home.is_over() {
+            assert!(world.now < 200.0, "seed {seed} comes to no end: {}", world.tell());
+            world.turn(&mut stream);
+            let words =
+                || world.wires.iter().flat_map(|(ends, wire)| wire.iter().map(move |(word, _)| (ends, word)));
+            let is_behind = |who: &String| {
+                words().any(|(ends, word)| ends.1 == *who && matches!(word, Word::Layout { .. }))
+            };
+            let early = words().find(|(ends, word)| matches!(word, Word::Want { .. }) && is_behind(&ends.1));
+            if let (Some(ends), true) = (early.map(|(ends, _)| ends.clone()), lost == before) {
+                world.sever(ends);
+                lost += 1;
+            }
+        }
+        assert!(world.keeper.bits() == expected, "seed {seed}");
+    }
+    assert!(lost > 10, "{lost}");
 }

@@ -66,6 +66,15 @@ pub(crate) struct At {
     pub(crate) step: u64,
 }
 
+/// Lanes of a step that were done before a machine was lost, in rising order.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Kept {
+    /// Some replica of every stage has their gradients. The pipelines share the other lanes.
+    pub(crate) everywhere: Vec<u32>,
+    /// Some replica of the receiver's stage has them. If one is done again for the sake of another stage, it does not count again in this.
+    pub(crate) here: Vec<u32>,
+}
+
 /// A word, said by whom to whom.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Word {
@@ -98,15 +107,17 @@ pub(crate) enum Word {
         view: u64,
         layer: u32,
     },
-    /// Worker to lead: it has its layers, for which so many bytes came.
+    /// Worker to lead: it has its layers, for which so many bytes came, and their gradients for these lanes of the next step.
     Ready {
         view: u64,
         bytes: u64,
+        lanes: Vec<u32>,
     },
     /// Lead to those with a role: `step` steps count, do the next. Body: as for a layout.
     Go {
         view: u64,
         step: u64,
+        kept: Kept,
     },
     /// Stage to stage. Body: what came out, or the gradient of that.
     Forth {
@@ -139,7 +150,6 @@ pub(crate) enum Word {
     },
     /// Worker to lead: it cannot write to this one, or hears it no more.
     Missed {
-        view: u64,
         who: String,
     },
     /// Worker to lead: it will be taken away within so many seconds, or will not after all.

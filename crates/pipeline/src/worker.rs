@@ -1,13 +1,17 @@
 //! A machine that trains a stage, or keeps the whole network: a state machine. Letters come in by [`Worker::hear`] and go out by
 //! [`Worker::letters`]; between them [`Worker::work`] does one piece of work at a time. It knows no sockets and no clock.
 
-use crate::network::{Gradient, Network, Passed, Passes, part};
+mod step;
+mod tally;
+
+use crate::network::{Network, Passes};
 use crate::word::{At, Letter, Machine, Role, Standing, Word};
-use dunlin_comm::collective::{Folder, Node};
 use dunlin_comm::{Buffer, Error, Lost, Result};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
+use step::Busy;
+use tally::Tally;
 
 /// One of the machines of a run.
 pub(crate) struct Worker {
@@ -33,6 +37,7 @@ pub(crate) struct Worker {
     /// It will be taken away, within so many seconds if that is known.
     leaving: Option<Option<f64>>,
     busy: Option<Busy>,
+    tally: Tally,
     /// Words of a later layout than it knows.
     early: Vec<(String, Word, Arc<Buffer>)>,
     pub(crate) letters: Vec<Letter>,
@@ -48,26 +53,6 @@ pub(crate) enum End {
     Left,
     /// Something went wrong elsewhere, which was told there: the exit status.
     Failed(u8),
-}
-
-/// A step that goes on.
-struct Busy {
-    step: u64,
-    lanes: Range<u32>,
-    /// The next lanes to go forth and back.
-    forth: u32,
-    back: u32,
-    inputs: BTreeMap<u32, Arc<Buffer>>,
-    slopes: BTreeMap<u32, Arc<Buffer>>,
-    sums: Folder<Vec<f32>>,
-    /// The gradient of a lane whose neighbour in the tree comes next.
-    left: Option<Gradient>,
-    losses: Vec<(u32, f64)>,
-    digest: u64,
-    /// Sums of this one's part of the gradient, by pipeline.
-    parts: BTreeMap<u32, (Vec<Node>, Arc<Buffer>)>,
-    /// Parts of the gradient over all lanes, by stage and number.
-    totals: BTreeMap<(u32, u32), Arc<Buffer>>,
 }
 
 impl Worker {
@@ -95,6 +80,7 @@ impl Worker {
             settled,
             leaving: None,
             busy: None,
+            tally: Tally::default(),
             early: Vec::new(),
             letters: Vec::new(),
             end: None,
@@ -121,6 +107,7 @@ impl Worker {
     pub(crate) fn call(&mut self) {
         self.busy = None;
         self.role = None;
+        self.tally = Tally::default();
         let standing = Standing {
             run: self.run,
             view: self.view,
@@ -150,7 +137,7 @@ impl Worker {
 
     /// Says that it cannot write to `who`, or hears it no more, which both may need for a step.
     pub(crate) fn misses(&mut self, who: String) {
-        self.tell_lead(Word::Missed { view: self.view, who }, Arc::default());
+        self.tell_lead(Word::Missed { who }, Arc::default());
     }
 
     fn tell_lead(&mut self, word: Word, body: Arc<Buffer>) {
@@ -203,7 +190,7 @@ impl Worker {
                 self.fetched += body.len() as u64;
                 self.tell_if_ready();
             }
-            Word::Go { view, step } if view == self.view => self.begin(network, step, &body)?,
+            Word::Go { view, step, kept } if view == self.view => self.begin(network, (step, kept), &body)?,
             Word::Forth { lane, .. } => self.with(|busy| busy.inputs.insert(lane, body)),
             Word::Back { lane, .. } => self.with(|busy| busy.slopes.insert(lane, body)),
             Word::Part { pipeline, nodes, .. } => {
@@ -240,6 +227,7 @@ impl Worker {
 
     /// So many `steps` count: learns from the last if it has not, and has nothing of use if that cannot be.
     fn settle(&mut self, network: &mut dyn Network, steps: u64, settled: &Arc<Buffer>) -> Result<()> {
+        self.tally.turn_to(steps, self.role.as_ref().map_or(0..0, |role| role.layers.clone()));
         let next = self.next.take();
         if steps == self.steps + 1
             && let (Some(gradient), Some(first), Some(last)) = (next, self.layers.first(), self.layers.last())
@@ -262,8 +250,8 @@ impl Worker {
         settled: Arc<Buffer>,
     ) -> Result<()> {
         self.busy = None;
-        self.settle(network, steps, &settled)?;
         (self.view, self.role, self.is_ready, self.fetched) = (view, role, false, 0);
+        self.settle(network, steps, &settled)?;
         self.fetching = fetch.iter().map(|(layer, _)| *layer).collect();
         for (layer, from) in fetch {
             self.tell(network, &from, Word::Want { view, layer }, Arc::default())?;
@@ -282,191 +270,9 @@ impl Worker {
 
     fn tell_if_ready(&mut self) {
         if self.fetching.is_empty() && !std::mem::replace(&mut self.is_ready, true) {
-            self.tell_lead(Word::Ready { view: self.view, bytes: self.fetched }, Arc::default());
+            let word = Word::Ready { view: self.view, bytes: self.fetched, lanes: self.tally.lanes() };
+            self.tell_lead(word, Arc::default());
         }
-    }
-
-    /// Begins `step`; the ones before count.
-    fn begin(&mut self, network: &mut dyn Network, step: u64, settled: &Arc<Buffer>) -> Result<()> {
-        self.settle(network, step, settled)?;
-        let (Some(role), Some(passes)) = (&self.role, &self.passes) else { return Ok(()) };
-        if !role.layers.clone().all(|layer| self.layers.contains(&layer)) {
-            let text =
-                format!("layers {:?} are wanted here for step {step}, and some are not there", role.layers);
-            return Err(Error::Body(text));
-        }
-        if self.busy.is_none() {
-            // The first step of a layout: the others have the same layers.
-            self.layers = role.layers.clone().collect();
-            network.keep(role.layers.clone());
-        }
-        let all = passes.course.lanes_of(step);
-        let lanes = match role.pipeline {
-            Some(pipeline) => {
-                let own = part(all as usize, pipeline as usize, role.pipelines as usize);
-                own.start as u32..own.end as u32
-            }
-            None => 0..0,
-        };
-        self.busy = Some(Busy {
-            step,
-            forth: lanes.start,
-            back: lanes.start,
-            lanes,
-            inputs: BTreeMap::new(),
-            slopes: BTreeMap::new(),
-            sums: Folder::new(all as usize),
-            left: None,
-            losses: Vec::new(),
-            digest: 0,
-            parts: BTreeMap::new(),
-            totals: BTreeMap::new(),
-        });
-        self.share_if_through(network)?;
-        self.hear_early(network)
-    }
-
-    /// Does the next piece of work; false if there is none until something is heard.
-    ///
-    /// One lane forth, one back, once a stage has as many under way as its role allows.
-    ///
-    /// # Errors
-    /// Those of the network.
-    pub(crate) fn work(&mut self, network: &mut dyn Network) -> Result<bool> {
-        let (Some(busy), Some(role), Some(passes)) = (&mut self.busy, &self.role, &mut self.passes) else {
-            return Ok(false);
-        };
-        let (is_first, is_last) = (role.stage == 0, role.stage + 1 == role.stages);
-        let may_go_forth = busy.forth < busy.lanes.end && busy.forth - busy.back < role.ahead;
-        if may_go_forth && (is_first || busy.inputs.contains_key(&busy.forth)) {
-            let lane = busy.forth;
-            let pass = passes.of(busy.step, lane);
-            let input = busy.inputs.remove(&lane);
-            busy.forth += 1;
-            if is_first {
-                busy.digest = busy.digest.wrapping_add(crate::order::digest(&pass.samples));
-            }
-            match network.forward(&pass, role.layers.clone(), input, role.lean)? {
-                Passed::Loss(loss) => busy.losses.push((lane, loss * pass.share)),
-                Passed::On(output) => {
-                    let after = role.after.clone().unwrap_or_default();
-                    let word = Word::Forth { at: self.at(), lane };
-                    self.tell(network, &after, word, Arc::new(output))?;
-                }
-            }
-            return Ok(true);
-        }
-        if busy.back < busy.forth && (is_last || busy.slopes.contains_key(&busy.back)) {
-            let lane = busy.back;
-            let pass = passes.of(busy.step, lane);
-            let gradient = busy.slopes.remove(&lane);
-            busy.back += 1;
-            let mut own = busy.left.take().unwrap_or_default();
-            let back = network.backward(&pass, role.layers.clone(), gradient, &mut own)?;
-            if !own.is_even() {
-                return Err(Error::Body(format!(
-                    "layers {:?} have other numbers in lane {lane}",
-                    role.layers
-                )));
-            }
-            // Neighbours are added up at once: nothing is copied that need not be.
-            let (node, all) = (Node::leaf(lane as usize), passes.course.lanes_of(busy.step) as usize);
-            let pair = |left: u32| Node::leaf(left as usize).join(Node::leaf(left as usize + 1), all);
-            if lane + 1 < busy.lanes.end && pair(lane).is_some() {
-                own.next();
-                busy.left = Some(own);
-            } else {
-                let both = lane.checked_sub(1).filter(|left| *left >= busy.lanes.start).and_then(pair);
-                busy.sums.push(both.unwrap_or(node), own.numbers, add);
-            }
-            if let (Some(back), Some(before)) = (back, role.before.clone()) {
-                self.tell(network, &before, Word::Back { at: self.at(), lane }, Arc::new(back))?;
-            }
-            self.share_if_through(network)?;
-            return Ok(true);
-        }
-        Ok(false)
-    }
-
-    /// All lanes of this pipeline are through: gives the other replicas of the stage their parts of the sums.
-    fn share_if_through(&mut self, network: &mut dyn Network) -> Result<()> {
-        let (Some(busy), Some(role)) = (&mut self.busy, &self.role) else { return Ok(()) };
-        let Some(pipeline) = role.pipeline.filter(|_| busy.back == busy.lanes.end) else { return Ok(()) };
-        let sums = std::mem::replace(&mut busy.sums, Folder::new(0)).into_parts();
-        if let (1, [(_, sum)]) = (role.pipelines, &sums[..]) {
-            return self.tell_total(network, 0, sum);
-        }
-        let (at, replicas) = (self.at(), role.replicas.clone());
-        for (of, replica) in replicas.iter().enumerate() {
-            let own = sums.iter().map(|(_, sum)| &sum[part(sum.len(), of, replicas.len())]);
-            let body = Arc::new(Buffer::from(&own.collect::<Vec<_>>().concat()[..]));
-            let nodes = sums.iter().map(|(node, _)| *node).collect();
-            self.tell(network, replica, Word::Part { at, pipeline, nodes }, body)?;
-        }
-        Ok(())
-    }
-
-    /// Adds up this one's part of the gradient once it has that of all pipelines, in the order of the tree over lanes.
-    fn add_up(&mut self, network: &mut dyn Network) -> Result<()> {
-        let (Some(busy), Some(role), Some(passes)) = (&mut self.busy, &self.role, &self.passes) else {
-            return Ok(());
-        };
-        let Some(of) = role.pipeline.filter(|_| busy.parts.len() == role.pipelines as usize) else {
-            return Ok(());
-        };
-        let mut sums = Folder::new(passes.course.lanes_of(busy.step) as usize);
-        for (nodes, body) in std::mem::take(&mut busy.parts).into_values() {
-            let length = body.len() / size_of::<f32>() / nodes.len().max(1);
-            for (at, node) in nodes.into_iter().enumerate() {
-                let sum = body.slice::<f32>(4 * at * length, length).unwrap_or_default();
-                sums.push(node, sum.to_vec(), add);
-            }
-        }
-        let mut sums = sums.into_parts();
-        let (Some((_, sum)), true) = (sums.pop(), sums.is_empty()) else {
-            return Err(Error::Body(format!("the lanes of step {} do not add up", busy.step)));
-        };
-        self.tell_total(network, of, &sum)
-    }
-
-    /// Gives all that need it part `of` of the gradient over all lanes.
-    fn tell_total(&mut self, network: &mut dyn Network, of: u32, sum: &[f32]) -> Result<()> {
-        let Some(role) = &self.role else { return Ok(()) };
-        let word = Word::Total { at: self.at(), stage: role.stage, of };
-        let mut others = role.replicas.clone();
-        others.push(role.keeper.clone());
-        others.dedup(); // who is alone keeps the network itself
-        let total = Arc::new(Buffer::from(sum));
-        for other in others {
-            self.tell(network, &other, word.clone(), total.clone())?;
-        }
-        Ok(())
-    }
-
-    /// Has the gradient over all lanes once all parts of it are there, and says so.
-    fn finish(&mut self, network: &mut dyn Network) -> Result<()> {
-        let (Some(busy), Some(role)) = (&mut self.busy, &self.role) else { return Ok(()) };
-        let stages = if role.pipeline.is_some() { 1 } else { role.stages };
-        if busy.totals.len() < (stages * role.pipelines) as usize {
-            return Ok(());
-        }
-        let mut totals: Vec<Arc<Buffer>> = std::mem::take(&mut busy.totals).into_values().collect();
-        let gradient = match totals.len() {
-            1 => totals.remove(0),
-            _ => {
-                let numbers: Vec<&[f32]> = totals.iter().map(|total| numbers(total)).collect();
-                Arc::new(Buffer::from(&numbers.concat()[..]))
-            }
-        };
-        let settled = match role.keeper == self.name {
-            true => network.settle(busy.step, numbers(&gradient))?,
-            false => Buffer::new(),
-        };
-        let losses = std::mem::take(&mut busy.losses);
-        let word = Word::Done { view: self.view, step: busy.step, losses, digest: busy.digest };
-        self.next = Some(gradient);
-        self.tell_lead(word, Arc::new(settled));
-        Ok(())
     }
 }
 
@@ -488,15 +294,9 @@ fn at(word: &Word) -> Option<At> {
 /// Where it stands, without the numbers.
 impl std::fmt::Debug for Worker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let busy = self.busy.as_ref().map(|busy| (busy.step, busy.forth, busy.back, &busy.lanes));
         write!(f, "{} in view {} after {} steps with {:?}, ", self.name, self.view, self.steps, self.layers)?;
-        write!(f, "fetching {:?}, at {busy:?}, role {:?}", self.fetching, self.role)
+        write!(f, "fetching {:?}, at {:?}, role {:?}", self.fetching, self.busy, self.role)
     }
-}
-
-#[expect(clippy::ptr_arg, reason = "as the folder calls it")]
-fn add(left: &mut Vec<f32>, right: Vec<f32>) {
-    left.iter_mut().zip(&right).for_each(|(left, right)| *left += right);
 }
 
 /// What a run ends with that was lost for good.

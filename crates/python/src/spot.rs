@@ -218,9 +218,8 @@ pub(crate) fn spot_lead(
     if samples == 0 || batch == 0 || lanes == 0 || layers.is_empty() {
         return Err(PyValueError::new_err("samples, batch, lanes and layers are at least 1"));
     }
-    if !(interval >= 0.1 && save_every >= 0.0) {
-        let text = format!("interval={interval}, save_every={save_every}: at least 0.1 and 0 seconds");
-        return Err(PyValueError::new_err(text));
+    if !(0.0..).contains(&save_every) {
+        return Err(PyValueError::new_err(format!("save_every={save_every}: at least 0 seconds")));
     }
     let terms = serde_json::from_str(terms)
         .map_err(|error| PyValueError::new_err(format!("DUNLIN_SPOT_TERMS: {error}")))?;

@@ -45,27 +45,12 @@ impl Audit {
 
 /// Dollars an hour for `machine`, averaged over its time.
 fn mean(series: &PriceSeries, machine: &Machine) -> Result<f64> {
-    let names: Vec<&str> = series.zones().collect();
-    let zone = match (names.as_slice(), &machine.zone) {
-        // A series without zones is for all machines, and one of a single zone for those that name none.
-        ([""], _) => "",
-        ([only], None) => only,
-        (_, Some(zone)) => zone,
-        (_, None) => {
-            return Err(Error::usage(format!(
-                "there are prices of zones {}, but the ledger does not say in which machine {} ({}) was",
-                names.join(", "),
-                machine.worker,
-                machine.host
-            )));
-        }
-    };
-    series.mean(zone, machine.from, machine.to).ok_or_else(|| {
-        Error::usage(format!(
-            "machine {} ({}) was in zone {zone}, which has no price; there are prices of {}",
-            machine.worker,
-            machine.host,
-            names.join(", ")
-        ))
+    let Machine { worker, host, zone, from, to, .. } = machine;
+    series.zone_of(zone.as_deref()).and_then(|zone| series.mean(zone, *from, *to)).ok_or_else(|| {
+        let names = series.zones().collect::<Vec<_>>().join(", ");
+        Error::usage(match zone {
+            Some(zone) => format!("machine {worker} ({host}) was in zone {zone}, which has no price; there are prices of {names}"),
+            None => format!("there are prices of zones {names}, but the ledger does not say in which machine {worker} ({host}) was"),
+        })
     })
 }

@@ -52,6 +52,8 @@ impl Book {
             stages: 1,
             workers: workers.to_vec(),
             why: "because".into(),
+            kept_lanes: 0,
+            kept_seconds: 0.0,
             repeated_seconds,
             paused_seconds,
             moved_bytes: 0,
@@ -112,6 +114,17 @@ fn every_second_of_every_machine_has_one_use() {
     assert_eq!(audit.machines[1].to, 5.5);
     assert!(matches!(&audit.machines[1].end, End::Gone { why, .. } if why == "taken away"));
     assert_eq!((audit.samples(), audit.ended), (14, None));
+}
+
+#[test]
+fn what_is_kept_of_a_broken_step_was_useful() {
+    let mut book = with_a_loss();
+    for line in &mut book.lines {
+        if let Event::Layout { step: 2, kept_seconds, repeated_seconds, .. } = &mut line.event {
+            (*kept_seconds, *repeated_seconds) = (0.25, 0.25);
+        }
+    }
+    near(book.audit().seconds(), [8.5, 0.5, 8.0, 6.5]);
 }
 
 #[test]

@@ -110,8 +110,8 @@ impl Walk {
 
 /// Phases from the first line to the last, without gaps. `counting` are the lines of steps that count, rising.
 ///
-/// Time belongs to the step that ends it. Before a new layout stand, by its own words, seconds of a step that is done again, then seconds in
-/// which nobody trained.
+/// Time belongs to the step that ends it. Before a new layout stand, by its own words, seconds of a broken step that are kept, those that
+/// are done again, then seconds in which nobody trained.
 pub(super) fn phases(moments: &[Moment<'_>], counting: &[usize]) -> Vec<Phase> {
     let mut walk = Walk { phases: Vec::new(), since: 0.0, workers: Vec::new() };
     for (number, Moment { at, event }) in moments.iter().enumerate() {
@@ -123,9 +123,10 @@ pub(super) fn phases(moments: &[Moment<'_>], counting: &[usize]) -> Vec<Phase> {
             }
             // While there are too few machines, nothing can move before the last of those has come that make them enough.
             Event::Came { .. } if had.is_empty() => walk.spend(*at, Use::Waiting, had),
-            Event::Layout { workers, repeated_seconds, paused_seconds, .. } => {
+            Event::Layout { workers, kept_seconds, repeated_seconds, paused_seconds, .. } => {
                 let paused = at - paused_seconds;
-                walk.spend(paused - repeated_seconds, Use::Migrating, had.clone());
+                walk.spend(paused - repeated_seconds - kept_seconds, Use::Migrating, had.clone());
+                walk.spend(paused - repeated_seconds, Use::Useful, had.clone());
                 walk.spend(paused, Use::Repeated, had.clone());
                 let mut has = workers.clone();
                 has.sort_unstable();

@@ -84,7 +84,8 @@ impl Sounding {
         if beyond < TELLING_S.max(4.0 * fastest(empty)) && has_time && sizes.len() < SIZES.len() {
             return None;
         }
-        let bytes_per_second = SIZES[sizes.len() - 1] as f64 / beyond.max(1e-5);
+        // A smaller difference is chance, and would give a rate that no wire has.
+        let bytes_per_second = SIZES[sizes.len() - 1] as f64 / beyond.max(fastest(empty) / 10.0).max(1e-5);
         let wire = Wire { latency_seconds: fastest(empty) / 2.0, bytes_per_second };
         self.forget(worker);
         Some(wire)

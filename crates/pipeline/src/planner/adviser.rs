@@ -1,7 +1,7 @@
 //! Stands between the planner, which takes its time, and whoever leads, who has none.
 
-use super::aside::Aside;
 use super::{Budget, FIRST_PAUSE_MS, Planner};
+use crate::aside::Aside;
 use crate::choose::{Choose, Situation, Stage};
 use crate::ledger::{Event, Goal};
 use crate::survey::{Timed, Wire};
@@ -19,6 +19,7 @@ const NEWS: f64 = 0.1;
 
 /// An answer of the planner, and what it was asked.
 struct Answer {
+    planner: Planner,
     machines: u32,
     from: Layout,
     had_goal: bool,
@@ -31,11 +32,9 @@ pub struct Adviser {
     /// When the run is to be done, as [`Situation::now`] counts.
     deadline: Option<f64>,
     budget: Option<Budget>,
-    /// The interval at hand: when it began, and what has come in it.
+    /// The interval at hand: when it began, and what has become of those that are there or can be had.
     since: f64,
     interval: Interval,
-    /// How many are there or can be had.
-    machines: u32,
     thinking: Aside<Answer>,
     /// Seconds to the deadline, the chance, and how many more machines would do; and what was told of these last.
     reckoning: Aside<(f64, (f64, Option<u32>))>,
@@ -64,7 +63,6 @@ impl Adviser {
             budget,
             since: 0.0,
             interval: Interval { before: 0, added: 0, removed: 0 },
-            machines: 0,
             thinking: Aside::new(),
             reckoning: Aside::new(),
             told: None,
@@ -85,10 +83,8 @@ impl Adviser {
 
     /// Tells the planner and the ledger alike.
     fn tell(&mut self, event: Event) {
-        let heard = self.planner.hear(&event);
-        self.events.push(
-            heard.map_or_else(|error| Event::Remark { text: format!("planning: {error}") }, |()| event),
-        );
+        self.planner.hear(&event);
+        self.events.push(event);
     }
 
     /// Counts who comes and goes, and closes intervals that are over. A machine that was let go is not lost.
@@ -99,15 +95,18 @@ impl Adviser {
             self.interval = Interval { before: self.interval.after(), added: 0, removed: 0 };
             self.since += self.planner.survey.interval_s;
             self.is_news = true;
-            let news = self.budget.as_mut().and_then(|budget| budget.renew(situation.now));
-            self.events.extend(news.map(|text| Event::Remark { text }));
+            self.budget.iter_mut().for_each(|budget| budget.prices.renew());
+        }
+        if let Some(text) = self.budget.as_mut().and_then(|budget| budget.news(situation.now)) {
+            self.events.push(Event::Remark { text });
+            self.is_news = true;
         }
         self.events.extend(self.budget.as_mut().and_then(|budget| budget.count(situation)));
         let machines = self.on_offer(situation).count() as u32;
-        self.interval.added += machines.saturating_sub(self.machines);
-        self.interval.removed += self.machines.saturating_sub(machines);
-        self.is_news |= machines != self.machines;
-        self.machines = machines;
+        let before = self.interval.after();
+        self.interval.added += machines.saturating_sub(before);
+        self.interval.removed += before.saturating_sub(machines);
+        self.is_news |= machines != before;
     }
 
     /// The machines that are there or can be had.
@@ -123,7 +122,10 @@ impl Adviser {
             self.told = Some((chance, more));
             self.events.push(Event::Due { seconds, chance, more });
         }
-        let Some(Answer { machines, from, had_goal, decision }) = self.thinking.take() else { return };
+        let Some(Answer { planner, machines, from, had_goal, decision }) = self.thinking.take() else {
+            return;
+        };
+        self.planner.adopt(planner);
         let (to, why) = match decision {
             Ok(decision) => decision,
             Err(error) => return self.events.push(Event::Remark { text: format!("planning: {error}") }),
@@ -179,7 +181,7 @@ impl Adviser {
         }
         let goal = self.goal(situation, from);
         if let (Some(goal), false) = (goal.clone(), self.reckoning.is_busy()) {
-            let (mut planner, machines) = (self.planner.clone(), self.machines);
+            let (mut planner, machines) = (self.planner.clone(), self.interval.after());
             self.reckoning.start(move || (goal.seconds, planner.due(machines, &goal)));
         }
         // In the first interval machines are still coming: none is let go or asked for.
@@ -187,12 +189,12 @@ impl Adviser {
         if from.is_idle() && goal.is_none() {
             return;
         }
-        let machines = if goal.is_some() { self.machines } else { situation.there.len() as u32 };
+        let machines = if goal.is_some() { self.interval.after() } else { situation.there.len() as u32 };
         self.tell(Event::Asked { machines, from: from.to_string(), goal: goal.clone() });
         let mut planner = self.planner.clone();
         self.thinking.start(move || {
             let decision = planner.decide(machines, from, goal.as_ref());
-            Answer { machines, from, had_goal: goal.is_some(), decision }
+            Answer { planner, machines, from, had_goal: goal.is_some(), decision }
         });
     }
 
@@ -213,6 +215,9 @@ impl Choose for Adviser {
     fn choose(&mut self, situation: &Situation) -> (Layout, String) {
         self.count(situation);
         self.listen(situation.now);
+        if situation.layout.is_idle() {
+            let _ = self.planner.reckon(); // no step waits; what goes wrong is told with the next decision
+        }
         let (layout, why) = self.advice(situation);
         if let Some(budget) = &mut self.budget {
             self.events.extend(budget.settle(layout.machines(), situation.now));

@@ -18,8 +18,11 @@ pub trait Prices: Send {
     /// Dollars an hour for `machine`, `now` seconds after whoever leads began to.
     fn of(&self, machine: &Machine, now: f64) -> f64;
 
-    /// Looks for new prices; says what is wrong with them.
-    fn renew(&mut self) -> Option<String> {
+    /// Begins to look for new prices.
+    fn renew(&mut self) {}
+
+    /// Takes in those that were found, if any; says what is wrong with them. Neither takes long.
+    fn news(&mut self) -> Option<String> {
         None
     }
 }
@@ -99,9 +102,9 @@ impl Budget {
         if machine.host == self.home { price.min(self.prices.of(&Machine::default(), 0.0)) } else { price }
     }
 
-    /// Looks for new prices; says what is wrong with them, or that they have changed by a tenth or more.
-    pub(super) fn renew(&mut self, now: f64) -> Option<String> {
-        self.prices.renew().or_else(|| {
+    /// Takes in new prices; says what is wrong with them, or that they have changed by a tenth or more.
+    pub(super) fn news(&mut self, now: f64) -> Option<String> {
+        self.prices.news().or_else(|| {
             let (price, told) = (self.prices.of(&Machine::default(), now), self.told);
             (price.min(told) < CHEAPER * price.max(told)).then(|| {
                 self.told = price;

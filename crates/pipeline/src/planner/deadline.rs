@@ -26,7 +26,8 @@ impl Planner {
     /// The chance to reach `goal` on `machines` machines that come and go as they did, and how many more that stay would make it likely: 0 if
     /// none need be, nothing if no number does.
     pub fn due(&mut self, machines: u32, goal: &Goal) -> (f64, Option<u32>) {
-        if goal.seconds <= 0.0 || self.reach_to(machines + MOST_MORE).is_err() {
+        self.reach_to(machines + MOST_MORE);
+        if goal.seconds <= 0.0 || self.reckon().is_err() {
             return (0.0, None);
         }
         let interval_s = self.survey.interval_s;

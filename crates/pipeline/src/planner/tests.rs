@@ -244,7 +244,7 @@ fn a_deadline_that_cannot_be_met_is_told_early_and_training_goes_on() {
 #[test]
 fn a_deadline_tells_how_many_machines_are_missing() {
     let mut planner = planner();
-    (0..900).for_each(|_| planner.hear(&Event::Seen { before: 4, added: 0, removed: 0 }).unwrap());
+    (0..900).for_each(|_| planner.hear(&Event::Seen { before: 4, added: 0, removed: 0 }));
     let rates = planner.rates();
     let [four, eight] = [4, 8].map(|machines| HOUR * rates[&planner.best(machines)]);
     let mut due = |samples| planner.due(4, &Goal { samples, seconds: HOUR, stay: 0, prices: Vec::new() });
@@ -259,11 +259,24 @@ fn over_a_slow_wire_stages_are_better_than_replicas() {
     let mut planner = planner();
     assert_eq!(planner.best(2), Layout::new(2, 1));
     for bytes_per_second in [1.25e7, 1e10] {
-        planner
-            .hear(&Event::Wired { worker: 1, wire: Wire { latency_seconds: 1e-3, bytes_per_second } })
-            .unwrap();
+        planner.hear(&Event::Wired { worker: 1, wire: Wire { latency_seconds: 1e-3, bytes_per_second } });
+        planner.reckon().unwrap();
         assert_eq!(planner.best(2), Layout::new(1, 2), "the slowest counts");
     }
+}
+
+#[test]
+fn a_slower_wire_and_more_machines_are_reckoned_with_aside() {
+    let mut cloud = Cloud::new(100.0, None);
+    cloud.add(2, false);
+    cloud.until(10.0);
+    cloud.adviser.wired(1, Wire { latency_seconds: 1e-3, bytes_per_second: 1.25e7 });
+    assert_eq!(cloud.adviser.choose(&cloud.situation).0, Layout::new(2, 1), "it goes on meanwhile");
+    cloud.until(100.0);
+    assert_eq!(cloud.situation.layout, Layout::new(1, 2));
+    cloud.add(10, false);
+    cloud.until(600.0);
+    cloud.check_replay();
 }
 
 #[test]

@@ -1,8 +1,10 @@
 //! The ledger and the profile of a run with a folder, and what they say of those who led before.
 
 use super::{Setup, Watch};
+use crate::aside::Aside;
 use crate::ledger::{self, Event, HANDED_OVER, Ledger, Line};
 use crate::planner::Planner;
+use crate::saved::replace;
 use dunlin_comm::time::{Clock, sleep, unix_time};
 use dunlin_comm::{Error, Result};
 use std::path::{Path, PathBuf};
@@ -16,6 +18,9 @@ pub(super) struct Books {
     ledger: Option<(Ledger, PathBuf)>,
     /// Hears all that the one that decides does, for the profile.
     planner: Planner,
+    writing: Aside<Result<Planner>>,
+    /// It has heard more than is written, or being written.
+    has_news: bool,
     /// Workers that had come, and steps that counted, before this process led.
     pub(super) before: (u64, u64),
     /// Tells the run from others: the same whoever leads it.
@@ -41,6 +46,8 @@ impl Books {
         let mut books = Books {
             ledger: None,
             planner: planner.clone(),
+            writing: Aside::new(),
+            has_news: false,
             before: (0, 0),
             run: name.map_or(unix_time().to_bits(), |name| XxHash3_64::oneshot(name.as_bytes())),
             began: unix_time(),
@@ -77,18 +84,36 @@ impl Books {
     pub(super) fn write(&mut self, watch: &mut dyn Watch, event: Event) -> Result<()> {
         watch.tell(&event);
         let Some((ledger, folder)) = &mut self.ledger else { return Ok(()) };
-        self.planner.hear(&event)?;
-        if matches!(
+        self.planner.hear(&event);
+        self.has_news |= matches!(
             event,
             Event::Begun { .. } | Event::Priced { .. } | Event::Wired { .. } | Event::Measured { .. }
-        ) {
-            let (path, fresh) = (folder.join("profile.json"), folder.join(".profile.json"));
-            let written =
-                std::fs::write(&fresh, self.planner.profile()).and_then(|()| std::fs::rename(&fresh, &path));
-            written.map_err(Error::io(format!("writing {}", path.display())))?;
+        );
+        ledger.write(event)?;
+        if let Some(copy) = self.writing.take() {
+            self.planner.adopt(copy?);
         }
-        ledger.write(event)
+        if !self.writing.is_busy() && std::mem::take(&mut self.has_news) {
+            let (mut planner, folder) = (self.planner.clone(), folder.clone());
+            self.writing.start(move || write_profile(&mut planner, &folder).map(|()| planner));
+        }
+        Ok(())
     }
+}
+
+/// The profile is up to date before the ledger is free for another.
+impl Drop for Books {
+    fn drop(&mut self) {
+        self.writing.finish();
+        if let (Some((_, folder)), true) = (&self.ledger, self.has_news) {
+            let _ = write_profile(&mut self.planner, folder); // the one before is nearly as good
+        }
+    }
+}
+
+fn write_profile(planner: &mut Planner, folder: &Path) -> Result<()> {
+    planner.reckon()?;
+    replace(&folder.join("profile.json"), planner.profile().as_bytes())
 }
 
 /// Opens the ledger once whoever led before has let go of it.

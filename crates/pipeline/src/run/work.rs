@@ -110,14 +110,14 @@ impl Hand {
         Ok(true)
     }
 
-    /// One piece of work, and one letter.
+    /// One letter or, if there is none, one piece of work: a letter may make work needless, or be waited for by others.
     fn turn(&mut self, network: &mut dyn Network) -> Result<()> {
         post(Some(&self.mail), &mut self.worker.letters);
-        let has_worked = self.worker.work(network).inspect_err(|error| self.fail(error))?;
-        if !self.worker.letters.is_empty() {
+        let news = self.mail.next(Duration::ZERO);
+        if news.is_none() && self.worker.work(network).inspect_err(|error| self.fail(error))? {
             return Ok(());
         }
-        match self.mail.next(if has_worked { Duration::ZERO } else { PATIENCE }) {
+        match news.or_else(|| self.mail.next(PATIENCE)) {
             None => {}
             Some(News::Message { from, message, .. }) => {
                 let word = message.head::<Word>()?;

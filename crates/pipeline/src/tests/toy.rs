@@ -14,6 +14,8 @@ pub(super) struct Toy {
     layers: Vec<[f32; 2 * WIDE]>,
     /// Inputs of all layers of a stage, by lane.
     passes: BTreeMap<u32, Vec<Vec<f32>>>,
+    /// How many lanes it has sent back.
+    pub(super) done: usize,
 }
 
 impl Toy {
@@ -22,7 +24,7 @@ impl Toy {
         let layer = |at: u32| {
             std::array::from_fn(|i| if i < WIDE { 0.7 + 0.01 * (at as f32 + i as f32) } else { 0.0 })
         };
-        Toy { layers: (0..LAYERS).map(layer).collect(), passes: BTreeMap::new() }
+        Toy { layers: (0..LAYERS).map(layer).collect(), passes: BTreeMap::new(), done: 0 }
     }
 
     pub(super) fn bits(&self) -> Vec<u32> {
@@ -68,6 +70,7 @@ impl Network for Toy {
         taken: &mut Gradient,
     ) -> Result<Option<Buffer>> {
         let mut inputs = self.passes.remove(&pass.lane).unwrap();
+        self.done += 1;
         let output = inputs.pop().unwrap();
         let scale = 2.0 * pass.share as f32 / pass.samples.len() as f32;
         let mut now: Vec<f32> = gradient

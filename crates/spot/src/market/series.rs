@@ -141,6 +141,13 @@ impl PriceSeries {
         self.zones.keys().map(String::as_str)
     }
 
+    /// The zone whose prices a machine has that stands in `zone`, or does not say where; none if there is none, or it is not clear which.
+    /// Prices without zones are for all machines, and those of a single zone also for machines that name none.
+    pub fn zone_of(&self, zone: Option<&str>) -> Option<&str> {
+        let is_only = self.zones.len() == 1;
+        self.zones().find(|own| zone == Some(own) || (is_only && (own.is_empty() || zone.is_none())))
+    }
+
     /// What was put right while reading, in words for the user.
     pub fn notes(&self) -> &[String] {
         &self.notes

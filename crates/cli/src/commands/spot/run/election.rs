@@ -3,8 +3,8 @@
 //! A machine asks at its start, and then only while it leads or its workers miss whoever does. So nobody takes over a run that has ended.
 
 use crate::coordinator::Coordinator;
+use dunlin::Result;
 use dunlin::comm::time::unix_time;
-use dunlin::{Error, Result};
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
@@ -54,10 +54,8 @@ impl Election {
             return Ok(None);
         };
         self.holder = holder;
-        let (address, fresh) =
-            (self.holder.split('/').next().unwrap_or_default(), self.file.with_extension("new"));
-        let written = std::fs::write(&fresh, address).and_then(|()| std::fs::rename(&fresh, &self.file));
-        written.map_err(Error::io("telling the workers who leads"))?;
+        let address = self.holder.split('/').next().unwrap_or_default();
+        dunlin_pipeline::replace(&self.file, address.as_bytes())?;
         Ok(Some((address, self.holder == self.own)))
     }
 }

@@ -112,13 +112,10 @@ impl Run {
             )));
         }
         let series = read_prices(file)?;
-        let zones: Vec<&str> = series.zones().collect();
-        let is_priced =
-            self.zone.as_deref().map_or(zones.len() == 1, |zone| zones == [""] || zones.contains(&zone));
-        if !is_priced && !self.stays {
+        if series.zone_of(self.zone.as_deref()).is_none() && !self.stays {
             return Err(Error::Usage(format!(
                 "{file} has prices of zones {}; name one by --zone, or give --stays",
-                zones.join(", ")
+                series.zones().collect::<Vec<_>>().join(", ")
             )));
         }
         if self.on_event.is_none() && self.join.is_none() {
