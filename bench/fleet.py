@@ -32,13 +32,18 @@ def family(process: int) -> list[int]:
     return found
 
 
+def tell(processes: list[int], what: signal.Signals) -> None:
+    """Sends a signal to those of them that are left."""
+    for process in processes:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(process, what)
+
+
 def kill(machine: subprocess.Popen[str]) -> None:
     """Without a last word: all stand still before the first ends."""
     processes = family(machine.pid) if machine.poll() is None else []
-    for how in (signal.SIGSTOP, signal.SIGKILL):
-        for process in processes:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(process, how)
+    tell(processes, signal.SIGSTOP)
+    tell(processes, signal.SIGKILL)
     machine.wait()
 
 
@@ -46,7 +51,7 @@ class Fleet:
     """One machine that stays and others that come and go, which keep `ledger.jsonl` in `out`."""
 
     def __init__(self, out: Path, first: list[str], other: list[str], environment: dict[str, str]) -> None:
-        self.out, self._other, self._environment = out, other, environment
+        self.out, self._first, self._other, self._environment = out, first, other, environment
         self._all: list[subprocess.Popen[str]] = []
         self.first = self._start(first, subprocess.PIPE)
         self.others: list[subprocess.Popen[str]] = []
@@ -67,6 +72,15 @@ class Fleet:
         """Starts machines until there are so many."""
         while 1 + len(self.others) < machines:
             self.others.append(self._start(self._other, subprocess.DEVNULL))
+
+    def revive(self) -> int:
+        """Starts those launchers again that have ended by themselves, as a service manager would; says how many."""
+        started = len(self._all)
+        if self.first.poll() is not None:
+            self.first = self._start(self._first, subprocess.PIPE)
+        machines, self.others = 1 + len(self.others), [each for each in self.others if each.poll() is None]
+        self.fill(machines)
+        return len(self._all) - started
 
     def lines(self, event: str) -> list[dict[str, Any]]:
         """Those of the ledger so far that tell of such an event."""

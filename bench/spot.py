@@ -4,7 +4,7 @@ usage: spot.py seeds N            N random histories of kills, notices and newco
        spot.py faults MINUTES N   one of N machines is killed and started again every 30 s, beside an undisturbed run
        spot.py trace HOUR WHO     an hour of recorded machines, ten times as fast; WHO: dunlin, torchrun, torchrun-tuned
        spot.py text               2,000 steps of a small GPT through ten losses: the loss on text that it has not seen
-       spot.py stages             a pipeline of two stages beside one process
+       spot.py stages LANES       a pipeline of two stages beside one process, three times
 
 `DUNLIN` names the program, `PYTHON` a Python with PyTorch and the package, `KEEP` a folder in which the runs stay.
 """
@@ -21,13 +21,13 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from typing import Any
 
-from fleet import Fleet, address, family, kill, lines
+from fleet import Fleet, address, family, kill, lines, tell
 
 DUNLIN = os.environ.get("DUNLIN", "dunlin")
 PYTHON = os.environ.get("PYTHON", "python3")
@@ -161,15 +161,16 @@ def trace(folder: Path, hour: int, who: str) -> None:
         fleet.fill(counts[0])
         fleet.until("step", lambda: fleet.lines("step"))
         fleet.until("machines", lambda: counts[0] in (len(fleet.lines("came")), fleet.lines("step")[-1].get("workers")))
-        start = time.time()
+        start, revived = time.time(), 0
         for minute, count in enumerate(counts):
             while 1 + len(fleet.others) > count:
                 kill(fleet.others.pop(draw.randrange(len(fleet.others))))
             fleet.fill(count)
-            time.sleep(max(0, start + 6 * (minute + 1) - time.time()))
-        if any(machine.poll() is not None for machine in [fleet.first, *fleet.others]):
-            raise SystemExit(f"a machine has ended by itself:\n{out.with_suffix('.said').read_text()}")
-    print(f"{who}: {sum(line['samples'] for line in fleet.lines('step') if line['at'] > start)} samples")
+            while time.time() < start + 6 * (minute + 1):
+                time.sleep(0.05)
+                revived += fleet.revive()
+    samples = sum(line["samples"] for line in fleet.lines("step") if start < line["at"] <= start + 6 * len(counts))
+    print(f"{who}: {samples} samples; {revived} launchers ended by themselves and were started again")
     if who == "dunlin":
         replay = [DUNLIN, "spot", "replay", "-", "--profile", str(out / "profile.json"), "--interval", "6"]
         series = json.dumps({"metadata": {"gap_seconds": 6}, "data": counts})
@@ -185,23 +186,50 @@ def text(folder: Path) -> None:
     print(f"loss on other text {found[2]} after {len(lines(folder / 'text', 'gone'))} losses")
 
 
-def stages(folder: Path) -> None:
-    """Seconds of a step, turn by turn. Two unrelated processes at once show what the second processor is worth."""
+def in_turns(groups: list[list[Fleet]], seconds: float) -> list[float]:
+    """Seconds of a step of each group, while the others stand still.
+
+    A rented processor is a fifth faster or slower from one minute to the next, so they take turns of a quarter second.
+    """
+    processes = [[each for fleet in group for each in family(fleet.first.pid)] for group in groups]
+    for own in processes:
+        tell(own, signal.SIGSTOP)
+    turns: list[list[tuple[float, float]]] = [[] for _ in groups]
+    start = time.time()
+    while time.time() < start + seconds:
+        for own, spans in zip(processes, turns, strict=True):
+            since = time.time()
+            tell(own, signal.SIGCONT)
+            time.sleep(0.25)
+            tell(own, signal.SIGSTOP)
+            spans.append((since, time.time()))
+
+    def step(fleet: Fleet, spans: list[tuple[float, float]]) -> float:
+        ends = [line["at"] for line in fleet.lines("step") if line["at"] > start]
+        return float(sum(max(0, min(to, ends[-1]) - max(since, ends[0])) for since, to in spans) / (len(ends) - 1))
+
+    return [mean(step(fleet, spans) for fleet in group) for group, spans in zip(groups, turns, strict=True)]
+
+
+def stages(folder: Path, lanes: int) -> None:
+    """Lanes of 4 samples. Two unrelated processes at once show what the second processor is worth."""
     # One process keeps its memory as workers do.
     memory = {"MALLOC_TRIM_THRESHOLD_": 4 * 10**9, "MALLOC_MMAP_THRESHOLD_": 33 * 10**6, "MALLOC_TOP_PAD_": 2**26}
+    settings = environment({"BATCH": 4 * lanes, "LANES": lanes, "STAGES": 2, **memory})
+    with ExitStack() as stack:
 
-    def step(name: str, *flags: str) -> float:
-        train(7, folder / name, {"BATCH": 128, "LANES": 32, "STAGES": 2, **memory}, *flags)
-        return float(median(line["seconds"] for line in lines(folder / name, "step")[2:]))
+        def start(name: str, *launcher: str) -> Fleet:
+            out = folder / name
+            fleet = stack.enter_context(Fleet(out, [*launcher, *script(10**6, out)], [], settings))
+            fleet.until("step", lambda: fleet.lines("step"))
+            return fleet
 
-    def turn(at: int) -> list[float]:
-        with ThreadPoolExecutor() as pool:
-            both = median(pool.map(step, [f"left-{at}", f"right-{at}"]))
-        return [step(f"one-{at}"), both, step(f"stages-{at}", "--workers", "2")]
-
-    one, both, two = map(median, zip(*map(turn, range(3)), strict=True))
-    print(f"one process {one:.2f} s, beside another {both:.2f} s, two stages {two:.2f} s")
-    print(f"a processor: {one / two / 2:.2f} of one process, {both / two / 2:.2f} of one beside another")
+        pipeline = start("stages", DUNLIN, "spot", "run", "--workers", "2", "--")
+        groups = [[pipeline], [start("one")], [start("left"), start("right")]]
+        for _ in range(3):
+            two, one, both = in_turns(groups, 10 + lanes)
+            print(f"one process {one:.2f} s, beside another {both:.2f} s, two stages {two:.2f} s; ", end="")
+            print(f"a processor: {one / two / 2:.3f} of one process, {both / two / 2:.3f} of one beside another")
 
 
 def main() -> None:
@@ -218,8 +246,8 @@ def main() -> None:
                 trace(folder, int(hour), who)
             case ["text"]:
                 text(folder)
-            case ["stages"]:
-                stages(folder)
+            case ["stages", lanes]:
+                stages(folder, int(lanes))
             case _:
                 raise SystemExit(__doc__)
 
