@@ -128,7 +128,7 @@ class Layers:
                 slope, each.grad = each.grad, None
                 parts.append(torch.zeros_like(each) if slope is None else slope)
             parts += [next(changed) * share for _ in self._running[at]]
-        own = [each.float().cpu().numpy().ravel() for each in parts]
+        own = [each.detach().float().cpu().numpy().ravel() for each in parts]
         if first == 0:
             return None, own
         floats = [each for each in inputs if each.is_floating_point()]
@@ -166,16 +166,15 @@ class Layers:
         for tie, size in zip(self._ties, self._tied, strict=True):
             shared.update(dict.fromkeys(tie, sums[:size]))
             sums = sums[size:]
-        if scale < 1:
-            gradient *= scale
-            known[1:] *= scale
         left = gradient
         with torch.no_grad():
             for at in range(first, last):
                 for number, each in enumerate(self._parameters[at]):
                     own, left = left[: each.numel()], left[each.numel() :]
                     if (at, number) in shared:
-                        own = shared[at, number].copy()  # an optimiser may write into it
+                        own = shared[at, number].copy()
+                    if scale < 1:
+                        own *= scale
                     each.grad = torch.from_numpy(own.reshape(each.shape)).to(each)
                 for buffer in self._buffers(at):
                     own, left = left[: buffer.numel()], left[buffer.numel() :]

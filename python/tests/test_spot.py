@@ -103,3 +103,28 @@ spot.train([nn.Linear(4, 2), Wild()], nn.functional.mse_loss, data)
     assert "layer 1, Wild, gives other numbers" in execute(code, tmp_path).stderr
     done = execute(code.replace("data)", "data, exact=False)"), tmp_path)
     assert done.returncode == 0, done.stderr
+
+
+def test_it_learns_what_a_plain_loop_does(tmp_path: Path) -> None:
+    """A fault that all layouts share does not show in their bits."""
+    code = """
+import copy, torch
+from dunlin import spot
+from torch import nn
+torch.manual_seed(0)
+ours = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Tanh(), nn.Linear(4, 4))
+ours[3].weight = ours[0].weight
+plain, x, y = copy.deepcopy(ours), torch.randn(24, 4) + 2, torch.randn(24, 4)
+loss, make = nn.functional.mse_loss, spot.SGD(lr=0.5, momentum=0.9)
+data = torch.utils.data.TensorDataset(x, y)
+spot.train(ours, loss, data, optimizer=make, global_batch=8, micro_batches=1, shuffle=False, clip=0.1)
+optimizer = make(list(plain.parameters()))
+for inputs, targets in zip(x.split(8), y.split(8)):
+    optimizer.zero_grad()
+    loss(plain(inputs), targets).backward()
+    assert nn.utils.clip_grad_norm_(plain.parameters(), 0.1) > 0.2
+    optimizer.step()
+torch.testing.assert_close(ours.state_dict(), plain.state_dict())
+"""
+    done = execute(code, tmp_path)
+    assert done.returncode == 0, done.stderr
