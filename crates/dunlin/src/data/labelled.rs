@@ -190,6 +190,7 @@ impl Rows {
         let (rows, entries) = (self.len(), if dense { self.len() * width } else { self.entries as usize });
         let total_weight = self.weights.iter().map(|weight| f64::from(*weight)).sum();
         let (targets, known) = (Targets::of(&self.targets), like.map_or(&names, |like| &like.names));
+        notes.understood.remarks.extend(targets.coarse().filter(|_| like.is_none()));
         let (blocks, squares) = self.blocks(place, (width, dense), known, options)?;
         let shape = Shape {
             kind: Kind::Labelled,

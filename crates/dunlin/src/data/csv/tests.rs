@@ -405,3 +405,14 @@ fn a_column_may_say_what_rows_count() {
     refused(other("w", Some("w")), &["--weight \"w\" and --label \"w\""]);
     refused(parse(b"w,x,y\n0,1,1\n0,1,2\n", &options, None), &["none has a weight above 0"]);
 }
+
+#[test]
+fn targets_that_single_precision_cannot_tell_apart_are_remarked_on() {
+    let options = ReadOptions { targets: true, ..ReadOptions::default() };
+    let remarks = |text: &str| parse(text.as_bytes(), &options, None).unwrap().1.understood.remarks.concat();
+    assert!(
+        remarks("x,y\n1,1700000001\n5,1700000009\n")
+            .contains("steps of 128, which hardly tell them apart; subtract 1700000000")
+    );
+    assert_eq!(remarks("x,y\n1,1700000001\n5,1800000009\n"), "");
+}

@@ -51,6 +51,15 @@ impl Targets {
         let fold = |pick: fn(f32, f32) -> f32| targets.iter().copied().fold(*first, pick);
         Targets { mean: sum / targets.len() as f64, min: fold(f32::min), max: fold(f32::max) }
     }
+
+    /// A remark if they are large, and single precision has fewer than a thousand numbers from the least to the greatest.
+    pub(super) fn coarse(&self) -> Option<String> {
+        let Targets { min, max, .. } = *self;
+        let step = min.abs().next_up() - min.abs();
+        (min.abs() >= 1e4 && max - min < 1e3 * step).then(|| {
+            format!("targets near {min} are rounded to steps of {step}, which hardly tell them apart; subtract {min} from them first")
+        })
+    }
 }
 
 /// The classes in ascending order, and for each label by position its class: the training data's, if given.
