@@ -140,6 +140,7 @@ def train(
         if "DUNLIN_SPOT" in here
         else None
     )
+    host = here.get("DUNLIN_HOST") or socket.gethostname()
     works = here.get("DUNLIN_SPOT_ROLE") == "work"
     if "DUNLIN_SPOT_NOTICE" in here:
         Path(here["DUNLIN_SPOT_NOTICE"]).with_name("called").touch()  # whoever has started this process looks for it
@@ -152,7 +153,7 @@ def train(
     watch = _Watch(works, "DUNLIN_SPOT" in here if verbose is None else verbose)
     with watch:
         if works and place:
-            machine = socket.gethostname(), here.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in here
+            machine = host, here.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in here
             network.warm_up()
             sys.exit(spot_work(network, watch, place, machine, network.data()))
         workers = int(here.get("DUNLIN_SPOT_WORKERS", "1"))
@@ -162,7 +163,7 @@ def train(
             network,
             watch,
             place=place,
-            host=socket.gethostname(),
+            host=host,
             wanted=workers,
             samples=samples,
             batch=global_batch,

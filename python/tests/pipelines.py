@@ -10,7 +10,6 @@ While there is a file OUT/slow, a step takes a second.
 import hashlib
 import os
 import signal
-import socket
 import sys
 import time
 from pathlib import Path
@@ -68,7 +67,6 @@ class Head(nn.Module):  # type: ignore[misc]
 
 def main() -> None:
     out = Path(sys.argv[1])
-    socket.gethostname = lambda: os.environ.get("MACHINE", "here")
     faults = {word.split("=")[0]: int(word.split("=")[1]) for word in sys.argv[2:]}
     memory = faults.pop("memory", 0) / 2**30
     if os.environ.get("DUNLIN_SPOT_ROLE") == "work":

@@ -27,7 +27,7 @@ class Machines:
 
     def start(self, name: str, *command: str | Path) -> None:
         """Any program."""
-        environment = {**os.environ, "PYTHONPATH": str(PACKAGE.parent), "MACHINE": name}
+        environment = {**os.environ, "PYTHONPATH": str(PACKAGE.parent)}
         with (self.folder / f"{name}.said").open("w") as said:
             self.all[name] = subprocess.Popen(
                 command,
@@ -41,7 +41,7 @@ class Machines:
 
     def launch(self, name: str, *flags: str) -> None:
         """A machine with one worker."""
-        self.start(name, PROGRAM, "spot", "run", "--workers", "1", *flags, "--", python(), SCRIPT, self.folder)
+        self.start(name, PROGRAM, "spot", "run", "-n", "1", "--name", name, *flags, "--", python(), SCRIPT, self.folder)
 
     def said(self, name: str) -> str:
         """So far."""

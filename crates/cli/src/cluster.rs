@@ -208,7 +208,7 @@ fn is_interrupted_as_ranks_join(awaited: Awaited) -> bool {
             }
         });
     }
-    INTERRUPTED.load(Ordering::Relaxed)
+    INTERRUPTED.load(Ordering::Relaxed) || crate::interrupt::leaves()
 }
 
 /// How many of `ranks` work, if `servers` do not; `what` names them.

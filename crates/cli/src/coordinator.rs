@@ -90,6 +90,13 @@ impl Coordinator {
     }
 }
 
+/// As [`Coordinator::parse`] reads it, with the name.
+impl std::fmt::Display for Coordinator {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "etcd://{}/{}", self.nodes.join(","), self.name)
+    }
+}
+
 /// Keeps the name as long as it is wanted.
 fn keep(name: &Weak<Name>) {
     loop {
@@ -199,6 +206,7 @@ mod tests {
         let both = read("etcd://a:2379,b:2379/x").unwrap();
         assert_eq!((both.host(), &*both.name, both.nodes.len()), ("a", "x", 2));
         assert_eq!(read("etcd://a:2379").unwrap().name, "runs/a");
+        assert_eq!(read("etcd://a:1,b:2").unwrap().to_string(), "etcd://a:1,b:2/runs/a");
         for text in ["a:2379", "etcd://", "etcd://a", "etcd://a:1,:2"] {
             assert!(read(text).unwrap_err().to_string().contains("etcd://HOST:PORT"), "{text}");
         }

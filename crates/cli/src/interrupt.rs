@@ -31,12 +31,19 @@ static ENDED: AtomicBool = AtomicBool::new(false);
 
 /// This process may leave its run, which goes on without it.
 static MAY_LEAVE: AtomicBool = AtomicBool::new(false);
+/// Another machine can lead in its place.
+static MAY_HAND_OVER: AtomicBool = AtomicBool::new(false);
 /// It was asked to stop, and does so alone.
 static LEAVES: AtomicBool = AtomicBool::new(false);
 
 /// From now on a wish to stop is for this process alone, if `may` is true, or for its whole run.
 pub(crate) fn may_leave(may: bool) {
     MAY_LEAVE.store(may, Ordering::Relaxed);
+}
+
+/// From now on only Ctrl-C is for the whole run, even on rank 0.
+pub(crate) fn may_hand_over() {
+    MAY_HAND_OVER.store(true, Ordering::Relaxed);
 }
 
 /// True if this process was asked to leave its run.
@@ -93,7 +100,10 @@ fn hear(is_launcher: bool) {
                     }
                     std::process::exit(1);
                 }
-                if MAY_LEAVE.load(Ordering::Relaxed) || leaves() {
+                let hands_over = signal != SIGINT
+                    && MAY_HAND_OVER.load(Ordering::Relaxed)
+                    && !INTERRUPTED.load(Ordering::Relaxed);
+                if MAY_LEAVE.load(Ordering::Relaxed) || hands_over || leaves() {
                     if !LEAVES.swap(true, Ordering::Relaxed) {
                         JOINING.store(true, Ordering::Relaxed); // all save, and begin again with those that are there
                         note("dunlin: leaving the run, which goes on; Ctrl-C once more to abort");

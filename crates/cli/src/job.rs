@@ -16,6 +16,7 @@ use dunlin::run::{CHECKPOINT_SECONDS, Run};
 use dunlin::table::Params;
 use dunlin::train::{INTERRUPTED, JOINING, Observer, Source, has_begun};
 use dunlin::{Error, Result};
+use dunlin_pipeline::ledger::HANDED_OVER;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -83,22 +84,30 @@ impl TrainJob {
         };
         loop {
             JOINING.store(false, Ordering::Relaxed);
+            JOINING.fetch_or(interrupt::leaves(), Ordering::Relaxed); // a signal may just have come
             let ended = cluster.run(&job);
             interrupt::may_leave(false);
             let error = match ended {
-                Ok(outcomes) => return Ok(outcomes.into_iter().next()),
+                Ok(outcomes) => {
+                    let outcome = outcomes.into_iter().next();
+                    job.tell(|usher| outcome.iter().for_each(|outcome| usher.end(&outcome.reason)));
+                    return Ok(outcome);
+                }
                 Err(error) => error,
             };
             if interrupt::leaves() {
+                job.tell(|usher| usher.end(HANDED_OVER));
                 return Ok(None);
             }
             let clock = left().as_ref().and_then(|left| left.left_at());
             let way_on = if is_elastic { losses.way_on(&error, clock, &run, &cluster) } else { None };
             if let Some(way) = way_on {
+                job.tell(|usher| usher.pause(&error));
                 (run, cluster) = way;
                 job = TrainJob { run: text(&run)?, source: None, is_again: true, ..job };
                 continue;
             }
+            job.tell(|usher| usher.end(&format!("failed: {error}")));
             return Err(match error {
                 // A signal to all processes may end one that has just been started and does not hear it yet.
                 comm::Error::Lost(_) if INTERRUPTED.load(Ordering::Relaxed) && !has_begun() => {
@@ -112,7 +121,9 @@ impl TrainJob {
                         place.unwrap_or_default()
                     ))
                 }
-                comm::Error::Lost(lost) if lost.rank == 0 && matches!(cluster, Cluster::Hosts(_)) => {
+                comm::Error::Lost(lost)
+                    if lost.rank == 0 && job.usher.is_none() && matches!(cluster, Cluster::Hosts(_)) =>
+                {
                     let cause = format!(
                         "{}; to go on, start the same command with --resume on all hosts",
                         lost.cause
@@ -121,6 +132,12 @@ impl TrainJob {
                 }
                 error => error.into(),
             });
+        }
+    }
+
+    fn tell(&self, news: impl FnOnce(&mut Usher)) {
+        if let Some(usher) = &self.usher {
+            news(&mut usher.lock().unwrap_or_else(PoisonError::into_inner));
         }
     }
 

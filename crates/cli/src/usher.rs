@@ -1,95 +1,136 @@
-//! When newcomers are let into a run of `dunlin spot run -- train`. All have to save and begin again for them, which does not pay if the lanes
-//! are dealt no better with them, or if machines are not likely to stay. The planner of networks decides, as for one with a single layer.
+//! A process of `dunlin spot run -- train`. While it is rank 0 it plans, keeps the ledger of all machines, and tells its launcher.
 
-use dunlin::comm::time::{Clock, unix_time};
-use dunlin::comm::{Cluster, Hosts};
-use dunlin::event::Event;
+mod duty;
+mod roll;
+
+use crate::console::note;
+use crate::interrupt;
+use dunlin::comm::launch::environment::host_name;
+use dunlin::comm::{Cluster, Error, Hosts, Lost, Result};
+use dunlin::event::Event as Training;
 use dunlin::run::Run;
-use dunlin::train::JOINING;
-use dunlin_pipeline::survey::{Survey, Timed};
+use dunlin_pipeline::Machine;
+use dunlin_pipeline::ledger::{self, Event, LEAD_LOST, Ledger, Line};
 use dunlin_pipeline::terms::Terms;
-use dunlin_pipeline::{Adviser, Choose, Planner, Present, Situation};
-use dunlin_spot::Layout;
+use duty::Duty;
+use serde_json::{Value, json};
+use std::env::var;
 use std::fs::File;
 use std::io::Write;
-use std::sync::atomic::Ordering;
-
-/// After so many seconds whoever waits is let in all the same: it would give up after an hour.
-const LONGEST_WAIT_S: f64 = 1800.0;
+use std::path::PathBuf;
 
 /// Hears what happens on rank 0, from one beginning to the next.
 pub(crate) struct Usher {
     hosts: Hosts,
-    adviser: Adviser,
-    clock: Clock,
-    /// Where `dunlin spot run` reads what is planned.
+    terms: Terms,
+    host: String,
+    out: PathBuf,
+    /// Where `dunlin spot run` reads what happens.
     news: File,
-    workers: u32,
-    /// Samples of an epoch, and epochs at most.
-    course: (f64, f64),
-    /// When it trained last, and when nobody waited last.
-    trained: Option<f64>,
-    calm: f64,
+    duty: Option<Duty>,
+    /// Open only while it trains: after that another may be rank 0.
+    ledger: Option<Ledger>,
+    /// Why training was broken off last, unless all had agreed to.
+    loss: Option<String>,
 }
 
 impl Usher {
     /// For a process that `dunlin spot run` has started; from now on `cluster` lets nobody in by itself.
     pub(crate) fn new(run: &Run, cluster: &mut Cluster) -> Option<Usher> {
-        let Cluster::Hosts(hosts @ Hosts { knocked: Some(_), .. }) = cluster else { return None };
-        let terms: Terms = serde_json::from_str(&std::env::var("DUNLIN_SPOT_TERMS").ok()?).ok()?;
-        let news =
-            File::options().create(true).append(true).open(std::env::var_os("DUNLIN_SPOT_EVENTS")?).ok()?;
-        // How long a lane takes is measured soon; until then only proportions count.
-        let layer = Timed { forward_ms: 100.0, parameters: 1.0, bytes: 4.0, ..Timed::default() };
-        let survey = Survey {
-            name: run.model.clone(),
-            batch: run.lanes as u32,
-            lanes: run.lanes as u32,
-            hidden: 1,
-            memory_gib: 1.0,
-            interval_s: 60.0,
-            stages: Some(1),
-            layers: vec![layer],
+        let Cluster::Hosts(hosts) = cluster else { return None };
+        let out = run.out.clone()?;
+        let terms = serde_json::from_str(&var("DUNLIN_SPOT_TERMS").ok()?).ok()?;
+        let news = File::options().create(true).append(true).open(var("DUNLIN_SPOT_EVENTS").ok()?).ok()?;
+        let host = var("DUNLIN_HOST").unwrap_or_else(|_| host_name());
+        let machine =
+            Machine { host: host.clone(), zone: var("DUNLIN_ZONE").ok(), stays: var("DUNLIN_STAYS").is_ok() };
+        hosts.label = json!(machine).to_string();
+        hosts.knocked = hosts.knocked.and(Some(|| ()));
+        if hosts.chair.is_some() {
+            interrupt::may_hand_over();
+        }
+        Some(Usher { hosts: hosts.clone(), terms, host, out, news, duty: None, ledger: None, loss: None })
+    }
+
+    pub(crate) fn event(&mut self, event: &Training) {
+        let events = match (event, &mut self.duty) {
+            (Training::Started { run, samples, .. }, _) => self.begin(run, *samples as f64),
+            // Of short epochs only the ends are told.
+            (Training::Evaluated { epochs, .. } | Training::Checkpoint { epochs, .. }, Some(duty)) => {
+                duty.decide(&self.hosts, *epochs as f64)
+            }
+            (Training::Progress { epochs, .. }, Some(duty)) => duty.decide(&self.hosts, *epochs),
+            _ => return,
         };
-        let adviser =
-            Adviser::new(Planner::new(survey).ok()?, terms.deadline.map(|at| at - unix_time()), None);
-        hosts.knocked = Some(|| ());
-        let (hosts, clock) = (hosts.clone(), Clock::start());
-        Some(Usher { hosts, adviser, clock, news, workers: 1, course: (0.0, 0.0), trained: None, calm: 0.0 })
+        events.into_iter().for_each(|event| self.write(event));
     }
 
-    pub(crate) fn event(&mut self, event: &Event) {
-        let now = self.clock.now().seconds();
-        match *event {
-            Event::Started { ref run, samples, .. } => {
-                (self.workers, self.calm) = (run.workers as u32, now);
-                self.course = (samples as f64, run.stop.epochs as f64);
-                self.trained.take().into_iter().for_each(|then| self.adviser.paused(now - then));
+    /// Training is broken off, and this process will begin again with those that are there.
+    pub(crate) fn pause(&mut self, error: &Error) {
+        self.loss = (error.status() != Lost::JOINING).then(|| error.to_string());
+        self.ledger = None;
+        self.duty.take_if(|_| self.hosts.seats().is_empty()); // another leads
+    }
+
+    /// This process trains no more.
+    pub(crate) fn end(&mut self, reason: &str) {
+        if self.duty.is_some() && !self.hosts.seats().is_empty() {
+            self.ledger = self.ledger.take().or_else(|| Ledger::open(&self.out).ok());
+            self.write(Event::Ended { step: 0, reason: reason.into() });
+        }
+        self.ledger = None;
+    }
+
+    fn begin(&mut self, run: &Run, samples: f64) -> Vec<Event> {
+        let lines = self.open().unwrap_or_else(|error| {
+            note(&format!("dunlin: warning: training goes on without a ledger: {error}"));
+            Vec::new()
+        });
+        if self.duty.is_none() {
+            self.tell(
+                &json!({"event": "elected", "text": "this machine leads", "process": std::process::id()}),
+            );
+            let duty = |terms| Duty::new((run, samples), terms, &self.host, &lines);
+            let unpriced = Terms { prices: None, ..self.terms.clone() };
+            let warn = |error: &Error| note(&format!("dunlin: warning: planning without prices: {error}"));
+            self.duty = duty(&self.terms).inspect_err(warn).or_else(|_| duty(&unpriced)).ok();
+        }
+        self.duty
+            .iter_mut()
+            .flat_map(|duty| duty.begin(&self.hosts, run.workers, self.loss.as_deref()))
+            .collect()
+    }
+
+    /// Opens the ledger; gives its lines to one that takes over.
+    fn open(&mut self) -> Result<Vec<Line>> {
+        let ledger = self.ledger.insert(Ledger::open(&self.out)?);
+        if self.duty.is_some() {
+            return Ok(Vec::new());
+        }
+        let lines = ledger::read(&self.out)?.unwrap_or_default().lines;
+        // Its machines are not on the bill for the time since, which may be days.
+        if let Some(last) = lines.last().filter(|last| !matches!(last.event, Event::Ended { .. })) {
+            ledger
+                .append(&Line { at: last.at, event: Event::Ended { step: 0, reason: LEAD_LOST.into() } })?;
+        }
+        Ok(lines)
+    }
+
+    fn write(&mut self, event: Event) {
+        let told = event.told();
+        if let (Some(text), false) = (told["text"].as_str(), matches!(event, Event::Decided { .. })) {
+            // Of who comes and goes the run speaks itself.
+            if !matches!(event, Event::Came { .. } | Event::Gone { .. } | Event::Ended { .. }) {
+                note(&format!("dunlin: {text}"));
             }
-            Event::Progress { epochs, samples_per_second, .. } => {
-                // The first after a beginning counts what was done before it too.
-                if self.trained.replace(now).is_some() && samples_per_second > 0.0 {
-                    self.adviser.measure(Layout::new(self.workers, 1), samples_per_second, 1.0);
-                }
-                self.decide(epochs, now);
-            }
-            _ => {}
+            self.tell(&told);
+        }
+        if let Some(Err(error)) = self.ledger.as_mut().map(|ledger| ledger.write(event)) {
+            note(&format!("dunlin: warning: {error}"));
         }
     }
 
-    fn decide(&mut self, epochs: f64, now: f64) {
-        let waiting = self.hosts.callers() as u64;
-        let there = (0..u64::from(self.workers) + waiting).map(|id| (id, Present::default())).collect();
-        let samples = self.course.0 * (self.course.1 - epochs).max(0.0);
-        let (layout, _) =
-            self.adviser.choose(&Situation { there, layout: Layout::new(self.workers, 1), samples, now });
-        if waiting == 0 {
-            self.calm = now;
-        } else if layout.machines() > self.workers || now - self.calm > LONGEST_WAIT_S {
-            JOINING.store(true, Ordering::Relaxed);
-        }
-        for event in self.adviser.events() {
-            let _ = self.news.write_all(format!("{}\n", event.told()).as_bytes()); // training does not depend on it
-        }
+    fn tell(&mut self, event: &Value) {
+        let _ = self.news.write_all(format!("{event}\n").as_bytes()); // training does not depend on it
     }
 }

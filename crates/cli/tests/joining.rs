@@ -104,11 +104,11 @@ fn who_cannot_join_is_told_why() {
 }
 
 /// Nodes of etcd, which end with this.
-struct Etcd(Vec<Child>);
+pub(crate) struct Etcd(Vec<Child>);
 
 impl Etcd {
     /// Three nodes in `folder`, and where they listen; `None` where etcd is not installed.
-    fn start(folder: &Folder) -> Option<(Etcd, String)> {
+    pub(crate) fn start(folder: &Folder) -> Option<(Etcd, String)> {
         let all = addresses(6);
         let (clients, peers) = all.split_at(3);
         let url = |address: &String| format!("http://{address}");

@@ -86,8 +86,7 @@ impl Star {
         let least = roll.least.unwrap_or(identity.size);
         let (mut count, mut quiet) = (0, Clock::start());
         loop {
-            // Nobody speaks before it is spoken to: what can be read here is an end.
-            joined.retain(|_, (stream, _)| !matches!(stream.peek(&mut [0]), Ok(0)));
+            joined.retain(|_, caller| porter::waits(caller));
             if joined.len() + 1 > std::mem::replace(&mut count, joined.len() + 1) {
                 quiet = Clock::start();
             }
@@ -115,6 +114,8 @@ impl Star {
         let mut addresses = vec![identity.address.clone()];
         addresses.extend(joined.values().map(|(_, hello)| hello.address.clone()));
         let seats: Vec<usize> = std::iter::once(0).chain(joined.keys().copied()).collect();
+        let labels = joined.iter().map(|(seat, (_, hello))| (*seat, hello.label.clone()));
+        roll.kept.lock().labels = std::iter::once((0, identity.label.clone())).chain(labels).collect();
         let joined: Vec<(usize, Caller)> = (1..).zip(joined.into_values()).collect();
         let (job, book) = (Arc::new(job), (&identity, &*addresses, silence));
         joined.iter().try_for_each(|(rank, caller)| welcome(*rank, caller, book, &job, patience))?;
@@ -125,7 +126,7 @@ impl Star {
     }
 
     /// Other ranks: joins rank 0, which is at `centre`; also returns the job. `watch` may end the wait for it, and hears whether all
-    /// places are taken.
+    /// places are taken; nothing while nobody listens there.
     /// `last_act` is for the control thread.
     pub(crate) fn join(
         identity: Identity,
@@ -133,10 +134,10 @@ impl Star {
         patience: Patience,
         centre: SocketAddr,
         last_act: LastAct,
-        mut watch: impl FnMut(bool) -> Result<()>,
+        mut watch: impl FnMut(Option<bool>) -> Result<()>,
     ) -> Result<(Star, Welcome, Buffer)> {
-        let stream = call_on("rank 0", centre, Role::Control, &identity, patience, || watch(false))?;
-        let (welcome, job) = hear_welcome(&stream, patience, watch)?;
+        let stream = call_on("rank 0", centre, Role::Control, &identity, patience, || watch(None))?;
+        let (welcome, job) = hear_welcome(&stream, patience, |is_full| watch(Some(is_full)))?;
         if identity.token.is_empty() && owner::is_strange(&stream) {
             return Err(Error::Launch(format!(
                 "what listens at {centre} as rank 0 belongs to another user of this host; give all ranks a --token"

@@ -30,7 +30,7 @@ pub use buffer::Buffer;
 pub use cluster::Cluster;
 pub use comm::Comm;
 pub use error::{Error, Lost, Result};
-pub use launch::hosts::{Awaited, Chair, Hosts};
+pub use launch::hosts::{Awaited, Chair, Hosts, Seat};
 pub use launch::mail::{Mail, News};
 pub use launch::processes::{JobEntry, Processes, child, job};
 pub use link::Place;

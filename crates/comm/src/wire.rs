@@ -21,7 +21,7 @@ use twox_hash::XxHash3_64 as Xxh3;
 /// "DLNf", read as a little-endian number.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"DLNf");
 /// Version of the frame format; peers of another version are refused at the handshake.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
 /// Bytes of a frame header.
 pub const HEADER_BYTES: usize = 40;
 /// Most bytes in a head.

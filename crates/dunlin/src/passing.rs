@@ -15,8 +15,7 @@ pub struct Passing(PathBuf);
 
 /// What the name of a folder ends with: the host, the process and a number that no other has. Several hosts may share the place.
 fn end_of_name(process: u32, number: u64) -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    format!("-{}-{process}-{number}", host.trim())
+    format!("-{}-{process}-{number}", dunlin_comm::launch::environment::host_name())
 }
 
 impl Passing {

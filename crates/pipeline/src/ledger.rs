@@ -19,6 +19,8 @@ pub const FILE: &str = "ledger.jsonl";
 
 /// Why a part of a run has [ended](Event::Ended) that another is to lead on.
 pub const HANDED_OVER: &str = "the lead is handed over";
+/// The same where whoever led could not say so.
+pub const LEAD_LOST: &str = "whoever led was lost";
 
 /// A line of the ledger.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -285,11 +287,31 @@ impl Ledger {
     /// # Errors
     /// [`Error::Io`].
     pub fn write(&mut self, event: Event) -> Result<()> {
-        let mut line = serde_json::to_vec(&Line { at: unix_time(), event })
+        self.append(&Line { at: unix_time(), event })
+    }
+
+    /// Writes down what has happened since the last line.
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub fn append(&mut self, line: &Line) -> Result<()> {
+        let mut line = serde_json::to_vec(line)
             .map_err(|error| Error::Body(format!("a line of the ledger: {error}")))?;
         line.push(b'\n');
         self.file.write_all(&line).map_err(Error::io(format!("writing {}", self.path.display())))
     }
+}
+
+/// The `lines` since the run has ended last, other than for a change of its lead.
+pub(crate) fn ongoing(lines: &[Line]) -> &[Line] {
+    let is_end = |line: &Line| matches!(&line.event, Event::Ended { reason, .. } if ![HANDED_OVER, LEAD_LOST].contains(&&**reason));
+    lines.rsplit(is_end).next().unwrap_or_default()
+}
+
+/// The highest number that a machine has in `lines`; 0 if none has come.
+pub fn last_worker(lines: &[Line]) -> u64 {
+    let number = |line: &Line| if let Event::Came { worker, .. } = line.event { worker } else { 0 };
+    lines.iter().map(number).max().unwrap_or(0)
 }
 
 /// What a ledger says.

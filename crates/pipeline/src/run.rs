@@ -7,9 +7,9 @@ use crate::home::Home;
 use crate::lead::Lead;
 use crate::ledger::{Event, span};
 use crate::network::{Course, Network};
-use crate::planner::{Adviser, Budget, Planner};
+use crate::planner::Planner;
 use crate::saved::{self, Saver};
-use crate::terms::{PriceFile, Terms};
+use crate::terms::Terms;
 use crate::word::{CHANNEL, Letter, Machine, Word};
 use crate::worker::Worker;
 use books::Books;
@@ -91,11 +91,8 @@ pub fn lead(
     let name = mail.as_ref().map_or("alone".into(), |mail| mail.name().to_string());
     let clock = Clock::start();
     let now = || clock.now().seconds();
-    let prices = PriceFile::open(&setup.terms, setup.out.as_deref(), books.began)?;
-    let budget = prices.map(move |prices| {
-        Budget::new(Box::new(prices), setup.terms.on_demand, setup.host.clone()).after(&lines)
-    });
-    let choose = Box::new(Adviser::new(planner, books.deadline.map(|at| at - unix_time()), budget));
+    let choose = Box::new(setup.terms.adviser(planner, &setup.host, setup.out.as_deref(), &lines)?);
+    drop(lines); // there is one for every step
     let wanted = mail.as_ref().map(|_| setup.wanted);
     let lead = Lead::new((course.clone(), books.run), choose, wanted, books.before, now());
     let known = known.unwrap_or_default();

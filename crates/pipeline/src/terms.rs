@@ -1,7 +1,8 @@
 //! What whoever starts a run asks of it beside training: by when, at what prices, and whether another may lead.
 
 use crate::aside::Aside;
-use crate::planner::{Prices, told};
+use crate::ledger::{Event, Line, ongoing};
+use crate::planner::{Adviser, Budget, Planner, Prices, told};
 use crate::saved::replace;
 use crate::word::Machine;
 use dunlin_comm::time::unix_time;
@@ -35,8 +36,36 @@ pub struct Terms {
     pub name: Option<String>,
 }
 
+impl Terms {
+    /// When the run of these `lines` is to be done. This machine may have been started hours after the first, with the same "6h from now".
+    pub(crate) fn due(&self, lines: &[Line]) -> Option<f64> {
+        let told = ongoing(lines).iter().filter_map(|line| match line.event {
+            Event::Due { seconds, .. } if self.name.is_some() => Some(line.at + seconds),
+            _ => None,
+        });
+        Some(told.filter(|due| *due > self.started).fold(self.deadline?, f64::min))
+    }
+
+    /// The adviser of one on `host` that leads from now on the run in `folder`, whose ledger has these `lines`.
+    ///
+    /// # Errors
+    /// Prices that cannot be read, understood or copied.
+    pub fn adviser(
+        &self,
+        planner: Planner,
+        host: &str,
+        folder: Option<&Path>,
+        lines: &[Line],
+    ) -> Result<Adviser> {
+        let prices = PriceFile::open(self, folder, lines.first().map_or(unix_time(), |first| first.at))?;
+        let budget =
+            prices.map(|prices| Budget::new(Box::new(prices), self.on_demand, host.into()).after(lines));
+        Ok(Adviser::new(planner, self.due(lines).map(|at| at - unix_time()), budget))
+    }
+}
+
 /// Prices in a file, to which rows may be added while the run goes on.
-pub(crate) struct PriceFile {
+struct PriceFile {
     source: Source,
     /// The disk may be another machine's.
     reading: Aside<(Source, Result<Option<PriceSeries>>)>,
@@ -78,7 +107,7 @@ impl PriceFile {
     ///
     /// # Errors
     /// What cannot be read, understood or copied.
-    pub(crate) fn open(terms: &Terms, folder: Option<&Path>, began: f64) -> Result<Option<PriceFile>> {
+    fn open(terms: &Terms, folder: Option<&Path>, began: f64) -> Result<Option<PriceFile>> {
         let Some(path) = terms.prices.clone() else { return Ok(None) };
         let text = std::fs::read(&path).map_err(Error::io(format!("reading {}", path.display())))?.into();
         let source = Source { path, copy: folder.map(|folder| folder.join(PRICES)), text, began };

@@ -101,9 +101,13 @@ impl Audit {
         if profile.is_none() && series.is_none() {
             return Ok(compared);
         }
-        let unknown = Dollars { spot: 0.0, on_demand: 0.0 };
-        let dollars = profile.as_ref().map_or(unknown, |profile| profile.dollars_per_hour);
-        if profile.is_none() && audit.machines.iter().any(|machine| machine.stays) {
+        let priced = books.lines.iter().rev().find_map(|line| match line.event {
+            Event::Priced { spot, on_demand } => Some(Dollars { spot, on_demand }),
+            _ => None,
+        });
+        let known = profile.as_ref().map(|profile| profile.dollars_per_hour).or(priced);
+        let dollars = known.unwrap_or(Dollars { spot: 0.0, on_demand: 0.0 });
+        if known.is_none() && audit.machines.iter().any(|machine| machine.stays) {
             compared
                 .notes
                 .push("machines that stay have no price without a profile: they count as free".into());

@@ -197,7 +197,7 @@ fn answering(machines: &[Machine]) -> Vec<String> {
 }
 
 /// True if `out` has files of a run.
-fn holds_run(out: &Path) -> bool {
+pub(crate) fn holds_run(out: &Path) -> bool {
     ["events.jsonl", "run.json", "model.json", "checkpoints"].iter().any(|name| out.join(name).exists())
 }
 

@@ -1,14 +1,17 @@
 //! May a run write into a folder? If nobody else does, and nothing would be lost that is not its own.
 
+use crate::console::note;
 use crate::source::in_line;
-use dunlin::comm::time::sleep;
+use dunlin::comm::time::{Clock, sleep};
 use dunlin::earlier::Described;
 use dunlin::run::Run;
+use dunlin::train::INTERRUPTED;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_models::MODELS;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// What a run writes under fixed names. What models write for people ends in .tsv or .txt.
@@ -17,6 +20,9 @@ const WRITTEN: [&str; 6] =
 
 /// "No locks available", of a network file system without a lock server; the library has no name for it.
 const ENOLCK: i32 = 37;
+
+/// How long the lock may outlast a rank 0 whose machine is gone, seconds. A lease of NFS lasts 90.
+const LOCKED_S: f64 = 120.0;
 
 /// Opens the record of events in the run folder `path` for `run` on training data with fingerprint `data`. As long as
 /// it is open, no other run gets it; the system ends that also for a process that is killed.
@@ -30,6 +36,9 @@ pub(super) fn claim(path: &Path, run: &Run, data: &str) -> Result<File> {
         refuse_strangers(path, run)?; // before anything is made there
     }
     let file = open(path, &events)?;
+    if run.resume && run.cluster == "join" {
+        outwait(&file, path);
+    }
     lock(&file, path)?;
     // From here on nobody else changes what is there.
     let mut is_begun = file.metadata().is_ok_and(|events| events.len() > 0);
@@ -76,6 +85,25 @@ fn ends_in_failure(events: &Path) -> bool {
     let text = std::fs::read_to_string(events).unwrap_or_default();
     let last = text.lines().last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     last.is_some_and(|event| event["event"] == "failed")
+}
+
+/// Waits a while for the lock of the rank 0 that a coordinator had named before this one.
+fn outwait(file: &File, path: &Path) {
+    let (clock, mut is_told) = (Clock::start(), false);
+    let is_patient = || {
+        clock.now().seconds() < LOCKED_S
+            && !INTERRUPTED.load(Ordering::Relaxed)
+            && !crate::interrupt::leaves()
+    };
+    while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) && is_patient() {
+        if clock.now().seconds() > 1.0 && !std::mem::replace(&mut is_told, true) {
+            note(&format!(
+                "dunlin: waiting up to {LOCKED_S} s for whoever has led to let go of {}",
+                path.display()
+            ));
+        }
+        sleep(Duration::from_millis(100));
+    }
 }
 
 fn lock(file: &File, path: &Path) -> Result<()> {

@@ -199,7 +199,16 @@ impl Start {
         let ((rank, size, launcher), goes_on, address, token): ((usize, usize, u32), bool, &str, String) =
             fields().filter(|((rank, size, _), ..)| (1..*size).contains(rank)).ok_or_else(wrong)?;
         let (own, job) = (String::new(), String::new());
-        let identity = Identity { rank, size, token, address: own, job, is_sealed: false, is_open: false };
+        let identity = Identity {
+            rank,
+            size,
+            token,
+            address: own,
+            job,
+            label: String::new(),
+            is_sealed: false,
+            is_open: false,
+        };
         Ok(Start { identity, launcher, goes_on, centre: resolve(address)? })
     }
 }

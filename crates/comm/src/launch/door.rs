@@ -52,6 +52,7 @@ pub(crate) struct Hello {
     pub(crate) address: String,
     /// The name of the job it is about to run, if it knows.
     pub(crate) job: String,
+    pub(crate) label: String,
 }
 
 /// What rank 0 tells those who joined. The job itself is the body of the frame.
@@ -77,6 +78,8 @@ pub(crate) struct Identity {
     /// Where it listens.
     pub(crate) address: String,
     pub(crate) job: String,
+    /// See [`Hosts::label`](crate::Hosts::label).
+    pub(crate) label: String,
     /// True if connections are sealed with the token.
     pub(crate) is_sealed: bool,
     /// True if those that come are on no list.
@@ -93,6 +96,7 @@ impl Identity {
             token: self.token.clone(),
             address: self.address.clone(),
             job: self.job.clone(),
+            label: self.label.clone(),
         }
     }
 
@@ -344,6 +348,7 @@ mod tests {
     #[test]
     fn another_version_of_the_program_is_told_both() {
         let identity = |rank| Identity {
+            label: String::new(),
             rank,
             size: 2,
             token: "t".into(),

@@ -6,7 +6,7 @@ mod reach;
 
 use super::door::{ANY, Door, Identity, OVER, Patience, answer_hello};
 use super::environment::{self, Started};
-use super::porter::{Gate, Kept};
+use super::porter::{Gate, Kept, waits};
 use super::{DEFAULT_PATIENCE, REGROUP, Roll, Star, check_size, encode_job, resolve, sealed};
 use crate::control::{LastAct, Silence};
 use crate::link::spin::has_processors;
@@ -51,8 +51,21 @@ pub struct Hosts {
     pub knocked: Option<fn()>,
     /// Who knows which of the processes that meet is rank 0, if that may change; then `addresses` has a place that all can reach.
     pub chair: Option<Chair>,
+    /// What this process says of itself, for [`Hosts::seats`] of rank 0: 2 KiB at most.
+    pub label: String,
     /// What is kept from one run to the next.
     pub kept: Kept,
+}
+
+/// A process that is in a run, or waits to be.
+#[derive(Clone, Debug)]
+pub struct Seat {
+    /// The same as long as the process and rank 0 are.
+    pub number: usize,
+    /// Its [`Hosts::label`].
+    pub label: String,
+    /// It is not in the run.
+    pub waits: bool,
 }
 
 /// What a process waits for before it is in a run.
@@ -114,6 +127,7 @@ impl Hosts {
             goes_on: false,
             knocked: None,
             chair: None,
+            label: String::new(),
             kept: Kept::default(),
         }
     }
@@ -181,13 +195,27 @@ impl Hosts {
 
     /// Rank 0, while the cluster is open: true if somebody waits to take part, and there is room.
     pub fn is_called(&self) -> bool {
-        self.callers() > 0
+        let memory = self.kept.lock();
+        !memory.callers.is_empty() && memory.members.len() < self.size()
     }
 
-    /// Rank 0, while the cluster is open: how many wait to take part, as far as there is room.
-    pub fn callers(&self) -> usize {
+    /// Rank 0, while the cluster is open: those in the run by rank, then those that wait, also if there is no room. None on other ranks.
+    pub fn seats(&self) -> Vec<Seat> {
         let memory = self.kept.lock();
-        memory.callers.len().min(self.size().saturating_sub(memory.members.len()))
+        let members = memory.labels.iter().map(|(seat, label)| Seat {
+            number: *seat,
+            label: label.clone(),
+            waits: false,
+        });
+        let callers =
+            memory.callers.iter().filter(|caller| waits(caller) && !memory.members.contains(&caller.1.rank));
+        members
+            .chain(callers.map(|(_, hello)| Seat {
+                number: hello.rank,
+                label: hello.label.clone(),
+                waits: true,
+            }))
+            .collect()
     }
 
     /// `address`, a `host:port`, with this host in the place of that one, by the number that it has on the way there. Nothing is sent.
@@ -240,6 +268,7 @@ impl Hosts {
             token: self.token.clone(),
             address,
             job: job.into(),
+            label: self.label.clone(),
             is_sealed: self.is_beyond(&resolved) && !self.insecure,
             is_open: self.meets.is_some(),
         };
@@ -324,8 +353,14 @@ impl Hosts {
             let gate = Some(Gate { kept: self.kept.clone(), knocked: self.knocked, is_attended: true });
             return Ok((Star { spins: spins(&star.addresses, &own), gate, ..star }, None));
         }
+        let found = Patience::start(self.return_within);
         let (star, welcome, bytes) = Star::join(identity, door, patience, centre, last_act, |is_full| {
-            watch(if is_full { Awaited::Place } else { Awaited::Beginning })
+            // It has listened a moment ago, so another will have the chair.
+            if is_full.is_none() && self.chair.is_some() && found.is_over() {
+                let cause = "it has gone before this process was in the run".into();
+                return Err(Error::Lost(Lost { rank: 0, cause, held: String::new(), status: Lost::GONE }));
+            }
+            watch(if is_full == Some(true) { Awaited::Place } else { Awaited::Beginning })
         })?;
         self.kept.lock().takes(welcome.seat);
         if let Some(text) = self.contradicts(&welcome.addresses, rank) {

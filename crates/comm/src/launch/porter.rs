@@ -14,6 +14,11 @@ use std::thread::JoinHandle;
 /// One that has called, with what it said.
 pub(crate) type Caller = (TcpStream, Hello);
 
+/// False once it has gone. Nobody speaks before it is spoken to: what can be read here is an end.
+pub(crate) fn waits((stream, _): &Caller) -> bool {
+    !matches!(stream.peek(&mut [0]), Ok(0))
+}
+
 /// What is kept for the next run on the same hosts. A new one for a new cluster.
 #[derive(Clone, Default)]
 pub struct Kept(Arc<Mutex<Memory>>);
@@ -28,6 +33,8 @@ pub(crate) struct Memory {
     pub(crate) has_begun: bool,
     /// Rank 0: the seats of those in the last run, by rank; none before the first.
     pub(crate) members: Vec<usize>,
+    /// Rank 0: what those of the last run have said of themselves, by seat.
+    pub(crate) labels: Vec<(usize, String)>,
     /// Rank 0: where others call, while nobody looks after it.
     pub(crate) door: Option<Door>,
     /// Rank 0: those that wait, each with its seat.

@@ -72,6 +72,7 @@ impl Processes {
             token,
             address: door.address()?.to_string(),
             job: J::NAME.into(),
+            label: String::new(),
             is_sealed: false,
             is_open: false,
         };

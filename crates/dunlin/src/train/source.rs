@@ -195,8 +195,7 @@ impl Source {
         if comm.place().is_one_process() || comm.rank() >= run.workers {
             return Ok(());
         }
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let own = (&self.fingerprint, host.trim());
+        let own = (&self.fingerprint, dunlin_comm::launch::environment::host_name());
         for message in comm.gather(0, Message::new(&own, Buffer::new()))? {
             let (fingerprint, host): (String, String) = message.head()?;
             if fingerprint != self.fingerprint {

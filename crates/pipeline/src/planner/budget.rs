@@ -2,7 +2,7 @@
 //! [wanted](Event::Wanted), and counts on those that it has let go as a replay does, until one that is wanted does not come.
 
 use crate::choose::{Present, Situation};
-use crate::ledger::{Event, HANDED_OVER, Line};
+use crate::ledger::{Event, Line, ongoing};
 use crate::word::Machine;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -73,10 +73,8 @@ impl Budget {
 
     /// The same for one who takes over the run of these `lines`: it counts on the machines that whoever led before had, or had let go.
     pub fn after(mut self, lines: &[Line]) -> Budget {
-        let is_end =
-            |line: &Line| matches!(&line.event, Event::Ended { reason, .. } if reason != HANDED_OVER);
         let mut there = BTreeMap::new();
-        for Line { event, .. } in lines.rsplit(is_end).next().unwrap_or_default() {
+        for Line { event, .. } in ongoing(lines) {
             match event.clone() {
                 Event::Came { worker, host, zone, stays } => {
                     self.come(there.entry(worker).or_insert(Machine { host, zone, stays }));
@@ -86,7 +84,7 @@ impl Budget {
                     there.remove(&worker).iter().for_each(|gone| self.go(worker, gone))
                 }
                 // They come again under other numbers.
-                Event::Begun { .. } => {
+                Event::Begun { .. } | Event::Ended { .. } => {
                     self.absent.extend(std::mem::take(&mut there).into_values().map(|one| (one, None)))
                 }
                 _ => {}

@@ -25,8 +25,7 @@ pub(super) struct Books {
     pub(super) before: (u64, u64),
     /// Tells the run from others: the same whoever leads it.
     pub(super) run: u64,
-    /// When it began and is to be done, in seconds since 1970.
-    pub(super) began: f64,
+    /// When it is to be done, in seconds since 1970.
     pub(super) deadline: Option<f64>,
     /// Another machine has led it to its end while this one was starting.
     pub(super) is_over: bool,
@@ -50,7 +49,6 @@ impl Books {
             has_news: false,
             before: (0, 0),
             run: name.map_or(unix_time().to_bits(), |name| XxHash3_64::oneshot(name.as_bytes())),
-            began: unix_time(),
             deadline: setup.terms.deadline,
             is_over: false,
         };
@@ -58,19 +56,13 @@ impl Books {
         let ledger = if name.is_some() { take_over(out, watch) } else { Ledger::open(out) }?;
         books.ledger = Some((ledger, out.clone()));
         let lines = ledger::read(out)?.unwrap_or_default().lines;
-        books.began = lines.first().map_or(books.began, |first| first.at);
+        (books.deadline, books.before.0) = (setup.terms.due(&lines), ledger::last_worker(&lines));
         let (started, mut has_ended) = (setup.terms.started, false);
         for Line { at, event } in &lines {
             match *event {
                 Event::Begun { run, .. } if name.is_none() => books.run = run,
-                Event::Came { worker, .. } => books.before.0 = books.before.0.max(worker),
                 Event::Step { step, .. } => books.before.1 = step + 1,
-                // This machine may have been started hours after the first, with the same "6h from now".
-                Event::Due { seconds, .. } if name.is_some() && at + seconds > started => {
-                    books.deadline = books.deadline.map(|own| own.min(at + seconds))
-                }
                 Event::Ended { ref reason, .. } if reason != HANDED_OVER => {
-                    books.deadline = setup.terms.deadline;
                     has_ended = name.is_some() && *at > started && !reason.starts_with("failed");
                 }
                 Event::Saved { .. } => books.is_over = std::mem::take(&mut has_ended),

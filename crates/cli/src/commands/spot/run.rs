@@ -1,7 +1,7 @@
 //! `dunlin spot run`: keeps the processes of a run going on a machine that may be taken away, and lets go in time.
 //!
 //! A Python program that calls `dunlin.spot.train` gets a process that leads and one for each worker; it finds out from its environment which
-//! it is. `dunlin train` gets a process for each worker, the first of which leads.
+//! it is. `dunlin train` gets a process for each worker, one of which leads.
 
 mod chaos;
 mod crew;
@@ -76,8 +76,11 @@ pub(crate) struct Run {
     /// With --price-file: dollars an hour for a machine that stays [default: three times the dearest price at the start]
     #[arg(long, value_name = "DOLLARS", requires = "price_file")]
     on_demand_price: Option<f64>,
+    /// What this machine is called in the ledger and for --on-event, such as its instance ID [default: the name of the host]
+    #[arg(long, value_parser = short)]
+    name: Option<String>,
     /// Where this machine is rented, for its price
-    #[arg(long)]
+    #[arg(long, value_parser = short)]
     zone: Option<String>,
     /// This machine is not taken away, and has the price of such machines
     #[arg(long)]
@@ -104,6 +107,12 @@ fn seconds_of(text: &str) -> std::result::Result<f64, String> {
         .iter()
         .find_map(|(unit, seconds)| Some(text.strip_suffix(unit)?.parse::<f64>().ok()? * seconds));
     time.filter(|time| (1.0..=1e9).contains(time)).ok_or("a time such as 90m, 6h or 2d is wanted".into())
+}
+
+/// A name that fits into a greeting, and on a line.
+fn short(text: &str) -> std::result::Result<String, &'static str> {
+    let fits = (1..=255).contains(&text.len()) && !text.contains(char::is_control);
+    fits.then(|| text.into()).ok_or("1 to 255 bytes on one line are wanted")
 }
 
 /// How often the processes are looked at.
@@ -134,20 +143,23 @@ impl Run {
         let wanted = chaos.as_ref().map_or(workers, |chaos| chaos.wanted(0.0));
         let place = self.place()?;
         let mut crew = Crew::new(self, place.clone(), (wanted, workers), &news)?;
-        let mut election =
-            self.coordinator()?.map(|coordinator| Election::start(&coordinator, &place, news.chair()));
+        // Workers of `train` ask the coordinator themselves.
+        let mut election = self
+            .coordinator()?
+            .filter(|_| !self.is_classical())
+            .map(|coordinator| Election::start(&coordinator, &place, news.chair()));
         let clock = Clock::start();
         let now = || clock.now().seconds();
         crew.fill(wanted)?;
         // When the processes were asked to hand over, and whether to end.
         let (mut noticed, mut is_asked) = (None::<f64>, false);
         loop {
+            if self.coordinator.is_some() && asked.swap(false, Ordering::Relaxed) && noticed.is_none() {
+                note("dunlin: leaving the run, which goes on");
+                noticed = Some(now());
+                crew.leave(None)?;
+            }
             if let Some(election) = &mut election {
-                if asked.swap(false, Ordering::Relaxed) && noticed.is_none() {
-                    note("dunlin: leaving the run, which goes on");
-                    noticed = Some(now());
-                    crew.leave(None)?;
-                }
                 // What has changed after a notice counts only if that is withdrawn.
                 if noticed.is_none()
                     && !is_asked
@@ -158,7 +170,7 @@ impl Run {
                     crew.elect(is_here)?;
                 }
             }
-            if ((election.is_none() && asked.swap(false, Ordering::Relaxed))
+            if ((self.coordinator.is_none() && asked.swap(false, Ordering::Relaxed))
                 || told.swap(false, Ordering::Relaxed))
                 && !is_asked
             {
@@ -185,7 +197,10 @@ impl Run {
                 }
             }
             let ended = crew.look(now(), noticed.is_some() || is_asked)?;
-            crew.events(news.fresh())?.iter().for_each(|event| news.pass(event));
+            for event in news.fresh() {
+                crew.hear(&event);
+                news.pass(&event);
+            }
             if let Ended::Code(code) = ended {
                 return Ok(code);
             }

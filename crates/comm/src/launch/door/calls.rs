@@ -7,6 +7,7 @@ use crate::time::{Clock, sleep};
 use crate::wire::{Frame, Kind, VERSION};
 use crate::{Buffer, Error, Lost, Result};
 use rustix::event::{PollFd, PollFlags};
+use rustix::net::sockopt;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +36,9 @@ pub(crate) fn call_on(
         let error = match TcpStream::connect_timeout(&peer, limit) {
             // A port that nobody listens at may be given to the very socket that asks for it.
             Ok(stream) if stream.local_addr().ok() != stream.peer_addr().ok() => {
+                if role == Role::Control && identity.is_open {
+                    probe(&stream).map_err(Error::io(format!("setting up the connection to {name}")))?;
+                }
                 let stream = match identity.is_sealed {
                     true => sealed::seal(stream, Side::Caller, &identity.token).map_err(|error| {
                         Error::Launch(format!("{name} at {peer} does not let this process in: {error}"))
@@ -55,6 +59,14 @@ pub(crate) fn call_on(
         }
         sleep(ROUND.min(patience.left()));
     }
+}
+
+/// Has the system end a quiet connection half a minute after the other host has vanished: who waits for a place gets no signs of life.
+fn probe(stream: &TcpStream) -> std::io::Result<()> {
+    sockopt::set_tcp_keepidle(stream, Duration::from_secs(10))?;
+    sockopt::set_tcp_keepintvl(stream, Duration::from_secs(5))?;
+    sockopt::set_tcp_keepcnt(stream, 4)?;
+    Ok(sockopt::set_socket_keepalive(stream, true)?)
 }
 
 /// Reads the answer of rank 0: the welcome and the job.

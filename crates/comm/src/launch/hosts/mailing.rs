@@ -28,6 +28,7 @@ impl Hosts {
             token: self.token.clone(),
             address: name.clone(),
             job: name,
+            label: String::new(),
             is_sealed: is_beyond && !self.insecure,
             is_open: true,
         };

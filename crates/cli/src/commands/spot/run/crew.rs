@@ -7,7 +7,6 @@ use crate::commands::run::{exit_code, tell_child};
 use crate::console::note;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
-use dunlin_pipeline::ledger::{Event, Ledger};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::net::TcpStream;
@@ -32,7 +31,6 @@ pub(super) enum Ended {
 }
 
 struct Worker {
-    number: u64,
     /// The lowest that was free.
     place: usize,
     child: Child,
@@ -45,8 +43,10 @@ pub(super) struct Crew {
     command: Vec<String>,
     variables: Vec<(&'static str, String)>,
     notice: PathBuf,
-    /// Trains rows and not a network: the first worker leads.
+    /// Trains rows and not a network: a worker leads.
     is_classical: bool,
+    /// The process of that worker, once one here has said so.
+    rank_0: Option<u32>,
     leads: bool,
     /// Another machine leads when this one goes.
     is_elective: bool,
@@ -62,12 +62,9 @@ pub(super) struct Crew {
     over: usize,
     lead: Option<Child>,
     workers: Vec<Worker>,
-    born: u64,
     restarts: usize,
     /// When the last of them was.
     restarted: f64,
-    ledger: Option<Ledger>,
-    events: Vec<Value>,
     /// Where all meet.
     place: String,
     /// The code that the run ends with, and since when.
@@ -78,10 +75,8 @@ impl Crew {
     /// Of `first` workers at the start and `most` later, which meet at `place`.
     pub(super) fn new(run: &Run, place: String, (first, most): (usize, usize), news: &News) -> Result<Crew> {
         let (is_classical, is_elective) = (run.is_classical(), run.coordinator.is_some());
-        let (command, out) = is_classical.then(|| run.classical(&place, most)).transpose()?.unzip();
-        let command = command.unwrap_or_else(|| run.command.clone());
+        let command = if is_classical { run.classical(&place, most)? } else { run.command.clone() };
         let variables = run.variables(&place, first, news)?;
-        let ledger = out.filter(|_| run.join.is_none()).map(|out| Ledger::open(out.as_ref())).transpose()?;
         if let (Some(address), false) = (&run.listen, is_elective) {
             note(&format!("dunlin: others join by `dunlin spot run --join {address}` with the same command"));
         }
@@ -93,6 +88,7 @@ impl Crew {
             variables,
             notice: news.notice(),
             is_classical,
+            rank_0: None,
             leads: run.join.is_none() && !is_elective,
             is_elective,
             resigns: false,
@@ -102,11 +98,8 @@ impl Crew {
             over: 0,
             lead: None,
             workers: Vec::new(),
-            born: 0,
             restarts: 0,
             restarted: 0.0,
-            ledger,
-            events: Vec::new(),
             place,
             code: None,
         };
@@ -141,7 +134,7 @@ impl Crew {
         shim.spawn().map_err(Error::io("starting a process"))
     }
 
-    /// How many workers there have to be: of `dunlin train` the first leads.
+    /// How many workers there have to be: of `dunlin train` one leads.
     pub(super) fn least(&self) -> usize {
         usize::from(self.is_classical)
     }
@@ -159,18 +152,11 @@ impl Crew {
     /// Starts workers until there are so many.
     pub(super) fn fill(&mut self, wanted: usize) -> Result<()> {
         while self.len() < wanted && self.code.is_none() {
-            self.born += 1;
             let place =
                 (0..).find(|place| self.workers.iter().all(|worker| worker.place != *place)).unwrap_or(0);
             let child = self.start("work", place)?;
-            self.write(Event::Came {
-                worker: self.born,
-                host: "this machine".into(),
-                zone: None,
-                stays: false,
-            })?;
-            self.workers.push(Worker { number: self.born, place, child, doomed: None });
-            if self.is_classical && self.leads && self.born == 1 {
+            self.workers.push(Worker { place, child, doomed: None });
+            if self.is_classical && self.leads && place == 0 {
                 self.wait_for_lead();
             }
         }
@@ -190,43 +176,23 @@ impl Crew {
         self.over > 0 || self.code.is_some()
     }
 
-    /// What the user's command is to be told, now that whoever leads has said this.
-    pub(super) fn events(&mut self, said: Vec<Value>) -> Result<Vec<Value>> {
-        if !self.is_classical {
-            self.has_trained |= said.iter().any(|event| event["reason"] == "steps");
-            return Ok(said);
+    /// Whoever leads here has said this.
+    pub(super) fn hear(&mut self, event: &Value) {
+        self.has_trained |= event["reason"] == "steps";
+        if let Some(worker) = self.workers.iter().find(|worker| event["process"] == worker.child.id()) {
+            self.rank_0 = Some(worker.child.id());
         }
-        for event in said.into_iter().filter_map(|event| serde_json::from_value::<Event>(event).ok()) {
-            if let Event::Due { .. } | Event::Remark { .. } = event {
-                note(&format!("dunlin: {}", event.words(u64::to_string).unwrap_or_default()));
-            }
-            self.write(event)?;
-        }
-        Ok(std::mem::take(&mut self.events))
     }
 
-    /// Keeps the books for `dunlin train`; whoever leads a network has its own.
-    fn write(&mut self, event: Event) -> Result<()> {
-        let is_news = matches!(
-            event,
-            Event::Came { .. }
-                | Event::Noticed { .. }
-                | Event::Gone { .. }
-                | Event::Due { .. }
-                | Event::Ended { .. }
-        );
-        if self.is_classical && is_news {
-            self.events.push(event.told());
-        }
-        self.ledger.as_mut().map_or(Ok(()), |ledger| Ok(ledger.write(event)?))
+    /// True for the worker of `dunlin train` whose failure is that of all here: the one that leads, or else the first.
+    fn speaks_for_all(&self, worker: &Worker) -> bool {
+        self.is_classical && self.rank_0.map_or(worker.place == 0, |process| process == worker.child.id())
     }
 
     /// Has a worker be taken away as a machine is: after `grace` seconds, or at once without a word.
     pub(super) fn take_away(&mut self, chaos: &mut Chaos, grace: f64, now: f64) -> Result<()> {
-        // Of `dunlin train` the first leads, and has to stay.
-        let first = self.least();
-        let able: Vec<usize> =
-            (first..self.workers.len()).filter(|at| self.workers[*at].doomed.is_none()).collect();
+        let may_go = |worker: &Worker| worker.doomed.is_none() && !self.speaks_for_all(worker);
+        let able: Vec<usize> = (0..self.workers.len()).filter(|at| may_go(&self.workers[*at])).collect();
         if able.is_empty() {
             return Ok(());
         }
@@ -237,8 +203,7 @@ impl Crew {
                 .map_err(Error::io("writing a notice"))?;
             tell_child(&worker.child, Signal::TERM);
         }
-        let number = worker.number;
-        self.write(Event::Noticed { worker: number, within: Some(grace) })
+        Ok(())
     }
 
     /// Has all hand over and leave.
@@ -269,7 +234,7 @@ impl Crew {
 
     /// Ends the run after the step at hand, or lets go of it if it is led elsewhere.
     pub(super) fn stop(&mut self) {
-        note(match self.leads {
+        note(match self.leads || self.rank_0.is_some() {
             true => "dunlin: stopping after this step; what was learned is saved if there is a run folder",
             false => "dunlin: leaving the run, which goes on",
         });
@@ -277,6 +242,7 @@ impl Crew {
         match &self.lead {
             Some(lead) if self.is_elective => tell_child(lead, Signal::INT),
             Some(lead) => tell_child(lead, Signal::TERM),
+            None if self.is_elective && self.is_classical => self.tell_all(Signal::INT),
             None => self.tell_all(Signal::TERM),
         }
     }
@@ -327,17 +293,20 @@ impl Crew {
                 left.push(worker);
                 continue;
             };
-            let why = format!("it ended with {status}");
-            self.write(Event::Gone { worker: worker.number, handed_over: status.success(), why })?;
-            // Of `dunlin train` the first leads.
-            let is_first = self.is_classical && worker.number == 1;
-            if worker.doomed.is_some() || (status.success() && !is_first) {
+            let is_first = self.speaks_for_all(&worker);
+            if worker.doomed.is_some() || (status.success() && !(is_first && self.leads)) {
                 self.over += usize::from(worker.doomed.is_none());
                 continue; // as it was to be, or the run is over
             }
-            let may_go_on = !leaving && self.restarts < MOST && self.code.is_none();
-            if status.signal().is_some() && may_go_on && !is_first {
-                (self.restarts, self.restarted) = (self.restarts + 1, now);
+            let can_resume =
+                !self.is_classical || !is_first || self.command.iter().any(|word| word == "--resume");
+            let may_go_on = !leaving && self.restarts < MOST && self.code.is_none() && can_resume;
+            let is_orphan =
+                self.is_classical && exit_code(status) == LOST && self.rank_0 != Some(worker.child.id());
+            if (status.signal().is_some() || is_orphan) && may_go_on {
+                // All end when rank 0 is lost, which is one loss.
+                (self.restarts, self.restarted) = (self.restarts + usize::from(is_first || !is_orphan), now);
+                self.rank_0.take_if(|_| is_first);
                 killed += 1;
                 note(&format!("dunlin: a worker ended with {status}; another takes its place"));
             } else if self.is_classical && !is_first {
@@ -358,7 +327,7 @@ impl Crew {
             self.fill(there + killed)?;
         }
         if !self.leads && self.workers.is_empty() && !leaving {
-            self.code.get_or_insert((0, now));
+            self.code.get_or_insert((failed.unwrap_or(0), now));
         }
         let Some((code, since)) = self.code else { return Ok(Ended::No) };
         if self.is_empty() {
@@ -368,14 +337,11 @@ impl Crew {
                     "dunlin: the program has ended without a call of dunlin.spot.train; each process has run it as if it were alone",
                 );
             }
-            if code == 0 && !self.leads && !leaving {
+            if code == 0 && !self.leads && self.rank_0.is_none() && !leaving {
                 note(
                     "dunlin: nothing more is to be done here; the machine that leads says how the run stands",
                 );
             }
-            let reason =
-                if code == 0 { "it has come to its end".into() } else { format!("exit status {code}") };
-            self.write(Event::Ended { step: 0, reason })?;
             return Ok(Ended::Code(code));
         }
         if now - since > LAST_WORDS {

@@ -2,8 +2,9 @@
 
 use super::Run;
 use super::news::News;
+use crate::commands::run::holds_run;
 use crate::commands::spot::read_prices;
-use crate::console::note;
+use crate::console::{note, plural};
 use dunlin::comm::time::unix_time;
 use dunlin::{Error, Result};
 use dunlin_pipeline::terms::Terms;
@@ -26,35 +27,50 @@ impl Run {
         self.command.iter().take(2).find(|word| *word != "dunlin").is_some_and(|word| word == "train")
     }
 
-    /// The command of `dunlin train` for up to `most` workers that meet at `place`, and its run folder.
-    pub(super) fn classical(&self, place: &str, most: usize) -> Result<(Vec<String>, String)> {
+    /// The command of `dunlin train` for up to `most` workers that meet at `place`.
+    pub(super) fn classical(&self, place: &str, most: usize) -> Result<Vec<String>> {
         let refuse = |text: &str| Err(Error::Usage(text.into()));
         let mut command = self.command.clone();
         let Some(out) = value_of(&command, "--out") else {
             return refuse("a run on machines that come and go needs a run folder: give `train` an --out");
         };
-        if self.coordinator.is_some() {
-            return refuse(
-                "--coordinator is for networks here; start `dunlin train --cluster join --coordinator ...` by itself",
-            );
+        let cluster = match (self.coordinator()?, &self.listen) {
+            (Some(_), Some(_)) => {
+                return refuse(
+                    "--listen with --coordinator: workers of `train` take ports 7001 to 7100; leave it out",
+                );
+            }
+            (Some(coordinator), None) => {
+                vec!["--cluster=join".into(), format!("--coordinator={coordinator}")]
+            }
+            (None, _) => vec![format!("--cluster=join:{place}")],
+        };
+        command.extend(cluster);
+        command.extend(value_of(&command, "--min-workers").is_none().then(|| "--min-workers=1".into()));
+        // Any process may have to take over what another has begun.
+        if value_of(&command, "--log-order").is_none() && !command.iter().any(|word| word == "--resume") {
+            command.push("--resume".into());
+            if self.join.is_none() && holds_run(out.as_ref()) {
+                note(&format!("dunlin: going on with the run in {out}; name another folder to begin anew"));
+            }
         }
-        if self.price_file.is_some() {
-            return refuse(
-                "--price-file is for networks; models of `train` let go of no worker, and `dunlin audit --prices` has their bill",
-            );
-        }
-        command.extend(["--cluster".into(), format!("join:{place}"), "--min-workers".into(), "1".into()]);
         if value_of(&command, "--workers").is_none() {
             // Where other machines join, there is room for as many as there are lanes.
-            let lanes =
-                value_of(&command, "--lanes").filter(|_| self.listen.is_some() || self.join.is_some());
+            let is_open = self.listen.is_some() || self.join.is_some() || self.coordinator.is_some();
+            let lanes = value_of(&command, "--lanes").filter(|_| is_open);
+            if is_open && lanes.is_none() {
+                let room = plural(most, "worker");
+                note(&format!(
+                    "dunlin: there is room for {room} in all; give `train` as many --lanes as all machines have workers"
+                ));
+            }
             command.extend(["--workers".into(), lanes.unwrap_or(most.to_string())]);
         }
         if let Some(file) = &self.token_file {
             command.extend(["--token-file".into(), file.display().to_string()]);
         }
         command.extend(self.insecure.then(|| "--insecure".into()));
-        Ok((command, out))
+        Ok(command)
     }
 
     /// The environment of all processes that meet at `place`, `first` workers at the start.
@@ -76,6 +92,7 @@ impl Run {
             self.coordinator.as_ref().map(|_| ("DUNLIN_SPOT_CHAIR", news.chair().display().to_string())),
         );
         variables.extend(self.insecure.then(|| ("DUNLIN_INSECURE", "1".into())));
+        variables.extend(self.name.clone().map(|name| ("DUNLIN_HOST", name)));
         variables.extend(self.zone.clone().map(|zone| ("DUNLIN_ZONE", zone)));
         variables.extend(self.stays.then(|| ("DUNLIN_STAYS", "1".into())));
         let open = USUAL.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
