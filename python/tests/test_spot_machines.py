@@ -127,7 +127,7 @@ def test_another_machine_leads_after_a_kill_and_after_a_notice(machines: Machine
 def test_a_dear_machine_is_let_go_and_the_bill_has_its_price(machines: Machines, bits: list[str]) -> None:
     (machines.folder / "prices.csv").write_text("seconds;dollars_per_hour\r\n0;0,36\r\n")
     place, money = address(), ["--deadline", "4m", "--price-file", "prices.csv", "--on-demand-price", "36"]
-    machines.launch("cheap", "--listen", place, *money, "--on-event", 'echo "$(cat)" >> told')
+    machines.launch("cheap", "--listen", place, *money, "--on-event", "cat >> told")
     machines.launch("dear", "--join", place, "--stays")
     (released,) = machines.until("release", lambda: machines.events("released", "told"))
     assert (released["host"], released["whole_host"], released["dollars_per_hour"]) == ("dear", True, 36)

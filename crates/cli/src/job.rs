@@ -16,7 +16,6 @@ use dunlin::run::{CHECKPOINT_SECONDS, Run};
 use dunlin::table::Params;
 use dunlin::train::{INTERRUPTED, JOINING, Observer, Source, has_begun};
 use dunlin::{Error, Result};
-use dunlin_pipeline::ledger::HANDED_OVER;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -96,7 +95,7 @@ impl TrainJob {
                 Err(error) => error,
             };
             if interrupt::leaves() {
-                job.tell(|usher| usher.end(HANDED_OVER));
+                job.tell(Usher::hand_over);
                 return Ok(None);
             }
             let clock = left().as_ref().and_then(|left| left.left_at());
@@ -107,7 +106,7 @@ impl TrainJob {
                 job = TrainJob { run: text(&run)?, source: None, is_again: true, ..job };
                 continue;
             }
-            job.tell(|usher| usher.end(&format!("failed: {error}")));
+            job.tell(|usher| usher.fail(&error));
             return Err(match error {
                 // A signal to all processes may end one that has just been started and does not hear it yet.
                 comm::Error::Lost(_) if INTERRUPTED.load(Ordering::Relaxed) && !has_begun() => {

@@ -10,12 +10,14 @@ use dunlin::comm::{Cluster, Error, Hosts, Lost, Result};
 use dunlin::event::Event as Training;
 use dunlin::run::Run;
 use dunlin_pipeline::Machine;
-use dunlin_pipeline::ledger::{self, Event, LEAD_LOST, Ledger, Line};
-use dunlin_pipeline::terms::Terms;
+use dunlin_pipeline::ledger::{self, Event, HANDED_OVER, LEAD_LOST, Ledger, Line};
+use dunlin_pipeline::terms::{Terms, verdict};
 use duty::Duty;
+use roll::Label;
 use serde_json::{Value, json};
 use std::env::var;
 use std::fs::File;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
 use std::path::PathBuf;
 
@@ -44,7 +46,9 @@ impl Usher {
         let host = var("DUNLIN_HOST").unwrap_or_else(|_| host_name());
         let machine =
             Machine { host: host.clone(), zone: var("DUNLIN_ZONE").ok(), stays: var("DUNLIN_STAYS").is_ok() };
-        hosts.label = json!(machine).to_string();
+        let task = (&run.model, &run.train, &run.settings, &run.stop, &run.out, run.lanes, run.seed);
+        let task = BuildHasherDefault::<DefaultHasher>::new().hash_one(json!(task).to_string());
+        hosts.label = json!(Label { machine, task: hosts.chair.is_some().then_some(task) }).to_string();
         hosts.knocked = hosts.knocked.and(Some(|| ()));
         if hosts.chair.is_some() {
             interrupt::may_hand_over();
@@ -72,10 +76,27 @@ impl Usher {
         self.duty.take_if(|_| self.hosts.seats().is_empty()); // another leads
     }
 
-    /// This process trains no more.
+    /// This process leaves a run that goes on.
+    pub(crate) fn hand_over(&mut self) {
+        let gone =
+            |duty: &Duty| Event::Gone { worker: duty.own, handed_over: true, why: "it has left".into() };
+        self.close(self.duty.as_ref().map(gone), HANDED_OVER);
+    }
+
+    /// The run has come to an end, or was interrupted.
     pub(crate) fn end(&mut self, reason: &str) {
+        let deadline = self.duty.as_ref().and_then(|duty| duty.deadline).filter(|_| reason != "interrupted");
+        self.close(deadline.map(verdict), reason);
+    }
+
+    pub(crate) fn fail(&mut self, error: &Error) {
+        self.close(None, &format!("failed: {error}"));
+    }
+
+    fn close(&mut self, last: Option<Event>, reason: &str) {
         if self.duty.is_some() && !self.hosts.seats().is_empty() {
             self.ledger = self.ledger.take().or_else(|| Ledger::open(&self.out).ok());
+            last.into_iter().for_each(|event| self.write(event));
             self.write(Event::Ended { step: 0, reason: reason.into() });
         }
         self.ledger = None;
@@ -107,12 +128,11 @@ impl Usher {
         if self.duty.is_some() {
             return Ok(Vec::new());
         }
-        let lines = ledger::read(&self.out)?.unwrap_or_default().lines;
-        // Its machines are not on the bill for the time since, which may be days.
-        if let Some(last) = lines.last().filter(|last| !matches!(last.event, Event::Ended { .. })) {
-            ledger
-                .append(&Line { at: last.at, event: Event::Ended { step: 0, reason: LEAD_LOST.into() } })?;
-        }
+        let mut lines = ledger::read(&self.out)?.unwrap_or_default().lines;
+        let left = left_unsaid(&lines);
+        left.iter().try_for_each(|line| ledger.append(line))?;
+        left.first().into_iter().for_each(|gone| self.tell(&gone.event.told()));
+        lines.extend(left);
         Ok(lines)
     }
 
@@ -133,4 +153,14 @@ impl Usher {
     fn tell(&mut self, event: &Value) {
         let _ = self.news.write_all(format!("{event}\n").as_bytes()); // training does not depend on it
     }
+}
+
+/// That whoever has written the last of `lines` is gone, if it has not come to their end. It is dated as that line: it may be days ago.
+fn left_unsaid(lines: &[Line]) -> Vec<Line> {
+    let own = lines.rsplit(|line| matches!(line.event, Event::Ended { .. })).next().unwrap_or_default();
+    let (Some(Line { event: Event::Came { worker, .. }, .. }), Some(last)) = (own.first(), own.last()) else {
+        return Vec::new();
+    };
+    let gone = Event::Gone { worker: *worker, handed_over: false, why: LEAD_LOST.into() };
+    [gone, Event::Ended { step: 0, reason: LEAD_LOST.into() }].map(|event| Line { at: last.at, event }).into()
 }

@@ -53,10 +53,12 @@ fn has_the_bits_of_one_process(folder: &Folder) {
 #[test]
 fn the_worker_that_leads_is_started_again() {
     let folder = Folder::new();
-    let mut run = folder.begin(&format!("spot run -n 3 -- {SHORT} {SLOWLY}"));
+    let mut run = folder.begin(&format!("spot run -n 3 --deadline 1s -- {SHORT} {SLOWLY}"));
     run.until_said("epoch    3 ");
     kill_process(run.until_children(3)[0], Signal::KILL).unwrap();
     holds(&run.end().exits(0).err, "going on after epoch");
+    holds(&lines(&folder, "remark").pop().unwrap().to_string(), "after the deadline");
+    assert_eq!(lines(&folder, "gone")[0]["worker"], 1);
     assert_eq!(lines(&folder, "ended")[0]["reason"], "whoever led was lost");
     has_the_bits_of_one_process(&folder);
 }
@@ -75,7 +77,11 @@ fn another_machine_leads_after_a_notice_and_after_a_kill() {
         let at = first.until("a lead", |first| std::iter::once(first).chain(&*others).position(leads));
         machines.remove(at)
     };
-    let noticed = leader();
+    let mut noticed = leader();
+    let odd = folder.begin(&line.replace("-n 1", "-n 1 --name odd").replace("epochs 60", "epochs 9"));
+    noticed.until_said("odd was started with other flags");
+    odd.signal(Signal::TERM);
+    odd.end().exits(0);
     noticed.signal(Signal::TERM);
     noticed.end().exits(0);
     leader().signal_group(Signal::KILL);

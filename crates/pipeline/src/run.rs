@@ -5,15 +5,15 @@ mod work;
 
 use crate::home::Home;
 use crate::lead::Lead;
-use crate::ledger::{Event, span};
+use crate::ledger::Event;
 use crate::network::{Course, Network};
 use crate::planner::Planner;
 use crate::saved::{self, Saver};
-use crate::terms::Terms;
+use crate::terms::{Terms, verdict};
 use crate::word::{CHANNEL, Letter, Machine, Word};
 use crate::worker::Worker;
 use books::Books;
-use dunlin_comm::time::{Clock, unix_time};
+use dunlin_comm::time::Clock;
 use dunlin_comm::{Hosts, Mail, Message, News, Result};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -148,10 +148,7 @@ pub fn lead(
         event.into_iter().try_for_each(|event| books.write(watch, event))?;
     }
     if let Some(deadline) = books.deadline.filter(|_| outcome.is_ok() && home.lead.steps() >= course.steps) {
-        let left = deadline - unix_time();
-        let text =
-            format!("done {} {} the deadline", span(left.abs()), if left < 0.0 { "after" } else { "before" });
-        books.write(watch, Event::Remark { text })?;
+        books.write(watch, verdict(deadline))?;
     }
     outcome
 }

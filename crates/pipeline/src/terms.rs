@@ -1,7 +1,7 @@
 //! What whoever starts a run asks of it beside training: by when, at what prices, and whether another may lead.
 
 use crate::aside::Aside;
-use crate::ledger::{Event, Line, ongoing};
+use crate::ledger::{Event, Line, ongoing, span};
 use crate::planner::{Adviser, Budget, Planner, Prices, told};
 use crate::saved::replace;
 use crate::word::Machine;
@@ -38,7 +38,7 @@ pub struct Terms {
 
 impl Terms {
     /// When the run of these `lines` is to be done. This machine may have been started hours after the first, with the same "6h from now".
-    pub(crate) fn due(&self, lines: &[Line]) -> Option<f64> {
+    pub fn due(&self, lines: &[Line]) -> Option<f64> {
         let told = ongoing(lines).iter().filter_map(|line| match line.event {
             Event::Due { seconds, .. } if self.name.is_some() => Some(line.at + seconds),
             _ => None,
@@ -61,6 +61,18 @@ impl Terms {
         let budget =
             prices.map(|prices| Budget::new(Box::new(prices), self.on_demand, host.into()).after(lines));
         Ok(Adviser::new(planner, self.due(lines).map(|at| at - unix_time()), budget))
+    }
+}
+
+/// What is said of a run that is done now, and was to be at `deadline`, in seconds since 1970.
+pub fn verdict(deadline: f64) -> Event {
+    let left = deadline - unix_time();
+    Event::Remark {
+        text: format!(
+            "done {} {} the deadline",
+            span(left.abs()),
+            if left < 0.0 { "after" } else { "before" }
+        ),
     }
 }
 

@@ -136,7 +136,7 @@ impl Audit {
         let file = self.run.join("profile.json");
         if !file.exists() {
             return Err(format!(
-                "there is no {}: no comparison with other ways to train, and prices only by --prices",
+                "there is no {}: no comparison with other ways to train, and prices only by --prices or the run's --price-file",
                 file.display()
             ));
         }

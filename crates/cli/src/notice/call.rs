@@ -17,7 +17,7 @@ const PATIENCE: f64 = 30.0;
 /// The longest text in a variable, in characters: the system refuses to start a program with longer ones than 128 KiB.
 const LONGEST: usize = 10_000;
 
-/// Runs `command` in a shell, and does not wait for it. It has `event` as JSON on its standard input, the event's name in `DUNLIN_EVENT` and its text in
+/// Runs `command` in a shell, and does not wait for it. It has `event` as a line of JSON on its standard input, the event's name in `DUNLIN_EVENT` and its text in
 /// `DUNLIN_TEXT`; what it prints goes to standard error. It is ended after 30 seconds. The first failure of any such command is told.
 ///
 /// Nothing of the event becomes part of the command line, where a shell would obey it.
@@ -33,7 +33,7 @@ pub(crate) fn call(command: &str, event: &Value) {
 fn start(command: &str, event: &Value) -> std::io::Result<Child> {
     // A file in memory, unlike a pipe, takes all of it before anybody reads, also when this program ends at once.
     let mut input = File::from(memfd_create("event", MemfdFlags::CLOEXEC)?);
-    input.write_all(event.to_string().as_bytes())?;
+    input.write_all(format!("{event}\n").as_bytes())?;
     input.rewind()?;
     let text = |name: &str| -> String {
         event[name].as_str().unwrap_or_default().chars().filter(|c| *c != '\0').take(LONGEST).collect()
@@ -92,7 +92,7 @@ mod tests {
         let event = serde_json::json!({"event": "taken", "text": text});
         call(
             &format!(
-                "(printf '%s|%s|' \"$DUNLIN_EVENT\" \"$DUNLIN_TEXT\"; cat; echo; echo end) > {}",
+                "(printf '%s|%s|' \"$DUNLIN_EVENT\" \"$DUNLIN_TEXT\"; cat; echo end) > {}",
                 path.display()
             ),
             &event,

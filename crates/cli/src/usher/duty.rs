@@ -20,6 +20,10 @@ const LONGEST_WAIT_S: f64 = 1800.0;
 const TIMED_S: f64 = 0.5;
 
 pub(super) struct Duty {
+    /// The number of this worker, which is the first to come.
+    pub(super) own: u64,
+    /// In seconds since 1970.
+    pub(super) deadline: Option<f64>,
     adviser: Adviser,
     roll: Roll,
     clock: Clock,
@@ -59,6 +63,8 @@ impl Duty {
             layers: vec![layer],
         };
         Ok(Duty {
+            own: last_worker(lines) + 1,
+            deadline: terms.due(lines),
             adviser: terms.adviser(Planner::new(survey)?, host, run.out.as_deref(), lines)?,
             roll: Roll::after(last_worker(lines)),
             clock: Clock::start(),

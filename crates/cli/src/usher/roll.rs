@@ -3,7 +3,22 @@
 use dunlin::comm::Seat;
 use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::{Machine, Present};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+
+/// What a process says of itself, in JSON. A plain `dunlin train` may join too, and says nothing.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Label {
+    pub(super) machine: Machine,
+    /// A digest of what it would train if it came to lead.
+    pub(super) task: Option<u64>,
+}
+
+impl Label {
+    fn of(seat: &Seat) -> Label {
+        serde_json::from_str(&seat.label).unwrap_or_default()
+    }
+}
 
 pub(super) struct Roll {
     /// By seat.
@@ -32,13 +47,16 @@ impl Roll {
             Event::Gone { worker, handed_over: loss.is_none(), why: loss.unwrap_or("it has left").into() }
         });
         let mut events: Vec<Event> = gone.collect();
-        for Seat { number, label, waits } in seats {
+        for seat @ Seat { number, waits, .. } in seats {
             let entry = self.there.entry(*number).or_insert_with(|| {
                 self.last += 1;
-                // A plain `dunlin train` may join too, and says nothing of itself.
-                let machine: Machine = serde_json::from_str(label).unwrap_or_default();
+let Label { machine, task } = Label::of(seat);
                 let Machine { host, zone, stays } = machine.clone();
                 events.push(Event::Came { worker: self.last, host, zone, stays });
+                if task.is_some() && task != Label::of(&seats[0]).task {
+                    let text = format!("warning: {} was started with other flags for `train`; if it comes to lead, those count", machine.host);
+                    events.push(Event::Remark { text });
+                }
                 Entry { worker: self.last, machine, waits: *waits }
             });
             entry.waits = *waits;

@@ -47,6 +47,7 @@ pub(crate) fn facts(books: &Books) -> Vec<(String, String)> {
 fn state(books: &Books) -> String {
     match (books.audit.ended.as_deref(), books.lines.last()) {
         (Some("steps"), _) => "ended: all steps are done".into(),
+        (Some("epochs" | "epochs_used_up"), _) => "ended: all epochs are done".into(),
         (Some("interrupted"), _) => "interrupted; it can go on".into(),
         (Some(reason), _) => reason.into(),
         (None, None) => "nothing has happened yet".into(),

@@ -6,9 +6,10 @@ use crate::commands::run::holds_run;
 use crate::commands::spot::read_prices;
 use crate::console::{note, plural};
 use dunlin::comm::time::unix_time;
-use dunlin::{Error, Result};
+use dunlin::{Error, Result, checkpoint};
 use dunlin_pipeline::terms::Terms;
 use serde_json::json;
+use std::path::Path;
 
 /// Variables that are set unless the user has.
 const USUAL: [(&str, &str); 4] = [
@@ -51,6 +52,11 @@ impl Run {
         if value_of(&command, "--log-order").is_none() && !command.iter().any(|word| word == "--resume") {
             command.push("--resume".into());
             if self.join.is_none() && holds_run(out.as_ref()) {
+                if Path::new(&out).join("model.json").exists() && !checkpoint::any(out.as_ref()) {
+                    return refuse(&format!(
+                        "the run in {out} has ended; name another folder by --out to begin anew"
+                    ));
+                }
                 note(&format!("dunlin: going on with the run in {out}; name another folder to begin anew"));
             }
         }
