@@ -148,15 +148,21 @@ impl Name {
             let value = answer["kvs"][0]["value"].as_str()?;
             String::from_utf8(BASE64_STANDARD.decode(value).ok()?).ok()
         };
-        if let Some(holder) = there(&self.ask("kv/range", &json!({"key": self.key}))?) {
-            return Ok(holder);
-        }
+        let is_held = self.held().as_ref().is_some_and(|(_, held)| held == own);
+        let still = match there(&self.ask("kv/range", &json!({"key": self.key}))?) {
+            Some(holder) if holder != own || is_held => return Ok(holder),
+            // Of a process that had this address before: the name would end with its lease, and a second could take it.
+            Some(_) => {
+                json!({"key": self.key, "target": "VALUE", "result": "EQUAL", "value": BASE64_STANDARD.encode(own)})
+            }
+            None => json!({"key": self.key, "target": "CREATE", "result": "EQUAL", "create_revision": 0}),
+        };
         let lease = self.ask("lease/grant", &json!({"TTL": LEASE}))?;
         let lease = lease["ID"].as_str().ok_or("it grants no lease")?.to_string();
         let answer = self.ask(
             "kv/txn",
             &json!({
-                "compare": [{"key": self.key, "target": "CREATE", "result": "EQUAL", "create_revision": 0}],
+                "compare": [still],
                 "success": [{"request_put": {"key": self.key, "value": BASE64_STANDARD.encode(own), "lease": lease}}],
                 "failure": [{"request_range": {"key": self.key}}],
             }),

@@ -3,6 +3,7 @@
 use crate::common::{Folder, Ran, Running, addresses};
 use rustix::process::{Signal, test_kill_process};
 use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const RUN: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 6 --set rate=0.001 --epochs 24 --strategy rotation";
 
@@ -103,12 +104,19 @@ fn who_cannot_join_is_told_why() {
     ran.exits(1).tells(&["sealed with a secret that all ranks share; give --token-file"]);
 }
 
+/// Workers that meet by etcd take the same ports in all tests, and one would answer for another's that is lost.
+static PORTS: Mutex<()> = Mutex::new(());
+
 /// Nodes of etcd, which end with this.
-pub(crate) struct Etcd(Vec<Child>);
+pub(crate) struct Etcd {
+    nodes: Vec<Child>,
+    _ports: MutexGuard<'static, ()>,
+}
 
 impl Etcd {
     /// Three nodes in `folder`, and where they listen; `None` where etcd is not installed.
     pub(crate) fn start(folder: &Folder) -> Option<(Etcd, String)> {
+        let ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
         let all = addresses(6);
         let (clients, peers) = all.split_at(3);
         let url = |address: &String| format!("http://{address}");
@@ -134,18 +142,18 @@ impl Etcd {
                 .spawn()
         };
         let nodes: Vec<Child> = (0..3).map_while(|node| start(node).ok()).collect();
-        (nodes.len() == 3).then(|| (Etcd(nodes), clients.join(",")))
+        (nodes.len() == 3).then(|| (Etcd { nodes, _ports: ports }, clients.join(",")))
     }
 
     fn kill(&mut self, node: usize) {
-        let _ = self.0[node].kill(); // it has ended if this fails
-        self.0[node].wait().unwrap();
+        let _ = self.nodes[node].kill(); // it has ended if this fails
+        self.nodes[node].wait().unwrap();
     }
 }
 
 impl Drop for Etcd {
     fn drop(&mut self) {
-        (0..self.0.len()).for_each(|node| self.kill(node));
+        (0..self.nodes.len()).for_each(|node| self.kill(node));
     }
 }
 

@@ -93,6 +93,22 @@ fn another_machine_leads_after_a_notice_and_after_a_kill() {
 }
 
 #[test]
+fn who_leads_at_the_address_of_one_that_was_killed_is_found_by_newcomers() {
+    let folder = Folder::new();
+    let Some((_etcd, nodes)) = Etcd::start(&folder) else {
+        return eprintln!("SKIPPED: the same address: etcd is not installed (Debian: etcd-server)");
+    };
+    let line = format!("spot run -n 1 --coordinator etcd://{nodes} -- {RUN}");
+    let mut first = folder.begin(&line);
+    first.until_said("\nepoch ");
+    kill_process(first.until_children(1)[0], Signal::KILL).unwrap();
+    // By then etcd has forgotten the one that was killed.
+    dunlin::comm::time::sleep(std::time::Duration::from_secs(7));
+    let _second = folder.begin(&line);
+    first.until_said(" 2 workers");
+}
+
+#[test]
 fn a_dear_machine_is_let_go_and_the_bill_has_its_price() {
     let folder = Folder::new();
     folder.write("prices.csv", "seconds;dollars_per_hour\r\n0;0,36\r\n");

@@ -306,6 +306,8 @@ fn whatever_happens_to_the_machines_the_bits_are_those_of_one() {
         let mut world = World::new(course(), seed, Some(3));
         (0..3).for_each(|_| world.join());
         let (mut turns, mut faults) = (0, 0);
+        // When notices are taken back, which may be too late.
+        let mut withdrawn: Vec<(usize, String)> = Vec::new();
         while !world.home.is_over() {
             turns += 1;
             assert!(turns < 200_000, "seed {seed} comes to no end: {}", world.tell());
@@ -318,6 +320,9 @@ fn whatever_happens_to_the_machines_the_bits_are_those_of_one() {
                     (0..3, Some(victim)) => world.kill(&victim),
                     (3..5, Some(victim)) => {
                         world.workers.get_mut(&victim).unwrap().0.leaves(Some(5.0));
+                        withdrawn.extend(
+                            (stream.below(2) == 0).then(|| (turns + stream.below(200), victim.clone())),
+                        );
                         world.post(&victim);
                     }
                     (5, _) => {
@@ -329,6 +334,12 @@ fn whatever_happens_to_the_machines_the_bits_are_those_of_one() {
                     (6, _) => world.lose_home(),
                     (7..9, Some(_)) => world.part(&mut stream),
                     _ => world.join(),
+                }
+            }
+            for (_, name) in withdrawn.extract_if(.., |(at, _)| *at <= turns) {
+                if let Some((worker, _)) = world.workers.get_mut(&name) {
+                    worker.stays();
+                    world.post(&name);
                 }
             }
             if world.workers.len() < 2 {

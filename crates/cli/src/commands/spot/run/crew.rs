@@ -263,6 +263,30 @@ impl Crew {
         if self.workers.is_empty() && std::mem::take(&mut self.resigns) && !self.has_trained {
             self.tell_all(Signal::TERM);
         }
+        self.look_at_lead(now, leaving)?;
+        self.look_at_workers(now, leaving)?;
+        let Some((code, since)) = self.code else { return Ok(Ended::No) };
+        if self.is_empty() {
+            if code == 0 && self.leads && !self.is_classical && !self.notice.with_file_name("called").exists()
+            {
+                note(
+                    "dunlin: the program has ended without a call of dunlin.spot.train; each process has run it as if it were alone",
+                );
+            }
+            if code == 0 && !self.leads && self.rank_0.is_none() && !leaving {
+                note(
+                    "dunlin: nothing more is to be done here; the machine that leads says how the run stands",
+                );
+            }
+            return Ok(Ended::Code(code));
+        }
+        if now - since > LAST_WORDS {
+            self.tell_all(Signal::KILL);
+        }
+        Ok(Ended::No)
+    }
+
+    fn look_at_lead(&mut self, now: f64, leaving: bool) -> Result<()> {
         if let Some(lead) = &mut self.lead
             && let Some(status) = lead.try_wait().map_err(Error::io("waiting for whoever leads"))?
         {
@@ -284,6 +308,10 @@ impl Crew {
                 self.workers.iter().for_each(|worker| tell_child(&worker.child, Signal::TERM));
             }
         }
+        Ok(())
+    }
+
+    fn look_at_workers(&mut self, now: f64, leaving: bool) -> Result<()> {
         let (mut left, mut killed, mut failed) = (Vec::new(), 0, None);
         for mut worker in std::mem::take(&mut self.workers) {
             if worker.doomed.is_some_and(|end| now >= end) {
@@ -329,25 +357,7 @@ impl Crew {
         if !self.leads && self.workers.is_empty() && !leaving {
             self.code.get_or_insert((failed.unwrap_or(0), now));
         }
-        let Some((code, since)) = self.code else { return Ok(Ended::No) };
-        if self.is_empty() {
-            if code == 0 && self.leads && !self.is_classical && !self.notice.with_file_name("called").exists()
-            {
-                note(
-                    "dunlin: the program has ended without a call of dunlin.spot.train; each process has run it as if it were alone",
-                );
-            }
-            if code == 0 && !self.leads && self.rank_0.is_none() && !leaving {
-                note(
-                    "dunlin: nothing more is to be done here; the machine that leads says how the run stands",
-                );
-            }
-            return Ok(Ended::Code(code));
-        }
-        if now - since > LAST_WORDS {
-            self.tell_all(Signal::KILL);
-        }
-        Ok(Ended::No)
+        Ok(())
     }
 }
 
