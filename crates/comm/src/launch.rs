@@ -102,7 +102,12 @@ impl Star {
             }
             let streams: Vec<&TcpStream> = joined.values().map(|(stream, _)| stream).collect();
             for (stream, mut hello) in door.look(&identity, &streams) {
-                if hello.rank == ANY {
+                // An earlier rank 0 at this address may have given the same seat to another.
+                let is_taken = |seat: usize| {
+                    seat >= identity.size
+                        && joined.get(&seat).is_some_and(|(_, other)| other.address != hello.address)
+                };
+                while hello.rank == ANY || is_taken(hello.rank) {
                     hello.rank = roll.kept.lock().new_seat(identity.size);
                 }
                 admit(&mut door, identity.size, &mut joined, (stream, hello));
