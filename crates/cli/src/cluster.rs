@@ -2,10 +2,11 @@
 
 use crate::console::note;
 use crate::coordinator::Coordinator;
+use crate::interrupt;
 use dunlin::comm::launch::environment::{self, Started};
 use dunlin::comm::time::Clock;
 use dunlin::comm::{Awaited, Cluster, Hosts, Network, Processes, SimConfig, Stragglers};
-use dunlin::train::{INTERRUPTED, JOINING};
+use dunlin::train::JOINING;
 use dunlin::words::did_you_mean;
 use dunlin::{Error, Result};
 use std::sync::atomic::Ordering;
@@ -208,7 +209,7 @@ fn is_interrupted_as_ranks_join(awaited: Awaited) -> bool {
             }
         });
     }
-    INTERRUPTED.load(Ordering::Relaxed) || crate::interrupt::leaves()
+    interrupt::is_asked()
 }
 
 /// How many of `ranks` work, if `servers` do not; `what` names them.

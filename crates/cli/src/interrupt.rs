@@ -51,6 +51,11 @@ pub(crate) fn leaves() -> bool {
     LEAVES.load(Ordering::Relaxed)
 }
 
+/// True if it was asked to stop, alone or with its run: no wait is worth going on with.
+pub(crate) fn is_asked() -> bool {
+    INTERRUPTED.load(Ordering::Relaxed) || leaves()
+}
+
 /// Hears signals from now on, as the process that the user has started.
 pub(crate) fn listen() {
     hear(true);

@@ -1,17 +1,16 @@
 //! May a run write into a folder? If nobody else does, and nothing would be lost that is not its own.
 
 use crate::console::note;
+use crate::interrupt;
 use crate::source::in_line;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::earlier::Described;
 use dunlin::run::Run;
-use dunlin::train::INTERRUPTED;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_models::MODELS;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::ErrorKind;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// What a run writes under fixed names. What models write for people ends in .tsv or .txt.
@@ -90,11 +89,7 @@ fn ends_in_failure(events: &Path) -> bool {
 /// Waits a while for the lock of the rank 0 that a coordinator had named before this one.
 fn outwait(file: &File, path: &Path) {
     let (clock, mut is_told) = (Clock::start(), false);
-    let is_patient = || {
-        clock.now().seconds() < LOCKED_S
-            && !INTERRUPTED.load(Ordering::Relaxed)
-            && !crate::interrupt::leaves()
-    };
+    let is_patient = || clock.now().seconds() < LOCKED_S && !interrupt::is_asked();
     while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) && is_patient() {
         if clock.now().seconds() > 1.0 && !std::mem::replace(&mut is_told, true) {
             note(&format!(

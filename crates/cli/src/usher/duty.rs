@@ -62,11 +62,12 @@ impl Duty {
             stages: Some(1),
             layers: vec![layer],
         };
+        let last = last_worker(lines);
         Ok(Duty {
-            own: last_worker(lines) + 1,
+            own: last + 1,
             deadline: terms.due(lines),
             adviser: terms.adviser(Planner::new(survey)?, host, run.out.as_deref(), lines)?,
-            roll: Roll::after(last_worker(lines)),
+            roll: Roll::after(last),
             clock: Clock::start(),
             workers: 1,
             course: (samples, run.stop.epochs as f64),
@@ -94,10 +95,10 @@ impl Duty {
         self.adviser.measure(layout, self.course.0 * (epochs - before), now - then);
         let seats = hosts.seats();
         let events = self.roll.call(&seats, None);
-        let (there, ranks) = (self.roll.present(), seats.len() - self.roll.waiting());
+        let (there, waiting) = (self.roll.present(), self.roll.waiting());
         let samples = self.course.0 * (self.course.1 - epochs).max(0.0);
         let (wanted, _) = self.adviser.choose(&Situation { there, layout, samples, now });
-        if self.roll.waiting() == 0 || ranks >= hosts.size() {
+        if waiting == 0 || seats.len() - waiting >= hosts.size() {
             self.calm = now;
         } else if wanted.machines() > self.workers || now - self.calm > LONGEST_WAIT_S {
             JOINING.store(true, Ordering::Relaxed);

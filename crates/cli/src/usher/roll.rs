@@ -50,7 +50,7 @@ impl Roll {
         for seat @ Seat { number, waits, .. } in seats {
             let entry = self.there.entry(*number).or_insert_with(|| {
                 self.last += 1;
-let Label { machine, task } = Label::of(seat);
+                let Label { machine, task } = Label::of(seat);
                 let Machine { host, zone, stays } = machine.clone();
                 events.push(Event::Came { worker: self.last, host, zone, stays });
                 if task.is_some() && task != Label::of(&seats[0]).task {
