@@ -210,6 +210,18 @@ pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync
     }
 }
 
+/// Settings that construct algorithm `A`; see [`crate::model::model_with`].
+///
+/// A released [`Algorithm::Config`] cannot gain fields or enum variants without breaking its users. An algorithm that needs more
+/// settings defines a superset type, implements this trait for it, and converts its `Config` to that type in [`Algorithm::new`].
+pub trait Build<A: Algorithm>: Settings {
+    /// Constructs the algorithm, as [`Algorithm::new`] does.
+    ///
+    /// # Errors
+    /// [`Error::Usage`] with the invalid setting, its value and the allowed values.
+    fn build(&self, at: &Conditions) -> Result<(A, Plan)>;
+}
+
 /// A learning algorithm: what to compute on a block of data with shared tables.
 ///
 /// The engine calls, on every rank, for the blocks of the lanes it hosts: `begin` once per round, then `step`

@@ -10,7 +10,7 @@ use learner::Made;
 pub(crate) use learner::{Learner, State};
 
 use crate::Sums;
-use crate::algorithm::{Algorithm, Conditions, Settings, StrategyKind, Unit};
+use crate::algorithm::{Algorithm, Build, Conditions, Settings, StrategyKind, Unit};
 use crate::data::{Data, Kind, Names, ReadOptions, Shape};
 use crate::details::{About, as_meant};
 use crate::run::Run;
@@ -61,11 +61,29 @@ pub struct Model {
     check: fn(Value) -> std::result::Result<Value, String>,
     reading: fn(&Value, &mut ReadOptions) -> Result<()>,
     gains: fn(&Value, Option<&Shape>) -> Result<bool>,
-    create: fn(&Value, &Conditions) -> Result<Box<dyn Learner>>,
+    create: Create,
 }
 
 /// The entry of algorithm `A`.
 pub const fn model<A: Algorithm>() -> Model {
+    entry::<A, A::Config>(|settings, at| {
+        let config = config::<A, A::Config>(settings)?;
+        Ok(Box::new(Made::new(model::<A>(), at, || A::new(&config, at))?))
+    })
+}
+
+/// Returns the entry of algorithm `A`, configured by settings of type `S` instead of [`Algorithm::Config`].
+pub const fn model_with<A: Algorithm, S: Build<A>>() -> Model {
+    entry::<A, S>(|settings, at| {
+        let config = config::<A, S>(settings)?;
+        Ok(Box::new(Made::new(model_with::<A, S>(), at, || config.build(at))?))
+    })
+}
+
+/// A constructor of a type-erased algorithm from its JSON settings.
+type Create = fn(&Value, &Conditions) -> Result<Box<dyn Learner>>;
+
+const fn entry<A: Algorithm, S: Settings>(create: Create) -> Model {
     Model {
         name: A::ABOUT.name,
         about: A::ABOUT.line,
@@ -77,21 +95,21 @@ pub const fn model<A: Algorithm>() -> Model {
         interleaves_passes: A::ABOUT.interleaves_passes,
         diverged_advice: A::ABOUT.diverged_advice,
         details: A::ABOUT,
-        defaults: || serde_json::to_value(A::Config::default()).unwrap_or_default(),
+        defaults: || serde_json::to_value(S::default()).unwrap_or_default(),
         check: |value| {
-            let config: A::Config = serde_json::from_value(value).map_err(|error| error.to_string())?;
+            let config: S = serde_json::from_value(value).map_err(|error| error.to_string())?;
             serde_json::to_value(config).map_err(|error| error.to_string())
         },
         reading: |settings, options| {
-            config::<A>(settings)?.reading(options);
+            config::<A, S>(settings)?.reading(options);
             Ok(())
         },
-        gains: |settings, shape| Ok(config::<A>(settings)?.gains_from_workers(shape)),
-        create: |settings, at| Ok(Box::new(Made::<A>::new(&config::<A>(settings)?, at)?)),
+        gains: |settings, shape| Ok(config::<A, S>(settings)?.gains_from_workers(shape)),
+        create,
     }
 }
 
-fn config<A: Algorithm>(settings: &Value) -> Result<A::Config> {
+fn config<A: Algorithm, S: Settings>(settings: &Value) -> Result<S> {
     serde_json::from_value(settings.clone())
         .map_err(|error| Error::Usage(format!("settings of {}: {error}", A::ABOUT.name)))
 }

@@ -1,7 +1,7 @@
 //! An algorithm without its types, as the engine sees it: one virtual call for a unit of work, so that the training
 //! loop is compiled once and not again for every model.
 
-use super::{Model, model};
+use super::Model;
 use crate::Sums;
 use crate::algorithm::{Algorithm, Conditions, LaneBlocks, Measured, Plan, Unit};
 use crate::data::{Block, Names, Shape};
@@ -70,6 +70,7 @@ impl std::fmt::Debug for dyn Learner {
 
 /// An algorithm with its settings, and what it said of itself.
 pub(super) struct Made<A> {
+    model: Model,
     algorithm: A,
     plan: Plan,
 }
@@ -77,7 +78,11 @@ pub(super) struct Made<A> {
 impl<A: Algorithm> Made<A> {
     /// # Errors
     /// What [`Algorithm::new`] refuses; [`Error::Usage`] for weights of rows that it would not heed.
-    pub(super) fn new(config: &A::Config, at: &Conditions) -> Result<Made<A>> {
+    pub(super) fn new(
+        model: Model,
+        at: &Conditions,
+        build: impl FnOnce() -> Result<(A, Plan)>,
+    ) -> Result<Made<A>> {
         if at.shape.total_weight > 0.0 && !A::ABOUT.takes_weights {
             let name = A::ABOUT.name;
             return Err(Error::Usage(format!(
@@ -85,14 +90,14 @@ impl<A: Algorithm> Made<A> {
                  heed them (`dunlin models NAME` says so)"
             )));
         }
-        let (algorithm, plan) = A::new(config, at)?;
-        Ok(Made { algorithm, plan })
+        let (algorithm, plan) = build()?;
+        Ok(Made { model, algorithm, plan })
     }
 }
 
 impl<A: Algorithm> Learner for Made<A> {
     fn model(&self) -> Model {
-        model::<A>()
+        self.model
     }
 
     fn plan(&self) -> &Plan {
