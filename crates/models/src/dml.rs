@@ -43,6 +43,9 @@ use pairs::Rows;
 pub use pairs::{Pairs, Source};
 pub use settings::{Config, Solver};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Dml>();
+
 const MAP: usize = 0;
 const MOMENTS: usize = 1;
 /// For `closed`: XᵀX, and of each class the sum of its rows and their number.

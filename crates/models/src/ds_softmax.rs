@@ -43,6 +43,9 @@ use seen::{finish, macro_f1, nothing};
 pub use settings::{Config, Solver};
 use tile::Tile;
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<DsSoftmax>();
+
 /// Doubly separable multinomial logistic regression.
 #[derive(Clone, Debug)]
 pub struct DsSoftmax {

@@ -33,6 +33,9 @@ use serde::{Deserialize, Serialize};
 pub use settings::Config;
 use solve::{Part, Parts, STEPS, Solve, Turn, Weigh};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Implicit>();
+
 const USERS: usize = 0;
 const ITEMS: usize = 1;
 /// What lanes add up of every item.

@@ -46,6 +46,9 @@ use serde::{Deserialize, Serialize};
 pub use settings::{Config, Start};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Kmeans>();
+
 /// Number of the table of centres: (features, clusters).
 pub const CENTRES: usize = 0;
 /// Number of the table of sizes: (1, clusters); rows a cluster has, or has ever been given.

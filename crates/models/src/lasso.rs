@@ -54,6 +54,9 @@ use single::Progress;
 use std::ops::Range;
 use turn::{Clock, Turn};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Lasso>();
+
 /// Number of the table of coefficients, for columns as they are in the data: (columns, 1).
 pub const COEFFICIENTS: usize = 0;
 /// Number of the table of the intercept: (1, 1).

@@ -39,6 +39,9 @@ use prior::Prior;
 use serde::{Deserialize, Serialize};
 use sparse::{Lists, Sparse, visits};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Lda>();
+
 /// Table number of the counts by word and topic: (words, topics).
 pub const WORD_TOPIC: usize = 0;
 /// Table number of the counts by topic: (1, topics).

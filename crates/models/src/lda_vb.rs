@@ -33,6 +33,9 @@ use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSp
 use dunlin_math::isa;
 use serde::{Deserialize, Serialize};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<LdaVb>();
+
 /// Number of the table of λ: (words, topics).
 pub const LAMBDA: usize = 0;
 /// Number of the table of Σ_w λ: (1, topics).

@@ -13,6 +13,9 @@ use dunlin::details::{About, Setting};
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<LeNet>();
+
 /// The model.
 pub(crate) type LeNet = Network<Layers>;
 

@@ -35,27 +35,27 @@ mod tests;
 
 use dunlin::comm::Cluster;
 use dunlin::event::Outcome;
-use dunlin::model::{Model, model};
+use dunlin::model::Model;
 use dunlin::run::Run;
 use dunlin::train::Source;
 
 /// All models, in the order in which `dunlin models` lists them.
 pub static MODELS: &[Model] = &[
-    model::<mf::Mf>(),
-    model::<implicit::Implicit>(),
-    model::<lda::Lda>(),
-    model::<softmax::Softmax>(),
-    model::<dml::Dml>(),
-    model::<kmeans::Kmeans>(),
-    model::<nmf::Nmf>(),
-    model::<sparse_coding::SparseCoding>(),
-    model::<lasso::Lasso>(),
-    model::<logistic::Logistic>(),
-    model::<svm::Svm>(),
-    model::<lda_vb::LdaVb>(),
-    model::<ds_softmax::DsSoftmax>(),
-    model::<mlp::Mlp>(),
-    model::<lenet::LeNet>(),
+    mf::MODEL,
+    implicit::MODEL,
+    lda::MODEL,
+    softmax::MODEL,
+    dml::MODEL,
+    kmeans::MODEL,
+    nmf::MODEL,
+    sparse_coding::MODEL,
+    lasso::MODEL,
+    logistic::MODEL,
+    svm::MODEL,
+    lda_vb::MODEL,
+    ds_softmax::MODEL,
+    mlp::MODEL,
+    lenet::MODEL,
 ];
 
 /// The model called `name`.

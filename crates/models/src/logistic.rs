@@ -51,6 +51,9 @@ use pass::{Entropy, Losses, Margins};
 use serde::{Deserialize, Serialize};
 pub use settings::{Config, Penalty, Solver};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Logistic>();
+
 /// Logistic regression of two classes.
 #[derive(Clone, Debug)]
 pub struct Logistic {

@@ -35,6 +35,9 @@ pub(crate) use settings::unit;
 pub use settings::{Config, Schedule, Solver};
 use std::ops::{ControlFlow, Range};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Mf>();
+
 const USERS: usize = 0;
 const ITEMS: usize = 1;
 /// For `solver=als`: sums over each item's ratings, and behind them how many ratings it has.

@@ -10,6 +10,9 @@ use dunlin::details::{About, Setting};
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Mlp>();
+
 /// The model.
 pub(crate) type Mlp = Network<Layers>;
 

@@ -32,6 +32,9 @@ use serde::{Deserialize, Serialize};
 pub use settings::{Config, Solver};
 use sweep::{Problem, sweep};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Nmf>();
+
 /// Number of the table of components, Hᵀ: (features, K).
 pub const COMPONENTS: usize = 0;
 /// WᵀX during a clock, transposed: (features, K).

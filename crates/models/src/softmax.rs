@@ -43,6 +43,9 @@ use dunlin_math::isa::{self, Isa};
 use measure::Measure;
 use serde::{Deserialize, Serialize};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Softmax>();
+
 /// Settings of [`Softmax`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]

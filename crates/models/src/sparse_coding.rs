@@ -34,6 +34,9 @@ use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSp
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<SparseCoding>();
+
 /// Number of the table of atoms: (features, K).
 pub const ATOMS: usize = 0;
 /// B: (features, K).

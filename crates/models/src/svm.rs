@@ -33,6 +33,9 @@ use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableS
 use dunlin_math::isa::{self, Isa};
 use serde::{Deserialize, Serialize};
 
+/// The entry in [`crate::MODELS`].
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Svm>();
+
 /// Settings of [`Svm`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
