@@ -44,6 +44,7 @@ mod synth;
 #[cfg(test)]
 mod tests;
 mod text;
+mod tsv;
 
 pub use arrays::{Csr, Labels, Weighted};
 pub use cells::{ColumnCounts, cut_columns, join_columns};
@@ -63,6 +64,7 @@ pub use shelf::{Shelf, read_to_disk};
 pub use store::Store;
 pub use summary::{Summary, Understood, summary, told};
 pub use synth::generators;
+pub use tsv::tsv_cell;
 
 /// What kind of data a block holds; a model says which it takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -345,13 +347,18 @@ pub struct Category {
 }
 
 impl Names {
-    /// Row `row`'s name, or its number from 0 if it has none; fit for a field of a table: no tab, no line end.
+    /// Returns the name of a row, or its number from 0 if it has none, escaped by [`tsv_cell`].
     pub fn row(&self, row: usize) -> String {
-        field(&self.rows, row)
+        tsv_cell(&field(&self.rows, row)).into_owned()
     }
 
-    /// Column `column`'s name, or the number that the file has for it, likewise.
+    /// Returns [`Names::column_name`], escaped by [`tsv_cell`].
     pub fn column(&self, column: usize) -> String {
+        tsv_cell(&self.column_name(column)).into_owned()
+    }
+
+    /// Returns the unescaped name of a column, or its number in the file.
+    pub fn column_name(&self, column: usize) -> String {
         match self.columns.is_empty() {
             true => (far::number(&self.far_columns, column) + self.first_column as usize).to_string(),
             false => field(&self.columns, column),
@@ -366,8 +373,13 @@ impl Names {
         }
     }
 
-    /// Class `class`'s name, or its label.
+    /// Returns [`Names::class_name`], escaped by [`tsv_cell`].
     pub fn class(&self, shape: &Shape, class: usize) -> String {
+        tsv_cell(&self.class_name(shape, class)).into_owned()
+    }
+
+    /// Returns the unescaped name of a class, or its numeric label.
+    pub fn class_name(&self, shape: &Shape, class: usize) -> String {
         match shape.classes.get(class) {
             Some(label) if class >= self.classes.len() => label.to_string(),
             _ => field(&self.classes, class),
@@ -376,7 +388,7 @@ impl Names {
 }
 
 fn field(names: &[String], at: usize) -> String {
-    names.get(at).map_or_else(|| at.to_string(), |name| name.replace(|c: char| c.is_control(), " "))
+    names.get(at).map_or_else(|| at.to_string(), String::clone)
 }
 
 /// A data set, cut into blocks.
