@@ -88,7 +88,7 @@ macro_rules! flags_and_reading {
                 categorical: Vec<String>, Rows;
                 /// Rows that lack a value: mean puts the column's mean there, drop leaves them out [default: refused]
                 #[arg(value_name = "mean|drop")]
-                missing: Option<String>, Rows, "mean or drop";
+                missing: Option<String>, Anywhere, "mean or drop";
                 /// Whether the first line of a table names its columns: yes or no [default: found out, or asked]
                 #[arg(value_name = "yes|no")]
                 header: Option<String>, Anywhere, "yes or no";
