@@ -1,0 +1,21 @@
+"""Validation of output paths."""
+
+from __future__ import annotations
+
+import os
+import re
+
+#: One slash is enough, because `pathlib` collapses `s3://bucket` to `s3:/bucket`.
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")
+
+
+def local_path(path: str | os.PathLike[str], argument: str) -> str:
+    """Returns `path` as a string, or raises a `ValueError` that names `argument` if it is a URL."""
+    # For a cloud path object, `os.fspath` returns the location of a local cache, so `str` is checked first.
+    for convert in (str, os.fspath):
+        if _URL.match(text := convert(path)):
+            raise ValueError(
+                f"{argument}={text!r} is a URL, but only local paths are supported; "
+                "use a local directory or a mounted bucket, and copy the files separately"
+            )
+    return os.fspath(path)
