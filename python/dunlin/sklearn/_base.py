@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import warnings
 from typing import Any
@@ -19,10 +20,15 @@ from .._train import Callback, Model, train
 class Estimator(BaseEstimator):
     """Checks data, and trains in as many threads as are asked for."""
 
-    max_iter: int
+    max_iter: int | None
     n_jobs: int | None
     random_state: Any
     verbose: int
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restores a pickle. Parameters that were added after it was written get their defaults."""
+        defaults = {name: parameter.default for name, parameter in inspect.signature(type(self)).parameters.items()}
+        super().__setstate__({**defaults, **state})
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
@@ -77,7 +83,7 @@ class Estimator(BaseEstimator):
             eval_every=eval_every,
         )
         if run.reason == "epochs_used_up":
-            text = f"{type(self).__name__} has not converged after max_iter={self.max_iter} passes over the data"
+            text = f"{type(self).__name__} has not converged after max_iter={run.epochs} passes over the data"
             warnings.warn(text, ConvergenceWarning, stacklevel=3)
         self.n_iter_ = max(1, run.epochs)
         return run
