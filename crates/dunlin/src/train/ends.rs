@@ -43,7 +43,10 @@ impl Worker<'_> {
                 self.run.strategy, then.strategy
             )));
         }
-        if let Some((what, now, then)) = self.run.first_difference(then) {
+        // A library caller may pass a serialized `Config`, which lacks the settings that were added after its release.
+        let settings = self.algorithm.model().as_meant(&self.run.settings, false);
+        let current = Run { settings, ..self.run.clone() };
+        if let Some((what, now, then)) = current.first_difference(then) {
             return Err(Error::Usage(format!(
                 "--resume: {what} of this run: {now}; {place} was written with {then}; go on with the same"
             )));
@@ -356,11 +359,32 @@ impl Worker<'_> {
             report,
         };
         if self.comm.rank() == 0 {
+            if let Some(text) = convergence_warning(self.run, self.algorithm.model().epochs, &outcome) {
+                self.observer.event(&Event::Warning { text });
+            }
             self.observer.event(&Event::Ended { reason, outcome: Box::new(outcome.clone()) });
         }
         self.comm.barrier()?;
         Ok(outcome)
     }
+}
+
+/// The largest relative duality gap with which a run may end without a warning.
+const MAX_SILENT_GAP: f64 = 0.01;
+
+/// Returns a warning if a run that was not deliberately cut short has used up its epochs far from the optimum.
+fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Outcome) -> Option<String> {
+    let gap = outcome.metrics.get("relative_gap").filter(|gap| **gap > MAX_SILENT_GAP)?;
+    let fix = match run.strategy.is_stale() {
+        true => "stale reads need a slow first-order solver, so use --strategy allreduce",
+        false => "standardize the features, strengthen the penalty or increase --epochs",
+    };
+    (outcome.reason == EPOCHS_USED_UP && outcome.epochs >= default_epochs).then(|| {
+        format!(
+            "{} did not converge in {} epochs and may be far from the optimum (relative_gap {gap:.2e}); {fix}",
+            run.model, outcome.epochs
+        )
+    })
 }
 
 /// Why a run has ended whose epochs are done: did the model want more?
