@@ -76,7 +76,9 @@ impl Rows<'_> {
                 total_weight: self.marks.total_weight(),
                 classes: self.marks.labels,
             };
-            (shape, self.names)
+            let mut names = self.names;
+            names.set_target_origin(columns, self.marks.target_origin);
+            (shape, names)
         });
         Ok(Data { shape, names, blocks })
     }

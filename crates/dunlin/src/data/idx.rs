@@ -215,9 +215,7 @@ pub(super) fn read_pair(
         match (label, &labels) {
             (None, _) if options.targets => rows.end_row_with(0.0),
             (None, _) => rows.end_row(UNKNOWN),
-            (Some(label), _) if options.targets && (label as f32).is_finite() => {
-                rows.end_row_with(label as f32)
-            }
+            (Some(label), _) if options.targets && (label as f32).is_finite() => rows.end_row_with(label),
             (Some(label), _) if label.fract() == 0.0 && label.abs() < 1e15 => {
                 rows.end_row(known.position(label as i64));
             }

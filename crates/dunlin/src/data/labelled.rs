@@ -1,6 +1,7 @@
 //! From rows of features with labels, as a reader finds them, to blocks: classes numbered, layout chosen.
 
 mod labels;
+mod target_origin;
 mod weights;
 
 use super::cut::{Pile, cut_rows};
@@ -11,6 +12,7 @@ use super::{
 };
 use crate::{Error, Result};
 pub(super) use labels::{Labels, Targets, number_classes};
+pub(super) use target_origin::shift_targets;
 pub use weights::ClassWeights;
 
 /// The largest feature index we take, counted from 0: indices of other programs are signed.
@@ -28,7 +30,7 @@ pub(super) struct Rows {
     /// Position of each row's label in the list of labels, in order of appearance.
     labels: Vec<u32>,
     /// Each row's target, where labels are read as such.
-    targets: Vec<f32>,
+    targets: Vec<f64>,
     /// Each row's weight, where rows have any.
     weights: Vec<f32>,
     length: u32,
@@ -104,9 +106,9 @@ impl Rows {
 
     /// Ends the row, which has this target.
     #[inline(always)]
-    pub(super) fn end_row_with(&mut self, target: f32) {
+    pub(super) fn end_row_with(&mut self, target: impl Into<f64>) {
         self.end_row(0);
-        self.targets.push(target);
+        self.targets.push(target.into());
     }
 
     /// Gives the row that has just ended a weight; then all must have one.
@@ -125,8 +127,8 @@ impl Rows {
     }
 
     /// Makes targets of the labels, each of which stands for a number.
-    pub(super) fn set_targets(&mut self, numbers: &[f32]) {
-        self.targets = self.labels.iter().map(|label| numbers[*label as usize]).collect();
+    pub(super) fn set_targets(&mut self, numbers: &[impl Into<f64> + Copy]) {
+        self.targets = self.labels.iter().map(|label| numbers[*label as usize].into()).collect();
         self.labels.fill(0);
     }
 
@@ -152,7 +154,7 @@ impl Rows {
         }
         if options.targets && self.targets.is_empty() {
             // A format or generator whose labels are classes: their numbers are the targets.
-            self.targets = self.labels.iter().map(|label| labels.values[*label as usize] as f32).collect();
+            self.targets = self.labels.iter().map(|label| labels.values[*label as usize] as f64).collect();
         }
         let of_classes = if options.targets { &[][..] } else { &labels.values };
         let (classes, numbers) = number_classes(of_classes, like);
@@ -189,9 +191,11 @@ impl Rows {
         }
         let (rows, entries) = (self.len(), if dense { self.len() * width } else { self.entries as usize });
         let total_weight = self.weights.iter().map(|weight| f64::from(*weight)).sum();
-        let (targets, known) = (Targets::of(&self.targets), like.map_or(&names, |like| &like.names));
+        let (origin, shifted) = shift_targets(&std::mem::take(&mut self.targets), options, like);
+        names.set_target_origin(width, origin);
+        let (targets, known) = (Targets::of(&shifted), like.map_or(&names, |like| &like.names));
         notes.understood.remarks.extend(targets.coarse().filter(|_| like.is_none()));
-        let (blocks, squares) = self.blocks(place, (width, dense), known, options)?;
+        let (blocks, squares) = self.blocks(place, (width, dense), &shifted, known, options)?;
         let shape = Shape {
             kind: Kind::Labelled,
             rows,
@@ -231,7 +235,8 @@ impl Rows {
     ) -> Result<()> {
         if options.wants_classes() && !self.targets.is_empty() {
             return Err(Error::Data(format!(
-                "{place}: its rows have targets; wanted here are rows with classes"
+                "{place}: its rows have targets; wanted here are rows with classes (for regression, use lasso, or mlp with \
+                 --set task=regression)"
             )));
         }
         if like.is_none() && options.wants_classes() && classes.len() < 2 {
@@ -282,6 +287,7 @@ impl Rows {
         mut self,
         place: &str,
         (width, dense): (usize, bool),
+        targets: &[f32],
         names: &Names,
         options: &ReadOptions,
     ) -> Result<(Vec<Block>, f64)> {
@@ -314,7 +320,7 @@ impl Rows {
                     "{place}: row {row} (from 0), column {column:?}: value {value}; this model takes 0 and more"
                 )));
             }
-            let [targets, weights] = [&self.targets, &self.weights]
+            let [targets, weights] = [targets, &self.weights[..]]
                 .map(|marks| marks.get(range.clone()).unwrap_or_default().to_vec());
             let sparse = SparseRows { offsets, columns, values, classes, targets, weights };
             let contents =

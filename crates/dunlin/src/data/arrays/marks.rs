@@ -1,6 +1,6 @@
 //! What rows in memory are told apart by, and what each counts.
 
-use crate::data::labelled::{Labels as Positions, Targets, number_classes};
+use crate::data::labelled::{Labels as Positions, Targets, number_classes, shift_targets};
 use crate::data::{Contents, Data, ReadOptions, UNKNOWN};
 use crate::{Error, Result};
 use std::borrow::Cow;
@@ -60,6 +60,8 @@ pub(super) struct Marks {
     /// The labels that occur, ascending.
     pub(super) labels: Vec<i64>,
     pub(super) range: Targets,
+    /// The offset that was subtracted from the targets.
+    pub(super) target_origin: f64,
 }
 
 impl Marks {
@@ -91,6 +93,7 @@ impl Marks {
             targets: Vec::new(),
             labels: Vec::new(),
             range: Targets::default(),
+            target_origin: 0.0,
         };
         match labels {
             Labels::None if like.is_none() && (options.wants_classes() || options.targets) => {
@@ -98,15 +101,13 @@ impl Marks {
             }
             Labels::None => Ok(unmarked),
             Labels::Targets(_) if options.wants_classes() => Err(Error::Data(
-                "these labels are targets; wanted here are classes, which are whole numbers".into(),
+                "these labels are targets; wanted here are classes, which are whole numbers (for regression, use lasso, or mlp with \
+                 the setting task=regression)".into(),
             )),
-            Labels::Targets(targets) => {
-                let targets = unmarked.of(&narrowed(targets)?).into_owned();
-                Ok(Marks { range: Targets::of(&targets), targets, ..unmarked })
-            }
+            Labels::Targets(targets) => unmarked.with_targets(targets, options, like),
             Labels::Classes(classes) if options.targets => {
-                let targets: Vec<f32> = unmarked.of(classes).iter().map(|label| *label as f32).collect();
-                Ok(Marks { range: Targets::of(&targets), targets, ..unmarked })
+                let targets: Vec<f64> = classes.iter().map(|label| *label as f64).collect();
+                unmarked.with_targets(&targets, options, like)
             }
             Labels::Classes(classes) => {
                 let classes = unmarked.of(classes);
@@ -127,6 +128,18 @@ impl Marks {
                 Ok(Marks { weights, classes, labels, ..unmarked })
             }
         }
+    }
+
+    /// Validates and stores the regression targets, which include those of rows with weight zero.
+    fn with_targets(self, targets: &[f64], options: &ReadOptions, like: Option<&Data>) -> Result<Marks> {
+        if let Some(row) = targets.iter().position(|target| !(*target as f32).is_finite()) {
+            return Err(Error::Data(format!(
+                "row {row}: target {}; finite numbers that single precision can hold are wanted",
+                targets[row]
+            )));
+        }
+        let (target_origin, targets) = shift_targets(&self.of(targets), options, like);
+        Ok(Marks { range: Targets::of(&targets), targets, target_origin, ..self })
     }
 
     /// The rows that count, if some do not.
@@ -182,17 +195,5 @@ fn weighed(weights: &[f64], rows: usize, like: Option<&Data>) -> Result<(Vec<f32
     match counted.is_empty() {
         true => Err(Error::Data(format!("all {rows} rows have the weight 0; some must have more"))),
         false => Ok((counted.iter().map(|row| narrow[*row]).collect(), Some(counted))),
-    }
-}
-
-/// Targets in single precision.
-fn narrowed(targets: &[f64]) -> Result<Vec<f32>> {
-    let narrow: Vec<f32> = targets.iter().map(|target| *target as f32).collect();
-    match narrow.iter().position(|target| !target.is_finite()) {
-        None => Ok(narrow),
-        Some(row) => Err(Error::Data(format!(
-            "row {row}: target {}; finite numbers that single precision can hold are wanted",
-            targets[row]
-        ))),
     }
 }
