@@ -12,6 +12,9 @@
 //!
 //! All numbers are little-endian. `v` is [`VERSION`], `k` a [`Kind`]. The checksum is xxh3-64 of the first 32
 //! header bytes, the head and the body, in that order. Both lengths are checked before anything is allocated.
+//!
+//! A message whose head or body exceeds the frame limit is split into consecutive frames, with `rest` counting down to 0.
+//! The receiver concatenates the heads and the bodies. It allocates for the frames that arrive, never for `rest`.
 
 use crate::{Buffer, Error, Result};
 use std::hash::Hasher;
@@ -21,13 +24,15 @@ use twox_hash::XxHash3_64 as Xxh3;
 /// "DLNf", read as a little-endian number.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"DLNf");
 /// Version of the frame format; peers of another version are refused at the handshake.
-pub const VERSION: u8 = 3;
+pub const VERSION: u8 = 4;
 /// Bytes of a frame header.
 pub const HEADER_BYTES: usize = 40;
-/// Most bytes in a head.
+/// Maximum size of a frame's head in bytes. A larger head is split across frames.
 pub const MAX_HEAD: usize = 4 << 20;
 /// Most bytes in the body of a frame. Larger ones go in several.
 pub const MAX_BODY: usize = 256 << 20;
+/// Maximum size of a reassembled message in bytes.
+const MAX_MESSAGE: u64 = 64 << 30;
 
 /// What a frame is for. Data frames reach [`crate::Comm`]; the others belong to the link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +71,7 @@ pub struct Frame {
     pub to: u16,
     /// Which conversation it belongs to.
     pub channel: u16,
-    /// How many frames follow that have more of the same body.
+    /// Number of frames of the same message that follow this one.
     pub rest: u32,
     /// Counts the data frames from `from` to `to`, from 1.
     pub sequence: u64,
@@ -82,29 +87,52 @@ impl Frame {
         HEADER_BYTES + self.head.len() + self.body.len()
     }
 
-    /// The frames that it goes in: itself, or several if its body is longer than that of a frame may be. The first has the head.
+    /// Splits a message into frames within [`MAX_HEAD`] and [`MAX_BODY`]. A head or body that fits is not copied.
     pub(crate) fn cut(mut self) -> impl Iterator<Item = Frame> {
-        let count = self.body.len().div_ceil(MAX_BODY).max(1);
+        let count = self.body.len().div_ceil(MAX_BODY).max(self.head.len().div_ceil(MAX_HEAD)).max(1);
         (0..count).map(move |part| {
-            let end = self.body.len().min((part + 1) * MAX_BODY);
-            let body = match count {
-                1 => self.body.clone(),
-                _ => Arc::new(Buffer::from(&self.body.bytes()[part * MAX_BODY..end])),
+            let head = match self.head.len() <= MAX_HEAD {
+                true => std::mem::take(&mut self.head),
+                false => self.head.chunks(MAX_HEAD).nth(part).unwrap_or_default().to_vec(),
             };
-            Frame { head: std::mem::take(&mut self.head), body, rest: (count - part - 1) as u32, ..self }
+            let body = match part == 0 && self.body.len() <= MAX_BODY {
+                true => self.body.clone(),
+                false => Arc::new(self.body.bytes().chunks(MAX_BODY).nth(part).unwrap_or_default().into()),
+            };
+            Frame { head, body, rest: (count - part - 1) as u32, ..self }
         })
     }
 
-    /// Adds the body of this frame to the one that was `begun`; gives the whole once nothing is missing.
-    pub(crate) fn join(self, begun: &mut Option<Frame>) -> Option<Frame> {
-        let rest = self.rest;
-        match begun {
-            None => *begun = Some(self),
-            Some(begun) => {
-                Arc::make_mut(&mut begun.body).extend(self.body.bytes());
-            }
+    /// Appends this frame to the `partial` message, and returns the message once it is complete.
+    ///
+    /// # Errors
+    /// [`Error::BadFrame`] if the frame does not continue the message, or the message exceeds [`MAX_MESSAGE`].
+    pub(crate) fn join(self, partial: &mut Option<Frame>) -> Result<Option<Frame>> {
+        match partial {
+            None => *partial = Some(self),
+            Some(message) => message.append(&self)?,
         }
-        begun.take_if(|_| rest == 0)
+        Ok(partial.take_if(|message| message.rest == 0))
+    }
+
+    fn append(&mut self, next: &Frame) -> Result<()> {
+        let (found, expected) =
+            ((next.kind, next.channel, next.rest), (self.kind, self.channel, self.rest - 1));
+        if found != expected {
+            return Err(Error::BadFrame(format!(
+                "a split message continues with kind, channel and remaining frames {found:?}; expected {expected:?}"
+            )));
+        }
+        if self.wire_bytes() as u64 + next.wire_bytes() as u64 > MAX_MESSAGE {
+            return Err(Error::BadFrame(format!("a message exceeds the limit of {MAX_MESSAGE} bytes")));
+        }
+        self.rest = next.rest;
+        self.head.extend_from_slice(&next.head);
+        // `extend` pads to 8 bytes, which would lengthen a body that is already complete.
+        if !next.body.is_empty() {
+            Arc::make_mut(&mut self.body).extend(next.body.bytes());
+        }
+        Ok(())
     }
 
     /// The header of this frame, checksum included.
@@ -270,4 +298,20 @@ pub fn decode(bytes: &[u8]) -> Result<Option<(Frame, usize)>> {
     let Some(rest) = bytes.get(HEADER_BYTES..end) else { return Ok(None) };
     let (head, body) = rest.split_at(header.head_bytes);
     Ok(Some((header.finish(head.to_vec(), Buffer::from(body))?, end)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connection::note;
+
+    #[test]
+    fn a_frame_that_does_not_continue_the_message_is_rejected() {
+        let frame = |channel, rest| Frame { channel, rest, ..note(Kind::Data, 0, 1, vec![1]) };
+        for next in [frame(7, u32::MAX), frame(7, 0), frame(8, u32::MAX - 1)] {
+            let mut partial = None;
+            assert!(frame(7, u32::MAX).join(&mut partial).unwrap().is_none());
+            assert!(matches!(next.join(&mut partial), Err(Error::BadFrame(_))));
+        }
+    }
 }

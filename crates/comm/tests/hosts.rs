@@ -3,6 +3,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
 
+mod large_messages;
+
 use dunlin_comm::Job;
 use dunlin_comm::collective::Op;
 use dunlin_comm::time::sleep;

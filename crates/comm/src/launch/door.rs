@@ -180,7 +180,7 @@ impl Greeting {
             };
             let start = self.bytes.len();
             if start == end {
-                return decode(&self.bytes).map(|found| found.map(|(frame, _)| frame));
+                return decode(&std::mem::take(&mut self.bytes)).map(|found| found.map(|(frame, _)| frame));
             }
             self.bytes.resize(end.min(start + (64 << 10)), 0); // grows as bytes come, not as the header claims
             let outcome = stream.read(&mut self.bytes[start..]);
@@ -325,7 +325,7 @@ pub(crate) fn answer_hello(
     let head = postcard::to_stdvec(answer).map_err(|e| Error::Launch(format!("the address book: {e}")))?;
     let mut frame = note(Kind::Welcome, 0, 0, head);
     frame.body = job.clone();
-    write_blocking(stream, &frame, patience)
+    frame.cut().try_for_each(|frame| write_blocking(stream, &frame, patience))
 }
 
 fn write_blocking(mut stream: &TcpStream, frame: &Frame, patience: Duration) -> Result<()> {

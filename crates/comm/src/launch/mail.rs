@@ -29,8 +29,6 @@ use std::time::Duration;
 const CALL: Duration = Duration::from_secs(5);
 /// How long what was written last may take to go out.
 const LAST_WORDS: Duration = Duration::from_secs(2);
-/// Most bytes of a message: a layer of a large network with all that its optimiser knows.
-const MOST: usize = 64 << 30;
 
 /// What the mail brings.
 #[derive(Debug)]
@@ -372,7 +370,7 @@ impl Heard {
         loop {
             let progress = self.connection.fill(pool, &mut frames)?;
             for frame in frames.drain(..).filter(|frame| frame.kind == Kind::Data) {
-                if let Some(Frame { channel, head, body, .. }) = self.complete(frame)? {
+                if let Some(Frame { channel, head, body, .. }) = frame.join(&mut self.begun)? {
                     let (from, channel) = (self.who.clone(), Channel(channel));
                     let _ =
                         news.send(News::Message { from, channel, message: Message { from: 0, head, body } });
@@ -384,15 +382,6 @@ impl Heard {
                 Progress::Closed => return Err(Error::Body("its connection closed".into())),
             }
         }
-    }
-
-    /// The message that `frame` ends, with what came of it before.
-    fn complete(&mut self, frame: Frame) -> Result<Option<Frame>> {
-        let before = self.begun.as_ref().map_or(0, |begun| begun.body.len());
-        if before + frame.body.len() > MOST {
-            return Err(Error::BadFrame(format!("a message of more than {MOST} bytes")));
-        }
-        Ok(frame.join(&mut self.begun))
     }
 }
 

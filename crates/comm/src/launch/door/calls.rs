@@ -84,6 +84,7 @@ pub(crate) fn hear_welcome(
     let (clock, mut has_place) = (Clock::start(), None::<bool>);
     stream.set_nonblocking(true).map_err(Error::io("making a connection non-blocking"))?;
     let mut greeting = Greeting::new(crate::wire::MAX_HEAD + crate::wire::MAX_BODY);
+    let mut partial = None;
     loop {
         let frame = greeting.advance(&mut &*stream).map_err(|error| match stream.peek(&mut [0]) {
             Ok(0) => {
@@ -94,7 +95,6 @@ pub(crate) fn hear_welcome(
         })?;
         if let Some(Frame { kind: Kind::Heartbeat, head, .. }) = &frame {
             has_place = Some(head.first() != Some(&0));
-            greeting = Greeting::new(crate::wire::MAX_HEAD + crate::wire::MAX_BODY);
             continue;
         }
         if has_place.is_none() && clock.now().seconds() > HEARING.as_secs_f64() {
@@ -102,6 +102,7 @@ pub(crate) fn hear_welcome(
             return Err(Error::Launch(text.into()));
         }
         if let Some(frame) = frame {
+            let Some(frame) = frame.join(&mut partial)? else { continue };
             let body = Arc::into_inner(frame.body).unwrap_or_default();
             return match postcard::from_bytes::<std::result::Result<Welcome, String>>(&frame.head) {
                 Ok(Ok(welcome)) if frame.kind == Kind::Welcome => Ok((welcome, body)),

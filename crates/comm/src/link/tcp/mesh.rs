@@ -188,9 +188,14 @@ impl Mesh {
                 peer.seen += 1;
                 frame.sequence = 0; // counted
                 if frame.rest > 0 || peer.begun.is_some() {
-                    let joined = self.ready.remove(index).and_then(|frame| frame.join(&mut peer.begun));
-                    let Some(whole) = joined else { continue };
-                    self.ready.insert(index, whole);
+                    match self.ready.remove(index).map_or(Ok(None), |frame| frame.join(&mut peer.begun)) {
+                        Ok(Some(whole)) => self.ready.insert(index, whole),
+                        Ok(None) => continue,
+                        Err(error) => {
+                            self.ready.truncate(index);
+                            return Err(format!("it sent rank {rank} a {error}"));
+                        }
+                    }
                 }
                 match self.service.is_some() && for_service(&self.ready[index]) {
                     true => self.ready.remove(index).into_iter().for_each(|frame| self.answer(frame)),

@@ -1,0 +1,68 @@
+//! Messages that exceed the head limit, the body limit or both.
+
+use super::{addresses, guest, rank};
+use dunlin_comm::wire::{MAX_BODY, MAX_HEAD};
+use dunlin_comm::{Buffer, Channel, Cluster, Comm, Job, Message, News, Result};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Head and body sizes. The last message checks that the connection is still usable.
+const SIZES: [(usize, usize); 5] =
+    [(MAX_HEAD, 0), (MAX_HEAD + 1, 13), (2 * MAX_HEAD, 0), (2 * MAX_HEAD + 5, MAX_BODY + 3), (1, 1)];
+
+/// Returns ASCII bytes with a prime period, so that misplaced chunks are detected.
+fn pattern(length: usize) -> Vec<u8> {
+    let mut bytes = Vec::from_iter(0..127).repeat(length.div_ceil(127));
+    bytes.truncate(length);
+    bytes
+}
+
+fn message((head, body): (usize, usize)) -> Message {
+    Message { from: 0, head: pattern(head), body: Buffer::from(&pattern(body)[..]).into() }
+}
+
+fn assert_intact(message: &Message, (head, body): (usize, usize)) {
+    assert!(message.head == pattern(head) && message.body.bytes() == pattern(body), "{head} + {body} bytes");
+}
+
+/// A job that is itself larger than a frame.
+#[derive(Serialize, Deserialize)]
+struct Exchange(String);
+
+impl Job for Exchange {
+    const NAME: &'static str = "exchange";
+    type Out = usize;
+
+    fn body(&self, comm: &mut Comm) -> Result<usize> {
+        for sizes in SIZES {
+            match comm.rank() {
+                0 => assert_intact(&comm.recv(Channel::USER, Some(1), "a large message")?, sizes),
+                _ => comm.send(0, Channel::USER, message(sizes))?,
+            }
+        }
+        Ok(self.0.len())
+    }
+}
+
+#[test]
+fn large_jobs_and_messages_reach_other_ranks() {
+    let addresses = addresses(2);
+    let [leader, worker] = [0, 1].map(|number| Cluster::Hosts(rank(number, &addresses)));
+    let job = Exchange("x".repeat(MAX_BODY + 1));
+    let worker = std::thread::spawn(move || worker.run(&Exchange(String::new())));
+    assert_eq!(leader.run(&job).unwrap(), [MAX_BODY + 1; 2]);
+    worker.join().unwrap().unwrap();
+}
+
+#[test]
+fn large_messages_reach_other_endpoints() {
+    let address = &addresses(1)[0];
+    let [leader, worker] = [true, false].map(|leads| guest(address, 2).mail(leads).unwrap());
+    for sizes in SIZES {
+        worker.send(address, Channel::USER, &message(sizes));
+        match leader.next(Duration::from_secs(120)) {
+            Some(News::Message { message, .. }) => assert_intact(&message, sizes),
+            other => panic!("{sizes:?}: {other:?}"),
+        }
+    }
+}
