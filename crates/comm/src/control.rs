@@ -231,6 +231,8 @@ const SOON: Duration = Duration::from_secs(1);
 pub(crate) struct LastAct {
     /// How long it may take to look, if the others go on without the one that is lost.
     patience: Duration,
+    /// Whether the run continues under a new leader when rank 0 fails.
+    pub(crate) has_failover: bool,
     /// Is done before the process is ended; says whether it is to tell of the loss.
     pub(crate) act: Box<dyn FnMut(&Lost) -> bool + Send>,
 }
@@ -238,12 +240,17 @@ pub(crate) struct LastAct {
 impl LastAct {
     /// `act` after a second, or, where the caller `goes_on` after a loss and can wait for its own work, much later.
     pub(crate) fn new(goes_on: bool, act: impl FnMut(&Lost) -> bool + Send + 'static) -> LastAct {
-        LastAct { patience: if goes_on { Duration::from_secs(600) } else { SOON }, act: Box::new(act) }
+        LastAct {
+            patience: if goes_on { Duration::from_secs(600) } else { SOON },
+            has_failover: false,
+            act: Box::new(act),
+        }
     }
 
-    /// How long the rank may take to look at this loss. Without rank 0, or after an interrupt, nobody goes on.
+    /// How long the rank may take to look at this loss. An interrupt ends the run, as does a leader failure without failover.
     fn patience(&self, lost: &Lost) -> Duration {
-        let is_end = lost.rank == 0 || ![Lost::GONE, Lost::JOINING].contains(&lost.status);
+        let is_end =
+            (lost.rank == 0 && !self.has_failover) || ![Lost::GONE, Lost::JOINING].contains(&lost.status);
         if is_end { self.patience.min(SOON) } else { self.patience }
     }
 }

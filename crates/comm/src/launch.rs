@@ -142,7 +142,7 @@ impl Star {
         mut watch: impl FnMut(Option<bool>) -> Result<()>,
     ) -> Result<(Star, Welcome, Buffer)> {
         let stream = call_on("rank 0", centre, Role::Control, &identity, patience, || watch(None))?;
-        let (welcome, job) = hear_welcome(&stream, patience, |is_full| watch(Some(is_full)))?;
+        let (welcome, job) = hear_welcome(&stream, &identity, patience, |is_full| watch(Some(is_full)))?;
         if identity.token.is_empty() && owner::is_strange(&stream) {
             return Err(Error::Launch(format!(
                 "what listens at {centre} as rank 0 belongs to another user of this host; give all ranks a --token"

@@ -324,8 +324,10 @@ impl Hosts {
         let rank = identity.rank;
         let spins =
             |addresses: &[String], own: &str| has_processors(self.neighbours(&resolved, addresses, own));
-        let last_act = LastAct::new(self.goes_on, |_| true);
+        let mut last_act = LastAct::new(self.goes_on, |_| true);
+        last_act.has_failover = self.chair.is_some();
         let own = identity.address.clone();
+        let mut check_leader = meeting::watch_leader(self.chair.as_deref(), &own, centre);
         if rank == 0 {
             let (job_bytes, silence) = (job()?, Silence(self.lost_after));
             let (expected, has_begun) = {
@@ -342,6 +344,7 @@ impl Hosts {
                 (silence, last_act),
                 roll,
                 &mut |joined| {
+                    check_leader()?;
                     watch(Awaited::Others {
                         here: joined.len() + 1,
                         least: least.unwrap_or(size),
@@ -353,13 +356,8 @@ impl Hosts {
             let gate = Some(Gate { kept: self.kept.clone(), knocked: self.knocked, is_attended: true });
             return Ok((Star { spins: spins(&star.addresses, &own), gate, ..star }, None));
         }
-        let found = Patience::start(self.return_within);
         let (star, welcome, bytes) = Star::join(identity, door, patience, centre, last_act, |is_full| {
-            // It has listened a moment ago, so another will have the chair.
-            if is_full.is_none() && self.chair.is_some() && found.is_over() {
-                let cause = "it has gone before this process was in the run".into();
-                return Err(Error::Lost(Lost { rank: 0, cause, held: String::new(), status: Lost::GONE }));
-            }
+            check_leader()?;
             watch(if is_full == Some(true) { Awaited::Place } else { Awaited::Beginning })
         })?;
         self.kept.lock().takes(welcome.seat);

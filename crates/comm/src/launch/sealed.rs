@@ -136,11 +136,12 @@ impl ServerCertVerifier for AnyKey {
 /// Who calls, until both sides are sure of each other, or for some seconds.
 ///
 /// # Errors
-/// [`Error::Launch`] with what is wrong on the way, [`Error::Io`].
+/// [`Error::Launch`] if the peer has another token or does not use TLS; [`Error::Io`] for a timeout or a broken connection,
+/// which the caller may retry.
 pub(crate) fn seal(stream: TcpStream, side: Side, token: &str) -> Result<TcpStream> {
     let token = token.to_string();
     let tls = match side {
-        Side::Caller => Some(meet(&stream, side, &token).map_err(|what| Error::Launch(what.to_string()))?),
+        Side::Caller => Some(meet(&stream, side, &token).map_err(handshake_error)?),
         Side::Called => None,
     };
     let (inner, plain) = UnixStream::pair().map_err(Error::io("making a pair of sockets"))?;
@@ -158,6 +159,21 @@ pub(crate) fn seal(stream: TcpStream, side: Side, token: &str) -> Result<TcpStre
     let carrier = std::thread::Builder::new().name("dunlin-tls".into()).spawn(work);
     carriers.push(carrier.map_err(Error::io("starting a thread for a sealed connection"))?);
     Ok(TcpStream::from(OwnedFd::from(plain)))
+}
+
+/// Separates transient handshake failures from configuration errors.
+fn handshake_error(error: Box<dyn std::error::Error>) -> Error {
+    let source = match error.downcast::<std::io::Error>() {
+        Ok(source) => *source,
+        Err(error) => return Error::Launch(error.to_string()),
+    };
+    match source.kind() {
+        ErrorKind::InvalidData => Error::Launch(format!(
+            "its reply is not TLS ({source}); remove --insecure on that host, or check whether another program uses the port"
+        )),
+        ErrorKind::WouldBlock => Error::io("TLS handshake")(ErrorKind::TimedOut.into()),
+        _ => Error::io("TLS handshake")(source),
+    }
 }
 
 /// After all connections are closed: waits until what was written last has gone out, for a second at most.
@@ -186,8 +202,7 @@ fn meet(
     };
     let mut socket = stream;
     while tls.is_handshaking() {
-        tls.complete_io(&mut socket)
-            .map_err(|error| format!("it does not seal connections ({error}); --insecure on all or none"))?;
+        tls.complete_io(&mut socket)?;
     }
     let bound = tls.export_keying_material([0; 32], b"EXPORTER-dunlin-token", None)?;
     let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_bytes());
@@ -196,13 +211,18 @@ fn meet(
         Side::Caller => (Side::Caller, Side::Called),
         Side::Called => (Side::Called, Side::Caller),
     };
-    let wrong = "its token is not the one of this run";
     let mut said = [0; 32];
     if side == Side::Caller {
         say(&mut tls, stream, hmac::sign(&key, &proof(own)).as_ref())?;
     }
-    hear(&mut tls, stream, &mut said).map_err(|_| wrong)?;
-    hmac::verify(&key, &proof(other), &said).map_err(|_| wrong)?;
+    hear(&mut tls, stream, &mut said)?;
+    if hmac::verify(&key, &proof(other), &said).is_err() {
+        if side == Side::Called {
+            // An invalid proof reveals nothing, and lets the client distinguish a rejection from a broken connection.
+            say(&mut tls, stream, &[0; 32])?;
+        }
+        return Err("its token is not the one of this run".into());
+    }
     if side == Side::Called {
         say(&mut tls, stream, hmac::sign(&key, &proof(own)).as_ref())?;
     }

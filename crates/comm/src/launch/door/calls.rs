@@ -15,7 +15,8 @@ use std::time::Duration;
 /// How long rank 0 may take to say that it has heard a hello. Other programs that have its port say nothing, or something else.
 const HEARING: Duration = Duration::from_secs(20);
 
-/// Connects to `peer`, which is known as `name`, and says hello. Retries while nobody listens there.
+/// Connects to `peer`, which is known as `name`, and says hello. Retries if the connection is refused, or if the handshake
+/// times out or is reset.
 ///
 /// # Blocking
 /// Until it answers or `patience` is over; `watch` is called now and then and may end the wait.
@@ -36,19 +37,14 @@ pub(crate) fn call_on(
         let error = match TcpStream::connect_timeout(&peer, limit) {
             // A port that nobody listens at may be given to the very socket that asks for it.
             Ok(stream) if stream.local_addr().ok() != stream.peer_addr().ok() => {
-                if role == Role::Control && identity.is_open {
-                    probe(&stream).map_err(Error::io(format!("setting up the connection to {name}")))?;
+                match handshake(stream, role, identity, limit) {
+                    Ok(stream) => return Ok(stream),
+                    Err(Error::Launch(reason)) => {
+                        return Err(Error::Launch(format!("cannot connect to {name} at {peer}: {reason}")));
+                    }
+                    Err(error @ Error::Io { .. }) => error.to_string(),
+                    Err(error) => return Err(error),
                 }
-                let stream = match identity.is_sealed {
-                    true => sealed::seal(stream, Side::Caller, &identity.token).map_err(|error| {
-                        Error::Launch(format!("{name} at {peer} does not let this process in: {error}"))
-                    })?,
-                    false => stream,
-                };
-                let head = postcard::to_stdvec(&identity.hello(role))
-                    .map_err(|e| Error::Launch(format!("a hello: {e}")))?;
-                write_blocking(&stream, &note(Kind::Hello, identity.rank, 0, head), limit)?;
-                return Ok(stream);
             }
             Ok(_) => "nobody listens there".to_string(),
             Err(error) => error.to_string(),
@@ -59,6 +55,21 @@ pub(crate) fn call_on(
         }
         sleep(ROUND.min(patience.left()));
     }
+}
+
+/// Sets up TLS if required and sends the hello. An [`Error::Io`] is transient.
+fn handshake(stream: TcpStream, role: Role, identity: &Identity, timeout: Duration) -> Result<TcpStream> {
+    if role == Role::Control && identity.is_open {
+        probe(&stream).map_err(Error::io("enabling TCP keepalive"))?;
+    }
+    let stream = match identity.is_sealed {
+        true => sealed::seal(stream, Side::Caller, &identity.token)?,
+        false => stream,
+    };
+    let head =
+        postcard::to_stdvec(&identity.hello(role)).map_err(|e| Error::Launch(format!("a hello: {e}")))?;
+    write_blocking(&stream, &note(Kind::Hello, identity.rank, 0, head), timeout)?;
+    Ok(stream)
 }
 
 /// Has the system end a quiet connection half a minute after the other host has vanished: who waits for a place gets no signs of life.
@@ -78,6 +89,7 @@ fn probe(stream: &TcpStream) -> std::io::Result<()> {
 /// [`Error::Launch`] if rank 0 refuses, ends or does not answer; what `watch` says.
 pub(crate) fn hear_welcome(
     stream: &TcpStream,
+    identity: &Identity,
     patience: Patience,
     mut watch: impl FnMut(bool) -> Result<()>,
 ) -> Result<(Welcome, Buffer)> {
@@ -85,6 +97,8 @@ pub(crate) fn hear_welcome(
     stream.set_nonblocking(true).map_err(Error::io("making a connection non-blocking"))?;
     let mut greeting = Greeting::new(crate::wire::MAX_HEAD + crate::wire::MAX_BODY);
     let mut partial = None;
+    // An authenticated peer is the leader, however slow. Elastic workers, which have no fixed rank, wait for a paused leader too.
+    let expects_prompt_reply = !identity.is_sealed && identity.rank < identity.size;
     loop {
         let frame = greeting.advance(&mut &*stream).map_err(|error| match stream.peek(&mut [0]) {
             Ok(0) => {
@@ -97,7 +111,7 @@ pub(crate) fn hear_welcome(
             has_place = Some(head.first() != Some(&0));
             continue;
         }
-        if has_place.is_none() && clock.now().seconds() > HEARING.as_secs_f64() {
+        if expects_prompt_reply && has_place.is_none() && clock.now().seconds() > HEARING.as_secs_f64() {
             let text = "what listens there as rank 0 does not answer; has another program this port?";
             return Err(Error::Launch(text.into()));
         }
@@ -119,5 +133,69 @@ pub(crate) fn hear_welcome(
         }
         watch(has_place == Some(false))?;
         wait(&mut [PollFd::new(stream, PollFlags::IN)], patience.left().min(ROUND));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::launch::door::Door;
+    use std::thread::{JoinHandle, spawn};
+
+    fn identity(rank: usize, is_sealed: bool) -> Identity {
+        let (address, job, label) = Default::default();
+        Identity {
+            rank,
+            size: 2,
+            token: "a sufficiently long token".into(),
+            address,
+            job,
+            label,
+            is_sealed,
+            is_open: true,
+        }
+    }
+
+    /// Opens a listener and starts a TLS client that tries to connect for `seconds`.
+    fn connect(seconds: u64) -> (Door, JoinHandle<Result<TcpStream>>) {
+        let door = Door::open(([127, 0, 0, 1], 0).into()).unwrap();
+        let (peer, deadline) = (door.address().unwrap(), Patience::start(Duration::from_secs(seconds)));
+        (door, spawn(move || call_on("rank 0", peer, Role::Control, &identity(1, true), deadline, || Ok(()))))
+    }
+
+    fn serve(mut door: Door, client: JoinHandle<Result<TcpStream>>, server: &Identity) -> Result<TcpStream> {
+        while !client.is_finished() {
+            door.look(server, &[]);
+        }
+        client.join().unwrap()
+    }
+
+    #[test]
+    fn the_handshake_is_retried_after_a_reset_and_a_timeout() {
+        let (door, client) = connect(60);
+        let accept = || {
+            wait(&mut door.sources(), Duration::from_secs(30));
+            door.listener.accept().unwrap()
+        };
+        drop(accept());
+        let _unanswered = accept();
+        serve(door, client, &identity(0, true)).unwrap();
+    }
+
+    #[test]
+    fn a_timeout_is_reported_as_a_timeout() {
+        let (_door, client) = connect(1);
+        let error = client.join().unwrap().unwrap_err().to_string();
+        assert!(error.contains("TLS handshake: timed out") && !error.contains("insecure"), "{error}");
+    }
+
+    #[test]
+    fn configuration_errors_are_not_retried() {
+        let other_token = Identity { token: "a different long token".into(), ..identity(0, true) };
+        for (server, expected) in [(identity(0, false), "remove --insecure"), (other_token, "token")] {
+            let (door, client) = connect(60);
+            let error = serve(door, client, &server).unwrap_err().to_string();
+            assert!(error.contains("cannot connect") && error.contains(expected), "{error}");
+        }
     }
 }

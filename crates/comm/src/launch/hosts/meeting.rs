@@ -4,12 +4,14 @@ use super::reach::reachable;
 use crate::launch::door::{ANY, Door, Patience};
 use crate::launch::resolve;
 use crate::time::sleep;
-use crate::{Error, Result};
+use crate::{Error, Lost, Result};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 /// How many ports behind that of rank 0 are tried. Who has a firewall lets these through.
 const PORTS: u16 = 100;
+/// Interval between checks for a new leader during rendezvous.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Listens as rank `own`, or as rank 0 if that can be done here, or else as one that has no rank yet: which, and where the others reach
 /// it. `centre` is where all meet, and what it is called; `door` is of an earlier run as rank 0.
@@ -75,6 +77,26 @@ pub(super) fn find_rank_0(
             return Err(Error::Launch(format!("nobody has become rank 0 within {seconds} s")));
         }
         sleep(Duration::from_millis(200));
+    }
+}
+
+/// Returns a check that fails with [`Error::Lost`] once `resolver` names another leader than `leader`. It ends the rendezvous of
+/// a deposed leader and of the workers that wait for it.
+pub(super) fn watch_leader(
+    resolver: Option<impl Fn(&str) -> Option<String>>,
+    own: &str,
+    leader: SocketAddr,
+) -> impl FnMut() -> Result<()> {
+    let mut next_poll = Patience::start(LEADER_POLL_INTERVAL);
+    move || {
+        let Some(resolver) = resolver.as_ref().filter(|_| next_poll.is_over()) else { return Ok(()) };
+        let current = resolver(own).and_then(|address| resolve(&address).ok());
+        next_poll = Patience::start(LEADER_POLL_INTERVAL);
+        if current.is_none_or(|current| current == leader) {
+            return Ok(());
+        }
+        let cause = "another leader was elected during the rendezvous".into();
+        Err(Error::Lost(Lost { rank: 0, cause, held: String::new(), status: Lost::GONE }))
     }
 }
 
