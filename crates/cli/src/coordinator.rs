@@ -3,7 +3,10 @@
 //! etcd forgets the name some seconds after its holder is gone; then whoever asks next gets it. Its JSON interface is that of version 3.4 and
 //! later (<https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/>).
 
+mod registration;
+
 use crate::console::note;
+use crate::interrupt;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use dunlin::comm::Chair;
 use dunlin::comm::time::sleep;
@@ -31,6 +34,20 @@ struct Name {
     held: Mutex<Option<(String, String)>>,
     /// It has been said that etcd does not answer.
     is_told: AtomicBool,
+}
+
+/// The value of a key, and the lease that keeps it alive.
+struct Entry {
+    value: String,
+    lease: String,
+}
+
+impl Entry {
+    fn parse(range: &Value) -> Option<Entry> {
+        let entry = &range["kvs"][0];
+        let value = String::from_utf8(BASE64_STANDARD.decode(entry["value"].as_str()?).ok()?).ok()?;
+        Some(Entry { value, lease: entry["lease"].as_str().unwrap_or("0").into() })
+    }
 }
 
 /// What `--coordinator` says: `etcd://HOST:PORT,HOST:PORT/NAME`.
@@ -75,18 +92,32 @@ impl Coordinator {
 
     /// Asks etcd for rank 0, and is it if nobody else is. The name is free again when this goes.
     pub(crate) fn chair(&self) -> Chair {
+        let name = self.key("dunlin");
+        let watched = Arc::downgrade(&name);
+        std::thread::spawn(move || keep(&watched));
+        Arc::new(move |own: &str| {
+            let holder = name.holder(own)?;
+            if holder != own {
+                // This process is about to join the leader, so a pending request to step down is obsolete.
+                *name.held() = None;
+                JOINING.store(false, Ordering::Relaxed);
+                JOINING.fetch_or(interrupt::leaves(), Ordering::Relaxed);
+            }
+            Some(holder)
+        })
+    }
+
+    /// Returns a client for this run's key under `prefix`.
+    fn key(&self, prefix: &str) -> Arc<Name> {
         let agent = ureq::Agent::config_builder().timeout_global(Some(PATIENCE)).proxy(None).build();
-        let name = Arc::new(Name {
+        Arc::new(Name {
             nodes: self.nodes.clone(),
             answering: AtomicUsize::new(0),
-            key: BASE64_STANDARD.encode(format!("dunlin/{}", self.name)),
+            key: BASE64_STANDARD.encode(format!("{prefix}/{}", self.name)),
             agent: agent.into(),
             held: Mutex::new(None),
             is_told: AtomicBool::new(false),
-        });
-        let watched = Arc::downgrade(&name);
-        std::thread::spawn(move || keep(&watched));
-        Arc::new(move |own: &str| name.holder(own))
+        })
     }
 }
 
@@ -106,10 +137,13 @@ fn keep(name: &Weak<Name>) {
         let Some((lease, own)) = held else { continue };
         match name.ask("lease/keepalive", &json!({"ID": lease})) {
             Ok(answer) if answer["result"]["TTL"].is_string() => name.is_told.store(false, Ordering::Relaxed),
-            // It was away for too long. Who is rank 0 by now has the run: it is joined.
+            // The lease has expired. Reacquire it, or discard it and step down once.
             Ok(_) => {
                 if name.holder(&own).is_some_and(|holder| holder != own) {
-                    JOINING.store(true, Ordering::Relaxed);
+                    let mut held = name.held();
+                    if held.take_if(|(current, _)| *current == lease).is_some() {
+                        JOINING.store(true, Ordering::Relaxed);
+                    }
                 }
             }
             Err(error) => name.tell(&error, "the run goes on, but not without rank 0"),
@@ -144,16 +178,29 @@ impl Name {
     }
 
     fn claim(&self, own: &str) -> std::result::Result<String, String> {
-        let there = |answer: &Value| {
-            let value = answer["kvs"][0]["value"].as_str()?;
-            String::from_utf8(BASE64_STANDARD.decode(value).ok()?).ok()
-        };
         let is_held = self.held().as_ref().is_some_and(|(_, held)| held == own);
-        let still = match there(&self.ask("kv/range", &json!({"key": self.key}))?) {
-            Some(holder) if holder != own || is_held => return Ok(holder),
+        let previous = match self.get()? {
+            Some(entry) if entry.value != own || is_held => return Ok(entry.value),
             // Of a process that had this address before: the name would end with its lease, and a second could take it.
-            Some(_) => {
-                json!({"key": self.key, "target": "VALUE", "result": "EQUAL", "value": BASE64_STANDARD.encode(own)})
+            Some(_) => Some(own),
+            None => None,
+        };
+        let Entry { value, lease } = self.compare_and_swap(previous, own)?;
+        if value == own {
+            *self.held() = Some((lease, own.into()));
+        }
+        Ok(value)
+    }
+
+    fn get(&self) -> std::result::Result<Option<Entry>, String> {
+        Ok(Entry::parse(&self.ask("kv/range", &json!({"key": self.key}))?))
+    }
+
+    /// Stores `value` under a new lease if the key still has the `previous` value. Returns the resulting entry either way.
+    fn compare_and_swap(&self, previous: Option<&str>, value: &str) -> std::result::Result<Entry, String> {
+        let unchanged = match previous.map(|previous| BASE64_STANDARD.encode(previous)) {
+            Some(previous) => {
+                json!({"key": self.key, "target": "VALUE", "result": "EQUAL", "value": previous})
             }
             None => json!({"key": self.key, "target": "CREATE", "result": "EQUAL", "create_revision": 0}),
         };
@@ -162,17 +209,16 @@ impl Name {
         let answer = self.ask(
             "kv/txn",
             &json!({
-                "compare": [still],
-                "success": [{"request_put": {"key": self.key, "value": BASE64_STANDARD.encode(own), "lease": lease}}],
+                "compare": [unchanged],
+                "success": [{"request_put": {"key": self.key, "value": BASE64_STANDARD.encode(value), "lease": lease}}],
                 "failure": [{"request_range": {"key": self.key}}],
             }),
         )?;
         if answer["succeeded"] == true {
-            *self.held() = Some((lease, own.into()));
-            return Ok(own.into());
+            return Ok(Entry { value: value.into(), lease });
         }
         let _ = self.ask("lease/revoke", &json!({"ID": lease})); // or it ends by itself
-        there(&answer["responses"][0]["response_range"])
+        Entry::parse(&answer["responses"][0]["response_range"])
             .ok_or_else(|| "it does not say who holds the name".into())
     }
 

@@ -1,5 +1,11 @@
 //! The job that every rank of a training run runs.
 
+mod admission;
+mod inputs;
+mod signature;
+
+pub(crate) use signature::Signature;
+
 use crate::console::{Console, note, out};
 use crate::folder::RunFolder;
 use crate::interrupt;
@@ -7,7 +13,8 @@ use crate::losses::Losses;
 use crate::places::{check_file, no_folder};
 use crate::source::read_source;
 use crate::usher::Usher;
-use dunlin::bring::bring;
+use admission::Admission;
+use dunlin::bring::{Brought, bring};
 use dunlin::comm::Job;
 use dunlin::comm::{self, Cluster, Comm};
 use dunlin::event::{Event, Outcome};
@@ -41,6 +48,8 @@ pub(crate) struct TrainJob {
     source: Option<Arc<Source>>,
     /// The same run was begun before and has lost a rank: how the data were understood is known.
     is_again: bool,
+    /// How workers on other hosts are validated. Processes on one host share their flags and files.
+    admission: Option<Admission>,
     /// Who lets newcomers in, if that is planned. Ranks other than 0 have none.
     #[serde(skip)]
     usher: Option<Arc<Mutex<Usher>>>,
@@ -79,6 +88,7 @@ impl TrainJob {
             events,
             source: source.map(Arc::new),
             is_again: false,
+            admission: Admission::new(&run, &cluster),
             usher,
         };
         loop {
@@ -94,6 +104,9 @@ impl TrainJob {
                 }
                 Err(error) => error,
             };
+            if let Some(rejection) = admission::take_rejection() {
+                return Err(rejection);
+            }
             if interrupt::leaves() {
                 job.tell(Usher::hand_over);
                 return Ok(None);
@@ -103,6 +116,7 @@ impl TrainJob {
             if let Some(way) = way_on {
                 job.tell(|usher| usher.pause(&error));
                 (run, cluster) = way;
+                job.admission.iter_mut().for_each(|admission| admission.restart(&run));
                 job = TrainJob { run: text(&run)?, source: None, is_again: true, ..job };
                 continue;
             }
@@ -150,23 +164,28 @@ impl TrainJob {
         let is_there = left.as_ref().is_some_and(|left| left.has_lanes(run, comm.rank()));
         let tells = comm.rank() == 0 && !self.quiet && !self.is_again;
         comm.describe("nothing yet: it was reading the data");
-        // Processes of one host see the same files.
-        let brought = match run.cluster == "processes" {
-            true => None,
-            false => bring(comm, run, !is_there, |what| {
-                if tells {
-                    note(&format!("dunlin: {what}"));
-                }
-            })?,
+        let load = |staged: Option<Brought>, rank: usize| match left.clone().filter(|_| is_there) {
+            Some(left) => Ok(left),
+            None => Self::read(staged.as_ref().map_or(run, |staged| &staged.run), left, (rank == 0, tells)),
         };
-        if let Some(left) = left.clone().filter(|_| is_there) {
-            return Ok(left);
-        }
+        let Some(admission) = &self.admission else { return load(None, comm.rank()) };
+        admission.check_configuration(comm, run)?;
+        let staged = bring(comm, run, !is_there, |what| {
+            if tells {
+                note(&format!("dunlin: {what}"));
+            }
+        });
+        let staged = staged.map_err(|error| admission.reject(comm, error))?;
+        let loaded = load(staged, comm.rank());
+        admission.check_data(comm, run, loaded)
+    }
+
+    /// Reads the data, and carries over the state `left` by the previous attempt.
+    fn read(run: &Run, left: Option<Arc<Source>>, verbosity: (bool, bool)) -> Result<Arc<Source>> {
         if let Some(left) = &left {
             left.forget_lanes();
         }
-        let read =
-            read_source(brought.as_ref().map_or(run, |brought| &brought.run), (comm.rank() == 0, tells))?;
+        let read = read_source(run, verbosity)?;
         Ok(Arc::new(match left {
             Some(left) => read.go_on_from(&left),
             None => read,
@@ -185,7 +204,11 @@ impl TrainJob {
         comm.waits.warn = Some(Box::new(|text| note(&format!("dunlin: warning: {text}"))));
         let keeps = self.source(&run, comm)?;
         let source = &*keeps;
-        model.check_copies(&run, source.shape(), source.names())?;
+        let fits = model.check_copies(&run, source.shape(), source.names());
+        match &self.admission {
+            Some(admission) => admission.finish(comm, fits)?,
+            None => fits?,
+        }
         if run.memory.is_some() {
             let estimate = model.check_budget(
                 &run,

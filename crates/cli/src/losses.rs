@@ -36,6 +36,11 @@ impl Losses {
         cluster: &Cluster,
     ) -> Option<(Run, Cluster)> {
         let again = || Run { resume: run.keeps().is_some(), ..run.clone() };
+        if let Error::Lost(Lost { rank, cause, status: Lost::JOINING, .. }) = error {
+            // A worker was rejected before training started, so repeat the same attempt without it.
+            note(&format!("dunlin: warning: {cause}; continuing without that worker"));
+            return Some((run.clone(), cluster.without(*rank)?));
+        }
         if error.status() == Lost::JOINING {
             note(
                 "dunlin: workers come or go; going on with those that are there, from a checkpoint of this moment",

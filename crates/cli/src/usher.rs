@@ -17,7 +17,6 @@ use roll::Label;
 use serde_json::{Value, json};
 use std::env::var;
 use std::fs::File;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
 use std::path::PathBuf;
 
@@ -46,9 +45,7 @@ impl Usher {
         let host = var("DUNLIN_HOST").unwrap_or_else(|_| host_name());
         let machine =
             Machine { host: host.clone(), zone: var("DUNLIN_ZONE").ok(), stays: var("DUNLIN_STAYS").is_ok() };
-        let task = (&run.model, &run.train, &run.settings, &run.stop, &run.out, run.lanes, run.seed);
-        let task = BuildHasherDefault::<DefaultHasher>::new().hash_one(json!(task).to_string());
-        hosts.label = json!(Label { machine, task: hosts.chair.is_some().then_some(task) }).to_string();
+        hosts.label = json!(Label { machine }).to_string();
         hosts.knocked = hosts.knocked.and(Some(|| ()));
         if hosts.chair.is_some() {
             interrupt::may_hand_over();

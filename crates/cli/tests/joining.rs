@@ -1,5 +1,8 @@
 //! Ranks that are on no list: those that a launcher starts, and hosts that come by themselves.
 
+mod admission;
+mod failover;
+
 use crate::common::{Folder, Ran, Running, addresses};
 use rustix::process::{Signal, test_kill_process};
 use std::process::{Child, Command, Stdio};

@@ -77,11 +77,7 @@ fn another_machine_leads_after_a_notice_and_after_a_kill() {
         let at = first.until("a lead", |first| std::iter::once(first).chain(&*others).position(leads));
         machines.remove(at)
     };
-    let mut noticed = leader();
-    let odd = folder.begin(&line.replace("-n 1", "-n 1 --name odd").replace("epochs 60", "epochs 9"));
-    noticed.until_said("odd was started with other flags");
-    odd.signal(Signal::TERM);
-    odd.end().exits(0);
+    let noticed = leader();
     noticed.signal(Signal::TERM);
     noticed.end().exits(0);
     leader().signal_group(Signal::KILL);

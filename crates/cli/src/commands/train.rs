@@ -6,9 +6,10 @@ use crate::cluster::{Details, Place};
 use crate::console::{note, out, table};
 use crate::flags::TrainFlags;
 use crate::interrupt;
-use crate::job::TrainJob;
+use crate::job::{Signature, TrainJob};
 use crate::places;
 use crate::source::read_source;
+use dunlin::comm::Cluster;
 use dunlin::comm::launch::environment::Started;
 use dunlin::event::Outcome;
 use dunlin::isa::{self, Isa};
@@ -171,6 +172,16 @@ impl Checked {
             note(&format!("dunlin: {by} says that this is rank 0 of {ranks}; all meet at {address}"));
         }
         let cluster = self.place.cluster(run.workers + run.servers, &self.details)?;
+        let _registration = match (&self.details.coordinator, &cluster) {
+            (Some(coordinator), Cluster::Hosts(hosts)) if hosts.chair.is_some() => {
+                let own = Signature::with_data(run);
+                Some(
+                    coordinator
+                        .register(&own.encode(), hosts.patience, |active| own.check_encoded(active))?,
+                )
+            }
+            _ => None,
+        };
         Ok(TrainJob::run(run, cluster, source, [quiet, self.events, self.details.is_elastic])?
             .unwrap_or_default())
     }

@@ -10,8 +10,6 @@ use std::collections::BTreeMap;
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Label {
     pub(super) machine: Machine,
-    /// A digest of what it would train if it came to lead.
-    pub(super) task: Option<u64>,
 }
 
 impl Label {
@@ -50,13 +48,9 @@ impl Roll {
         for seat @ Seat { number, waits, .. } in seats {
             let entry = self.there.entry(*number).or_insert_with(|| {
                 self.last += 1;
-                let Label { machine, task } = Label::of(seat);
+                let Label { machine } = Label::of(seat);
                 let Machine { host, zone, stays } = machine.clone();
                 events.push(Event::Came { worker: self.last, host, zone, stays });
-                if task.is_some() && task != Label::of(&seats[0]).task {
-                    let text = format!("warning: {} was started with other flags for `train`; if it comes to lead, those count", machine.host);
-                    events.push(Event::Remark { text });
-                }
                 Entry { worker: self.last, machine, waits: *waits }
             });
             entry.waits = *waits;

@@ -1,0 +1,82 @@
+//! Comparison of a worker's input files with the leader's. A run trains on the leader's files only.
+
+use dunlin::data::{ReadOptions, files_of};
+use dunlin::run::Run;
+use dunlin::saved::checksum_of_file;
+use dunlin::{Error, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+/// The leader's input files with their checksums.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Inputs(BTreeMap<String, String>);
+
+impl Inputs {
+    /// Checksums the files of `run`, calling `progress` before each.
+    pub(super) fn scan(run: &Run, mut progress: impl FnMut()) -> Result<Inputs> {
+        let entry = |file: PathBuf| {
+            progress();
+            Ok((file.to_string_lossy().into_owned(), checksum_of_input(&file)?))
+        };
+        dunlin::bring::files(run)?.into_iter().map(entry).collect::<Result<_>>().map(Inputs)
+    }
+
+    /// Fails if the leader's or the worker's flags select local data that training would skip.
+    pub(super) fn check_nothing_skipped(&self, runs: [&Run; 2]) -> Result<()> {
+        let sources = runs.into_iter().flat_map(|run| std::iter::once(&run.train).chain(&run.test));
+        let local: BTreeSet<PathBuf> = sources.flat_map(|source| local_files(source)).collect();
+        let known: BTreeSet<&String> = self.0.values().collect();
+        // A worker that lacks any file reads staged copies of all of them instead of its own.
+        let reads_own_copy = self.0.keys().all(|name| Path::new(name).exists());
+        for file in local {
+            let is_read = reads_own_copy && self.0.contains_key(&*file.to_string_lossy());
+            if !is_read && !known.contains(&checksum_of_input(&file)?) {
+                return Err(Error::Data(format!(
+                    "{} holds data that rank 0 does not have, which training would skip; a dataset cannot be split across hosts, \
+                     so put all of its files on rank 0 and keep the same copy or none on the other hosts",
+                    file.display()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a local test file differs from the leader's. The fingerprint of the parsed data covers only training files.
+    pub(super) fn check_test_files(&self, run: &Run) -> Result<()> {
+        for file in run.test.iter().flat_map(|source| local_files(source)) {
+            if self.0.get(&*file.to_string_lossy()) != Some(&checksum_of_input(&file)?) {
+                return Err(mismatch("test", &file.to_string_lossy()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the error for a worker whose `kind` of data in `source` differs from the leader's.
+pub(super) fn mismatch(kind: &str, source: &str) -> Error {
+    Error::Data(format!(
+        "the {kind} data in {source} differs from that of rank 0; use the same copy on every host, or keep it only on rank 0"
+    ))
+}
+
+/// Returns the checksum of a regular file, and an empty string for anything else: a pipe can be read only once.
+pub(super) fn checksum_of_input(path: &Path) -> Result<String> {
+    if path.is_file() { checksum_of_file(path) } else { Ok(String::new()) }
+}
+
+/// Lists what `source` selects on this host, which may be nothing.
+fn local_files(source: &str) -> Vec<PathBuf> {
+    let expand = |name: &str| match Path::new(name).is_file() {
+        true => vec![name.into()],
+        false => files_of(name, &ReadOptions::default()).unwrap_or_else(|_| subdirectories(name)),
+    };
+    source.lines().flat_map(expand).collect()
+}
+
+/// Lists the subdirectories of `directory`, except hidden ones and those like `_temporary`.
+fn subdirectories(directory: &str) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let visible = entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with(['.', '_']));
+    visible.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
+}
