@@ -1,5 +1,7 @@
 //! Other machines: here folders of this one, into which a script logs in.
 
+mod logins;
+
 use crate::common::{Folder, Running, addresses};
 use dunlin::comm::time::sleep;
 use rustix::process::{Pid, Signal, kill_process};

@@ -4,8 +4,9 @@ mod notice;
 mod probe;
 
 use crate::commands::run::attend::Papers;
-use crate::commands::run::machine::{Machine, Member, Package};
-use crate::commands::run::{SSH, members};
+use crate::commands::run::host_file;
+use crate::commands::run::machine::{Machine, Member, Package, RemoteOptions};
+use crate::commands::run::ssh::script_output;
 use crate::console::{note, out, plural};
 use crate::notice::Source;
 use dunlin::comm::time::{Clock, sleep, unix_seconds};
@@ -16,7 +17,7 @@ use probe::{Found, Way};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::io::{BufRead, BufReader, Write as _};
+use std::io::{BufRead, Write as _};
 use std::process::{Child, ChildStdout};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
@@ -47,9 +48,8 @@ pub(crate) struct Doctor {
     /// It is played on this machine; nobody is asked
     #[arg(long, value_name = "WHO", conflicts_with = "hosts")]
     notice: Option<Source>,
-    /// The command that logs in to a machine
-    #[arg(long, value_name = "COMMAND", default_value = SSH)]
-    ssh: String,
+    #[command(flatten)]
+    remote: RemoteOptions,
     /// What looks around there: as this rank
     #[arg(long, hide = true)]
     probe: Option<usize>,
@@ -64,10 +64,10 @@ impl Doctor {
             (Some(rank), _) => return probe::look_around(rank),
             (None, hosts) => hosts.as_deref().unwrap_or_default(),
         };
-        let members = members(hosts)?;
-        let machines = Machine::all(&self.ssh, &members);
+        let members = host_file::read(hosts, &self.remote)?;
+        let machines = Machine::all(&self.remote, &members);
         note(&format!("dunlin: looking at {}", plural(machines.len(), "machine")));
-        let sight = visit(&members, &machines)?;
+        let sight = visit(&members, &machines, &self.remote)?;
         let (text, problems) = sight.report(&members);
         out(&text.trim_end())?;
         match problems {
@@ -102,10 +102,11 @@ impl Probe {
     fn new(rank: usize, login: &str, mut child: Child) -> Probe {
         let (sender, lines) = channel();
         let read = move |stdout: ChildStdout| {
-            BufReader::new(stdout)
+            script_output(stdout)
+                .ok()?
                 .lines()
                 .map_while(std::result::Result::ok)
-                .try_for_each(|line| sender.send(line))
+                .try_for_each(|line| sender.send(line).ok())
         };
         if let Some(stdout) = child.stdout.take() {
             std::thread::spawn(move || read(stdout));
@@ -121,9 +122,9 @@ impl Probe {
 }
 
 /// Has all machines look at themselves, and then at each other.
-fn visit(members: &[Member], machines: &[Machine]) -> Result<Sight> {
+fn visit(members: &[Member], machines: &[Machine], options: &RemoteOptions) -> Result<Sight> {
     let program = std::env::current_exe().map_err(Error::io("asking which program this is"))?;
-    let papers = Papers::write(members)?;
+    let papers = Papers::write(members, options)?;
     let package = Package {
         hash: checksum_of_file(&program)?,
         program,

@@ -5,30 +5,32 @@
 //! 3. The run folder comes back, and nothing else stays there but the program, for the next run.
 
 pub(super) mod attend;
+mod download;
+pub(super) mod host_file;
 mod local;
 pub(super) mod machine;
+pub(super) mod ssh;
 
 use crate::commands::train::Train;
 use crate::console::{note, plural};
 use crate::flags::TrainFlags;
-use crate::{cluster, in_one_line};
+use crate::in_one_line;
 use attend::{End, LOST, Papers};
 use clap::Parser;
 use dunlin::checkpoint;
 use dunlin::data::below;
+use dunlin::run::Run;
 use dunlin::saved::checksum_of_file;
 use dunlin::train::INTERRUPTED;
 use dunlin::words::in_words;
 use dunlin::{Error, Result};
 pub(super) use local::{exit_code, find_port, tell_child};
-use machine::{Machine, Member, Package, quoted};
+use machine::{Machine, Member, Package, RemoteOptions};
+use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Logs in without questions, and notices within 15 seconds that a machine is gone.
-pub(super) const SSH: &str =
-    "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=5 -o ServerAliveCountMax=3";
 /// Losses of rank 0 in a row without a new checkpoint after which a run ends.
 const MOST: usize = 3;
 
@@ -37,9 +39,8 @@ const MOST: usize = 3;
   dunlin run --hosts hosts.txt -- train mf --train ratings.csv --out run
   dunlin run -n 4 -- python train.py
 
-hosts.txt has a machine a line, as ssh knows it: NAME, USER@NAME or either with :PORT, the port for the training [default: 7000].
-The machines must reach each other at these names and ports. What travels between them is encrypted.
-A machine that stands there several times gets as many workers.")]
+hosts.txt has one worker per line: [USER@]HOST[:PORT], where HOST may be an SSH alias and PORT is for training traffic [default: 7000].
+If the hosts reach each other at different addresses, write [USER@]HOST ADDRESS[:PORT]. Traffic between hosts is encrypted.")]
 pub(crate) struct RunOn {
     /// The machines to train on, one a line; the first prints the progress and writes the run folder
     #[arg(long, value_name = "FILE")]
@@ -57,9 +58,8 @@ pub(crate) struct RunOn {
     /// What `-n` starts: the process that started it
     #[arg(long, hide = true)]
     beneath: Option<i32>,
-    /// The command that logs in to a machine
-    #[arg(long, value_name = "COMMAND", default_value = SSH)]
-    ssh: String,
+    #[command(flatten)]
+    remote: RemoteOptions,
     /// What to run: on hosts train and its flags, with -n any command
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -98,8 +98,9 @@ impl RunOn {
     fn on_hosts(&self, hosts: &str) -> Result<i32> {
         let words = self.command.iter().skip(usize::from(self.command[0] == "dunlin"));
         let mut words: Vec<String> = words.cloned().collect();
+        let mut members = host_file::read(hosts, &self.remote)?;
+        add_run_file_output(&mut words)?;
         let flags = flags_of(&words)?;
-        let mut members = members(hosts)?;
         let out = flags.out.as_deref();
         if let Some(out) = out.filter(|out| !flags.resume && holds_run(out)) {
             let text = "there is a run in this folder; go on with it by --resume, or name another by --out";
@@ -116,7 +117,7 @@ impl RunOn {
             last = saved;
             let left = match (&last, flags.elastic.as_deref()) {
                 (Some(_), None | Some("auto")) if losses <= MOST && !INTERRUPTED.load(Ordering::Relaxed) => {
-                    answering(&Machine::all(&self.ssh, &members))
+                    answering(&Machine::all(&self.remote, &members))
                 }
                 _ => Vec::new(),
             };
@@ -138,27 +139,18 @@ impl RunOn {
     fn train(&self, words: &[String], members: &[Member]) -> Result<End> {
         let flags = flags_of(words)?;
         let (out, is_resumed) = (flags.out.clone(), flags.resume);
-        // What decides something on hosts alone is checked there. The list of an earlier run is not here.
-        let cluster = Some("threads".into());
-        let here = TrainFlags {
-            cluster,
-            insecure: false,
-            lost_after: None,
-            elastic: None,
-            min_workers: None,
-            ..flags
-        };
-        let run = here.check()?.run;
+        let run = check_locally(flags)?;
         let data = dunlin::bring::files(&run)?;
         let mut files = data.clone();
         files.extend(words.get(1).filter(|word| word.ends_with(".toml")).map(PathBuf::from));
         files.extend(out.iter().filter(|out| is_resumed && out.exists()).cloned());
         files.sort();
         files.dedup();
+        check_remote_paths(&run, &files)?;
         let arguments =
-            words.iter().map(|word| quoted(&there(word, &files, out.as_deref()))).collect::<Vec<_>>();
+            words.iter().map(|word| ssh::quote(&there(word, &files, out.as_deref()))).collect::<Vec<_>>();
         let program = std::env::current_exe().map_err(Error::io("asking which program this is"))?;
-        let papers = Papers::write(members)?;
+        let papers = Papers::write(members, &self.remote)?;
         let package = Arc::new(Package {
             hash: checksum_of_file(&program)?,
             program,
@@ -168,7 +160,7 @@ impl RunOn {
             arguments: arguments.join(" "),
             run: papers.run.clone(),
         });
-        let machines = Machine::all(&self.ssh, members);
+        let machines = Machine::all(&self.remote, members);
         note(&format!("dunlin: bringing {} to {}", package.words(), plural(machines.len(), "machine")));
         let there = out.as_deref().map(|out| below(out).display().to_string()).unwrap_or_default();
         attend::train(&machines, &package, (out.as_deref(), &there))
@@ -189,6 +181,52 @@ fn flags_of(words: &[String]) -> Result<TrainFlags> {
     Ok(flags)
 }
 
+/// Validates `flags` on the launcher. The options that only apply to a cluster of hosts are validated on the hosts.
+fn check_locally(flags: TrainFlags) -> Result<Run> {
+    let cluster = Some("threads".into());
+    let local =
+        TrainFlags { cluster, insecure: false, lost_after: None, elastic: None, min_workers: None, ..flags };
+    Ok(local.check()?.run)
+}
+
+/// Appends `--out` and `--resume` to `words` if only the run file sets them. The launcher needs both to transfer the run directory.
+fn add_run_file_output(words: &mut Vec<String>) -> Result<()> {
+    if !words.iter().any(|word| word.ends_with(".toml")) {
+        return Ok(());
+    }
+    let (flags, run) = (flags_of(words)?, check_locally(flags_of(words)?)?);
+    if let (None, Some(out)) = (flags.out, run.out) {
+        words.push(format!("--out={}", out.display()));
+    }
+    if run.resume && !flags.resume {
+        words.push("--resume".into());
+    }
+    Ok(())
+}
+
+/// Rejects input `files` that would overwrite each other on the hosts, and output that would never be downloaded.
+fn check_remote_paths(run: &Run, files: &[PathBuf]) -> Result<()> {
+    let mut uploads = BTreeMap::new();
+    for file in files {
+        let other = uploads.insert(Path::new(".").join(below(file)), file);
+        if let Some(other) = other.filter(|other| other.canonicalize().ok() != file.canonicalize().ok()) {
+            return Err(Error::Usage(format!(
+                "{} and {} would have the same path on the hosts; use absolute paths for both",
+                other.display(),
+                file.display()
+            )));
+        }
+    }
+    let is_downloaded = |path: &Path| run.out.as_ref().is_some_and(|out| path.starts_with(out));
+    match &run.log_order {
+        Some(log) if log.is_relative() && !is_downloaded(log) => Err(Error::Usage(format!(
+            "--log-order {}: only the run directory is downloaded from the hosts; choose a path inside --out",
+            log.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// The logins of those of `machines` that answer.
 fn answering(machines: &[Machine]) -> Vec<String> {
     let answers = Machine::on_all(machines, |machine| Ok(machine.answers()));
@@ -199,29 +237,6 @@ fn answering(machines: &[Machine]) -> Vec<String> {
 /// True if `out` has files of a run.
 pub(crate) fn holds_run(out: &Path) -> bool {
     ["events.jsonl", "run.json", "model.json", "checkpoints"].iter().any(|name| out.join(name).exists())
-}
-
-/// The machines of the file `name`, one for each rank.
-pub(super) fn members(name: &str) -> Result<Vec<Member>> {
-    let text = cluster::host_lines(name)?;
-    let mut members: Vec<Member> = Vec::new();
-    for line in text.lines() {
-        let entry = line.split('#').next().unwrap_or_default().trim();
-        if entry.is_empty() {
-            continue;
-        }
-        let (login, port) = match entry.rsplit_once(':').map(|(login, port)| (login, port.parse::<u16>())) {
-            Some((login, Ok(port))) => (login, port),
-            _ => (entry, 7000 + members.iter().filter(|other| other.login == entry).count() as u16),
-        };
-        let host = login.rsplit_once('@').map_or(login, |(_, host)| host);
-        members.push(Member { login: login.into(), address: format!("{host}:{port}") });
-    }
-    // What is wrong with the addresses is said as for --cluster hosts:FILE.
-    let addresses: Vec<&str> = members.iter().map(|member| &*member.address).collect();
-    dunlin::comm::Hosts::parse(name, &addresses.join("\n"))
-        .map_err(|error| Error::Usage(error.to_string()))?;
-    Ok(members)
 }
 
 /// An argument as it is there: with other places for files from outside this folder, patterns of such and the run folder.

@@ -1,15 +1,17 @@
 //! A run on other machines from its start to its end: ranks are started, watched, and started again.
 
-use super::machine::{Machine, Member, PLACE, Package};
+use super::download;
+use super::machine::{Machine, Member, Package, RemoteOptions};
+use super::ssh::script_output;
 use crate::console::note;
 use crate::interrupt;
 use dunlin::comm::launch::processes::random_token;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::train::INTERRUPTED;
 use dunlin::{Error, Result};
-use std::io::Write;
+use std::io::{BufRead, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ExitStatus};
+use std::process::{Child, ChildStdout, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
@@ -40,11 +42,11 @@ pub(crate) struct Papers {
 }
 
 impl Papers {
-    pub(crate) fn write(members: &[Member]) -> Result<Papers> {
+    pub(crate) fn write(members: &[Member], options: &RemoteOptions) -> Result<Papers> {
         let token = random_token()?;
         let name = &token[..12];
         let folder = std::env::temp_dir().join(format!("dunlin-run-{name}"));
-        let papers = Papers { folder, run: format!("{PLACE}/run-{name}") };
+        let papers = Papers { folder, run: format!("{}/run-{name}", options.remote_dir) };
         let write = |name: &str, text: &str| {
             use std::os::unix::fs::OpenOptionsExt;
             let path = papers.folder.join(name);
@@ -80,23 +82,24 @@ pub(crate) fn train(
         clean(machines);
         return Err(Error::Interrupted("interrupted while files were copied; nothing was begun".into()));
     }
-    let status = equipped.and_then(|()| {
-        attend(machines, package, out.map(|out| Copies::new(&machines[0], &package.run, there, out)))
-    });
-    let status = match status {
-        Ok(status) => status,
-        Err(error) => {
-            clean(machines);
-            return Err(error);
-        }
-    };
-    let code = status.code().filter(|code| (0..128).contains(code));
+    equipped.inspect_err(|_| clean(machines))?;
+    let status =
+        attend(machines, package, out.map(|out| Copies::new(&machines[0], &package.run, there, out)));
     let login = &machines[0].login;
     let place = format!("{}/{there}", package.run);
-    let is_back = out.map_or(Ok(false), |out| machines[0].fetch(&place, out));
-    // Who cannot be asked, or sent half of it, has the only whole copy.
-    clean(&machines[usize::from(is_back.is_err())..]);
-    let kept = |error: &Error| format!("{error}; the run folder is still at {login}:{place}");
+    let succeeded = status.as_ref().is_ok_and(ExitStatus::success);
+    let is_back = out.map_or(Ok(false), |out| match download::verified(&machines[0], &place, out)? {
+        false if succeeded => {
+            Err(Error::Usage("training finished, but the run directory was not found".into()))
+        }
+        exists => Ok(exists),
+    });
+    // After a failed download nothing is deleted on any host: they may share a home directory.
+    if is_back.is_ok() {
+        clean(machines);
+    }
+    let code = status?.code().filter(|code| (0..128).contains(code));
+    let kept = |error: &Error| format!("{error}; the remote files were kept at {login}:{place}");
     match (code, is_back) {
         (Some(code), Ok(_)) => Ok(End::Code(code)),
         (Some(_), Err(error)) => Err(Error::Usage(kept(&error))),
@@ -135,7 +138,8 @@ impl Copies {
         self.due = [now + wait, wait];
         let (machine, there, out) = (self.machine.clone(), self.there.clone(), self.out.clone());
         // What does not come whole is not used, and comes with the next.
-        self.thread = Some(std::thread::spawn(move || drop(machine.fetch_newer(&there, &out))));
+        self.thread =
+            Some(std::thread::spawn(move || drop(download::latest_checkpoint(&machine, &there, &out))));
     }
 }
 
@@ -216,6 +220,7 @@ impl Rank<'_> {
 /// here, and ranks that are lost are started again.
 fn attend(machines: &[Machine], package: &Arc<Package>, mut copies: Option<Copies>) -> Result<ExitStatus> {
     let mut first = machines[0].start(0, package)?;
+    let forwarder = first.stdout.take().map(|stdout| std::thread::spawn(move || forward_output(stdout)));
     let mut ranks = Vec::new();
     for machine in machines {
         for number in machine.ranks.iter().copied().filter(|rank| *rank > 0) {
@@ -250,7 +255,17 @@ fn attend(machines: &[Machine], package: &Arc<Package>, mut copies: Option<Copie
         let _ = child.kill(); // it has ended if this fails
         let _ = child.wait();
     }
+    // A background process of the login may hold the pipe open, so this wait is bounded.
+    let deadline = clock.now().seconds() + LAST_WORDS;
+    while forwarder.as_ref().is_some_and(|thread| !thread.is_finished()) && clock.now().seconds() < deadline {
+        sleep(Duration::from_millis(5));
+    }
     Ok(status)
+}
+
+/// Copies the output of rank 0 to standard output. Login messages are skipped, because they would corrupt `--json` and `--events`.
+fn forward_output(stdout: ChildStdout) -> std::io::Result<()> {
+    script_output(stdout)?.lines().try_for_each(|line| writeln!(std::io::stdout(), "{}", line?))
 }
 
 fn ended(child: &mut Child) -> Result<Option<ExitStatus>> {

@@ -37,18 +37,33 @@ pub(super) fn run(ranks: usize, least: usize, replaces: bool, command: &[String]
     for (signal, heard) in [(SIGTERM, &asked), (SIGHUP, &asked), (SIGINT, &told)] {
         flag::register(signal, heard.clone()).map_err(Error::io("listening for signals"))?;
     }
-    let port = find_port()?;
+    // `torch.distributed` listens on the first port and `dunlin.join` on the second.
+    let ports = find_ports(2)?;
     let program = std::env::current_exe().map_err(Error::io("asking which program this is"))?;
     let start = |rank: usize| {
         let own = std::process::id().to_string();
         let mut shim = Command::new(&program);
         shim.args(["run", "--beneath", &own, "--"]).args(command).env("MASTER_ADDR", "127.0.0.1");
-        for (name, value) in
-            [("RANK", rank), ("LOCAL_RANK", rank), ("WORLD_SIZE", ranks), ("LOCAL_WORLD_SIZE", ranks)]
-        {
+        // The variables that torchrun sets on a single node.
+        for (name, value) in [
+            ("RANK", rank),
+            ("LOCAL_RANK", rank),
+            ("ROLE_RANK", rank),
+            ("GROUP_RANK", 0),
+            ("WORLD_SIZE", ranks),
+            ("LOCAL_WORLD_SIZE", ranks),
+            ("ROLE_WORLD_SIZE", ranks),
+            ("GROUP_WORLD_SIZE", 1),
+        ] {
             shim.env(name, value.to_string());
         }
-        shim.env("MASTER_PORT", port.to_string()).env("DUNLIN_CLUSTER", "env");
+        // Otherwise every PyTorch process starts one thread per core.
+        if ranks > 1 && std::env::var_os("OMP_NUM_THREADS").is_none() {
+            shim.env("OMP_NUM_THREADS", "1");
+        }
+        shim.env("MASTER_PORT", ports[0].to_string())
+            .env("DUNLIN_PORT", ports[1].to_string())
+            .env("DUNLIN_CLUSTER", "env");
         shim.spawn().map_err(Error::io(format!("starting rank {rank}")))
     };
     let mut children = Vec::new();
@@ -134,8 +149,18 @@ fn attend(
 /// # Errors
 /// [`Error::Io`] if there is none.
 pub(crate) fn find_port() -> Result<u16> {
-    let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr());
-    Ok(free.map_err(Error::io("looking for a free port"))?.port())
+    Ok(find_ports(1)?[0])
+}
+
+/// Returns `count` distinct free ports in ascending order.
+fn find_ports(count: usize) -> Result<Vec<u16>> {
+    let find = || -> std::io::Result<Vec<u16>> {
+        let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect();
+        listeners.into_iter().map(|listener| Ok(listener?.local_addr()?.port())).collect()
+    };
+    let mut ports = find().map_err(Error::io("looking for a free port"))?;
+    ports.sort_unstable();
+    Ok(ports)
 }
 
 /// As a shell says it.

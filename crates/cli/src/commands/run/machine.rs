@@ -1,12 +1,35 @@
-//! Another machine, over whatever logs in to it: files there and back, and ranks that end when this program does.
+//! A remote host: installs the executable and the input files, and starts ranks that stop when the launcher does.
 
+use super::ssh::{self, Ssh, quote};
 use dunlin::{Error, Result};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-/// Where programs and runs are, from the home folder on.
-pub(crate) const PLACE: &str = ".cache/dunlin";
+/// The options for reaching remote hosts, shared by `run` and `doctor`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct RemoteOptions {
+    /// The command that logs in to a host; quote its arguments as in a shell
+    #[arg(long, value_name = "COMMAND", default_value = ssh::DEFAULT_COMMAND, value_parser = Ssh::parse)]
+    pub(super) ssh: Ssh,
+    /// The directory on each host for the executable, the data and the run; absolute or relative to the home directory
+    #[arg(long, value_name = "DIR", default_value = ".cache/dunlin", value_parser = remote_path)]
+    pub(super) remote_dir: String,
+    /// Use this dunlin executable, already installed on each host, instead of uploading the local one
+    #[arg(long, value_name = "PATH", value_parser = remote_path)]
+    remote_program: Option<String>,
+}
+
+/// Parses a path on a remote host, where scripts start in the home directory.
+fn remote_path(path: &str) -> std::result::Result<String, &'static str> {
+    match path.strip_prefix("~/") {
+        Some(relative) => Ok(format!("./{relative}")),
+        None if path.is_empty() || path.starts_with(['~', '-']) => {
+            Err("expected a path such as /scratch/dunlin or ~/dunlin")
+        }
+        None => Ok(path.into()),
+    }
+}
 
 /// A rank to be.
 #[derive(Clone, Debug, PartialEq)]
@@ -36,25 +59,23 @@ pub(crate) struct Package {
 /// A machine that can be logged in to.
 #[derive(Clone, Debug)]
 pub(crate) struct Machine {
-    ssh: Vec<String>,
+    options: RemoteOptions,
     pub(crate) login: String,
     pub(crate) ranks: Vec<usize>,
 }
 
-/// `word` as a shell takes it for one.
-pub(crate) fn quoted(word: &str) -> String {
-    format!("'{}'", word.replace('\'', "'\\''"))
-}
-
 impl Machine {
     /// Those of `members`, each once.
-    pub(crate) fn all(ssh: &str, members: &[Member]) -> Vec<Machine> {
-        let ssh: Vec<String> = ssh.split_whitespace().map(String::from).collect();
+    pub(crate) fn all(options: &RemoteOptions, members: &[Member]) -> Vec<Machine> {
         let mut machines: Vec<Machine> = Vec::new();
         for (rank, Member { login, .. }) in members.iter().enumerate() {
             match machines.iter_mut().find(|machine| machine.login == *login) {
                 Some(machine) => machine.ranks.push(rank),
-                None => machines.push(Machine { ssh: ssh.clone(), login: login.clone(), ranks: vec![rank] }),
+                None => machines.push(Machine {
+                    options: options.clone(),
+                    login: login.clone(),
+                    ranks: vec![rank],
+                }),
             }
         }
         machines
@@ -73,54 +94,67 @@ impl Machine {
         })
     }
 
-    /// The command that runs `script` there.
-    fn command(&self, script: &str) -> Command {
-        let program = self.ssh.first().map_or("ssh", String::as_str);
-        let mut command = Command::new(program);
-        command.args(self.ssh.iter().skip(1)).arg(&self.login).arg(script);
-        command
+    /// Runs `script` on the host and returns its standard output.
+    pub(super) fn run(&self, script: &str, input: Stdio) -> Result<String> {
+        self.options.ssh.run(&self.login, script, input)
     }
 
-    fn cannot_start(&self) -> impl FnOnce(std::io::Error) -> Error {
-        Error::io(format!("starting {} for {}", self.ssh.join(" "), self.login))
+    /// Starts `script` on the host with piped standard input and output. Read the output through [`ssh::script_output`].
+    pub(super) fn spawn_piped(&self, script: &str) -> Result<Child> {
+        let mut command = self.options.ssh.command(&self.login, script);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command.spawn().map_err(self.options.ssh.spawn_error(&self.login))
     }
 
-    /// Runs `script` there with `input`; gives what it printed. Ctrl-C ends it.
-    fn say(&self, script: &str, input: Stdio) -> Result<Vec<u8>> {
-        let output = self.command(script).stdin(input).output().map_err(self.cannot_start())?;
-        if output.status.success() {
-            return Ok(output.stdout);
+    /// Returns a shell statement that sets `$program` to the executable, valid in any working directory.
+    fn set_program(&self, package: &Package) -> String {
+        let uploaded = format!("{}/program-{}", self.options.remote_dir, package.hash);
+        let path = self.options.remote_program.as_ref().unwrap_or(&uploaded);
+        let base = if path.contains('/') && !path.starts_with('/') { "$PWD/" } else { "" };
+        format!("program={base}{}", quote(path))
+    }
+
+    /// Uploads the executable, or checks the installed one if `--remote-program` is given.
+    fn install_program(&self, package: &Package) -> Result<()> {
+        let set_program = self.set_program(package);
+        if let Some(installed) = &self.options.remote_program {
+            let version = self.run(&format!(r#"{set_program}; "$program" --version"#), Stdio::null())?;
+            let (found, expected) =
+                (version.lines().next().unwrap_or_default(), concat!("dunlin ", env!("CARGO_PKG_VERSION")));
+            return match found == expected {
+                true => Ok(()),
+                false => Err(Error::Usage(format!(
+                    "{}: --remote-program {installed} is {found:?}; install {expected} on this host",
+                    self.login
+                ))),
+            };
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        let last = said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("it said nothing").trim();
-        let is_locked = ["denied", "verification failed"].iter().any(|word| last.contains(word));
-        let advice = match output.status.code() {
-            Some(255) if is_locked => {
-                format!("; `{} {}` must work without a password", self.ssh.join(" "), self.login)
-            }
-            _ => String::new(),
-        };
-        Err(Error::Usage(format!("{}: {last}{advice}", self.login)))
+        let file = std::fs::File::open(&package.program)
+            .map_err(Error::io(format!("cannot read {}", package.program.display())))?;
+        let upload = r#"cat > "$program.$$" && chmod +x "$program.$$" && mv "$program.$$" "$program""#;
+        let script = format!(r#"{set_program}; {upload} && "$program" --version"#);
+        self.run(&script, file.into()).map(drop).map_err(|error| {
+            Error::Usage(format!(
+                "{error}; cannot run the uploaded executable. If {} is full or mounted noexec, choose another directory with \
+                 --remote-dir; on a different architecture, install dunlin there and pass --remote-program",
+                self.options.remote_dir
+            ))
+        })
     }
 
-    /// Brings there what is missing of the program and the files.
+    /// Uploads the executable and the input files, unless the host already has them.
     pub(crate) fn equip(&self, package: &Package) -> Result<()> {
-        let Package { run, papers, .. } = package;
-        let program = format!("{PLACE}/program-{}", package.hash);
-        let look = format!(
-            "umask 077; mkdir -p {run}; {program} --version >/dev/null 2>&1 || echo program; \
+        let (run, papers, set_program) = (quote(&package.run), &package.papers, self.set_program(package));
+        // In a shared directory, another user could have created a file with the executable's name.
+        let has_program = r#"test -O "$program" && "$program" --version >/dev/null 2>&1"#;
+        let list_missing = format!(
+            "umask 077; mkdir -p {run} || exit; {set_program}; {has_program} || echo program; \
              test -f {run}/token.txt || echo files"
         );
-        let missing = self.say(&look, Stdio::null())?;
-        let lacks = |what: &str| missing.split(|byte| *byte == b'\n').any(|line| line == what.as_bytes());
-        if lacks("program") {
-            let file = std::fs::File::open(&package.program)
-                .map_err(Error::io(format!("cannot read {}", package.program.display())))?;
-            let script = format!(
-                "cat > {program}.$$ && chmod +x {program}.$$ && mv {program}.$$ {program} && {program} --version"
-            );
-            let found = self.say(&script, file.into());
-            found.map_err(|error| Error::Usage(format!("{error}; this program does not run there")))?;
+        let missing = self.run(&list_missing, Stdio::null())?;
+        let lacks = |what: &str| missing.lines().any(|line| line == what);
+        if lacks("program") || self.options.remote_program.is_some() {
+            self.install_program(package)?;
         }
         if !lacks("files") {
             return Ok(());
@@ -128,7 +162,8 @@ impl Machine {
         let mut pack = Command::new("tar");
         // The token comes last: where it is, all is.
         let data = if self.ranks.contains(&0) { &package.data[..] } else { &[] };
-        pack.arg("-cf")
+        // -h uploads the targets of symbolic links.
+        pack.arg("-chf")
             .arg("-")
             .args(&package.files)
             .args(data)
@@ -138,7 +173,7 @@ impl Machine {
         let pack = pack.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
         let mut pack = pack.map_err(Error::io("starting tar"))?;
         let files = pack.stdout.take().map_or_else(Stdio::null, Stdio::from);
-        let unpacked = self.say(&format!("tar -C {run} -xf -"), files);
+        let unpacked = self.run(&format!("tar -C {run} -xf -"), files);
         let packed = pack.wait().map_err(Error::io("waiting for tar"))?;
         unpacked?;
         match packed.success() {
@@ -150,66 +185,33 @@ impl Machine {
     /// Starts a rank there. It is asked to stop once its standard input ends, as it does when this program is gone.
     /// An interrupt is passed on in good order: the command is in a group of its own.
     pub(crate) fn start(&self, rank: usize, package: &Package) -> Result<Child> {
-        let Package { run, hash, arguments, .. } = package;
+        let (run, arguments, set_program) =
+            (quote(&package.run), &package.arguments, self.set_program(package));
         let script = format!(
-            "cd {run} && exec 3<&0 && {{ ../program-{hash} {arguments} --cluster hosts:hosts.txt --rank {rank} \
+            "{set_program}; cd {run} && exec 3<&0 && {{ \"$program\" {arguments} --cluster hosts:hosts.txt --rank {rank} \
              --token-file token.txt </dev/null 3<&- & p=$!; {{ cat <&3; kill -TERM $p; }} >/dev/null 2>&1 & wait $p; }}"
         );
-        let mut command = self.command(&script);
-        command.stdin(Stdio::piped()).process_group(0);
+        let mut command = self.options.ssh.command(&self.login, &script);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
         if rank > 0 {
             command.stdout(Stdio::null()).stderr(Stdio::null()); // rank 0 speaks for all
         }
-        command.spawn().map_err(self.cannot_start())
+        command.spawn().map_err(self.options.ssh.spawn_error(&self.login))
     }
 
     /// Starts the program there with `arguments`, in the folder of the run, to speak with it.
     pub(crate) fn ask(&self, package: &Package, arguments: &str) -> Result<Child> {
-        let Package { run, hash, .. } = package;
-        let mut command = self.command(&format!("cd {run} && exec ../program-{hash} {arguments}"));
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-        command.spawn().map_err(self.cannot_start())
-    }
-
-    /// Brings the folder `there` to `out`; false if there is none.
-    ///
-    /// # Errors
-    /// [`Error::Usage`] if the machine cannot be asked, or if not all came.
-    pub(crate) fn fetch(&self, there: &str, out: &Path) -> Result<bool> {
-        let there = quoted(there);
-        if self.say(&format!("test -d {there} && echo yes || echo no"), Stdio::null())?.starts_with(b"no") {
-            return Ok(false);
-        }
-        std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())))?;
-        let mut pack = self.command(&format!("tar -C {there} -cf - ."));
-        let mut pack =
-            pack.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(self.cannot_start())?;
-        let packed = pack.stdout.take().map_or_else(Stdio::null, Stdio::from);
-        let unpacked = Command::new("tar").arg("-C").arg(out).args(["-xf", "-"]).stdin(packed).status();
-        let is_whole = pack.wait().is_ok_and(|status| status.success());
-        match unpacked.map_err(Error::io("starting tar"))?.success() && is_whole {
-            true => Ok(true),
-            false => Err(Error::Usage(format!("{}: the run folder did not come back whole", out.display()))),
-        }
-    }
-
-    /// The same, if its newest checkpoint is not in `out` yet.
-    pub(crate) fn fetch_newer(&self, there: &str, out: &Path) -> Result<bool> {
-        let list = format!("ls {} | grep '^epochs-' | tail -n 1", quoted(&format!("{there}/checkpoints")));
-        let newest = String::from_utf8_lossy(&self.say(&list, Stdio::null())?).trim().to_string();
-        match newest.is_empty() || out.join("checkpoints").join(newest).exists() {
-            true => Ok(false),
-            false => self.fetch(there, out),
-        }
+        let (run, set_program) = (quote(&package.run), self.set_program(package));
+        self.spawn_piped(&format!(r#"{set_program}; cd {run} && exec "$program" {arguments}"#))
     }
 
     /// True if it can be logged in to.
     pub(crate) fn answers(&self) -> bool {
-        self.say("true", Stdio::null()).is_ok()
+        self.run("true", Stdio::null()).is_ok()
     }
 
     /// Takes away the folder of the run; a machine that is gone keeps it.
     pub(crate) fn clean(&self, run: &str) {
-        let _ = self.say(&format!("rm -rf {run}"), Stdio::null());
+        let _ = self.run(&format!("rm -rf {}", quote(run)), Stdio::null());
     }
 }
