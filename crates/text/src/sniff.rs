@@ -8,6 +8,9 @@ use std::fmt;
 /// Rows that are looked at.
 const ROWS: usize = 200;
 
+/// The maximum number of rows in a stacked header.
+const MAX_HEADER_ROWS: usize = 4;
+
 /// The separators that files have, the likelier first.
 const SEPARATORS: [Separator; 6] = [
     Separator::Byte(b','),
@@ -68,7 +71,11 @@ pub fn sniff(head: &str, hints: &Hints) -> Result<Form, Unclear> {
         form.names = names;
         return Ok(form);
     }
-    if hints.header.map_or_else(|| names_columns(&rows, decimals, hints), Ok)? {
+    let stacked = stacked_header_rows(&rows, width, decimals).filter(|_| hints.header != Some(false));
+    if let Some(count) = stacked {
+        form.names = stacked_names(&rows[..count]);
+        form.first_line = rows[count].line;
+    } else if hints.header.map_or_else(|| names_columns(&rows, decimals, hints), Ok)? {
         form.names = names(&rows, width);
         // Behind the header; a name may have a line end in it.
         form.first_line = rows.get(1).map_or(first.line + 1, |row| row.line);
@@ -87,6 +94,61 @@ fn names(rows: &[Row], width: usize) -> Vec<String> {
         names.insert(if ends_empty || !names_rows { names.len() } else { 0 }, String::new());
     }
     names
+}
+
+/// Returns the number of header rows if there are several: group names above the column names, or units below them.
+fn stacked_header_rows(rows: &[Row], width: usize, decimals: Decimals) -> Option<usize> {
+    // `$12` and `5 kg` are values; `(kg)` and `m2` can be headings.
+    let is_value =
+        |field: &String| field.chars().find(|c| c.is_alphanumeric()).is_some_and(|c| c.is_ascii_digit());
+    let count =
+        rows.iter().take_while(|row| row.fields.len() == width && !row.fields.iter().any(is_value)).count();
+    let (headings, data) = rows.split_at(count);
+    let column =
+        |at: usize| data.iter().filter_map(move |row| row.fields.get(at)).filter(|field| !is_missing(field));
+    let is_numeric =
+        |at: usize| column(at).next().is_some() && column(at).all(|field| number(field, decimals).is_some());
+    let needs_more_names = has_duplicates(&headings.first()?.fields);
+    // A data row can lack numbers too, but it then repeats one placeholder, or shares a category with later rows.
+    let is_heading = |row: &&Row| {
+        let texts = || row.fields.iter().enumerate().filter(|(_, field)| !is_missing(field));
+        let above_numbers: HashSet<&String> =
+            texts().filter(|(at, _)| is_numeric(*at)).map(|(_, field)| field).collect();
+        above_numbers.len() >= if needs_more_names { 1 } else { 2 }
+            && !texts().any(|(at, field)| column(at).any(|other| other == field))
+    };
+    let count = 1 + headings[1..].iter().take_while(is_heading).count();
+    (2..=MAX_HEADER_ROWS).contains(&count).then_some(count)
+}
+
+/// Names the columns after the first header row that distinguishes them all, or else joins the rows.
+fn stacked_names(header: &[Row]) -> Vec<String> {
+    let is_complete =
+        |row: &&Row| !has_duplicates(&row.fields) && !row.fields[1..].iter().any(String::is_empty);
+    if let Some(row) = header.iter().find(is_complete) {
+        return row.fields.clone();
+    }
+    let joined = |at: usize| {
+        // Spreadsheets write a merged group heading only above its first column.
+        let group = header[0].fields[..=at].iter().rfind(|field| !field.is_empty());
+        let parts = group.into_iter().chain(header[1..].iter().map(|row| &row.fields[at]));
+        parts.filter(|part| !part.is_empty()).map(String::as_str).collect::<Vec<_>>().join(" ")
+    };
+    (0..header[0].fields.len()).map(joined).collect()
+}
+
+fn has_duplicates(names: &[String]) -> bool {
+    let mut seen = HashSet::new();
+    !names.iter().all(|name| seen.insert(name))
+}
+
+/// Returns true if `numbers` are a series of years and most values `below` them are far from any year.
+fn is_year_header(numbers: &[f64], below: impl Iterator<Item = f64>) -> bool {
+    let has_steps =
+        |sign: f64| numbers.windows(2).all(|pair| (1.0..=25.0).contains(&(sign * (pair[1] - pair[0]))));
+    let are_years = numbers.len() > 1 && numbers.iter().all(|number| (1900.0..=2100.0).contains(number));
+    let (near, far): (Vec<f64>, Vec<f64>) = below.partition(|value| (1000.0..4000.0).contains(value));
+    are_years && (has_steps(1.0) || has_steps(-1.0)) && far.len() > 9 * near.len()
 }
 
 /// The separator that cuts `head` best, and its rows.
@@ -252,6 +314,10 @@ fn names_columns(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool
     if texts().any(|(_, field)| LABEL_NAMES.contains(&field.to_lowercase().as_str())) {
         return Ok(true);
     }
+    let mut below = rest.iter().flat_map(|row| &row.fields).filter_map(|field| value(field));
+    if first.fields.len() > 2 && is_year_header(&numbers, below.clone()) {
+        return Ok(true);
+    }
     // 0, 1, 2 or 2019, 2020, 2021 above numbers that do not go on like that.
     let counts = |numbers: &[f64]| {
         let first = numbers.first().copied().unwrap_or(0.0);
@@ -260,7 +326,6 @@ fn names_columns(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool
     };
     let second: Vec<f64> = rest[0].fields.iter().filter_map(|field| value(field)).collect();
     if counts(&numbers) && !counts(&second) {
-        let mut below = rest.iter().flat_map(|row| &row.fields).filter_map(|field| value(field));
         let is_plain = numbers.len() > 4 || below.any(|number| number.fract() != 0.0);
         return if is_plain && numbers[0] <= 1.0 { Ok(true) } else { Err(unclear()) };
     }

@@ -65,6 +65,18 @@ fn a_header_is_a_line_that_names_columns() {
         ("Report\na,b,c\n1,2,3\n", "a|b|c", 3),
         ("Report,,,\n,,,\na,b,c,d\n1,2,3,4\n", "a|b|c|d", 4),
         ("a,b\n", "a|b", 2),
+        // Years name columns unless the values below could be years too.
+        ("2021,2022,2023,region\n1,2,3,north\n4,6,5,south\n", "2021|2022|2023|region", 2),
+        ("2020,2010,2000\n1.5,2,3\n4,6,5\n", "2020|2010|2000", 2),
+        ("1990,1995,a\n1984,1999,b\n", "", 1),
+        // Stacked headers.
+        (",bay,bay\nday,warmth,salt\n1,9.5,31\n2,9.8,30\n", "day|warmth|salt", 3),
+        (",bay,,cape,\nday,low,high,low,high\n1,2,3,4,5\n", "day|bay low|bay high|cape low|cape high", 3),
+        ("bill,mass,kind\nmm,g,\n28,51,a\n31,60,b\n", "bill|mass|kind", 3),
+        // Data rows without a number are not headings.
+        ("bill,mass,kind\nNA,,c\n28,51,a\n31,60,b\n", "bill|mass|kind", 2),
+        ("bill,mass,kind\nunknown,unknown,c\n28,51,a\n31,60,b\n", "bill|mass|kind", 2),
+        ("bill,mass,kind\nlong,heavy,a\n28,51,a\n31,60,b\n", "bill|mass|kind", 2),
     ] {
         let (_, _, found, line) = told(text);
         assert_eq!((found.as_str(), line), (names, first), "{text}");
@@ -75,7 +87,7 @@ fn a_header_is_a_line_that_names_columns() {
 fn what_can_be_read_in_two_ways_is_asked() {
     let labels = "1,2,a\n3,4,b\n5,7,a\n8,1,b\n1,1,a\n2,1,b\n";
     for (text, part) in [
-        (format!("2019,2020,species\n{labels}"), "--header yes or --header no"),
+        (format!("7,9,species\n{labels}"), "--header yes or --header no"),
         ("2019,2020\n7,9\n7,8\n".to_string(), "--header yes or --header no"),
         ("a;b\n1,234;5\n2,500;7\n".to_string(), "--decimal comma or --decimal point"),
     ] {
