@@ -2,6 +2,8 @@
 //! allowed.
 
 mod output;
+mod oversized;
+mod sources;
 
 use crate::common::Folder;
 use std::io::Write;

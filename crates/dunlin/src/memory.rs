@@ -3,17 +3,15 @@
 //! The estimate is made before training, from the shape of the data, the model's tables and the strategy; a run whose
 //! workers cannot keep to their budget is refused then, not hours later.
 
-mod machine;
-
 use crate::algorithm::Plan;
 use crate::data::{Kind, Names, Shape};
+pub use crate::resources::{physical_limit as limit, scratch_folder};
 use crate::run::Run;
 use crate::spec::StrategySpec;
 use crate::table::{Axis, TableSpec};
 use crate::transfer::Format;
 use crate::words::in_words;
 use crate::{Error, Result};
-pub use machine::{limit, scratch_folder};
 
 /// What the program itself takes in a process, and what it reads through, in bytes.
 const PROGRAM: f64 = 16e6;
@@ -75,8 +73,7 @@ impl Needs {
     /// What one of `workers` workers takes that hosts `hosted` of `lanes` lanes, about.
     fn estimate_of(&self, run: &Run, workers: usize, [hosted, lanes]: [usize; 2]) -> Estimate {
         let (share, block) = (hosted as f64 / lanes as f64, self.largest_block as f64);
-        let is_one_process = run.cluster == "threads" || run.cluster.starts_with("sim");
-        let of_process = if is_one_process { 1.0 / workers as f64 } else { 1.0 };
+        let of_process = if is_one_process(run) { 1.0 / workers as f64 } else { 1.0 };
         let mut estimate = Estimate {
             program: (PROGRAM + self.names) * of_process,
             data: BLOCKS_IN_MEMORY as f64 * block,
@@ -122,9 +119,24 @@ impl Needs {
     /// What the model takes on this machine, about: of all workers, unless they are on other hosts. Half of what an exchange may
     /// take is counted, since updates mostly touch a part of the rows.
     pub fn model_here(&self, run: &Run) -> f64 {
+        self.model_of(run, if run.cluster.starts_with("hosts") { 1 } else { run.workers })
+    }
+
+    /// Estimates the bytes that the model takes in this process, including the copy that saving it makes.
+    pub(crate) fn model_in_process(&self, run: &Run) -> f64 {
+        let saved = if run.out.is_some() {
+            self.tables.iter().map(|spec| spec.rows as f64 * spec.bytes_per_row() as f64).sum()
+        } else {
+            0.0
+        };
+        let shards = if self.spreads { run.workers } else { 1 };
+        self.model_of(run, if is_one_process(run) { run.workers } else { 1 }) + saved / shards as f64
+    }
+
+    /// Estimates the bytes that the model takes on `workers` of the run's workers.
+    fn model_of(&self, run: &Run, workers: usize) -> f64 {
         let Estimate { tables, exchange, locals, .. } = self.estimate(run, run.workers);
-        let here = if run.cluster.starts_with("hosts") { 1 } else { run.workers };
-        (tables + exchange / 2.0 + locals) * here as f64
+        (tables + exchange / 2.0 + locals) * workers as f64
     }
 
     /// How many lanes a worker of `run` may host and still take in another, or send one, within its budget; all of them
@@ -163,6 +175,11 @@ impl Needs {
             estimate.words()
         )))
     }
+}
+
+/// Returns true if all workers of `run` share one process.
+fn is_one_process(run: &Run) -> bool {
+    run.cluster == "threads" || run.cluster.starts_with("sim")
 }
 
 /// Bytes of a table's rows on a worker, and of what its exchange takes beside them.

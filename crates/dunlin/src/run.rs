@@ -339,6 +339,7 @@ impl Run {
         if self.servers > 1000 {
             return wrong(format!("--servers {}: from 0 to 1000", self.servers));
         }
+        self.out.as_deref().map_or(Ok(()), crate::location::require_local)?;
         self.check_strategy()?;
         self.check_validation()?;
         let counts = [

@@ -4,6 +4,7 @@ use super::input::{Input, bare_name};
 use super::text::words;
 use super::{Format, Kind, ReadOptions, csv, idx, matrix_market, ratings};
 use crate::Result;
+use dunlin_text::{Hints, Separator, rows, sniff};
 
 /// The format by name and, where that does not tell, by the first lines.
 pub(super) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format> {
@@ -39,7 +40,10 @@ pub(super) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
         return Ok(Format::Docword);
     }
     let lines = first_lines(&head);
-    by_lines(&lines, options.kind, ends(&[".csv"])).ok_or_else(|| {
+    let has_table_options =
+        options.label.is_some() || !options.ignore.is_empty() || !options.categorical.is_empty();
+    let kind = options.kind.or(has_table_options.then_some(Kind::Labelled));
+    by_lines(&lines, kind, ends(&[".csv"])).ok_or_else(|| {
         let names = Format::NAMES.map(|(name, _)| name).join(", ");
         let shown = lines.first().map(|line| super::text::show(line)).unwrap_or_default();
         input.whole_fault(format!(
@@ -68,9 +72,7 @@ fn by_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Option<Format>
     {
         return Some(Format::Docword);
     }
-    // Names of columns stand in the first line, where times of day may be below.
-    let has_names = lines.first().is_some_and(|line| count(line) > 1 && !is_pairs(line));
-    if !has_names && lines.iter().any(|line| is_pairs(line)) {
+    if is_svmlight(lines) {
         return Some(Format::Svmlight);
     }
     let rated = match ratings::likeness(lines) {
@@ -81,21 +83,44 @@ fn by_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Option<Format>
     if rated && kind != Some(Kind::Labelled) || kind == Some(Kind::Ratings) {
         return Some(Format::Ratings);
     }
-    (is_csv || csv::looks_like(lines)).then_some(Format::Csv)
+    (is_csv || csv::looks_like(lines) || is_delimited(lines)).then_some(Format::Csv)
 }
 
-/// True for a label and then `digits:value`, if not every word is. A date and the time after it are no such thing.
+/// Returns true if the first line and most others are svmlight rows. A few may be malformed: the reader reports those by line.
+fn is_svmlight(lines: &[&[u8]]) -> bool {
+    // A row without features is only a label, and is no evidence either way.
+    let is_bare_label =
+        |line: &[u8]| words(line).count() == 1 && !line.iter().any(|byte| b",;|".contains(byte));
+    let matches: Vec<bool> =
+        lines.iter().filter(|line| !is_bare_label(line)).map(|line| is_pairs(line)).collect();
+    matches.first() == Some(&true) && 2 * matches.iter().filter(|is_row| **is_row).count() >= matches.len()
+}
+
+/// Returns true for several rows with the same number of delimited fields, even if none of them is numeric.
+fn is_delimited(lines: &[&[u8]]) -> bool {
+    let text = String::from_utf8_lossy(&lines.join(&b'\n')).into_owned();
+    sniff(&text, &Hints::default()).is_ok_and(|form| {
+        let widths: Vec<usize> = rows(&text, &form).flatten().map(|row| row.fields.len()).collect();
+        let is_uniform = widths.len() > 2 && widths.iter().all(|width| *width == form.width);
+        matches!(form.separator, Separator::Byte(_)) && form.width > 1 && is_uniform
+    })
+}
+
+/// Returns true for a label followed mostly by `index:value` pairs. Times of day in a table, such as `10:00:00` or `10:00,7`, are
+/// not pairs.
 fn is_pairs(line: &[u8]) -> bool {
     let is_pair = |word: &&[u8]| {
-        super::text::digits(word, 0)
-            .is_some_and(|(_, end)| word.get(end) == Some(&b':') && word.get(end + 1) != Some(&b':'))
+        let value = super::text::digits(word, 0).and_then(|(_, end)| word[end..].strip_prefix(b":"));
+        value.is_some_and(|value| !value.iter().any(|byte| b":,;|\"".contains(byte)))
     };
     let is_label = |part: &[u8]| match part.first() {
         Some(b'0'..=b'9') => super::text::number(part, 0).is_some_and(|(_, end)| end == part.len()),
         Some(_) => !part.iter().any(|byte| b"\";|".contains(byte)),
         None => false,
     };
-    let mut words = words(line);
+    let mut words =
+        words(line).take_while(|word| !word.starts_with(b"#")).filter(|word| !word.starts_with(b"qid:"));
     let first = words.next().unwrap_or_default();
-    (is_pair(&first) || first.split(|byte| *byte == b',').all(is_label)) && words.any(|word| is_pair(&word))
+    let (pairs, others): (Vec<_>, Vec<_>) = words.partition(is_pair);
+    (is_pair(&first) || first.split(|byte| *byte == b',').all(is_label)) && pairs.len() > others.len()
 }

@@ -1,10 +1,14 @@
 //! Opening what the user names, and reading it as lines or bytes, however it is packed and encoded, from a file or standard
 //! input. The text is never held whole in memory.
 
+mod memory_guard;
+
 use super::many::{More, pass_names};
 use super::text::Parsed;
+use crate::location::require_local;
 use crate::{Error, Result};
 use dunlin_text::{Decoded, Encoding, Form, Found, Hints, NotText, unpack};
+use memory_guard::MemoryGuard;
 use std::io::{ErrorKind, Read};
 use std::path::Path;
 
@@ -14,6 +18,10 @@ const STEP: usize = 256 << 10;
 const LONGEST_LINE: usize = 256 << 20;
 /// Bytes that tell what a table is like, if there are some lines in them.
 const HEAD: usize = 64 << 10;
+/// Bytes read between two checks of the memory usage.
+const MEMORY_CHECK_INTERVAL: usize = 1 << 20;
+/// The memory that detecting a table's form takes for each field, in bytes: a `String` for each of two candidate separators.
+const SNIFF_BYTES_PER_FIELD: usize = 128;
 
 /// A source of bytes with a name for messages and a line counter.
 pub(super) struct Input {
@@ -27,6 +35,10 @@ pub(super) struct Input {
     ended: bool,
     /// Files that follow, if there are several.
     more: Option<Box<More>>,
+    /// Created at the first check, so that small files cost no system calls.
+    memory: Option<MemoryGuard>,
+    /// Bytes read since the last check.
+    unchecked: usize,
 }
 
 impl Input {
@@ -49,7 +61,10 @@ impl Input {
         }
         let path = Path::new(source);
         match std::fs::metadata(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Err(Error::Data(missing(path))),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                require_local(path)?;
+                Err(Error::Data(missing(path)))
+            }
             Err(error) => Err(Error::io(source)(error)),
             Ok(found) if found.is_dir() => {
                 Err(Error::Data(format!("{source} is a directory; a file is wanted here")))
@@ -90,6 +105,8 @@ impl Input {
             line: 0,
             ended: false,
             more: None,
+            memory: None,
+            unchecked: 0,
         })
     }
 
@@ -113,9 +130,16 @@ impl Input {
             if is_whole || lines > 3 || bytes > LONGEST_LINE {
                 let end =
                     if is_whole { head.len() } else { memchr::memrchr(b'\n', head).map_or(0, |end| end + 1) };
-                return Ok(String::from_utf8_lossy(&head[..end]).into_owned());
+                if end == 0 && !is_whole {
+                    return Err(self.line_too_long(self.line + 1));
+                }
+                if end > MEMORY_CHECK_INTERVAL {
+                    let fields = head[..end].iter().filter(|byte| b",;|\t ".contains(byte)).count();
+                    self.check_memory(4 * end + fields * SNIFF_BYTES_PER_FIELD)?;
+                }
+                return Ok(String::from_utf8_lossy(&self.buffer[self.start..][..end]).into_owned());
             }
-            bytes *= 4;
+            bytes = (bytes * 4).min(LONGEST_LINE + 1);
         }
     }
 
@@ -154,7 +178,7 @@ impl Input {
         if let Some(first) = &more.first {
             pass_names(&mut next, first)?;
         }
-        *self = Input { more: Some(more), ..next };
+        *self = Input { more: Some(more), memory: self.memory, unchecked: self.unchecked, ..next };
         Ok(true)
     }
 
@@ -209,9 +233,7 @@ impl Input {
             }
             searched += rest.len();
             if searched > LONGEST_LINE {
-                return Err(
-                    self.fault(format!("a line longer than {} MiB; is this text?", LONGEST_LINE >> 20))
-                );
+                return Err(self.line_too_long(self.line));
             }
             if !self.fill()? {
                 if searched == 0 {
@@ -292,18 +314,39 @@ impl Input {
         self.buffer.copy_within(self.start..self.end, 0);
         (self.start, self.end) = (0, self.end - self.start);
         if self.buffer.len() < self.end + STEP {
-            let length = (self.end + STEP).max(self.end * 2);
+            let length = self.end + self.end.min(LONGEST_LINE.saturating_sub(self.end)).max(STEP);
+            let growth = length - self.buffer.len();
+            if growth > MEMORY_CHECK_INTERVAL {
+                self.check_memory(growth)?;
+            }
+            self.buffer.reserve_exact(growth);
             self.buffer.resize(length, 0);
+        }
+        if self.unchecked >= MEMORY_CHECK_INTERVAL {
+            self.check_memory(0)?;
         }
         loop {
             match self.reader.read(&mut self.buffer[self.end..]) {
                 Ok(0) => self.ended = true,
-                Ok(count) => self.end += count,
+                Ok(count) => (self.end, self.unchecked) = (self.end + count, self.unchecked + count),
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(error) => return Err(self.read_fault(error)),
             }
             return Ok(!self.ended);
         }
+    }
+
+    /// Fails if the rows read so far and `extra` more bytes do not fit in memory.
+    fn check_memory(&mut self, extra: usize) -> Result<()> {
+        let checked = self.memory.get_or_insert_with(MemoryGuard::new).check(self.buffer.len(), extra);
+        checked.map_err(|message| self.fault_at(self.line.max(1), message))?;
+        self.unchecked = 0;
+        Ok(())
+    }
+
+    #[cold]
+    fn line_too_long(&self, line: u64) -> Error {
+        self.fault_at(line, format!("a line longer than {} MiB; is this text?", LONGEST_LINE >> 20))
     }
 
     /// An error at `line`.

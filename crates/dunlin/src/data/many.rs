@@ -4,10 +4,11 @@
 //! `day-10`. Names of columns may stand at the top of each; they are compared with those of the first.
 
 use super::input::Input;
+use crate::location::require_local;
 use crate::{Error, Result};
 use dunlin_text::{Form, Hints, sniff};
-use std::collections::VecDeque;
-use std::path::Path;
+use std::collections::{HashSet, VecDeque};
+use std::path::{Path, PathBuf};
 
 /// The most files.
 const MOST_FILES: usize = 1_000_000;
@@ -44,6 +45,7 @@ pub(super) fn files(source: &str) -> Result<Option<Vec<String>>> {
     let mut found = if path.is_dir() {
         in_folder(path)?
     } else if !path.exists() && source.contains(['*', '?', '[']) {
+        require_local(path)?;
         matching(source)?
     } else {
         return Ok(None);
@@ -55,22 +57,10 @@ pub(super) fn files(source: &str) -> Result<Option<Vec<String>>> {
     Ok(Some(found))
 }
 
-/// The files of a folder, without those that are hidden, say something about others or are marks of other programs.
+/// Lists the data files of a directory.
 fn in_folder(folder: &Path) -> Result<Vec<String>> {
-    let shown = folder.display();
-    let entries = std::fs::read_dir(folder).map_err(Error::io(shown.to_string()))?;
-    let mut found = Vec::new();
-    for entry in entries {
-        let path = entry.map_err(Error::io(shown.to_string()))?.path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-        let is_about = name.starts_with(['.', '_'])
-            || name.starts_with("readme")
-            || name.starts_with("license")
-            || name.ends_with(".md");
-        if path.is_file() && !is_about {
-            found.push(path.to_string_lossy().into_owned());
-        }
-    }
+    let shown = folder.display().to_string();
+    let found = only_files(&shown, entries(folder)?)?;
     if found.is_empty() {
         return Err(Error::Data(format!("{shown} is a directory without files of data")));
     }
@@ -79,12 +69,72 @@ fn in_folder(folder: &Path) -> Result<Vec<String>> {
 
 fn matching(pattern: &str) -> Result<Vec<String>> {
     let paths = glob::glob(pattern).map_err(|error| Error::Usage(format!("{pattern}: {error}")))?;
-    let files = paths.flatten().filter(|path| path.is_file());
-    let found: Vec<String> = files.map(|path| path.to_string_lossy().into_owned()).collect();
+    let unreadable = |error: glob::GlobError| Error::io(error.path().display().to_string())(error.into());
+    let mut paths = paths.map(|path| path.map_err(unreadable)).collect::<Result<Vec<_>>>()?;
+    // A recursive pattern matches directories together with their contents.
+    let parents: HashSet<PathBuf> = paths.iter().filter_map(|path| Some(path.parent()?.into())).collect();
+    paths.retain(|path| !parents.contains(path));
+    let found = only_files(pattern, paths)?;
     if found.is_empty() {
         return Err(Error::Data(format!("{pattern}: no file is called like that")));
     }
     Ok(found)
+}
+
+/// Lists the entries of a directory, without metadata.
+fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
+    let list =
+        || std::fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>();
+    let paths = list().map_err(Error::io(directory.display().to_string()))?;
+    Ok(paths.into_iter().filter(|path| !is_metadata(path)).collect())
+}
+
+/// Returns true for hidden files, documentation, and markers such as Spark's `_SUCCESS`.
+fn is_metadata(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    name.starts_with(['.', '_'])
+        || name.starts_with("readme")
+        || name.starts_with("license")
+        || name.ends_with(".md")
+}
+
+/// Returns the regular files among `paths`, the entries of the dataset `source`.
+///
+/// # Errors
+/// [`Error::Data`] for an entry whose data would be skipped: a subdirectory or a broken symbolic link.
+fn only_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
+    paths.sort();
+    let mut files = Vec::new();
+    for path in paths {
+        let shown = path.display();
+        if path.is_file() {
+            files.push(shown.to_string());
+        } else if is_metadata(&path) {
+            continue;
+        } else if !path.exists() {
+            return Err(Error::Data(format!(
+                "{shown}: broken symbolic link in the dataset {source}; repair or remove it"
+            )));
+        } else if path.is_dir() && may_hold_data(&path)? {
+            let parent = path.parent().unwrap_or(&path);
+            return Err(Error::Data(format!(
+                "{source}: subdirectories such as {shown} are not read; select the files with a pattern, such as '{}' for all \
+                 levels or '{}' for the top level. Directory names such as region=1 do not become columns",
+                parent.join("**/*.csv").display(),
+                parent.join("*.csv").display()
+            )));
+        }
+    }
+    Ok(files)
+}
+
+/// Returns false for a directory that contains nothing but metadata and Dunlin's own run directories.
+fn may_hold_data(directory: &Path) -> Result<bool> {
+    let is_run = |path: &Path| {
+        let has_started = ["run.json", "model.json"].iter().any(|name| path.join(name).exists());
+        has_started || path.join("events.jsonl").metadata().is_ok_and(|events| events.len() == 0)
+    };
+    Ok(!is_run(directory) && !entries(directory)?.iter().all(|path| is_run(path)))
 }
 
 /// By this, names are sorted as people do: numbers count as such.

@@ -4,6 +4,7 @@ use super::Model;
 use crate::algorithm::StrategyKind;
 use crate::data::{Names, Shape};
 use crate::memory::{self, Estimate, Needs};
+use crate::resources;
 use crate::run::Run;
 use crate::table::TableSpec;
 use crate::words::in_words;
@@ -27,6 +28,16 @@ impl Model {
         let (name, rows, width) = (largest.name.clone(), largest.rows, largest.width);
         let one: f64 = specs.iter().map(bytes).sum();
         let needs = Needs::new(learner.plan(), self.spreads, 0, (shape, names));
+        let in_process = needs.model_in_process(run);
+        if let Some(limit) = resources::address_space_limit().filter(|limit| in_process > *limit as f64) {
+            return Err(Error::Usage(format!(
+                "{}: the model needs about {} in this process, and the limit is {} (ulimit -v); its largest table is {name}, with \
+                 {rows} rows of {width} values. Raise the limit or train a smaller model",
+                self.name,
+                in_words(in_process),
+                in_words(limit as f64)
+            )));
+        }
         let all = needs.model_here(run);
         if all <= memory as f64 {
             return Ok(());

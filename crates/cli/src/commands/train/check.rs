@@ -34,6 +34,7 @@ impl TrainFlags {
             return Err(missing("--train"));
         }
         flags.refuse_blank()?;
+        flags.out.as_deref().map_or(Ok(()), dunlin::location::require_local)?;
         let cluster = flags.cluster.clone().unwrap_or_else(on_threads);
         let place = Place::parse(&cluster)?;
         flags.refuse_irrelevant(&place, &cluster, model.data)?;

@@ -1,17 +1,47 @@
-//! What the machine has.
+//! The memory and scratch space available to this process.
 
+use rustix::process::{Resource, getrlimit};
 use std::path::{Path, PathBuf};
 
 /// Bytes of memory that this process may take: those of the machine, or of its control group if that allows less (a
 /// container, a job of a scheduler). `None` where Linux does not tell.
-pub fn limit() -> Option<u64> {
+pub fn physical_limit() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let machine = line.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)?;
+    let machine = size_field(&text, "MemTotal:")?;
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let files = groups.lines().flat_map(group_files);
     let limits = files.filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
     Some(limits.fold(machine, u64::min))
+}
+
+/// Returns the limit that `ulimit -v` sets for this process, in bytes. Batch schedulers often set one.
+pub(crate) fn address_space_limit() -> Option<u64> {
+    getrlimit(Resource::As).current
+}
+
+/// The memory that this process uses, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Usage {
+    /// Resident memory, without mapped files.
+    pub(crate) resident: u64,
+    pub(crate) address_space: u64,
+}
+
+impl Usage {
+    /// Returns `None` on systems without `/proc`.
+    pub(crate) fn current() -> Option<Usage> {
+        let status = std::fs::read_to_string("/proc/self/status").ok()?;
+        Some(Usage {
+            resident: size_field(&status, "RssAnon:")?,
+            address_space: size_field(&status, "VmSize:")?,
+        })
+    }
+}
+
+/// Parses a line `KEY 123 kB` of a `/proc` file into bytes.
+fn size_field(text: &str, key: &str) -> Option<u64> {
+    let value = text.lines().find_map(|line| line.strip_prefix(key))?;
+    value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
 /// The files that may limit the memory of a group, given as a line of `/proc/self/cgroup` (cgroups(7)): its own and those of
@@ -53,6 +83,6 @@ mod tests {
         assert_eq!(files("0::/a/b"), expected);
         assert_eq!(files("4:cpu,memory:/")[..], ["/sys/fs/cgroup/memory/memory.limit_in_bytes"]);
         assert_eq!(files("7:blkio:/a"), [""; 0]);
-        assert!(limit().is_none_or(|bytes| bytes > 1 << 20));
+        assert!(physical_limit().is_none_or(|bytes| bytes > 1 << 20));
     }
 }
