@@ -8,7 +8,7 @@
 mod seed;
 
 use dunlin::data::Rows;
-use dunlin::data::{Block, Contents, SparseRows};
+use dunlin::data::{Block, Contents, Names, SparseRows, tsv_cell};
 use dunlin::{Error, Result, Shape, Table, TableMut};
 use dunlin_math::isa::{self, Kernel};
 pub(crate) use seed::{Seed, worst};
@@ -52,6 +52,20 @@ pub(crate) fn check_rows(
         }
     }
     Ok(())
+}
+
+/// Checks that the setting `initial` has `count` lists of `features` finite numbers.
+pub(crate) fn check_initial(
+    initial: &[Vec<f32>],
+    count: usize,
+    features: usize,
+) -> std::result::Result<(), String> {
+    let is_invalid = |row: &Vec<f32>| row.len() != features || row.iter().any(|value| !value.is_finite());
+    match initial.iter().position(is_invalid) {
+        _ if initial.len() != count => Err(format!("initial has {} lists; expected {count}", initial.len())),
+        Some(at) => Err(format!("initial: list {at} must have {features} finite numbers, one per feature")),
+        None => Ok(()),
+    }
 }
 
 /// Stores dense rows that are mostly zeros as sparse ones.
@@ -244,17 +258,27 @@ pub(crate) fn flat(table: Table<f64>) -> Vec<f64> {
     (0..table.rows()).flat_map(|row| table.row(row)).copied().collect()
 }
 
-/// Lines of `component, what goes with it, and the names of its largest features with their values`.
-pub(crate) fn top_features(
+/// Returns a table with a row for each of `lengths`: the component's number, its length, and its ten largest features as `name:value`.
+pub(crate) fn components_tsv(
+    noun: &str,
     factors: Table<f32>,
-    component: usize,
-    count: usize,
-    name: impl Fn(usize) -> String,
+    lengths: impl Iterator<Item = f64>,
+    names: &Names,
 ) -> String {
-    let value = |feature: usize| factors.row(feature)[component];
-    let mut order: Vec<usize> = (0..factors.rows()).filter(|feature| value(*feature) != 0.0).collect();
-    let larger = |a: &usize, b: &usize| value(*b).abs().total_cmp(&value(*a).abs()).then(a.cmp(b));
-    order.sort_unstable_by(larger);
-    order.truncate(count);
-    order.iter().map(|feature| format!("\t{}:{:.4}", name(*feature), value(*feature))).collect()
+    let count = factors.rows().min(10);
+    let mut text = format!("{noun}\tlength");
+    (1..=count).for_each(|place| text += &format!("\tlargest_{place}"));
+    for (component, length) in lengths.enumerate() {
+        let value = |feature: usize| factors.row(feature)[component];
+        let mut order: Vec<usize> = (0..factors.rows()).filter(|feature| value(*feature) != 0.0).collect();
+        order.sort_unstable_by(|a, b| value(*b).abs().total_cmp(&value(*a).abs()).then(a.cmp(b)));
+        text += &format!("\n{component}\t{length:.4}");
+        for place in 0..count {
+            text.push('\t');
+            if let Some(&feature) = order.get(place) {
+                text += &tsv_cell(&format!("{}:{:.4}", names.column_name(feature), value(feature)));
+            }
+        }
+    }
+    text + "\n"
 }

@@ -255,7 +255,7 @@ impl Algorithm for Lda {
         let line = |(topic, words): (usize, Vec<(i32, usize)>)| {
             let tokens = f64::from(totals[topic]);
             let probability = |count| (f64::from(count) + beta) / (tokens + self.words as f64 * beta);
-            let word = |(count, word)| format!(" {} {:.4}", names.column(word), probability(count));
+            let word = |(count, word)| format!(" {} {:.4}", names.column_name(word), probability(count));
             let words: Vec<String> = words.into_iter().map(word).collect();
             format!("topic {topic} ({tokens} tokens):{}\n", words.join(","))
         };
@@ -325,7 +325,8 @@ impl Lda {
 /// The `n` most frequent words of each topic, best first; words without a name are numbered from 0, and words
 /// that never had the topic are left out. Ties go to the lower number.
 pub fn top_words(params: &Params, names: &Names, n: usize) -> Vec<Vec<String>> {
-    let named = |words: Vec<(i32, usize)>| words.into_iter().map(|(_, word)| names.column(word)).collect();
+    let named =
+        |words: Vec<(i32, usize)>| words.into_iter().map(|(_, word)| names.column_name(word)).collect();
     ranked(params, n).into_iter().map(named).collect()
 }
 

@@ -282,7 +282,7 @@ impl Algorithm for LdaVb {
         let totals = params.table::<f64>(TOTALS).row(0);
         let line = |(topic, words): (usize, Vec<(f32, usize)>)| {
             let tokens = (totals[topic] - self.words as f64 * self.config.beta).max(0.0);
-            let word = |(probability, word)| format!(" {} {probability:.4}", names.column(word));
+            let word = |(probability, word)| format!(" {} {probability:.4}", names.column_name(word));
             let words: Vec<String> = words.into_iter().map(word).collect();
             format!("topic {topic} ({tokens:.0} tokens):{}\n", words.join(","))
         };

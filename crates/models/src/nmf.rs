@@ -20,8 +20,8 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
-use crate::factors::{Seed, check_rows, flat, top_features, without_zeros, worst};
-use dunlin::algorithm::{Conditions, Measured, Plan};
+use crate::factors::{Seed, check_initial, check_rows, components_tsv, flat, without_zeros, worst};
+use dunlin::algorithm::{Build, Conditions, Measured, Plan};
 use dunlin::data::Rows;
 use dunlin::data::{Kind, Names};
 use dunlin::details::About;
@@ -29,11 +29,12 @@ use dunlin::table::{Init, Type};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use product::{add_products, products};
 use serde::{Deserialize, Serialize};
+use settings::Options;
 pub use settings::{Config, Solver};
 use sweep::{Problem, sweep};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Nmf>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Nmf, Options>();
 
 /// Number of the table of components, Hᵀ: (features, K).
 pub const COMPONENTS: usize = 0;
@@ -66,11 +67,16 @@ const TEST_SWEEPS: usize = 50;
 const MOST_READABLE: usize = 10_000;
 /// A row whose error is a smaller share of it fits.
 const FITS: f64 = 1e-6;
+/// Multiplicative updates cannot leave 0, so initial weights are at least this fraction of their row's largest.
+const MIN_INITIAL_WEIGHT: f32 = 0.01;
 
 /// Non-negative matrix factorisation.
 #[derive(Clone, Debug)]
 pub struct Nmf {
     config: Config,
+    /// The L1 and L2 penalties of H; `config` has those of W.
+    component_penalties: [f64; 2],
+    initial: Option<Vec<Vec<f32>>>,
     rows: usize,
     features: usize,
 }
@@ -137,12 +143,15 @@ impl Nmf {
         })
     }
 
-    /// After the rounds of `begin`: the noise becomes components of the right size.
+    /// After the rounds of `begin`: sets the initial components, or scales the noise to the data.
     fn start(&self, params: &mut Params) {
         let scale = self.scale(params) as f32;
         let mut components = params.table_mut::<f32>(COMPONENTS);
         for feature in 0..self.features {
-            components.row_mut(feature).iter_mut().for_each(|value| *value = scale * value.abs());
+            for (component, value) in components.row_mut(feature).iter_mut().enumerate() {
+                *value =
+                    self.initial.as_ref().map_or(scale * value.abs(), |initial| initial[component][feature]);
+            }
         }
         self.renew_gram(params);
         let square = params.table::<f64>(STATE).row(0)[SQUARE];
@@ -173,7 +182,8 @@ impl Nmf {
         let totals = params.table::<f64>(TOTALS);
         let (stride, squares) = (totals.stride(), narrow(&flat(params.table(SQUARES))));
         let linear = narrow(totals.flat());
-        let problem = self.problem(&squares, self.config.solver, self.config.inner);
+        let [l1, l2] = self.component_penalties.map(|penalty| penalty as f32);
+        let problem = Problem { l1, l2, ..self.problem(&squares, self.config.solver, self.config.inner) };
         let mut components = params.table_mut::<f32>(COMPONENTS);
         let width = components.stride();
         sweep(&problem, &linear, stride, components.flat_mut(), width);
@@ -192,12 +202,15 @@ impl Nmf {
         let (squares, gram) = (flat(params.table(SQUARES)), flat(params.table(GRAM)));
         let both: f64 = squares.iter().zip(&gram).map(|(left, right)| left * right).sum();
         let width = self.config.components + 1;
-        let traces: f64 = squares.iter().step_by(width).chain(gram.iter().step_by(width)).sum();
-        let Config { l1, l2, .. } = self.config;
+        let penalty = |[l1, l2]: [f64; 2], sum: f64, gram: &[f64]| {
+            l1 * sum + 0.5 * l2 * gram.iter().step_by(width).sum::<f64>()
+        };
+        let penalties = penalty([self.config.l1, self.config.l2], sums.get("weights"), &squares)
+            + penalty(self.component_penalties, total, &gram);
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
         state[ERROR] = (state[SQUARE] - 2.0 * product + both).max(0.0);
-        state[OBJECTIVE] = 0.5 * state[ERROR] + l1 * (sums.get("weights") + total) + 0.5 * l2 * traces;
+        state[OBJECTIVE] = 0.5 * state[ERROR] + penalties;
         match state[OBJECTIVE].is_finite() {
             true => Ok(()),
             false => Err(Error::Diverged("nmf: the objective is no finite number".into())),
@@ -224,12 +237,9 @@ fn narrow(values: &[f64]) -> Vec<f32> {
     values.iter().map(|value| *value as f32).collect()
 }
 
-impl Algorithm for Nmf {
-    const ABOUT: &'static About = &details::ABOUT;
-    type Config = Config;
-    type Local = Weights;
-
-    fn new(config: &Config, &Conditions { shape, .. }: &Conditions) -> Result<(Nmf, Plan)> {
+impl Build<Nmf> for Options {
+    fn build(&self, &Conditions { shape, .. }: &Conditions) -> Result<(Nmf, Plan)> {
+        let config = &self.config;
         let usage = |text: String| Err(Error::Usage(format!("nmf: {text}")));
         let (components, rows, features) = (config.components, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
@@ -246,14 +256,41 @@ impl Algorithm for Nmf {
         if !(1..=100).contains(&config.inner) {
             return usage(format!("inner = {}; allowed: 1 to 100", config.inner));
         }
-        for (name, value) in [("l1", config.l1), ("l2", config.l2)] {
+        let [l1, l2] = [self.l1_components.unwrap_or(config.l1), self.l2_components.unwrap_or(config.l2)];
+        for (name, value) in
+            [("l1", config.l1), ("l2", config.l2), ("l1_components", l1), ("l2_components", l2)]
+        {
             if !(value.is_finite() && value >= 0.0) {
                 return usage(format!("{name} = {value}; allowed: finite, at least 0"));
             }
         }
-        let model = Nmf { config: config.clone(), rows, features };
+        if let Some(initial) = &self.initial {
+            if let Err(text) = check_initial(initial, components, features) {
+                return usage(text);
+            }
+            if let Some(value) = initial.iter().flatten().find(|value| **value < 0.0) {
+                return usage(format!("initial contains {value}; components must not be negative"));
+            }
+        }
+        let model = Nmf {
+            config: config.clone(),
+            component_penalties: [l1, l2],
+            initial: self.initial.clone(),
+            rows,
+            features,
+        };
         let plan = model.plan();
         Ok((model, plan))
+    }
+}
+
+impl Algorithm for Nmf {
+    const ABOUT: &'static About = &details::ABOUT;
+    type Config = Config;
+    type Local = Weights;
+
+    fn new(config: &Config, at: &Conditions) -> Result<(Nmf, Plan)> {
+        Options { config: config.clone(), ..Options::default() }.build(at)
     }
 
     fn arrange(&self, block: &mut Block, _: u64) {
@@ -262,6 +299,16 @@ impl Algorithm for Nmf {
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Weights>) -> Result<Weights> {
         let mut rng = unit.rng("nmf weights");
+        if let Some(rows) = Rows::of(unit.block).filter(|_| local.is_some() && self.initial.is_some()) {
+            let (mut weights, _) = self.fit(rows, params);
+            if self.config.solver == Solver::Multiplicative {
+                for row in weights.chunks_exact_mut(self.config.components) {
+                    let floor = MIN_INITIAL_WEIGHT * row.iter().copied().fold(0.0, f32::max);
+                    row.iter_mut().for_each(|weight| *weight = weight.max(floor));
+                }
+            }
+            return Ok(Weights(weights));
+        }
         if local.is_some() {
             let (scale, count) = (self.scale(params), unit.block.rows() * self.config.components);
             return Ok(Weights((0..count).map(|_| (scale * rng.normal().abs()) as f32).collect()));
@@ -358,12 +405,8 @@ impl Algorithm for Nmf {
 
     /// `components.tsv`: a component a line, its length and its ten largest features.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        let mut text = String::from("component\tlength\tlargest features\n");
-        for component in 0..self.config.components.min(MOST_READABLE) {
-            let length = params.table::<f64>(GRAM).row(component)[component].sqrt();
-            let top = top_features(params.table(COMPONENTS), component, 10, |feature| names.column(feature));
-            text += &format!("{component}\t{length:.4}{top}\n");
-        }
-        out("components.tsv", text);
+        let count = self.config.components.min(MOST_READABLE);
+        let lengths = (0..count).map(|component| params.table::<f64>(GRAM).row(component)[component].sqrt());
+        out("components.tsv", components_tsv("component", params.table(COMPONENTS), lengths, names));
     }
 }

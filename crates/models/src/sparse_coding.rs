@@ -20,7 +20,7 @@ mod details;
 mod tests;
 
 use crate::factors::{
-    Seed, add_products, check_rows, flat, gains_from_workers, gram, products, top_features, without_zeros,
+    Seed, add_products, check_rows, components_tsv, flat, gains_from_workers, gram, products, without_zeros,
     worst,
 };
 use code::{Codes, codes};
@@ -349,12 +349,8 @@ impl Algorithm for SparseCoding {
 
     /// `atoms.tsv`: an atom a line, its length and its ten largest features.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        let mut text = String::from("atom\tlength\tlargest features\n");
-        for atom in 0..self.config.atoms.min(MOST_READABLE) {
-            let length = params.table::<f64>(GRAM).row(atom)[atom].sqrt();
-            let top = top_features(params.table(ATOMS), atom, 10, |feature| names.column(feature));
-            text += &format!("{atom}\t{length:.4}{top}\n");
-        }
-        out("atoms.tsv", text);
+        let count = self.config.atoms.min(MOST_READABLE);
+        let lengths = (0..count).map(|atom| params.table::<f64>(GRAM).row(atom)[atom].sqrt());
+        out("atoms.tsv", components_tsv("atom", params.table(ATOMS), lengths, names));
     }
 }

@@ -17,6 +17,13 @@ pub(super) const ABOUT: About = About {
         setting("inner", "1 to 100", "sweeps over W, and over H, in a clock; the data are read once for all"),
         setting("l1", "at least 0", "weight of ΣW + ΣH: makes them sparse"),
         setting("l2", "at least 0", "weight of ½ (‖W‖² + ‖H‖²)"),
+        setting("l1_components", "a number of at least 0, or null", "replaces l1 for H"),
+        setting("l2_components", "a number of at least 0, or null", "replaces l2 for H"),
+        setting(
+            "initial",
+            "a JSON list of components, or null",
+            "the initial H, to which the initial W is fitted; random if null",
+        ),
     ],
     tables: &[
         table("components", "features x components", "H transposed; shared"),

@@ -48,7 +48,7 @@ fn worked(width: usize, stride: usize) -> usize {
 }
 
 /// H x of all rows, given Hᵀ: (features, K). (rows, stride), the padding 0.
-pub(super) fn products(rows: Rows, factors: Table<f32>, width: usize) -> Vec<f32> {
+pub(crate) fn products(rows: Rows, factors: Table<f32>, width: usize) -> Vec<f32> {
     let stride = factors.stride();
     let mut out = vec![0.0; rows.count() * stride];
     let width = worked(width, stride);

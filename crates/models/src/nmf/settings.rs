@@ -48,3 +48,27 @@ impl Settings for Config {
         shape.is_none_or(|shape| gains_from_workers(shape, self.components))
     }
 }
+
+/// All settings: [`Config`] and those that its released form lacks.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct Options {
+    #[serde(flatten)]
+    pub(super) config: Config,
+    /// Replaces `l1` for H.
+    pub(super) l1_components: Option<f64>,
+    /// Replaces `l2` for H.
+    pub(super) l2_components: Option<f64>,
+    /// The initial H, one list per component.
+    pub(super) initial: Option<Vec<Vec<f32>>>,
+}
+
+impl Settings for Options {
+    fn reading(&self, options: &mut ReadOptions) {
+        self.config.reading(options);
+    }
+
+    fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
+        self.config.gains_from_workers(shape)
+    }
+}

@@ -322,5 +322,5 @@ fn components_are_told_by_their_largest_features() {
         text = content;
     });
     let fields: Vec<&str> = text.lines().nth(1).expect("a component").split('\t').collect();
-    assert!(fields.len() == 4 && fields[2].starts_with("knot:") && fields[3].starts_with("rail:"), "{text}");
+    assert!(fields.len() == 5 && fields[2].starts_with("knot:") && fields[3].starts_with("rail:"), "{text}");
 }

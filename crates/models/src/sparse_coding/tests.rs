@@ -277,5 +277,8 @@ fn atoms_are_told_by_their_largest_features() {
         assert_eq!(name, "atoms.tsv");
         text = content;
     });
-    assert_eq!(text, "atom\tlength\tlargest features\n0\t1.0000\trail:-0.8944\tknot:0.4472\n");
+    assert_eq!(
+        text,
+        "atom\tlength\tlargest_1\tlargest_2\tlargest_3\n0\t1.0000\trail:-0.8944\tknot:0.4472\t\n"
+    );
 }
