@@ -12,7 +12,7 @@
 //! divides. `batch` > 0: web-scale k-means (Sculley 2010): a clock is a mini-batch, and a centre is the running mean of all rows
 //! that it was ever given, c ← c + (Σ x − m c) / N for m rows of a batch; its start counts as one row. Labels are not looked at.
 //!
-//! The start is k-means++ (Arthur and Vassilvitskii 2007) or random rows (`kmeans/start.rs`). A cluster that loses all its
+//! The start is greedy k-means++ (Arthur and Vassilvitskii 2007) or random rows (`kmeans/start.rs`). A cluster that loses all its
 //! rows (exact only) takes no more; in the next clock every lane names its row that is farthest from its centre, and
 //! in the clock after that the farthest of these become the empty clusters, one row each.
 //!
@@ -23,6 +23,7 @@ mod bounds;
 mod centres;
 mod details;
 mod exact;
+mod greedy;
 mod kernel;
 mod settings;
 mod start;
@@ -34,7 +35,7 @@ use crate::linear::per_row;
 use crate::seen::Seen;
 use bounds::{Bounds, Drifts};
 use centres::Centres;
-use dunlin::algorithm::{Conditions, LaneBlocks, Measured, Plan};
+use dunlin::algorithm::{Build, Conditions, LaneBlocks, Measured, Plan};
 use dunlin::data::{Kind, Names, Rows};
 use dunlin::details::About;
 use dunlin::table::Type;
@@ -43,11 +44,12 @@ use dunlin_math::isa::{self, Isa};
 use exact::distances;
 use kernel::{Nearest, add_up, carry, nearest, nearest_of};
 use serde::{Deserialize, Serialize};
+use settings::Options;
 pub use settings::{Config, Start};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Kmeans>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Kmeans, Options>();
 
 /// Number of the table of centres: (features, clusters).
 pub const CENTRES: usize = 0;
@@ -55,12 +57,16 @@ pub const CENTRES: usize = 0;
 pub const SIZES: usize = 1;
 /// Sums of rows, then their count: (clusters, features + 1). They stay for the next clock where that has few rows to carry over.
 const TOTALS: usize = 2;
-/// A lane's proposal: (lanes, weight and row); weight 0 for none.
+/// A lane's proposals: (lanes, weight and row of each trial); weight 0 for none.
 const PROPOSALS: usize = 3;
 /// Rows that become clusters in this clock: (1, clusters), row + 1, or 0.
 const RESEEDS: usize = 4;
 /// [`ROUND`], [`CHOSEN`] and later [`SINCE`], [`MOVED`].
 const STATE: usize = 5;
+/// With several trials: the candidates for the next center, (features, trials).
+const CANDIDATES: usize = 6;
+/// With several trials: statistics of the candidates, (3, trials); see `kmeans/greedy.rs`.
+const TRIALS: usize = 7;
 
 /// Rounds of `begin` that are over.
 const ROUND: usize = 0;
@@ -70,6 +76,8 @@ const CHOSEN: usize = 1;
 const SINCE: usize = 1;
 /// Share of rows that changed their cluster in the last clock.
 const MOVED: usize = 2;
+/// With a tolerance: 1 if the centers moved by at most that in the last clock.
+const SETTLED: usize = 3;
 
 /// Totals are begun anew after a clock in which more than this share of the rows has moved, and after so many clocks: rounding has then
 /// gathered from no more than a few times as many sums as there are rows.
@@ -84,6 +92,9 @@ const MOST_ELEMENTS: usize = 1 << 28;
 #[derive(Debug)]
 pub struct Kmeans {
     config: Config,
+    trials: usize,
+    tolerance: f64,
+    initial: Option<Vec<Vec<f32>>>,
     rows: usize,
     features: usize,
     isa: Isa,
@@ -113,32 +124,30 @@ pub struct Assigned {
 impl Kmeans {
     /// Of local state a square, a cluster and, during the start, a gap for every row; later two bounds, and what an evaluation has
     /// found.
-    fn plan(&self) -> Plan {
+    fn plan(&self, lanes: usize) -> Plan {
         let (clusters, features) = (self.config.clusters, self.features);
         let whole =
             |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).element(Type::F64);
-        let tables = vec![
+        // Checkpoints of runs with one trial have a row for every possible lane.
+        let proposers = if self.trials > 1 { lanes } else { MOST_LANES };
+        let mut tables = vec![
             TableSpec::new("centres", features, clusters),
             whole("sizes", 1, clusters),
             whole("totals", clusters, features + 1).axis(Axis::Output).working(),
-            whole("proposals", MOST_LANES, 2).working(),
+            whole("proposals", proposers, 2 * self.trials).working(),
             whole("reseeds", 1, clusters).working(),
-            whole("kmeans_state", 1, 3).working(),
+            whole("kmeans_state", 1, if self.tolerance > 0.0 { 4 } else { 3 }).working(),
         ];
-        Plan { rounds: self.rounds(), local_bytes: 44.0 * self.rows as f64, ..Plan::new(tables) }
+        if self.trials > 1 {
+            tables.push(TableSpec::new("candidates", features, self.trials).working());
+            tables.push(whole("trials", 3, self.trials).working());
+        }
+        Plan { rounds: start::rounds(self), local_bytes: 44.0 * self.rows as f64, ..Plan::new(tables) }
     }
 
     /// How far centres have moved while this model was here.
     fn drifts(&self) -> MutexGuard<'_, Drifts> {
         self.drifts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Clocks that the start takes.
-    fn rounds(&self) -> usize {
-        match self.config.start {
-            Start::Plusplus => 2 * self.config.clusters - 1,
-            Start::Random => 1,
-        }
     }
 
     fn too_large(&self, block: &Block) -> Error {
@@ -163,7 +172,7 @@ impl Kmeans {
         let Some(row) = row else { return };
         let centre = Kmeans::centre(params, local.clusters[row] as usize);
         distances(rows, row..row + 1, &centre, |_, distance| {
-            propose(params, unit.lane, distance, unit.block.first_row + row);
+            propose(params, unit.lane, 0, distance, unit.block.first_row + row);
         });
     }
 
@@ -193,6 +202,10 @@ impl Kmeans {
             params.table_mut::<f32>(CENTRES).row_mut(feature).copy_from_slice(&new);
         }
         self.drifts().add(&ways);
+        if self.tolerance > 0.0 {
+            let is_settled = ways.iter().sum::<f64>() <= self.tolerance && !counts.contains(&0.0);
+            params.table_mut::<f64>(STATE).row_mut(0)[SETTLED] = f64::from(is_settled);
+        }
         counts
     }
 
@@ -200,7 +213,7 @@ impl Kmeans {
     fn reseed(&self, params: &mut Params) -> usize {
         let sizes = params.table::<f64>(SIZES).row(0);
         let empty: Vec<usize> = (0..sizes.len()).filter(|k| sizes[*k] == 0.0).collect();
-        let rows = take_proposals(params);
+        let rows = take_proposals(params, 0);
         let mut reseeds = params.table_mut::<f64>(RESEEDS);
         if reseeds.row(0).iter().any(|row| *row != 0.0) {
             reseeds.row_mut(0).fill(0.0);
@@ -215,37 +228,33 @@ impl Kmeans {
 }
 
 /// Notes a proposal of `lane`, if it is the weightiest of its own so far.
-fn propose(params: &mut Params, lane: usize, weight: f64, row: usize) {
+fn propose(params: &mut Params, lane: usize, trial: usize, weight: f64, row: usize) {
     let mut table = params.table_mut::<f64>(PROPOSALS);
-    if weight > table.row(lane)[0] {
-        table.row_mut(lane).copy_from_slice(&[weight, row as f64]);
+    if weight > table.row(lane)[2 * trial] {
+        table.row_mut(lane)[2 * trial..][..2].copy_from_slice(&[weight, row as f64]);
     }
 }
 
 /// All lanes' proposals, the weightiest first, the lower row of equals; none is left.
-fn take_proposals(params: &mut Params) -> Vec<(f64, usize)> {
+fn take_proposals(params: &mut Params, trial: usize) -> Vec<(f64, usize)> {
     let mut table = params.table_mut::<f64>(PROPOSALS);
     let mut all = Vec::new();
-    for lane in 0..MOST_LANES {
-        if let [weight, row] = *table.row(lane)
+    for lane in 0..table.rows() {
+        if let [weight, row] = table.row(lane)[2 * trial..][..2]
             && weight > 0.0
         {
             all.push((weight, row as usize));
-            table.row_mut(lane).fill(0.0);
+            table.row_mut(lane)[2 * trial..][..2].fill(0.0);
         }
     }
     all.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
     all
 }
 
-impl Algorithm for Kmeans {
-    const ABOUT: &'static About = &details::ABOUT;
-    type Config = Config;
-    type Local = Assigned;
-
-    fn new(config: &Config, &Conditions { shape, .. }: &Conditions) -> Result<(Kmeans, Plan)> {
+impl Build<Kmeans> for Options {
+    fn build(&self, &Conditions { shape, lanes, .. }: &Conditions) -> Result<(Kmeans, Plan)> {
         let usage = |text: String| Err(Error::Usage(format!("kmeans: {text}")));
-        let (clusters, rows, features) = (config.clusters, shape.rows, shape.columns);
+        let (clusters, rows, features) = (self.config.clusters, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
             return usage(format!("data of kind {:?}; needed: rows of features (Labelled)", shape.kind));
         }
@@ -257,8 +266,15 @@ impl Algorithm for Kmeans {
                 "{clusters} clusters of {features} features are too much; give fewer clusters"
             ));
         }
+        if let Err(text) = self.check(features) {
+            return usage(text);
+        }
+        let is_plusplus = self.config.start == Start::Plusplus && self.initial.is_none();
         let model = Kmeans {
-            config: config.clone(),
+            config: self.config.clone(),
+            trials: if is_plusplus { self.trials } else { 1 },
+            tolerance: self.tolerance,
+            initial: self.initial.clone(),
             rows,
             features,
             isa: isa::level(),
@@ -266,8 +282,18 @@ impl Algorithm for Kmeans {
             drawn: OnceLock::new(),
             drifts: Mutex::new(Drifts::new(clusters)),
         };
-        let plan = model.plan();
+        let plan = model.plan(lanes);
         Ok((model, plan))
+    }
+}
+
+impl Algorithm for Kmeans {
+    const ABOUT: &'static About = &details::ABOUT;
+    type Config = Config;
+    type Local = Assigned;
+
+    fn new(config: &Config, at: &Conditions) -> Result<(Kmeans, Plan)> {
+        Options { config: config.clone(), ..Options::default() }.build(at)
     }
 
     /// Stores dense rows that are mostly zeros as sparse ones.
@@ -408,8 +434,8 @@ impl Algorithm for Kmeans {
         let moved = params.table::<f64>(STATE).row(0)[MOVED];
         let mut metrics = vec![("train_objective", mean(train)), ("moved", moved)];
         metrics.extend(test.map(|test| ("test_objective", mean(test))));
-        // Exact: once no row has changed its cluster.
-        Measured { metrics, converged: (self.config.batch == 0).then_some(moved == 0.0) }
+        let is_settled = params.table::<f64>(STATE).row(0).get(SETTLED) == Some(&1.0);
+        Measured { metrics, converged: (self.config.batch == 0).then_some(moved == 0.0 || is_settled) }
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

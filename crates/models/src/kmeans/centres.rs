@@ -8,7 +8,7 @@ use std::ops::Range;
 
 /// Rounding of a sum of `terms` numbers in single precision, as a share of the sum of their sizes. Roundings differ in
 /// sign, so that they grow as the root of the number; four times that is as good as never passed.
-fn rounding(terms: usize) -> f32 {
+pub(super) fn rounding(terms: usize) -> f32 {
     (4.0 * (terms as f32).sqrt() + 4.0) * (f32::EPSILON / 2.0)
 }
 

@@ -20,6 +20,22 @@ pub(super) const ABOUT: About = About {
             "plusplus or random",
             "centres start at rows drawn by squared distance from those before (k-means++), or at random",
         ),
+        setting(
+            "trials",
+            "1 to 64",
+            "k-means++ draws this many candidates for each center and keeps the best",
+        )
+        .before("1"),
+        setting(
+            "tolerance",
+            "at least 0",
+            "with batch=0: also stop once the squared movements of all centers sum to at most this",
+        ),
+        setting(
+            "initial",
+            "a JSON list of centers, or null",
+            "initial centers, such as [[0,1],[5,2]]; replaces start",
+        ),
     ],
     tables: &[
         table("centres", "features x clusters", "one centre a cluster; shared"),
@@ -33,9 +49,11 @@ pub(super) const ABOUT: About = About {
             "clusters x (features + 1)",
             "sum and count of the rows of each cluster; working memory, not saved",
         ),
-        table("proposals", "4096 x 2", "a row that each lane names; likewise"),
+        table("proposals", "lanes x (2 trials)", "rows that each lane proposes; likewise"),
         table("reseeds", "1 x clusters", "rows that become empty clusters; likewise"),
-        table("kmeans_state", "1 x 3", "likewise"),
+        table("kmeans_state", "1 x 3 or 4", "likewise"),
+        table("candidates", "features x trials", "candidates for the next initial center; likewise"),
+        table("trials", "3 x trials", "their row numbers, squared norms and gains; likewise"),
     ],
     metrics: &[
         metric("train_objective", "mean squared distance of training rows from their nearest centre; falls"),

@@ -1,5 +1,6 @@
 //! What can be set of [`Kmeans`](super::Kmeans)(super::Kmeans).
 
+use crate::factors::check_initial;
 use dunlin::algorithm::Settings;
 use dunlin::data::{ReadOptions, Units};
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,7 @@ pub struct Config {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Start {
-    /// Rows drawn one after another, by their squared distance from those before: 2 K − 1 clocks.
+    /// Greedy k-means++: each center is the best of several rows drawn by squared distance. Takes 3 K − 2 clocks.
     Plusplus,
     /// Rows drawn at random: one clock.
     Random,
@@ -38,5 +39,65 @@ impl Settings for Config {
         options.any_labels = true;
         options.from_origins = true;
         options.units = Units::Distances;
+    }
+}
+
+/// Candidates per center by default: one SIMD vector, and more than scikit-learn's 2 + ln K for any K up to a million.
+const DEFAULT_TRIALS: usize = 16;
+const MAX_TRIALS: usize = 64;
+
+/// All settings: [`Config`] and those that its released form lacks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct Options {
+    #[serde(flatten)]
+    pub(super) config: Config,
+    /// Candidates that k-means++ compares for each center. Stored settings without it mean 1.
+    #[serde(default = "one")]
+    pub(super) trials: usize,
+    /// Training stops once the squared movements of all centers sum to at most this.
+    pub(super) tolerance: f64,
+    /// Initial centers, which replace `start`.
+    pub(super) initial: Option<Vec<Vec<f32>>>,
+}
+
+fn one() -> usize {
+    1
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options { config: Config::default(), trials: DEFAULT_TRIALS, tolerance: 0.0, initial: None }
+    }
+}
+
+impl Options {
+    /// Returns a description of the first invalid setting.
+    pub(super) fn check(&self, features: usize) -> Result<(), String> {
+        let Options { trials, tolerance, .. } = *self;
+        if !(1..=MAX_TRIALS).contains(&trials) {
+            return Err(format!("trials = {trials}; it must be 1 to {MAX_TRIALS}"));
+        }
+        if !(tolerance.is_finite() && tolerance >= 0.0) || (tolerance > 0.0 && self.config.batch > 0) {
+            return Err(format!("tolerance = {tolerance}; it must be at least 0, and 0 if batch is set"));
+        }
+        let Some(centers) = &self.initial else { return Ok(()) };
+        check_initial(centers, self.config.clusters, features)?;
+        let offsets = centers.iter().flat_map(|center| center.iter().zip(&centers[0]));
+        let spread = offsets.map(|(value, first)| (value - first).abs()).fold(0.0, f32::max);
+        match centers[0].iter().position(|value| spread > 0.0 && value.abs() * f32::EPSILON > 1e-3 * spread) {
+            Some(feature) => Err(format!(
+                "initial: feature {feature} is too far from 0 for single precision; subtract its mean from the data and the centers"
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Settings for Options {
+    fn reading(&self, options: &mut ReadOptions) {
+        self.config.reading(options);
+        // Initial centers are in the coordinates of the file.
+        options.from_origins = self.initial.is_none();
     }
 }

@@ -1,21 +1,55 @@
 //! Where centres start, in rounds of `begin`.
 //!
 //! k-means++ draws centre k + 1 with probability D² / Σ D², D² the squared distance of a row from the nearest of the
-//! centres 0..=k. In odd rounds every block brings its D² up to date and enters a race: its time is an exponential
+//! centres 0..=k. In one round every block brings its D² up to date and enters a race: its time is an exponential
 //! of rate W = Σ D² over its rows, drawn from the stream of (block, round), and it names a row drawn by D² among its
 //! own. The first over all wins, which is a draw by D² among all rows that depends on the cut into blocks alone. In
-//! even rounds the block that holds the winner writes it down as a centre.
+//! the next round the block that holds the winner shares it. With several trials there is one race per trial, and a third round
+//! compares the winners (`kmeans/greedy.rs`).
 //!
 //! Where rows have weights v, D² is v D², and the first row, or all of a random start, are drawn by v before the first round.
 
 use super::exact::distances;
-use super::{Assigned, CENTRES, CHOSEN, Kmeans, MOVED, ROUND, SIZES, STATE, Start, propose, take_proposals};
+use super::{
+    Assigned, CENTRES, CHOSEN, Kmeans, MOVED, ROUND, SIZES, STATE, Start, greedy, propose, take_proposals,
+};
 use dunlin::algorithm::LaneBlocks;
 use dunlin::data::Rows;
 use dunlin::rng::stream;
 use dunlin::{Error, Params, Result, Unit};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+
+/// The purpose of a round. Those of k-means++ carry the number of the center being chosen.
+enum Phase {
+    /// Sets the first center, or all of them if they are random or given.
+    First,
+    Race(usize),
+    Share(usize),
+    Score(usize),
+}
+
+fn rounds_per_center(model: &Kmeans) -> usize {
+    if model.trials > 1 { 3 } else { 2 }
+}
+
+/// Returns the number of rounds that initialization takes.
+pub(super) fn rounds(model: &Kmeans) -> usize {
+    match (&model.initial, model.config.start) {
+        (None, Start::Plusplus) => 1 + rounds_per_center(model) * (model.config.clusters - 1),
+        _ => 1,
+    }
+}
+
+fn phase(model: &Kmeans, round: usize) -> Phase {
+    let Some(round) = round.checked_sub(1) else { return Phase::First };
+    let cluster = 1 + round / rounds_per_center(model);
+    match round % rounds_per_center(model) {
+        0 => Phase::Race(cluster),
+        1 => Phase::Share(cluster),
+        _ => Phase::Score(cluster),
+    }
+}
 
 /// A block's part of a round.
 pub(super) fn round(model: &Kmeans, unit: &Unit, params: &mut Params, local: &mut Assigned) {
@@ -25,52 +59,52 @@ pub(super) fn round(model: &Kmeans, unit: &Unit, params: &mut Params, local: &mu
             write_centre(params, cluster, rows, row - unit.block.first_row);
         }
     };
-    match (model.config.start, unit.epoch) {
-        (Start::Random, _) => {
+    match phase(model, unit.epoch) {
+        Phase::First if model.initial.is_some() => {}
+        Phase::First if model.config.start == Start::Random => {
             let drawn = model.drawn.get().cloned();
             let drawn = drawn.unwrap_or_else(|| sample(unit.seed, model.rows, model.config.clusters));
             drawn.iter().enumerate().for_each(|(cluster, row)| write(params, cluster, *row));
         }
-        (Start::Plusplus, 0) => {
+        Phase::First => {
             let drawn = model.drawn.get().and_then(|drawn| drawn.first().copied());
             let first = || stream(unit.seed, "kmeans first", &[]).below(model.rows);
             write(params, 0, drawn.unwrap_or_else(first));
         }
-        (Start::Plusplus, round) if round % 2 == 0 => {
+        Phase::Race(cluster) => race(unit, rows, params, local, cluster - 1, model.trials),
+        Phase::Share(_) if model.trials > 1 => greedy::share(unit.block, rows, params, local),
+        Phase::Share(cluster) => {
             let chosen = params.table::<f64>(STATE).row(0)[CHOSEN] as usize;
-            write(params, round / 2, chosen);
+            write(params, cluster, chosen);
         }
-        (Start::Plusplus, round) => race(unit, rows, params, local, round / 2),
+        Phase::Score(_) => greedy::score(unit.block, rows, params, local),
     }
 }
 
 /// Brings D² up to date with centre `newest`, and enters the race.
-fn race(unit: &Unit, rows: Rows, params: &mut Params, local: &mut Assigned, newest: usize) {
+fn race(unit: &Unit, rows: Rows, params: &mut Params, local: &mut Assigned, newest: usize, trials: usize) {
     let centre = Kmeans::centre(params, newest);
     let Assigned { squares, gaps, .. } = local;
     gaps.resize(squares.len(), f64::INFINITY);
     distances(rows, 0..squares.len(), &centre, |row, distance| {
         gaps[row] = gaps[row].min(distance);
     });
-    let gap = |row: usize| unit.block.weight(row) * gaps[row];
-    let weight: f64 = (0..gaps.len()).map(gap).sum();
+    let mut weight = 0.0;
+    let running_sum = |(row, gap): (usize, &f64)| {
+        weight += unit.block.weight(row) * gap;
+        weight
+    };
+    let cumulative: Vec<f64> = gaps.iter().enumerate().map(running_sum).collect();
     if weight <= 0.0 {
         return;
     }
     let mut rng = unit.rng("kmeans race");
-    // 1 − unit() is above 0; a time of 0 would win against any.
-    let time = (-libm::log(1.0 - rng.unit())).max(f64::MIN_POSITIVE);
-    let mut left = rng.unit() * weight;
-    let mut drawn = None;
-    for (row, gap) in (0..gaps.len()).map(|row| (row, gap(row))).filter(|(_, gap)| *gap > 0.0) {
-        drawn = Some(row);
-        left -= gap;
-        if left < 0.0 {
-            break;
-        }
-    }
-    if let Some(row) = drawn {
-        propose(params, unit.lane, weight / time, unit.block.first_row + row);
+    for trial in 0..trials {
+        // 1 − unit() is above 0; a time of 0 would win against any.
+        let time = (-libm::log(1.0 - rng.unit())).max(f64::MIN_POSITIVE);
+        let target = rng.unit() * weight;
+        let row = cumulative.partition_point(|sum| *sum <= target && *sum < weight);
+        propose(params, unit.lane, trial, weight / time, unit.block.first_row + row);
     }
 }
 
@@ -122,20 +156,32 @@ pub(super) fn draw(model: &Kmeans, lanes: usize, seed: u64, blocks: &mut LaneBlo
 /// [`Error::Data`] if no row was left that differs from all centres.
 pub(super) fn end_of_round(model: &Kmeans, params: &mut Params) -> Result<()> {
     let round = params.table::<f64>(STATE).row(0)[ROUND] as usize;
-    let rounds = model.rounds();
-    if round == rounds {
+    if round == rounds(model) {
         return Ok(()); // a clock without rows
     }
     let mut chosen = 0;
-    if model.config.start == Start::Plusplus && round % 2 == 1 {
-        let Some((_, row)) = take_proposals(params).first().copied() else {
-            let (clusters, distinct) = (model.config.clusters, round / 2 + 1);
-            return Err(Error::Data(format!(
-                "kmeans: clusters = {clusters}, but the training data have only {distinct} different rows; give \
-                 clusters = {distinct} or fewer"
-            )));
-        };
-        chosen = row;
+    match phase(model, round) {
+        Phase::First => {
+            for (cluster, values) in model.initial.iter().flatten().enumerate() {
+                write_centre(params, cluster, Rows::Dense { width: values.len(), values, count: 1 }, 0);
+            }
+        }
+        Phase::Race(distinct) => {
+            let winner = |trial| take_proposals(params, trial).first().map(|(_, row)| *row);
+            let Some(winners) = (0..model.trials).map(winner).collect::<Option<Vec<usize>>>() else {
+                let clusters = model.config.clusters;
+                return Err(Error::Data(format!(
+                    "kmeans: clusters = {clusters}, but the training data have only {distinct} different rows; give \
+                     clusters = {distinct} or fewer"
+                )));
+            };
+            match winners[..] {
+                [row] => chosen = row,
+                _ => greedy::nominate(params, &winners),
+            }
+        }
+        Phase::Share(_) => {}
+        Phase::Score(cluster) => greedy::choose(params, cluster),
     }
     let mut state = params.table_mut::<f64>(STATE);
     let state = state.row_mut(0);

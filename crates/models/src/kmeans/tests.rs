@@ -111,8 +111,8 @@ fn instruction_levels_and_layouts_give_the_same_bits() {
 }
 
 #[test]
-fn the_start_draws_rows_by_squared_distance() {
-    // One row at 0 in each of two blocks, rows at 1 and 3: after a start at 0, they are drawn as 1 to 9.
+fn initialization_keeps_the_best_candidate() {
+    // One row at 0 in each of two blocks, rows at 1 and 3: after a start at 0, 3 is the better center.
     let rows: Vec<Vec<f32>> = [0.0, 1.0, 0.0, 3.0].map(|x| vec![x]).to_vec();
     let (mut zeros, mut threes) = (0, 0);
     for seed in 0..2000 {
@@ -126,9 +126,8 @@ fn the_start_draws_rows_by_squared_distance() {
         let lanes = Serial::<Kmeans>::new(&config(2), data(&rows, 2, true), 2, 1, seed).expect("valid");
         assert_eq!(found, centres(&lanes).concat(), "lanes do not change the draw");
     }
-    let share = threes as f64 / zeros as f64;
     assert!((900..1100).contains(&zeros), "{zeros} of 2000 start at 0");
-    assert!((share - 0.9).abs() < 0.04, "{threes} of {zeros}");
+    assert_eq!(threes, zeros);
 }
 
 #[test]
