@@ -18,20 +18,21 @@
 //! 1 on average; centring is not needed, as it cancels. Lanes take whole steps on their own pairs, so their
 //! updates are averaged: a sum would multiply the step by the number of lanes.
 //!
-//! Steps on random pairs are one solver, `descent`. With few rows, or few to a feature, such pairs say too little, and with
-//! many features steps take long: then the metric comes from the covariances of all rows, `closed` (`dml/closed.rs`).
+//! That is the solver `descent`. `closed` computes the metric from covariances (`dml/closed.rs`). `nca`, the default of the
+//! registry entry for labeled rows, optimizes nearest-neighbor classification directly (`dml/nca.rs`).
 
 mod closed;
 mod details;
 mod divergence;
 mod kernel;
+mod nca;
 mod pairs;
 mod settings;
 mod supply;
 #[cfg(test)]
 mod tests;
 
-use dunlin::algorithm::{Conditions, LaneBlocks, Measured, Plan, StrategyKind};
+use dunlin::algorithm::{Build, Conditions, LaneBlocks, Measured, Plan, StrategyKind};
 use dunlin::data::{Contents, Kind, Names};
 use dunlin::details::About;
 use dunlin::rng::stream;
@@ -39,18 +40,23 @@ use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::Isa;
 use kernel::Pass;
+use nca::Nca;
 use pairs::Rows;
 pub use pairs::{Pairs, Source};
+use settings::Options;
 pub use settings::{Config, Solver};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Dml>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Dml, Options>();
 
 const MAP: usize = 0;
 const MOMENTS: usize = 1;
 /// For `closed`: XᵀX, and of each class the sum of its rows and their number.
 const SQUARES: usize = 2;
 const CLASSES: usize = 3;
+
+/// Up to this many features, `nca` pads L with zeros to the square that `rank = 0` stands for.
+const MAX_PADDED_FEATURES: usize = 4096;
 
 /// Distance metric learning; see the module.
 #[derive(Clone, Debug)]
@@ -60,6 +66,28 @@ pub struct Dml {
     rank: usize,
     shape: Shape,
     is_closed: bool,
+    nca: Option<Nca>,
+}
+
+fn is_synchronous(strategy: StrategyKind) -> bool {
+    matches!(strategy, StrategyKind::Bsp | StrategyKind::AllReduce)
+}
+
+impl Build<Dml> for Options {
+    fn build(&self, at: &Conditions) -> Result<(Dml, Plan)> {
+        let mut config = self.config();
+        if !self.uses_nca(is_synchronous(at.strategy))? {
+            return Dml::new(&config, at);
+        }
+        if config.rank == 0 && at.shape.columns > MAX_PADDED_FEATURES {
+            config.rank = nca::DEFAULT_RANK;
+        }
+        // Pairs are drawn and evaluated as for `descent`, whose prior does not apply.
+        let (mut model, _) = Dml::new(&Config { solver: Solver::Descent, prior: 0.0, ..config }, at)?;
+        model.nca = Some(Nca::new(at.shape, self.references, model.config.rank)?);
+        let plan = model.plan();
+        Ok((model, plan))
+    }
 }
 
 impl Dml {
@@ -68,9 +96,10 @@ impl Dml {
     fn plan(&self) -> Plan {
         let features = self.shape.columns;
         let deviation = (self.rank as f64).sqrt().recip();
-        let start = if self.rank == features { Init::Zero } else { Init::Normal { deviation } };
+        let start =
+            if self.rank == features || self.nca.is_some() { Init::Zero } else { Init::Normal { deviation } };
         // The closed form is written by one lane.
-        let merge = if self.is_closed { Merge::Sum } else { Merge::Mean };
+        let merge = if self.trains_on_pairs() { Merge::Mean } else { Merge::Sum };
         let mut tables = vec![
             TableSpec::new("L", features, self.rank).merge(merge).init(start),
             TableSpec::new("moments", features, 2).element(Type::F64),
@@ -81,7 +110,13 @@ impl Dml {
             tables.push(work("dml_squares", features, features));
             tables.push(work("dml_classes", self.shape.classes.len(), features + 1).axis(Axis::Whole));
         }
+        tables.extend(self.nca.iter().flat_map(Nca::tables));
         Plan { rounds: if self.is_closed { 2 } else { 1 }, ..Plan::new(tables) }
+    }
+
+    /// Returns whether the solver is `descent`. The others use pairs only for metrics.
+    fn trains_on_pairs(&self) -> bool {
+        !self.is_closed && self.nca.is_none()
     }
 
     /// The same model worked at another instruction level, which gives the same bits.
@@ -210,7 +245,7 @@ impl Algorithm for Dml {
             return Err(Error::Usage(format!("dml takes labelled rows, not {:?}", shape.kind)));
         }
         config.check(shape.columns)?;
-        let is_whole = matches!(strategy, StrategyKind::Bsp | StrategyKind::AllReduce);
+        let is_whole = is_synchronous(strategy);
         if config.solver == Solver::Closed && !is_whole {
             let word = strategy.word();
             return Err(Error::Usage(format!(
@@ -223,6 +258,7 @@ impl Algorithm for Dml {
             rank: config.rank_for(shape.columns),
             shape: shape.clone(),
             is_closed: is_whole && config.is_closed(shape),
+            nca: None,
         };
         let plan = model.plan();
         Ok((model, plan))
@@ -267,7 +303,9 @@ impl Algorithm for Dml {
         if !sound {
             return Err(bad("a value is not finite or its column is beyond the data's"));
         }
-        if self.is_closed {
+        if let Some(nca) = &self.nca {
+            nca.gather(unit.block, &rows, params);
+        } else if self.is_closed {
             self.gather(&rows, params);
         } else if self.rank == self.shape.columns {
             // every block writes the same, so that the mean over lanes is the identity too
@@ -280,6 +318,10 @@ impl Algorithm for Dml {
     /// Adds `pair_loss` (each before its batch's step) and `pairs`.
     fn step(&self, unit: &Unit, params: &mut Params, pairs: &mut Pairs, sums: &mut Sums) -> Result<()> {
         let Some(rows) = Rows::of(unit.block).filter(|_| !self.is_closed) else { return Ok(()) };
+        if let Some(nca) = &self.nca {
+            nca.step(unit, &rows, pairs, params, sums);
+            return Ok(());
+        }
         let (scales, order) = (self.scales(params), pairs::order(unit, pairs.trained()));
         let rate = self.config.rate / (1.0 + self.config.decay * unit.epoch as f64);
         let pass = Pass { rate: rate as f32, ..self.pass(rows, pairs, &order, &scales) };
@@ -297,11 +339,19 @@ impl Algorithm for Dml {
         Ok(())
     }
 
+    fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
+        self.nca.map_or(Ok(()), |nca| nca.end_clock(self, sums, params))
+    }
+
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Pairs>, sums: &mut Sums) {
         let Some(rows) = Rows::of(unit.block) else { return };
         let drawn = local.is_none().then(|| Pairs::to_test(unit.block));
         let Some(pairs) = local.or(drawn.as_ref()) else { return };
-        let (scales, table) = (self.scales(params), params.table::<f32>(MAP));
+        let (scales, mut table) = (self.scales(params), params.table::<f32>(MAP));
+        if let Some(nca) = self.nca.filter(|_| local.is_some()) {
+            nca.measure(unit.block, &rows, pairs, params, sums);
+            table = params.table(nca::COMPACT_MAP);
+        }
         let pass = self.pass(rows, pairs, &[], &scales);
         let distances = kernel::distances(self.level, &pass, table);
         for (at, (distance, similar)) in distances.into_iter().zip(&pairs.similar).enumerate() {
@@ -324,9 +374,19 @@ impl Algorithm for Dml {
             objective += self.config.prior / (2.0 * self.rank as f64) * self.divergence(params);
         }
         let mut metrics = Vec::new();
-        // Small blocks may hold no pairs, which the closed form does not need.
-        if train.get("pairs") > 0.0 {
+        // Small blocks may hold no pairs, which only `descent` needs.
+        let has_pairs = train.get("pairs") > 0.0;
+        if let Some(nca) = &self.nca {
+            metrics.extend(
+                ["train_objective", "train_scatter_ratio"].into_iter().zip(nca.metrics(train, params)),
+            );
+        } else if has_pairs {
             metrics.push(("train_objective", objective));
+        }
+        if self.is_closed {
+            metrics.push(("train_scatter_ratio", self.scatter_ratio(params)));
+        }
+        if has_pairs {
             metrics.push(("train_pair_loss", loss));
             metrics.push(("train_pair_accuracy", mean(train, "right", "pairs")));
         }

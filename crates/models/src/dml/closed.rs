@@ -6,7 +6,7 @@
 
 use super::divergence::log_determinant;
 use super::pairs::Rows;
-use super::{CLASSES, Dml, MAP, SQUARES};
+use super::{CLASSES, Dml, MAP, MOMENTS, SQUARES};
 use crate::factors::flat;
 use crate::nmf::product::add_products;
 use dunlin::{Error, Params, Result};
@@ -69,6 +69,27 @@ impl Dml {
             }
         }
         [within, total]
+    }
+
+    /// Returns the within-class variance of L x divided by its total variance.
+    pub(super) fn scatter_ratio(&self, params: &Params) -> f64 {
+        let (size, rows) = (self.shape.columns, self.shape.rows as f64);
+        let (map, moments) = (params.table::<f32>(MAP), params.table::<f64>(MOMENTS));
+        let (scales, classes, mut between) = (self.scales(params), params.table::<f64>(CLASSES), 0.0);
+        for sums in classes.range().map(|class| classes.row(class)).filter(|sums| sums[size] > 0.0) {
+            let mut image = vec![0.0; size];
+            for (feature, scale) in scales.iter().enumerate() {
+                let offset =
+                    (sums[feature] / sums[size] - moments.row(feature)[0] / rows) * f64::from(*scale);
+                image
+                    .iter_mut()
+                    .zip(map.row(feature))
+                    .for_each(|(sum, value)| *sum += offset * f64::from(*value));
+            }
+            between += sums[size] / rows * image.iter().map(|value| value * value).sum::<f64>();
+        }
+        // `solve` makes the two variances sum to the margin, and their difference is the between-class variance.
+        (self.config.margin - between).max(0.0) / (self.config.margin + between)
     }
 
     /// Sets L to the closed form, as long as puts the margin half-way between the mean squared distances of similar and

@@ -9,12 +9,12 @@ pub(super) const ABOUT: About = About {
     settings: &[
         setting(
             "solver",
-            "auto, descent or closed",
-            "steps on random pairs, or at once from the covariances within classes and of all rows; auto: closed for fewer \
-             than 1,000 rows or 10 rows a feature and for 200 to 4,096 features, unless settings of steps or pairs are given",
+            "auto, nca, descent or closed",
+            "neighborhood components analysis, SGD on random pairs, or a closed form from covariances; auto: nca, unless settings of \
+             steps or pairs are given or the strategy is not bsp or allreduce",
         )
         .before("descent"),
-        setting("rank", "0 to the number of features", "rows of the map L; 0 for as many as features"),
+        setting("rank", "0 to the number of features", "rows of the map L; 0 for as many as features, of which nca learns at most 128"),
         setting("rate", "above 0", "step of the gradient"),
         setting("decay", "at least 0, per epoch", "the step in epoch t (from 0) is rate / (1 + decay t)"),
         setting("lambda", "at least 0", "weight of dissimilar pairs"),
@@ -41,16 +41,37 @@ pub(super) const ABOUT: About = About {
         ),
         setting("pairs", "at least 0", "for source=labels: pairs to draw in all; 0 for two a row"),
         setting("held_out", "0 to 0.5", "share of the pairs that is not trained on but measured"),
-        setting("standardise", "true or false", "whether features are scaled to unit variance"),
+        setting("standardise", "true or false", "whether features are scaled to unit variance; nca also tries unit range and the original units"),
+        setting(
+            "references",
+            "at least 0, rows",
+            "for solver=nca: maximum number of candidate neighbors; with 0, auto chooses between closed and descent",
+        )
+        .before("0"),
     ],
     tables: &[
         table("L", "features x rank", "the map, transposed; shared, lanes' updates are averaged"),
         table("moments", "features x 2", "sum and sum of squares of each feature; shared"),
         table("dml_squares", "features x features", "for solver=closed: XᵀX; working memory, not saved"),
         table("dml_classes", "classes x (features + 1)", "for solver=closed: sum and number of each class's rows; likewise"),
+        table("nca_weights", "features x rank", "for solver=nca: the map being trained; working memory, like all nca tables"),
+        table("nca_gradient", "features x rank", "its gradient"),
+        table("nca_velocity", "features x rank", "its momentum"),
+        table("nca_scales", "features x 1", "the selected feature scaling"),
+        table("nca_references", "references x features", "the candidate neighbors"),
+        table("nca_labels", "references x 1", "their classes"),
+        table("nca_embeddings", "references x rank", "their embeddings"),
+        table("nca_backward", "references x rank", "the gradient with respect to those"),
+        table("nca_state", "1 x 2", "clock count and scatter ratio"),
+        table("nca_map", "features x rank", "L without zero padding"),
     ],
     metrics: &[
-        metric("train_objective", "train_pair_loss plus, with solver=descent, the prior's divergence; falls"),
+        metric(
+            "train_objective",
+            "nca: log loss of picking a neighbor of the same class, plus weight decay; otherwise train_pair_loss plus, with \
+             solver=descent, the prior's divergence; falls",
+        ),
+        metric("train_scatter_ratio", "nca and closed: within-class variance of L x over its total variance, 0 to 1; falls"),
         metric(
             "train_pair_loss",
             "mean over pairs of squared distance (similar) or λ max(0, margin - it) (dissimilar); falls",

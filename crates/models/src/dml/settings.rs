@@ -165,3 +165,82 @@ impl Settings for Config {
         })
     }
 }
+
+/// The values of `solver`: those of [`Solver`] and those that its released form lacks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Method {
+    #[default]
+    Auto,
+    Descent,
+    Closed,
+    Nca,
+}
+
+/// All settings: [`Config`] and those that its released form lacks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Options {
+    /// Its `solver` is unused: the next field takes that key when reading and overwrites it when writing.
+    #[serde(flatten)]
+    config: Config,
+    #[serde(default)]
+    solver: Method,
+    /// The maximum number of candidate neighbors. Stored settings without it mean 0, with which `auto` never selects `nca`.
+    #[serde(default)]
+    pub(super) references: usize,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options { config: Config::default(), solver: Method::Auto, references: 2048 }
+    }
+}
+
+impl Options {
+    /// Returns the settings for the solvers other than `nca`.
+    pub(super) fn config(&self) -> Config {
+        let solver = match self.solver {
+            Method::Auto | Method::Nca => Solver::Auto,
+            Method::Descent => Solver::Descent,
+            Method::Closed => Solver::Closed,
+        };
+        Config { solver, ..self.config.clone() }
+    }
+
+    /// Returns whether `nca` is selected. It needs a strategy that `is_synchronous`.
+    ///
+    /// # Errors
+    /// [`Error::Usage`] if `nca` is requested but cannot be used.
+    pub(super) fn uses_nca(&self, is_synchronous: bool) -> Result<bool> {
+        let Config { rank, margin, standardise, held_out, .. } = self.config;
+        let obstacle = if self.config != (Config { rank, margin, standardise, held_out, ..Config::default() })
+        {
+            "it learns from labels; remove rate, decay, lambda, prior, batch, source, pairs and pairs_file"
+        } else if !is_synchronous {
+            "it needs the strategy bsp or allreduce"
+        } else if self.references < 2 {
+            "references must be at least 2"
+        } else {
+            return Ok(matches!(self.solver, Method::Auto | Method::Nca));
+        };
+        match self.solver {
+            Method::Nca => Err(Error::Usage(format!("dml: solver = nca; {obstacle}"))),
+            _ => Ok(false),
+        }
+    }
+}
+
+impl Settings for Options {
+    fn reading(&self, options: &mut ReadOptions) {
+        self.config.reading(options);
+    }
+
+    fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
+        match self.uses_nca(true) {
+            // Every worker repeats the work on the references.
+            Ok(true) => shape.is_none_or(|shape| shape.rows / 2 >= self.references),
+            _ => self.config().gains_from_workers(shape),
+        }
+    }
+}

@@ -1,0 +1,256 @@
+//! Neighborhood components analysis (Goldberger et al. 2004) with a log loss and weight decay.
+//!
+//! Row i picks neighbor j with probability p_ij ∝ exp(−|A x_i − A x_j|²). With p_i the probability of picking its own class, the
+//! solver minimizes, for n rows of d features,
+//!
+//! ```text
+//! J(A) = −1/n Σ_i ln((p_i + ε) / (1 + ε)) + γ √d / (2n) · |A|²
+//! ```
+//!
+//! Neighbors come from an evenly spaced sample of the shuffled rows, the *references*, which every lane holds. The result therefore
+//! does not depend on which rows share a block. Each clock sums the gradient over all lanes and takes one normalized step with
+//! momentum. The saved map L is A, scaled to match `margin`.
+
+mod init;
+mod loss;
+mod matrix;
+
+use super::pairs::{Pairs, Rows};
+use super::{Dml, MAP, MOMENTS};
+use dunlin::table::Type;
+use dunlin::{Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
+use loss::{Neighbors, Query};
+use matrix::Matrix;
+
+/// A, transposed, for rows that are centered and multiplied by [`SCALES`]: (features, rank).
+const WEIGHTS: usize = 2;
+const GRADIENT: usize = 3;
+const VELOCITY: usize = 4;
+const SCALES: usize = 5;
+/// The reference rows as read, then centered and scaled: (references, features).
+const REFERENCES: usize = 6;
+const LABELS: usize = 7;
+/// A x of each reference: (references, rank).
+const EMBEDDINGS: usize = 8;
+const EMBEDDING_GRADIENT: usize = 9;
+const STATE: usize = 10;
+/// The columns of L that are not zero. Training pairs are cheaper to evaluate with it.
+pub(super) const COMPACT_MAP: usize = 11;
+
+/// Positions in [`STATE`]: clocks completed, including initialization, and the current scatter ratio.
+const CLOCKS: usize = 0;
+const SCATTER_RATIO: usize = 1;
+
+/// The number of dimensions that are learned unless `rank` is set.
+pub(super) const DEFAULT_RANK: usize = 128;
+/// Larger datasets contribute a different sample of this size to each epoch.
+const MAX_ROWS_PER_EPOCH: usize = 8192;
+/// Wide datasets get fewer references, so that their dense copy fits in 128 MiB.
+const MAX_REFERENCE_VALUES: usize = 1 << 25;
+/// Rows whose neighbor probabilities are in memory at a time.
+const CHUNK_ROWS: usize = 256;
+
+/// γ.
+const WEIGHT_DECAY: f64 = 0.1;
+/// Step t has the length `STEP / (1 + STEP_DECAY · t)` relative to |A|, before momentum.
+const STEP: f64 = 0.07;
+const STEP_DECAY: f64 = 0.15;
+const MOMENTUM: f32 = 0.6;
+
+/// The dimensions of an NCA problem.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Nca {
+    rows: usize,
+    features: usize,
+    references: usize,
+    rank: usize,
+}
+
+impl Nca {
+    /// Sizes the solver; a `rank` of 0 selects the default.
+    pub(super) fn new(shape: &Shape, references: usize, rank: usize) -> Result<Nca> {
+        let (rows, features) = (shape.rows, shape.columns);
+        let fitting = MAX_REFERENCE_VALUES / features;
+        if fitting < rows.min(references).min(CHUNK_ROWS) {
+            return Err(Error::Usage(format!(
+                "dml: {features} features are too many for solver=nca; use solver=descent with prior=0 and a small rank"
+            )));
+        }
+        let rank = if rank == 0 { DEFAULT_RANK.min(features) } else { rank };
+        Ok(Nca { rows, features, references: references.min(rows).min(fitting), rank })
+    }
+
+    /// Returns the working tables, which follow `L` and `moments`.
+    pub(super) fn tables(&self) -> [TableSpec; 10] {
+        let Nca { features, references, rank, .. } = *self;
+        let table = |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).working();
+        [
+            table("nca_weights", features, rank),
+            table("nca_gradient", features, rank),
+            table("nca_velocity", features, rank),
+            table("nca_scales", features, 1),
+            table("nca_references", references, features),
+            table("nca_labels", references, 1).element(Type::I32),
+            table("nca_embeddings", references, rank),
+            table("nca_backward", references, rank),
+            table("nca_state", 1, 2).element(Type::F64),
+            table("nca_map", features, rank),
+        ]
+    }
+
+    /// Returns the index of a block's row among the references, if it is one.
+    fn reference(&self, block: &Block, row: usize) -> Option<usize> {
+        let index = |row: usize| (block.first_row + row) * self.references / self.rows;
+        (index(row + 1) > index(row)).then(|| index(row))
+    }
+
+    /// Copies the block's reference rows into the shared tables.
+    pub(super) fn gather(&self, block: &Block, rows: &Rows, params: &mut Params) {
+        for (row, class) in rows.classes().iter().enumerate() {
+            let Some(index) = self.reference(block, row) else { continue };
+            params.table_mut::<i32>(LABELS).row_mut(index)[0] = *class as i32;
+            let mut table = params.table_mut::<f32>(REFERENCES);
+            let values = table.row_mut(index);
+            rows.each(row, |column, value| values[column] = value);
+        }
+    }
+
+    fn means(&self, params: &Params) -> Vec<f32> {
+        let moments = params.table::<f64>(MOMENTS);
+        (0..self.features).map(|feature| (moments.row(feature)[0] / self.rows as f64) as f32).collect()
+    }
+
+    /// Returns the `selected` rows, centered and scaled.
+    fn inputs(&self, rows: &Rows, selected: &[usize], params: &Params) -> Matrix {
+        let mut inputs = Matrix::zeros(selected.len(), self.features);
+        for (values, row) in inputs.rows_mut().zip(selected) {
+            rows.each(*row, |column, value| values[column] = value);
+        }
+        inputs.center(&self.means(params));
+        inputs.scale_columns(params.table(SCALES).flat());
+        inputs
+    }
+
+    /// Describes the `selected` rows, which ascend. A row may pick neither itself nor its partner in a held-out pair.
+    fn queries(&self, block: &Block, rows: &Rows, selected: &[usize], pairs: &Pairs) -> Vec<Query> {
+        let query = |row: &usize| Query {
+            label: rows.classes()[*row] as i32,
+            excluded: self.reference(block, *row).into_iter().collect(),
+        };
+        let mut queries: Vec<Query> = selected.iter().map(query).collect();
+        for [row, partner] in pairs.rows[pairs.trained()..].iter().flat_map(|[a, b]| [[*a, *b], [*b, *a]]) {
+            if let Ok(at) = selected.binary_search(&(row as usize)) {
+                queries[at].excluded.extend(self.reference(block, partner as usize));
+            }
+        }
+        queries
+    }
+
+    /// Adds the block's share of the gradient.
+    pub(super) fn step(&self, unit: &Unit, rows: &Rows, pairs: &Pairs, params: &mut Params, sums: &mut Sums) {
+        let stride = self.rows.div_ceil(MAX_ROWS_PER_EPOCH);
+        let is_selected = |row: &usize| (unit.block.first_row + row + unit.epoch).is_multiple_of(stride);
+        let selected: Vec<usize> = (0..rows.classes().len()).filter(is_selected).collect();
+        let (weights, neighbors) = (Matrix::read(params, WEIGHTS), neighbors(params));
+        for chunk in selected.chunks(CHUNK_ROWS) {
+            let inputs = self.inputs(rows, chunk, params);
+            let queries = self.queries(unit.block, rows, chunk, pairs);
+            let [own, of_references] = neighbors.gradients(&inputs.times(&weights), &queries);
+            inputs.transposed_times(&own).add_to(params, GRADIENT);
+            of_references.add_to(params, EMBEDDING_GRADIENT);
+        }
+        sums.add("nca_rows", selected.len() as f64);
+    }
+
+    /// Adds the loss of the block's reference rows.
+    pub(super) fn measure(
+        &self,
+        block: &Block,
+        rows: &Rows,
+        pairs: &Pairs,
+        params: &Params,
+        sums: &mut Sums,
+    ) {
+        let is_reference = |row: &usize| self.reference(block, *row).is_some();
+        let selected: Vec<usize> = (0..rows.classes().len()).filter(is_reference).collect();
+        let (weights, neighbors) = (Matrix::read(params, WEIGHTS), neighbors(params));
+        for chunk in selected.chunks(CHUNK_ROWS) {
+            let mut logits = neighbors.logits(&self.inputs(rows, chunk, params).times(&weights));
+            sums.add("nca_loss", neighbors.loss(&mut logits, &self.queries(block, rows, chunk, pairs)));
+        }
+    }
+
+    fn weight_decay(&self) -> f64 {
+        WEIGHT_DECAY * (self.features as f64).sqrt() / self.rows as f64
+    }
+
+    /// Returns J, with the loss averaged over the references, and their scatter ratio.
+    pub(super) fn metrics(&self, train: &Sums, params: &Params) -> [f64; 2] {
+        let penalty = 0.5 * self.weight_decay() * Matrix::read(params, WEIGHTS).norm().powi(2);
+        let ratio = params.table::<f64>(STATE).row(0)[SCATTER_RATIO];
+        [train.get("nca_loss") / self.references as f64 + penalty, ratio]
+    }
+
+    /// Initializes A after the first clock, and takes a step after each later one.
+    pub(super) fn end_clock(&self, model: &Dml, sums: &Sums, params: &mut Params) -> Result<()> {
+        let (clocks, rows) = (params.table::<f64>(STATE).row(0)[CLOCKS], sums.get("nca_rows"));
+        let mut references = Matrix::read(params, REFERENCES);
+        let weights = if clocks == 0.0 {
+            references.center(&self.means(params));
+            let (labels, standard) = (params.table(LABELS).flat(), model.scales(params));
+            let (scales, gain) = init::scaling(&references, labels, &standard, model.config.standardise)?;
+            references.scale_columns(&scales);
+            references.write(params, REFERENCES);
+            params.table_mut(SCALES).flat_mut().copy_from_slice(&scales);
+            init::principal_axes(&references, self.rank).scaled(gain)
+        } else if rows > 0.0 {
+            self.descend(&references, rows, clocks - 1.0, params)
+        } else {
+            return Ok(());
+        };
+        params.table_mut::<f64>(STATE).row_mut(0)[CLOCKS] += 1.0;
+        weights.write(params, WEIGHTS);
+        references.times(&weights).write(params, EMBEDDINGS);
+        self.publish(model, weights, params)
+    }
+
+    /// Consumes the gradient that was summed over `rows` rows and returns the next A.
+    fn descend(&self, references: &Matrix, rows: f64, steps: f64, params: &mut Params) -> Matrix {
+        let weights = Matrix::read(params, WEIGHTS);
+        let gradient = references
+            .transposed_times(&Matrix::read(params, EMBEDDING_GRADIENT))
+            .plus(1.0, &Matrix::read(params, GRADIENT))
+            .plus(rows * self.weight_decay(), &weights);
+        for table in [GRADIENT, EMBEDDING_GRADIENT] {
+            params.table_mut::<f32>(table).flat_mut().fill(0.0);
+        }
+        let velocity = Matrix::read(params, VELOCITY).scaled(MOMENTUM);
+        let velocity = velocity.plus(1.0 / gradient.norm().max(1e-30), &gradient);
+        velocity.write(params, VELOCITY);
+        let length = STEP / (1.0 + STEP_DECAY * steps) * weights.norm();
+        weights.plus(-length, &velocity)
+    }
+
+    /// Sets L to A, scaled so that `margin` is halfway between the mean squared distances of similar and of random pairs.
+    fn publish(&self, model: &Dml, mut map: Matrix, params: &mut Params) -> Result<()> {
+        let [within, total] = neighbors(params).variances();
+        if !(total.is_finite() && total > 0.0) {
+            return Err(Error::Diverged(format!("dml: the variance of the embeddings is {total}")));
+        }
+        params.table_mut::<f64>(STATE).row_mut(0)[SCATTER_RATIO] = within / total;
+        let gain = (model.config.margin / (within + total)).sqrt() as f32;
+        let scales = params.table::<f32>(SCALES).flat().iter().zip(model.scales(params));
+        for (row, (own, standard)) in map.rows_mut().zip(scales) {
+            // L is applied after the model's standard scales.
+            let factor = if standard > 0.0 { gain * own / standard } else { 0.0 };
+            row.iter_mut().for_each(|value| *value *= factor);
+        }
+        map.write(params, MAP);
+        map.write(params, COMPACT_MAP);
+        Ok(())
+    }
+}
+
+fn neighbors(params: &Params) -> Neighbors {
+    Neighbors::new(Matrix::read(params, EMBEDDINGS), params.table(LABELS).flat().to_vec())
+}

@@ -1,0 +1,94 @@
+//! The initial map: the best of a few feature scalings, projected onto its principal axes.
+
+use super::loss::{Neighbors, Query};
+use super::matrix::{Matrix, add_scaled, dot};
+use dunlin::rng::stream;
+use dunlin::{Error, Result};
+
+/// Rows on which the scalings are compared.
+const MAX_ROWS: usize = 1024;
+/// Candidates for the mean squared distance between two rows, which sets the size of a neighborhood.
+const DISTANCES: [f32; 6] = [4.0, 8.0, 16.0, 32.0, 64.0, 128.0];
+const POWER_ITERATIONS: usize = 3;
+
+/// Returns the feature scales and the common gain that give the centered `rows` the lowest leave-one-out loss.
+///
+/// Unit variance, which `standard` gives, suits columns in different units but amplifies rarely used pixels and words. With
+/// `per_feature`, unit range and the original units are therefore tried too.
+pub(super) fn scaling(
+    rows: &Matrix,
+    labels: &[i32],
+    standard: &[f32],
+    per_feature: bool,
+) -> Result<(Vec<f32>, f32)> {
+    let mut bounds = vec![(f32::INFINITY, f32::NEG_INFINITY); rows.width];
+    for row in rows.rows() {
+        for ((low, high), value) in bounds.iter_mut().zip(row) {
+            (*low, *high) = (low.min(*value), high.max(*value));
+        }
+    }
+    let options = |((low, high), standard): (&(f32, f32), &f32)| match high > low && *standard > 0.0 {
+        true => [*standard, 1.0 / (high - low), 1.0],
+        false => [0.0; 3],
+    };
+    let options: Vec<[f32; 3]> = bounds.iter().zip(standard).map(options).collect();
+    let labels = &labels[..labels.len().min(MAX_ROWS)];
+    let queries: Vec<Query> =
+        labels.iter().zip(0..).map(|(label, row)| Query { label: *label, excluded: vec![row] }).collect();
+    let (mut best, mut lowest) = (None, f64::INFINITY);
+    for option in 0..if per_feature { 3 } else { 1 } {
+        let scales: Vec<f32> = options.iter().map(|scales| scales[option]).collect();
+        let mut sample = rows.clone();
+        sample.scale_columns(&scales);
+        // Makes the mean squared distance 1.
+        let unit = ((0.5 * sample.height() as f64).sqrt() / sample.norm()) as f32;
+        if !unit.is_normal() {
+            continue;
+        }
+        sample.values.truncate(labels.len() * rows.width);
+        let sample = sample.scaled(unit);
+        let neighbors = Neighbors::new(sample.clone(), labels.to_vec());
+        let logits = neighbors.logits(&sample);
+        for distance in DISTANCES {
+            let loss = neighbors.loss(&mut logits.clone().scaled(distance), &queries);
+            if loss < lowest {
+                lowest = loss;
+                best = Some((scales.iter().map(|scale| scale * unit).collect(), distance.sqrt()));
+            }
+        }
+    }
+    best.ok_or_else(|| Error::Data("dml: every feature is constant; at least one must vary".into()))
+}
+
+/// Returns a (features, `rank`) matrix whose columns approximately span the principal subspace of the centered `rows`.
+pub(super) fn principal_axes(rows: &Matrix, rank: usize) -> Matrix {
+    let mut identity = Matrix::zeros(rank, rank);
+    identity.values.iter_mut().step_by(rank + 1).for_each(|value| *value = 1.0);
+    if rank == rows.width {
+        return identity;
+    }
+    let (mut axes, mut rng) = (Matrix::zeros(rank, rows.width), stream(0, "nca-axes", &[]));
+    axes.values.fill_with(|| rng.unit_f32() - 0.5);
+    for _ in 0..POWER_ITERATIONS {
+        axes = axes.times_transposed(rows).times(rows);
+        orthonormalize(&mut axes);
+    }
+    axes.transposed_times(&identity)
+}
+
+/// Orthonormalizes the rows by modified Gram-Schmidt. Linearly dependent rows become zero.
+fn orthonormalize(axes: &mut Matrix) {
+    let width = axes.width;
+    for at in 0..axes.height() {
+        let (done, axis) = axes.values[..(at + 1) * width].split_at_mut(at * width);
+        let before = dot(axis, axis).sqrt();
+        // A second pass removes the rounding errors of the first.
+        for other in done.chunks_exact(width).chain(done.chunks_exact(width)) {
+            let overlap = dot(axis, other) as f32;
+            add_scaled(axis, -overlap, other);
+        }
+        let after = dot(axis, axis).sqrt();
+        let factor = if after > 1e-5 * before { after.recip() as f32 } else { 0.0 };
+        axis.iter_mut().for_each(|value| *value *= factor);
+    }
+}
