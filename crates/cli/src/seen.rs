@@ -1,11 +1,9 @@
 //! What users have already: the training data of a recommender, read again.
 
-use crate::source::in_line;
-use dunlin::data::{Block, Contents, Data, read};
-use dunlin::earlier::Described;
+use dunlin::data::Data;
 use dunlin::model::SavedModel;
 use dunlin::{Error, Result};
-use dunlin_models::MODELS;
+use dunlin_models::recommend::{fitted_ratings, no_ratings, training_ratings};
 use std::path::Path;
 
 /// Which items nobody needs to be told of.
@@ -20,33 +18,31 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// The ratings in one block, by the model's ids, their users ascending; none with `--include-seen`.
-    ///
-    /// # Errors
-    /// [`Error::Usage`] if it is not known what to read; what is wrong with the data.
+    /// Reads the pairs that evaluation excludes. Pairs held out for validation are new to the model, as they were during training.
     pub(crate) fn read(&self, run: &Path, saved: &SavedModel) -> Result<Data> {
-        let contents = Contents::Ratings(Default::default());
-        let whole = Block { id: 0, first_row: 0, end_row: saved.card.shape.rows, contents };
-        let like = Data { blocks: vec![whole], ..saved.like() };
-        if self.include_seen {
-            return Ok(like);
-        }
-        let trained = || Ok::<_, Error>(Described::read(run, MODELS)?.map(|described| described.run.train));
-        let source = match &self.seen {
-            Some(seen) => seen.clone(),
-            None => trained()?.filter(|source| source != "-").unwrap_or_default(),
-        };
-        let ways =
+        self.read_or(run, saved, || fitted_ratings(run, saved))
+    }
+
+    /// Reads the pairs that recommendations exclude, including those held out for validation.
+    pub(crate) fn read_all(&self, run: &Path, saved: &SavedModel) -> Result<Data> {
+        self.read_or(run, saved, || training_ratings(run, saved, None))
+    }
+
+    fn read_or(
+        &self,
+        run: &Path,
+        saved: &SavedModel,
+        default: impl FnOnce() -> Result<Data>,
+    ) -> Result<Data> {
+        let fix =
             "--seen FILE says what users have already, which is left out; --include-seen leaves nothing out";
-        if source.is_empty() {
-            return Err(Error::Usage(format!(
-                "{}: nothing says where its training data are; {ways}",
-                run.display()
-            )));
+        match &self.seen {
+            Some(source) => training_ratings(run, saved, Some(source)),
+            None if self.include_seen => Ok(no_ratings(saved)),
+            None => default().map_err(|error| match error {
+                Error::Usage(text) => Error::Usage(format!("{text}; {fix}")),
+                other => other,
+            }),
         }
-        read(&source, &saved.card.run.read, Some(&like)).map_err(|error| match self.seen {
-            Some(_) => error,
-            None => Error::Usage(format!("the training data {}: {error}; {ways}", in_line(&source))),
-        })
     }
 }

@@ -23,18 +23,21 @@ mod solve;
 mod tests;
 
 use crate::ranking::{self, Factors};
-use dunlin::algorithm::{Conditions, LaneBlocks, Measured, Plan};
+use dunlin::algorithm::{Build, Conditions, LaneBlocks, Measured, Plan};
 use dunlin::data::{Contents, Kind, Names, Ratings};
 use dunlin::details::About;
+use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::{isa, simd};
 use rows::{Lists, Rows};
 use serde::{Deserialize, Serialize};
 pub use settings::Config;
+use settings::Density;
+pub(crate) use settings::Options;
 use solve::{Part, Parts, STEPS, Solve, Turn, Weigh};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Implicit>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Implicit, Options>();
 
 const USERS: usize = 0;
 const ITEMS: usize = 1;
@@ -46,6 +49,8 @@ const ITEM_REST: usize = 3;
 const ITEM_ALONG: usize = 4;
 /// Σ p pᵀ over all users.
 const USER_GRAM: usize = 5;
+/// The number of distinct pairs, if λ depends on it. It is saved because new users are solved with the same λ.
+const PAIRS: usize = 6;
 
 /// Clocks an epoch.
 const CLOCKS: usize = 1 + STEPS;
@@ -56,8 +61,9 @@ pub struct Implicit {
     config: Config,
     users: usize,
     items: usize,
-    /// λ.
-    penalty: f32,
+    shape: Shape,
+    /// Whether the table [`PAIRS`] exists.
+    counts_pairs: bool,
 }
 
 /// The counts of a block, by user (from the block's first one on) and by item. They are made again where they are wanted.
@@ -73,7 +79,7 @@ impl Implicit {
     fn plan(&self) -> Plan {
         let rank = self.config.rank;
         let start = Init::Uniform { scale: 0.1 / (rank as f64).sqrt() };
-        let tables = vec![
+        let mut tables = vec![
             TableSpec::new("users", self.users, rank).axis(Axis::Example).init(start),
             TableSpec::new("items", self.items, rank).init(start),
             TableSpec::new("item_sums", self.items, rank).working(),
@@ -81,7 +87,20 @@ impl Implicit {
             TableSpec::new("item_along", self.items, rank).working(),
             TableSpec::new("user_gram", rank, rank).axis(Axis::Whole).working(),
         ];
+        if self.counts_pairs {
+            tables.push(TableSpec::new("pairs", 1, 1).axis(Axis::Whole).element(Type::F64));
+        }
         Plan { in_parts: true, ..Plan::new(tables) }
+    }
+
+    /// Returns λ.
+    pub(crate) fn penalty(&self, params: &Params) -> f32 {
+        let pairs = if self.counts_pairs {
+            params.table::<f64>(PAIRS).row(0)[0] as usize
+        } else {
+            self.shape.entries
+        };
+        self.config.penalty(&self.shape, pairs)
     }
 
     fn sides(&self, block: &Block, ratings: &Ratings) -> Sides {
@@ -112,23 +131,34 @@ fn ratings(block: &Block) -> Option<&Ratings> {
     }
 }
 
-impl Algorithm for Implicit {
-    const ABOUT: &'static About = &details::ABOUT;
-    type Config = Config;
-    type Local = Sides;
-
-    fn new(config: &Config, &Conditions { shape, .. }: &Conditions) -> Result<(Implicit, Plan)> {
-        config.check()?;
+impl Build<Implicit> for Options {
+    fn build(&self, &Conditions { shape, .. }: &Conditions) -> Result<(Implicit, Plan)> {
+        self.config.check()?;
         if shape.kind != Kind::Ratings {
             return Err(Error::Usage(format!(
                 "implicit takes pairs of users and items, not {:?} data",
                 shape.kind
             )));
         }
-        let (users, items, penalty) = (shape.rows, shape.columns, config.penalty(shape));
-        let model = Implicit { config: config.clone(), users, items, penalty };
+        let model = Implicit {
+            config: self.config.clone(),
+            users: shape.rows,
+            items: shape.columns,
+            shape: shape.clone(),
+            counts_pairs: self.density == Density::Pairs && self.config.regularisation == 0.0,
+        };
         let plan = model.plan();
         Ok((model, plan))
+    }
+}
+
+impl Algorithm for Implicit {
+    const ABOUT: &'static About = &details::ABOUT;
+    type Config = Config;
+    type Local = Sides;
+
+    fn new(config: &Config, at: &Conditions) -> Result<(Implicit, Plan)> {
+        Options { config: config.clone(), ..Options::default() }.build(at)
     }
 
     /// A clock for the users, and one for every step of the items.
@@ -136,7 +166,7 @@ impl Algorithm for Implicit {
         Ok(CLOCKS)
     }
 
-    fn begin(&self, unit: &Unit, _: &mut Params, _: Option<Sides>) -> Result<Sides> {
+    fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Sides>) -> Result<Sides> {
         let Some(ratings) = ratings(unit.block) else {
             return Err(Error::Data(format!("implicit: block {} holds no pairs", unit.block.id)));
         };
@@ -149,7 +179,11 @@ impl Algorithm for Implicit {
                 unit.block.id, self.users, self.items
             )));
         }
-        Ok(self.sides(unit.block, ratings))
+        let sides = self.sides(unit.block, ratings);
+        if self.counts_pairs {
+            params.table_mut::<f64>(PAIRS).row_mut(0)[0] += sides.by_user.pairs() as f64;
+        }
+        Ok(sides)
     }
 
     /// Adds `residual` in the first clock of an epoch, and `product` in the others.
@@ -176,7 +210,7 @@ impl Algorithm for Implicit {
             return Ok(());
         }
         let items = Rows::of(params.table(ITEMS), 0..self.items, rank);
-        let (lists, gram, penalty) = (&local.by_user, &items.gram(), self.penalty);
+        let (lists, gram, penalty) = (&local.by_user, &items.gram(), self.penalty(params));
         simd::run(isa::level(), Solve { lists, own: &mut users, other: &items, gram, penalty });
         users.copy_to(params.table_mut(USERS), range.start);
         let (gram, mut table) = (users.gram(), params.table_mut::<f32>(USER_GRAM));
@@ -199,7 +233,7 @@ impl Algorithm for Implicit {
         let read = |table: usize| Rows::of(params.table(table), 0..self.items, rank);
         let [mut x, mut parts, mut rest, mut along] = [ITEMS, ITEM_SUMS, ITEM_REST, ITEM_ALONG].map(read);
         let gram = Rows::of(params.table(USER_GRAM), 0..rank, rank);
-        let penalty = self.penalty;
+        let penalty = self.penalty(params);
         simd::run(
             isa::level(),
             Turn {
@@ -251,8 +285,8 @@ impl Algorithm for Implicit {
         }
     }
 
-    fn metrics(&self, train: &Sums, test: Option<&Sums>, _: &Params) -> Measured {
-        let objective = train.get("objective") + f64::from(self.penalty) * train.get("squares");
+    fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
+        let objective = train.get("objective") + f64::from(self.penalty(params)) * train.get("squares");
         let mut metrics = vec![("train_objective", objective / self.users.max(1) as f64)];
         let names = ["test_precision", "test_recall", "test_ndcg", "test_map"];
         metrics

@@ -1,10 +1,14 @@
 //! Recommendations of a trained model: for users of the training data, for new ones, and items that are alike.
 
+mod history;
+
 use crate::mf::als::{Layout, solve};
 use crate::ranking::{self, Factors, Scored};
 use crate::{implicit, mf};
+use dunlin::algorithm::{Build, Conditions, StrategyKind};
 use dunlin::model::SavedModel;
 use dunlin::{Error, Result};
+pub use history::{fitted_ratings, no_ratings, training_ratings};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 
@@ -47,8 +51,10 @@ impl Recommender {
                 (config.rank, shape.mean_target as f32, How::Rated(weights))
             }
             "implicit" => {
-                let config: implicit::Config = settings(saved)?;
-                (config.rank, 0.0, How::Done([config.alpha, f64::from(config.penalty(shape))]))
+                let options: implicit::Options = settings(saved)?;
+                let (model, _) = options.build(&Conditions::alone(StrategyKind::AllReduce, shape))?;
+                let penalty = f64::from(model.penalty(&saved.params));
+                (options.config.rank, 0.0, How::Done([options.config.alpha, penalty]))
             }
             other => {
                 let text =

@@ -5,7 +5,7 @@ use crate::console::{note, plural};
 use crate::flags::Reading;
 use crate::seen::Seen;
 use crate::source::tell;
-use dunlin::data::{Contents, Data, Pairing, ReadOptions, read_noting};
+use dunlin::data::{Contents, Data, Pairing, ReadOptions, read_noting, tsv_cell};
 use dunlin::model::SavedModel;
 use dunlin::words::did_you_mean;
 use dunlin::{Error, Result};
@@ -13,7 +13,7 @@ use dunlin_models::MODELS;
 use dunlin_models::ranking::{Factors, Scored, items_of};
 use dunlin_models::recommend::Recommender;
 use serde_json::json;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, BufWriter, Read, Write};
 use std::path::PathBuf;
 
@@ -63,7 +63,7 @@ impl Recommend {
         let mut lists =
             Lists { saved: &saved, is_json: self.json, out: BufWriter::new(std::io::stdout()), done: Ok(()) };
         if let Some(item) = &self.similar {
-            let number = numbers(&saved.names.columns, [item.as_str()])[0]
+            let number = saved.names.find_columns([item.as_str()])[0]
                 .ok_or_else(|| unknown("item", item, &saved.names.columns))?;
             lists.write("item", item, &model.similar(number, self.n));
         } else if let Some(file) = &self.new {
@@ -76,7 +76,7 @@ impl Recommend {
             model.best(&rows, self.n, |at| &had[at], |at, best| lists.write("user", names[at], &best));
         } else {
             let (names, users) = self.asked(&saved)?;
-            let seen = self.seen.read(&self.run, &saved)?;
+            let seen = self.seen.read_all(&self.run, &saved)?;
             let Some(Contents::Ratings(seen)) = seen.blocks.first().map(|block| &block.contents) else {
                 return Err(Error::Damaged("what users have already is no list of ratings".into()));
             };
@@ -110,7 +110,7 @@ impl Recommend {
                     .into(),
             ));
         };
-        let numbers = numbers(known, asked.iter().map(String::as_str));
+        let numbers = saved.names.find_rows(asked.iter().map(String::as_str));
         if numbers.iter().all(Option::is_none) {
             return Err(unknown("user", first, known));
         }
@@ -134,7 +134,7 @@ impl Recommend {
         let options = ReadOptions { pairing: Pairing::None, blocks: 1, ..self.reading.over(then)? };
         let (data, mut notes) = read_noting(file, &options, None)?;
         let Data { names, blocks, .. } = data;
-        let items = numbers(&saved.names.columns, names.columns.iter().map(String::as_str));
+        let items = saved.names.find_columns(names.columns.iter().map(String::as_str));
         let mut all: BTreeMap<String, Vec<(u32, f32)>> = BTreeMap::new();
         for block in &blocks {
             let Contents::Ratings(ratings) = &block.contents else { continue };
@@ -155,12 +155,6 @@ impl Recommend {
         tell(file, &notes);
         Ok(all)
     }
-}
-
-/// The number of each of `wanted` among the ids `known`.
-fn numbers<'a>(known: &[String], wanted: impl IntoIterator<Item = &'a str>) -> Vec<Option<u32>> {
-    let numbers: HashMap<&str, u32> = known.iter().map(String::as_str).zip(0..).collect();
-    wanted.into_iter().map(|name| numbers.get(name).copied()).collect()
 }
 
 fn unknown(what: &str, name: &str, known: &[String]) -> Error {
@@ -185,12 +179,14 @@ impl<Out: Write> Lists<'_, Out> {
         if self.done.is_err() {
             return;
         }
-        let item = |scored: &Scored| self.saved.names.column(scored.item as usize);
+        let item = |scored: &Scored| self.saved.names.column_name(scored.item as usize);
         self.done = if self.is_json {
             let items = best.iter().map(|best| json!({"item": item(best), "score": shortest(best.score)}));
             writeln!(self.out, "{}", json!({what: name, "items": items.collect::<Vec<_>>()}))
         } else {
-            best.iter().try_for_each(|best| writeln!(self.out, "{name}\t{}\t{}", item(best), best.score))
+            let name = tsv_cell(name);
+            best.iter()
+                .try_for_each(|best| writeln!(self.out, "{name}\t{}\t{}", tsv_cell(&item(best)), best.score))
         };
     }
 }

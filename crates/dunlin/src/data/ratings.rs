@@ -15,6 +15,7 @@ mod columns;
 mod external;
 mod gather;
 mod ids;
+mod lookup;
 #[cfg(test)]
 mod tests;
 
@@ -310,7 +311,7 @@ pub(super) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
                     "a rating whose ids the training data lack cannot be written".into(),
                 ));
             }
-            let (user, item) = (&data.names.rows[user as usize], &data.names.columns[item as usize]);
+            let (user, item) = (data.names.row(user as usize), data.names.column(item as usize));
             writeln!(out, "{user}\t{item}\t{}", ratings.ratings[at]).map_err(Error::io("writing ratings"))?;
         }
     }

@@ -23,6 +23,12 @@ pub(super) const ABOUT: About = About {
             "weight λ of the squared factors; 0 for what suits the size of the data",
         ),
         setting("k", "1 to 1000", "how long the lists are that the test metrics look at"),
+        setting(
+            "density",
+            "pairs or lines",
+            "what regularisation=0 takes as the size of the data: distinct pairs of a user and an item, or lines of the file",
+        )
+        .before("lines"),
     ],
     tables: &[
         table("users", "users x rank", "factors; stays with the user's lane"),
@@ -35,6 +41,7 @@ pub(super) const ABOUT: About = About {
             "the direction in which its solution is looked for (working memory)",
         ),
         table("user_gram", "rank x rank", "products of the users' factors (working memory)"),
+        table("pairs", "1 x 1", "for regularisation=0: the number of distinct pairs with a positive count"),
     ],
     metrics: &[
         metric(

@@ -119,6 +119,11 @@ impl Lists {
         self.starts.is_empty()
     }
 
+    /// Returns the number of distinct pairs with a positive count.
+    pub(super) fn pairs(&self) -> usize {
+        self.ids.len()
+    }
+
     pub(super) fn rows(&self) -> usize {
         self.starts.len().saturating_sub(1)
     }

@@ -59,14 +59,50 @@ impl Config {
     /// λ. The penalty takes λ from every singular value of the table that is learned. Without a λ it takes what chance
     /// alone makes of so many counts in a table of this size, √(counts a user) + √(counts an item) (Bai and Yin 1993), but
     /// no more than a quarter of the first one, counts / √(users · items): each times √(1 + α), by which counts weigh more.
-    pub(crate) fn penalty(&self, shape: &Shape) -> f32 {
+    pub(super) fn penalty(&self, shape: &Shape, pairs: usize) -> f32 {
         if self.regularisation > 0.0 {
             return self.regularisation as f32;
         }
-        let [counts, users, items] =
-            [shape.entries, shape.rows, shape.columns].map(|size| size.max(1) as f64);
+        let [counts, users, items] = [pairs, shape.rows, shape.columns].map(|size| size.max(1) as f64);
         let chance = (counts / users).sqrt() + (counts / items).sqrt();
         let first = counts / (users * items).sqrt();
         ((1.0 + self.alpha).sqrt() * chance.min(0.25 * first)) as f32
+    }
+}
+
+/// The quantity that the automatic λ is based on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Density {
+    /// Distinct pairs of a user and an item with a positive total count.
+    Pairs,
+    /// Lines of the file. Stored settings without a `density` mean this.
+    #[default]
+    Lines,
+}
+
+/// All settings: [`Config`] and those that its released form lacks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Options {
+    #[serde(flatten)]
+    pub(crate) config: Config,
+    #[serde(default)]
+    pub(crate) density: Density,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options { config: Config::default(), density: Density::Pairs }
+    }
+}
+
+impl Settings for Options {
+    fn reading(&self, options: &mut ReadOptions) {
+        self.config.reading(options);
+    }
+
+    fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
+        self.config.gains_from_workers(shape)
     }
 }

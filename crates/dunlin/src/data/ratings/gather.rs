@@ -2,6 +2,7 @@
 
 use super::external;
 use super::ids::Ids;
+use super::lookup::KnownIds;
 use crate::data::cut::cut;
 use crate::data::text::Parsed;
 use crate::data::{Block, Contents, Data, Kind, Names, Notes, Ratings, ReadOptions, Shape, UNKNOWN};
@@ -13,8 +14,8 @@ pub(in crate::data) struct Gatherer {
     pub(super) users: Ids,
     pub(super) items: Ids,
     pub(super) ratings: Ratings,
-    /// True if the ids are the training data's and no new ones are taken.
-    fixed: bool,
+    /// The users and items of the training data, if no new ones are accepted.
+    known: Option<[KnownIds; 2]>,
     /// Where ratings wait that memory is not to hold.
     waiting: Option<external::Waiting>,
 }
@@ -23,23 +24,15 @@ impl Gatherer {
     /// No ratings yet; with `like`, ids are its.
     pub(in crate::data) fn new(options: &ReadOptions, like: Option<&Data>) -> Gatherer {
         let waiting = options.scratch().map(external::Waiting::new);
-        match like {
-            None => Gatherer { waiting, ..Gatherer::default() },
-            Some(like) => Gatherer {
-                users: Ids::of(&like.names.rows),
-                items: Ids::of(&like.names.columns),
-                ratings: Ratings::default(),
-                fixed: true,
-                waiting,
-            },
-        }
+        let known = like.map(|like| [KnownIds::new(&like.names.rows), KnownIds::new(&like.names.columns)]);
+        Gatherer { known, waiting, ..Gatherer::default() }
     }
 
     /// Adds a rating.
     #[inline(always)]
     pub(in crate::data) fn add(&mut self, user: &[u8], item: &[u8], rating: f32) -> Parsed<()> {
-        let (user, item) = if self.fixed {
-            (self.users.get(user).unwrap_or(UNKNOWN), self.items.get(item).unwrap_or(UNKNOWN))
+        let (user, item) = if let Some([users, items]) = &self.known {
+            (users.find(user).unwrap_or(UNKNOWN), items.find(item).unwrap_or(UNKNOWN))
         } else {
             (self.users.add(user)?, self.items.add(item)?)
         };

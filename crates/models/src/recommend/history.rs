@@ -1,0 +1,57 @@
+//! The items that users already have, read again from a run's training data.
+
+use dunlin::data::{Block, Contents, Data, hold_out, read};
+use dunlin::earlier::Described;
+use dunlin::model::SavedModel;
+use dunlin::run::Run;
+use dunlin::{Error, Result};
+use std::path::Path;
+
+/// Returns an empty set of ratings in the layout of [`training_ratings`].
+pub fn no_ratings(saved: &SavedModel) -> Data {
+    let contents = Contents::Ratings(Default::default());
+    let block = Block { id: 0, first_row: 0, end_row: saved.card.shape.rows, contents };
+    Data { blocks: vec![block], ..saved.like() }
+}
+
+/// Reads all training ratings of the run directory `run`, or those of `source` instead.
+///
+/// The result is one block with the model's user and item numbers, sorted by user.
+///
+/// # Errors
+/// [`Error::Usage`] if the training data cannot be found or read; the reader's error for `source`.
+pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) -> Result<Data> {
+    let (options, like) = (&saved.card.run.read, no_ratings(saved));
+    if let Some(source) = source {
+        return read(source, options, Some(&like));
+    }
+    let source = stored_run(run)?.train;
+    read(&source, options, Some(&like))
+        .map_err(|error| Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", "))))
+}
+
+/// Reads the ratings that the model was fitted to: [`training_ratings`] without those held out for validation.
+///
+/// # Errors
+/// As [`training_ratings`]; [`Error::Usage`] if the data have changed, so that the split cannot be reproduced.
+pub fn fitted_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
+    let (mut all, run) = (training_ratings(run, saved, None)?, stored_run(run)?);
+    let Some(split) = run.held_out() else { return Ok(all) };
+    all.shape.samples = all.blocks.iter().map(Block::samples).sum();
+    let (fitted, _) = hold_out(all, split, &run.read)?;
+    if fitted.shape.samples != saved.card.shape.samples {
+        return Err(Error::Usage(format!(
+            "the training data {} have changed, so the validation split cannot be reproduced",
+            run.train.replace('\n', ", ")
+        )));
+    }
+    Ok(fitted)
+}
+
+/// Returns the stored options of a run that was trained from files. Its model settings are not migrated.
+fn stored_run(directory: &Path) -> Result<Run> {
+    let run = Described::read(directory, &[])?.map(|described| described.run);
+    run.filter(|run| !["", "-"].contains(&run.train.as_str())).ok_or_else(|| {
+        Error::Usage(format!("{}: the location of its training data is unknown", directory.display()))
+    })
+}
