@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import warnings
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import sklearn.cluster
 from numpy.typing import NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin, ClusterMixin, TransformerMixin
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.metrics.pairwise import euclidean_distances
+from sklearn.utils import check_array, check_random_state
+from sklearn.utils.sparsefuncs import mean_variance_axis
 from sklearn.utils.validation import check_is_fitted
 
 from .._train import Model
@@ -20,21 +24,29 @@ if TYPE_CHECKING:
 
 
 class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Estimator):
-    """k-means by Lloyd's algorithm, until no row changes its cluster.
+    """k-means clustering by Lloyd's algorithm, with the arguments of `sklearn.cluster.KMeans`.
 
-    `n_init="auto"` is one start for `init="k-means++"` and ten for `init="random"`; the best is kept.
+    `tol` defaults to 0, which trains until no sample changes its cluster. `algorithm` and `copy_x` have no effect: the
+    triangle inequality is always used, and X is never modified.
     """
+
+    _parameter_constraints = sklearn.cluster.KMeans._parameter_constraints
 
     cluster_centers_: NDArray[np.float64]
     _model: Model
+    #: Subtracted from samples before they reach `_model`.
+    _offset: NDArray[np.float64] | None = None
 
     def __init__(
         self,
         n_clusters: int = 8,
         *,
-        init: str = "k-means++",
+        init: Any = "k-means++",
         n_init: int | str = "auto",
         max_iter: int = 300,
+        tol: float = 0.0,
+        copy_x: bool = True,
+        algorithm: str = "lloyd",
         n_jobs: int | None = None,
         random_state: Any = None,
         verbose: int = 0,
@@ -43,31 +55,40 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         self.init = init
         self.n_init = n_init
         self.max_iter = max_iter
+        self.tol = tol
+        self.copy_x = copy_x
+        self.algorithm = algorithm
         self.n_jobs = n_jobs
         self.random_state = random_state
         self.verbose = verbose
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Finds clusters among the rows X, each of which counts like `sample_weight` rows; y is not looked at."""
-        starts = {"k-means++": "plusplus", "random": "random"}
-        if self.init not in starts:
-            raise ValueError(f"init={self.init!r}; there is 'k-means++' and 'random'")
+        self._validate_params()
         X = self._checked(X)
         weights = self._weights(X, sample_weight)
         if X.shape[0] < self.n_clusters:
             raise ValueError(f"n_samples={X.shape[0]} should be >= n_clusters={self.n_clusters}")
-        times = self.n_init if isinstance(self.n_init, int) else (1 if self.init == "k-means++" else 10)
-        if times < 1:
-            raise ValueError(f"n_init={self.n_init}; 1 or more, or 'auto'")
-        settings = {"clusters": self.n_clusters, "start": starts[self.init]}
+        settings: dict[str, Any] = {"clusters": self.n_clusters}
         if not _differ(X, weights, self.n_clusters):
             text = f"fewer rows differ than there are clusters, n_clusters={self.n_clusters}: some stay empty"
             warnings.warn(text, ConvergenceWarning, stacklevel=2)
             settings["start"] = "random"  # which may draw like rows
-        # To see whether rows have moved takes as long as to move them for many passes, once few do.
-        data = X if weights is None else (X, None, weights)
-        runs = [self._train("kmeans", data, settings, seed, eval_every=20) for seed in self._seeds(times)]
-        found = [run.predict(X) for run in runs]
+        is_sparse = hasattr(X, "indptr")
+        if self.tol > 0:
+            variances = mean_variance_axis(X, axis=0)[1] if is_sparse else X.var(axis=0, dtype=np.float64)
+            settings["tolerance"] = float(self.tol * variances.mean())
+        # With explicit centers the engine does not center the data before rounding them to single precision.
+        self._offset = None if is_sparse or isinstance(self.init, str) else X.mean(axis=0, dtype=np.float64)
+        rows = self._shifted(X)
+        data = rows if weights is None else (rows, None, weights)
+        # An evaluation costs as much as many late iterations, so only a tolerance is checked after each one.
+        every = 1 if self.tol > 0 else 20
+        runs = [
+            self._train("kmeans", data, settings | self._initialization(X, seed), seed, eval_every=every)
+            for seed in self._seeds(self._restarts())
+        ]
+        found = [run.predict(rows) for run in runs]
         distances = [_sum(each[:, 1], weights) for each in found]
         best = int(np.argmin(distances))
         self._model = runs[best]
@@ -76,12 +97,39 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         self.inertia_ = distances[best]
         centres = self._model.table("centres").T.astype(np.float64)
         self.cluster_centers_ = centres + np.array(self._model._core.origins() or 0.0)
+        if self._offset is not None:
+            self.cluster_centers_ += self._offset
         return self
+
+    def _restarts(self) -> int:
+        """Resolve `n_init` as scikit-learn does."""
+        if isinstance(self.init, str) or callable(self.init):
+            automatic = 1 if self.init == "k-means++" else 10
+            return automatic if self.n_init == "auto" else int(self.n_init)
+        if self.n_init not in ("auto", 1):
+            text = f"init is an array of centers: performing only one init instead of n_init={self.n_init}"
+            warnings.warn(text, RuntimeWarning, stacklevel=3)
+        return 1
+
+    def _initialization(self, X: Any, seed: int) -> dict[str, Any]:
+        """Translate `init` to the settings of one run."""
+        centers = self.init
+        if isinstance(centers, str):
+            return {"start": "random"} if centers == "random" else {}
+        if callable(centers):
+            centers = centers(X, self.n_clusters, random_state=check_random_state(seed))
+        centers = check_array(_dense(centers), dtype=np.float64, input_name="init")
+        if centers.shape != (expected := (self.n_clusters, X.shape[1])):
+            raise ValueError(f"init has shape {centers.shape}; expected (n_clusters, n_features) = {expected}")
+        return {"initial": json.dumps(self._shifted(centers).tolist())}
+
+    def _shifted(self, X: Any) -> Any:
+        return X if self._offset is None else _dense(X) - self._offset
 
     def predict(self, X: Any) -> NDArray[np.int32]:
         """The number of the nearest centre for every row."""
         check_is_fitted(self)
-        return self._model.predict(self._checked(X, reset=False))[:, 0].astype(np.int32)
+        return self._model.predict(self._shifted(self._checked(X, reset=False)))[:, 0].astype(np.int32)
 
     def transform(self, X: Any) -> NDArray[np.float64]:
         """The distance of every row from every centre."""
@@ -92,11 +140,15 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         """Minus the sum of squared distances from the nearest centres."""
         check_is_fitted(self)
         X = self._checked(X, reset=False)
-        return -_sum(self._model.predict(X)[:, 1], self._weights(X, sample_weight))
+        return -_sum(self._model.predict(self._shifted(X))[:, 1], self._weights(X, sample_weight))
 
     @property
     def _n_features_out(self) -> int:
         return int(self.cluster_centers_.shape[0])
+
+
+def _dense(X: Any) -> Any:
+    return X.toarray() if hasattr(X, "toarray") else X
 
 
 def _differ(X: Any, weights: NDArray[np.float64] | None, count: int) -> bool:

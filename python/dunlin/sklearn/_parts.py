@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import warnings
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import sklearn.decomposition
 from numpy.typing import NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin, TransformerMixin
-from sklearn.utils.extmath import safe_sparse_dot
+from sklearn.utils import check_array, check_random_state
+from sklearn.utils.extmath import randomized_svd, safe_sparse_dot
 from sklearn.utils.validation import check_is_fitted
 
 from .._train import Model
@@ -21,15 +25,27 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
     """Non-negative matrix factorisation, X ≈ W H with the least squared error.
 
     Training ends once a pass over the data lowers the error by less than `tol` times the error of the first one.
+
+    The arguments are those of `sklearn.decomposition.NMF`, but `init` defaults to "random", `beta_loss` must be
+    "frobenius", and `shuffle` has no effect. Every other `init`, including "custom", sets H and fits the first W to it.
     """
+
+    _parameter_constraints = sklearn.decomposition.NMF._parameter_constraints
 
     components_: NDArray[np.float64]
     _model: Model
 
     def __init__(
         self,
-        n_components: int | None = None,
+        n_components: int | str | None = None,
         *,
+        init: str | None = "random",
+        solver: str = "cd",
+        beta_loss: float | str = "frobenius",
+        alpha_W: float = 0.0,
+        alpha_H: float | str = "same",
+        l1_ratio: float = 0.0,
+        shuffle: bool = False,
         tol: float = 1e-4,
         max_iter: int = 200,
         n_jobs: int | None = None,
@@ -37,6 +53,13 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
         verbose: int = 0,
     ) -> None:
         self.n_components = n_components
+        self.init = init
+        self.solver = solver
+        self.beta_loss = beta_loss
+        self.alpha_W = alpha_W
+        self.alpha_H = alpha_H
+        self.l1_ratio = l1_ratio
+        self.shuffle = shuffle
         self.tol = tol
         self.max_iter = max_iter
         self.n_jobs = n_jobs
@@ -48,27 +71,65 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
         tags.input_tags.positive_only = True
         return tags
 
-    def fit(self, X: Any, y: Any = None) -> Self:
+    def fit(self, X: Any, y: Any = None, **params: Any) -> Self:
         """Finds the parts of the rows X; y is not looked at."""
-        self.fit_transform(X)
+        self.fit_transform(X, **params)
         return self
 
-    def fit_transform(self, X: Any, y: Any = None) -> NDArray[np.float64]:
+    def fit_transform(self, X: Any, y: Any = None, W: Any = None, H: Any = None) -> NDArray[np.float64]:
         """Finds the parts of the rows X, and how much of each is in every row."""
+        self._validate_params()
+        if self.beta_loss not in ("frobenius", 2):
+            raise ValueError(f"beta_loss={self.beta_loss!r} is not supported; use beta_loss='frobenius'")
         X = self._checked(X, ensure_non_negative=True)
+        settings = self._penalties(*X.shape) | self._initialization(X, W, H)
+        settings["solver"] = "hals" if self.solver == "cd" else "multiplicative"
         errors: list[float] = []
 
         def is_done(evaluation: dict[str, Any]) -> bool:
             errors.append(evaluation["metrics"]["train_objective"])
             return len(errors) > 2 and errors[-2] - errors[-1] < self.tol * errors[1]
 
-        components = X.shape[1] if self.n_components is None else self.n_components
-        self._model = self._train("nmf", X, {"components": components}, callbacks=(is_done,))
+        self._model = self._train("nmf", X, settings, callbacks=(is_done,))
         self.components_ = self._model.table("components").T.astype(np.float64)
-        self.n_components_ = components
+        self.n_components_ = settings["components"]
         weights = self._model.predict(X).reshape(X.shape[0], -1).astype(np.float64)
         self.reconstruction_err_ = _error(X, weights, self.components_)
         return weights
+
+    def _penalties(self, n_samples: int, n_features: int) -> dict[str, Any]:
+        """Scale the penalties as scikit-learn does."""
+        of_w = n_features * self.alpha_W
+        of_h = n_samples * (self.alpha_W if isinstance(self.alpha_H, str) else self.alpha_H)
+        l1, l2 = self.l1_ratio, 1.0 - self.l1_ratio
+        return {"l1": l1 * of_w, "l2": l2 * of_w, "l1_components": l1 * of_h, "l2_components": l2 * of_h}
+
+    def _initialization(self, X: Any, W: Any, H: Any) -> dict[str, Any]:
+        """Translate `n_components` and `init` to settings."""
+        count = X.shape[1] if self.n_components is None or self.n_components == "auto" else int(self.n_components)
+        if self.init == "custom":
+            if H is None:
+                raise ValueError("init='custom' requires H: call fit(X, W=W, H=H)")
+            H = check_array(H, dtype=np.float64, ensure_non_negative=True, input_name="H")
+            count = len(H) if self.n_components in (None, "auto") else count
+            for name, given, shape in [("H", H, (count, X.shape[1])), ("W", W, (X.shape[0], count))]:
+                if given is not None and np.shape(given) != shape:
+                    raise ValueError(f"{name} has shape {np.shape(given)}; expected {shape}")
+            if not H.any():
+                raise ValueError("H is full of zeros; init='custom' requires a nonzero H")
+        elif W is not None or H is not None:
+            warnings.warn("W and H are ignored unless init='custom'", RuntimeWarning, stacklevel=3)
+        if count > min(X.shape):
+            raise ValueError(
+                f"n_components={count} is not supported: it exceeds n_samples={X.shape[0]} or n_features={X.shape[1]}"
+            )
+        if self.init == "random":
+            return {"components": count}
+        if self.init == "nndsvd" and self.solver == "mu":
+            warnings.warn("solver='mu' cannot update the zeros of init='nndsvd'; use init='nndsvda'", stacklevel=3)
+        if self.init != "custom":
+            H = _nndsvd(X, count, self.init or "nndsvda", check_random_state(self.random_state))
+        return {"components": count, "initial": json.dumps(H.tolist())}
 
     def transform(self, X: Any) -> NDArray[np.float64]:
         """How much of each part is in every row."""
@@ -84,6 +145,25 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
     @property
     def _n_features_out(self) -> int:
         return int(self.components_.shape[0])
+
+
+def _nndsvd(X: Any, count: int, variant: str, random: np.random.RandomState) -> NDArray[np.float64]:
+    """Compute H by nonnegative double singular value decomposition (Boutsidis and Gallopoulos 2008)."""
+    left, values, right = randomized_svd(X, count, random_state=random)
+    components = np.zeros(right.shape)
+    for component, u, value, v in zip(components, left.T, values, right, strict=True):
+        # The positive part of u vᵀ is the sum of two rank-one terms; keep the larger.
+        terms = [(np.maximum(sign * u, 0), np.maximum(sign * v, 0)) for sign in (1, -1)]
+        sizes = [float(np.linalg.norm(column) * np.linalg.norm(row)) for column, row in terms]
+        if max(sizes) > 0:
+            row = terms[int(np.argmax(sizes))][1]
+            component[:] = np.sqrt(value * max(sizes)) * row / np.linalg.norm(row)
+    zeros = components <= 1e-9 * components.max()
+    if variant == "nndsvda":
+        components[zeros] = X.mean()
+    elif variant == "nndsvdar":
+        components[zeros] = X.mean() / 100 * np.abs(random.standard_normal(int(zeros.sum())))
+    return components
 
 
 def _error(X: Any, weights: NDArray[np.float64], components: NDArray[np.float64]) -> float:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import sklearn.decomposition
 from numpy.typing import NDArray
 from sklearn.base import ClassNamePrefixFeaturesOutMixin, TransformerMixin
+from sklearn.utils._param_validation import Interval
 from sklearn.utils.validation import check_is_fitted
 
 from .._train import Model
@@ -22,8 +25,15 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
     X has whole numbers: how often each word, a column, occurs in each document. `learning_method="online"` learns from
     `batch_size` documents at a time, which takes fewer passes over many of them.
 
-    Training ends once words become likelier by less than `tol`, in nats a token, from some passes to the next.
+    Training ends once words become likelier by less than `tol`, in nats a token, from some passes to the next. With
+    `evaluate_every` above 0, it ends instead once the training perplexity changes by less than `perp_tol` between two
+    evaluations. `total_samples` has no effect, as in scikit-learn's `fit`.
     """
+
+    # Unlike scikit-learn, the engine accepts priors above 1 but not 0.
+    _parameter_constraints = sklearn.decomposition.LatentDirichletAllocation._parameter_constraints | {
+        name: [None, Interval(Real, 1e-6, 1e6, closed="both")] for name in ("doc_topic_prior", "topic_word_prior")
+    }
 
     components_: NDArray[np.float64]
     _model: Model
@@ -40,6 +50,11 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
         max_iter: int = 100,
         batch_size: int = 128,
         tol: float = 0.01,
+        evaluate_every: int = -1,
+        total_samples: float = 1e6,
+        perp_tol: float = 0.1,
+        mean_change_tol: float = 1e-3,
+        max_doc_update_iter: int = 100,
         n_jobs: int | None = None,
         random_state: Any = None,
         verbose: int = 0,
@@ -53,6 +68,11 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
         self.max_iter = max_iter
         self.batch_size = batch_size
         self.tol = tol
+        self.evaluate_every = evaluate_every
+        self.total_samples = total_samples
+        self.perp_tol = perp_tol
+        self.mean_change_tol = mean_change_tol
+        self.max_doc_update_iter = max_doc_update_iter
         self.n_jobs = n_jobs
         self.random_state = random_state
         self.verbose = verbose
@@ -65,9 +85,9 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
 
     def fit(self, X: Any, y: Any = None) -> Self:
         """Finds the topics of the documents X; y is not looked at."""
+        self._validate_params()
+        self._check_supported()
         X = self._counts(X)
-        if self.learning_method not in ("batch", "online"):
-            raise ValueError(f"learning_method={self.learning_method!r}; there is 'batch' and 'online'")
         share = 1.0 / self.n_components
         self.doc_topic_prior_ = share if self.doc_topic_prior is None else self.doc_topic_prior
         self.topic_word_prior_ = share if self.topic_word_prior is None else self.topic_word_prior
@@ -75,14 +95,30 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
             "topics": self.n_components,
             "alpha": self.doc_topic_prior_,
             "beta": self.topic_word_prior_,
-            "kappa": self.learning_decay,
-            "tau0": self.learning_offset,
-            "batch": self.batch_size if self.learning_method == "online" else 0,
-            "least_gain": self.tol,
+            "batch": 0,
+            "tolerance": self.mean_change_tol,
+            "e_step_rounds": self.max_doc_update_iter,
+            "least_gain": 0 if self.evaluate_every > 0 else self.tol,
         }
-        self._model = self._train("lda-vb", X, settings)
+        if self.learning_method == "online":
+            settings |= {"kappa": self.learning_decay, "tau0": self.learning_offset, "batch": self.batch_size}
+        perplexities: list[float] = []
+
+        def has_converged(evaluation: dict[str, Any]) -> bool:
+            perplexities.append(float(np.exp(-evaluation["metrics"]["train_bound_per_token"])))
+            return len(perplexities) > 1 and abs(perplexities[-1] - perplexities[-2]) < self.perp_tol
+
+        callbacks = (has_converged,) if self.evaluate_every > 0 else ()
+        self._model = self._train("lda-vb", X, settings, callbacks=callbacks, eval_every=max(1, self.evaluate_every))
         self.components_ = self._model.table("lambda").T.astype(np.float64)
         return self
+
+    def _check_supported(self) -> None:
+        """Reject the values that scikit-learn accepts but the engine does not."""
+        if self.learning_method == "online" and self.learning_decay <= 0.5:
+            raise ValueError(f"learning_decay={self.learning_decay} is not supported; it must be in (0.5, 1]")
+        if not 1 <= self.max_doc_update_iter <= 10_000:
+            raise ValueError(f"max_doc_update_iter={self.max_doc_update_iter} is not supported; use 1 to 10000")
 
     def transform(self, X: Any) -> NDArray[np.float64]:
         """The share of every topic in each document."""

@@ -1,0 +1,99 @@
+"""Initialization and constructor arguments of the unsupervised estimators, compared with scikit-learn."""
+
+import dunlin
+import numpy as np
+import pytest
+import scipy.sparse
+from dunlin.sklearn import NMF, KMeans, LatentDirichletAllocation
+from sklearn import cluster, datasets, decomposition
+
+DIGITS = datasets.load_digits().data[:300]
+
+
+@pytest.mark.parametrize(("clusters", "lanes", "seeds"), [(8, 1, 20), (8, 3, 20), (100, 2, 3)])
+def test_kmeans_initializes_as_well_as_scikit_learn(clusters, lanes, seeds):
+    X, _ = datasets.make_blobs(20 * clusters, 6, centers=clusters, random_state=0)
+
+    def objective(**settings):
+        settings["clusters"] = clusters
+        runs = [dunlin.train("kmeans", X, lanes=lanes, seed=seed, set=settings) for seed in range(seeds)]
+        return np.mean([run.metrics["train_objective"] for run in runs])
+
+    reference = np.mean([cluster.KMeans(clusters, random_state=seed).fit(X).inertia_ for seed in range(seeds)]) / len(X)
+    assert objective() <= 1.001 * reference < objective(trials=1)
+
+
+@pytest.mark.parametrize("tol", [0.0, 0.5])
+@pytest.mark.parametrize("kind", ["dense", "sparse", "offset"])
+def test_kmeans_follows_scikit_learn_from_given_centers(kind, tol):
+    X = DIGITS + np.random.default_rng(0).uniform(size=DIGITS.shape) + (1.7e9 if kind == "offset" else 0)
+    centers = X[40:47]
+    X = scipy.sparse.csr_matrix(X) if kind == "sparse" else X
+    expected = cluster.KMeans(7, init=centers, tol=tol).fit(X)
+    for init, n_jobs in [(centers, 1), (lambda X, k, random_state: centers, 2)]:
+        found = KMeans(7, init=init, n_init=1, tol=tol, n_jobs=n_jobs).fit(X)
+        np.testing.assert_allclose(found.cluster_centers_, expected.cluster_centers_, atol=1e-4, rtol=0)
+        np.testing.assert_array_equal(found.predict(X), expected.labels_)
+        assert tol == 0 or found.n_iter_ == expected.n_iter_
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"init": None},
+        {"init": "nndsvd"},
+        {"init": "nndsvdar", "shuffle": True},
+        {"init": "nndsvda", "solver": "mu"},
+        {"init": "nndsvda", "alpha_W": 0.1},
+        {"init": "nndsvda", "alpha_W": 0.02, "alpha_H": 0.2, "l1_ratio": 0.5},
+    ],
+)
+def test_nmf_matches_scikit_learn(arguments):
+    found, expected = (
+        kind(4, tol=1e-7, max_iter=5000, random_state=0, **arguments).fit(DIGITS) for kind in (NMF, decomposition.NMF)
+    )
+    assert found.reconstruction_err_ == pytest.approx(expected.reconstruction_err_, rel=0.005)
+    if "alpha_W" in arguments:
+        # The penalties determine how the scale is split between W and H.
+        assert np.linalg.norm(found.components_) == pytest.approx(np.linalg.norm(expected.components_), rel=0.02)
+
+
+def test_nmf_stays_at_a_custom_optimum():
+    expected = decomposition.NMF(4, tol=1e-7, max_iter=5000, random_state=0)
+    W = expected.fit_transform(DIGITS)
+    found = NMF("auto", init="custom").fit(DIGITS, W=W, H=expected.components_)
+    np.testing.assert_allclose(found.components_, expected.components_, atol=1e-2)
+
+
+def test_lda_honors_its_stopping_arguments():
+    def fit(**arguments):
+        return LatentDirichletAllocation(3, max_iter=9, evaluate_every=3, random_state=0, **arguments).fit(DIGITS)
+
+    full = fit(perp_tol=0)
+    assert fit(perp_tol=1e3).n_iter_ < full.n_iter_ == 9
+    one_round = fit(perp_tol=0, max_doc_update_iter=1).components_
+    np.testing.assert_array_equal(fit(perp_tol=0, mean_change_tol=1e6).components_, one_round)
+    assert not np.allclose(one_round, full.components_)
+
+
+@pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
+@pytest.mark.parametrize("kind", [cluster.KMeans, decomposition.NMF, decomposition.LatentDirichletAllocation])
+def test_every_scikit_learn_argument_is_accepted(kind):
+    estimator = getattr(dunlin.sklearn, kind.__name__)(**kind(3, random_state=0).get_params())
+    assert estimator.fit_transform(DIGITS).shape == (len(DIGITS), 3)
+
+
+@pytest.mark.parametrize(
+    ("estimator", "message"),
+    [
+        (KMeans(3, init=DIGITS[:2]), r"init has shape \(2, 64\)"),
+        (KMeans(algorithm="fast"), "'algorithm' parameter"),
+        (NMF(3, solver="mu", beta_loss="kullback-leibler"), "beta_loss='kullback-leibler' is not supported"),
+        (NMF(3, init="custom"), "requires H"),
+        (NMF(65), "n_components=65"),
+        (LatentDirichletAllocation(learning_method="online", learning_decay=0.5), "learning_decay=0.5"),
+    ],
+)
+def test_errors_name_scikit_learn_arguments(estimator, message):
+    with pytest.raises(ValueError, match=message):
+        estimator.fit(DIGITS)
