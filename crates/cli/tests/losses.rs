@@ -1,5 +1,7 @@
 //! Runs that lose workers and go on: to the same bits where the strategy promises them.
 
+mod large_models;
+
 use crate::common::{Folder, Running, addresses};
 use dunlin::comm::time::sleep;
 use rustix::process::{Signal, kill_process};

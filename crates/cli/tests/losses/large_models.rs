@@ -1,0 +1,89 @@
+//! Models larger than a frame's head, trained on processes. The reference is a single process, which sends no frames.
+
+use crate::common::{Folder, holds};
+use dunlin::comm::wire::MAX_HEAD;
+use rustix::process::{Signal, kill_process};
+use std::path::Path;
+
+/// Returns the saved model and frees its run directory.
+fn take_model(folder: &Folder) -> Vec<u8> {
+    let model = std::fs::read(folder.path("run/model.safetensors")).unwrap();
+    std::fs::remove_dir_all(folder.path("run")).unwrap();
+    model
+}
+
+fn checkpoints_resumes_and_saves(arguments: &str) {
+    let folder = Folder::new();
+    // The generators have no non-negative features, which nmf needs.
+    let row = |row: usize| {
+        String::from_iter((1..=300).map(|at| format!(" {}:{}", 100 * at - row, 1 + at * row % 7)))
+    };
+    folder.write("counts.svm", String::from_iter((0..100).map(|at| format!("0{}\n", row(at)))));
+    let train = format!("train {arguments} --lanes 2 --out run --quiet");
+    folder.say(&format!("{train} --epochs 2")).exits(0);
+    let expected = take_model(&folder);
+    assert!(expected.len() > MAX_HEAD, "the model has only {} bytes", expected.len());
+    folder.say(&format!("{train} --epochs 1 --checkpoint-epochs 1 --workers 2 --cluster processes")).exits(0);
+    folder.say("train --out run --resume --epochs 2 --quiet").exits(0);
+    assert!(take_model(&folder) == expected, "{arguments}: the models differ");
+}
+
+const USERS: &str = "synth:mf?users=80000&items=50&n=240000";
+const WORDS: &str = "synth:lda?docs=200&words=12000&length=50 --blocks 4";
+const CLASSES: &str = "synth:softmax?n=400&columns=30000&nonzeros=100&classes=40 --blocks 4";
+const COLUMNS: &str = "synth:softmax?n=4000&columns=1100000&nonzeros=200&classes=2 --blocks 4";
+
+macro_rules! large_models {
+    ($($name:ident: $arguments:literal;)*) => {
+        $(#[test]
+        fn $name() {
+            checkpoints_resumes_and_saves(&format!($arguments));
+        })*
+    };
+}
+
+large_models! {
+    mf: "mf --train {USERS}";
+    mf_keeping_the_best: "mf --train {USERS} --strategy bsp --validation 0.05 --keep best";
+    implicit: "implicit --train {USERS} --set rank=32";
+    lda: "lda --train {WORDS} --set topics=100";
+    lda_vb: "lda-vb --train {WORDS} --set topics=100";
+    softmax: "softmax --train {CLASSES}";
+    ds_softmax: "ds-softmax --train {CLASSES}";
+    kmeans: "kmeans --train {CLASSES} --set clusters=40";
+    nmf: "nmf --train counts.svm --blocks 4 --set components=40";
+    sparse_coding: "sparse-coding --train {CLASSES} --set atoms=40";
+    dml: "dml --train synth:softmax?n=100&columns=2000&nonzeros=400&classes=2 --blocks 4 \
+          --set solver=descent --set rank=600 --set prior=0 --set rate=0.001";
+    logistic: "logistic --train {COLUMNS}";
+    svm: "svm --train {COLUMNS}";
+    lasso: "lasso --train synth:correlated?n=400&columns=1100000&nonzeros=1 --set lambda_fraction=0.5";
+    mlp: "mlp --train synth:softmax?n=64 --set hidden=1100 --set batch=32 --set schedule=constant";
+    lenet: "lenet --train synth:softmax?n=32&columns=1600 --set batch=16 --set schedule=constant";
+}
+
+#[test]
+fn epinions_survives_a_killed_worker() {
+    let mut candidates =
+        Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|up| up.join("shared/data/epinions"));
+    let Some(data) = candidates.find(|path| path.is_dir()) else {
+        return eprintln!("SKIPPED: Epinions on processes: ../shared/data/epinions is absent");
+    };
+    let folder = Folder::new();
+    std::os::unix::fs::symlink(data, folder.path("epinions")).unwrap();
+    for model in ["mf", "implicit"] {
+        let train = format!("train {model} --train epinions --set rank=4 --lanes 4 --epochs 3 --out run");
+        let result = || (folder.say("recommend run 1 2 22166").exits(0).out, take_model(&folder));
+        folder.say(&train).exits(0);
+        let expected = result();
+        for workers in [2, 4] {
+            let mut running = folder
+                .begin(&format!("{train} --cluster processes --workers {workers} --checkpoint-epochs 1"));
+            let victim = running.until_children(workers - 1)[0];
+            running.until("a checkpoint", |_| dunlin::checkpoint::last(&folder.path("run")));
+            kill_process(victim, Signal::KILL).unwrap();
+            holds(&running.end().exits(0).err, "from checkpoint epochs-");
+            assert!(result() == expected, "{model} differs on {workers} processes");
+        }
+    }
+}
