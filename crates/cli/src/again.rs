@@ -32,7 +32,12 @@ fn told(run: &Run, flags: &TrainFlags) -> TrainFlags {
         Missing::Mean => Some("mean".into()),
         Missing::Drop => Some("drop".into()),
     };
-    let columns = run.read.columns.iter().map(|(word, name)| format!("{word}={name}"));
+    let columns = run
+        .read
+        .columns
+        .iter()
+        .filter(|(role, _)| role != "numeric")
+        .map(|(word, name)| format!("{word}={name}"));
     // Where the ranks live is one thing: half of it may not fit the other half.
     let same_place = flags.workers.is_none() && flags.cluster.is_none() && flags.servers.is_none();
     let same_strategy = flags.strategy.is_none();
@@ -48,6 +53,7 @@ fn told(run: &Run, flags: &TrainFlags) -> TrainFlags {
         weight: run.read.weight.clone(),
         ignore: run.read.ignore.clone(),
         categorical: run.read.categorical.clone(),
+        numeric: run.read.numeric_columns(),
         missing,
         header: run.read.header.map(|named| if named { "yes" } else { "no" }.to_string()),
         decimal: run.read.decimal_comma.map(|comma| if comma { "comma" } else { "point" }.to_string()),

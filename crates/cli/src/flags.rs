@@ -10,7 +10,7 @@ mod kinds;
 
 use crate::cluster::Place;
 use crate::settings;
-use dunlin::data::{Format, Kind, Missing, ReadOptions};
+use dunlin::data::{Kind, ReadOptions};
 use dunlin::{Error, Result};
 use kinds::{Flag, Only, Value};
 use serde::Deserialize;
@@ -82,11 +82,16 @@ macro_rules! flags_and_reading {
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
                 #[serde(deserialize_with = "settings::list")]
                 ignore: Vec<String>, Anywhere;
-                /// Columns of text in CSV of which every word becomes a feature: their names, or auto for all
+                /// Columns of CSV to one-hot encode: names, auto for all text columns, or both
                 #[arg(value_delimiter = ',', value_name = "A,B,...|auto")]
                 #[serde(deserialize_with = "settings::list")]
                 categorical: Vec<String>, Rows;
-                /// Rows that lack a value: mean puts the column's mean there, drop leaves them out [default: refused]
+                /// Numeric columns of CSV in which any other value, such as "unknown", counts as missing
+                #[arg(value_delimiter = ',', value_name = "A,B,...")]
+                #[serde(deserialize_with = "settings::list")]
+                numeric: Vec<String>, Rows;
+                /// Missing values: mean imputes features and drops rows without a label, drop drops every incomplete row
+                /// [default: an error]
                 #[arg(value_name = "mean|drop")]
                 missing: Option<String>, Anywhere, "mean or drop";
                 /// Whether the first line of a table names its columns: yes or no [default: found out, or asked]
@@ -116,22 +121,23 @@ macro_rules! flags_and_reading {
             /// # Errors
             /// [`Error::Usage`] with the flag, what was given and what is allowed.
             pub(crate) fn over(&self, base: ReadOptions) -> Result<ReadOptions> {
-                let format = self.format.as_deref().map(Format::from_name).transpose()?;
-                let missing = self.missing.as_deref().map(missing).transpose()?;
-                let columns = self.columns.iter().map(|text| column(text)).collect::<Result<_>>()?;
-                let header = self.header.as_deref().map(|word| either("--header", word, ["yes", "no"]));
-                let decimal = self.decimal.as_deref().map(|word| either("--decimal", word, ["comma", "point"]));
+                let mut base = base;
+                for (name, values) in [
+                    ("format", self.format.as_slice()),
+                    ("encoding", self.encoding.as_slice()),
+                    ("label", self.label.as_slice()),
+                    ("weight", self.weight.as_slice()),
+                    ("ignore", &self.ignore),
+                    ("categorical", &self.categorical),
+                    ("numeric", &self.numeric),
+                    ("missing", self.missing.as_slice()),
+                    ("header", self.header.as_slice()),
+                    ("decimal", self.decimal.as_slice()),
+                    ("columns", &self.columns),
+                ] {
+                    base.set(name, values)?;
+                }
                 let options = ReadOptions {
-                    format: format.or(base.format),
-                    encoding: self.encoding.clone().or(base.encoding),
-                    label: self.label.clone().or(base.label),
-                    weight: self.weight.clone().or(base.weight),
-                    ignore: self.ignore.clone().over(base.ignore),
-                    categorical: self.categorical.clone().over(base.categorical),
-                    missing: missing.unwrap_or(base.missing),
-                    header: header.transpose()?.or(base.header),
-                    decimal_comma: decimal.transpose()?.or(base.decimal_comma),
-                    columns: if self.columns.is_empty() { base.columns } else { columns },
                     zero_based: self.zero_based || base.zero_based,
                     vocabulary: self.vocabulary.clone().or(base.vocabulary),
                     blocks: self.blocks.unwrap_or(base.blocks),
@@ -144,34 +150,6 @@ macro_rules! flags_and_reading {
             }
         }
     };
-}
-
-fn missing(word: &str) -> Result<Missing> {
-    match word {
-        "mean" => Ok(Missing::Mean),
-        "drop" => Ok(Missing::Drop),
-        "refuse" => Ok(Missing::Refuse),
-        _ => Err(Error::Usage(format!("--missing {word}: there is mean, drop and refuse"))),
-    }
-}
-
-/// True for the first of two words.
-fn either(flag: &str, word: &str, words: [&str; 2]) -> Result<bool> {
-    match words.iter().position(|known| *known == word) {
-        Some(at) => Ok(at == 0),
-        None => Err(Error::Usage(format!("{flag} {word}: there is {} and {}", words[0], words[1]))),
-    }
-}
-
-/// `user=NAME` as a pair.
-fn column(text: &str) -> Result<(String, String)> {
-    let words = ["user", "item", "rating", "time"];
-    match text.split_once('=') {
-        Some((word, name)) if words.contains(&word) && !name.is_empty() => Ok((word.into(), name.into())),
-        _ => Err(Error::Usage(format!(
-            "--columns {text}: write user=NAME, item=NAME, rating=NAME or time=NAME, with commas between"
-        ))),
-    }
 }
 
 flags_and_reading! {

@@ -118,10 +118,10 @@ impl RunFolder {
 
     /// Saves the model.
     pub(crate) fn finished(&mut self, params: Option<&Params>, source: &Source) -> Result<()> {
-        dunlin_models::find(&self.run.model)?.save(
+        dunlin_models::find(&self.run.model)?.save_with_schema(
             &self.path,
             &self.run,
-            (source.shape(), source.names()),
+            (source.shape(), source.names(), source.schema()),
             params,
         )
     }

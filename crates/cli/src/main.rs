@@ -22,6 +22,7 @@ mod source;
 mod usher;
 
 use clap::Parser;
+use dunlin::data::Fix;
 use dunlin::{Error, comm};
 use std::process::ExitCode;
 
@@ -81,6 +82,23 @@ fn report(error: &Error) -> ExitCode {
     if matches!(error, Error::Io { source, .. } if source.kind() == std::io::ErrorKind::BrokenPipe) {
         return ExitCode::SUCCESS; // whoever read our output has seen enough
     }
-    console::note(&format!("dunlin: {}", error.to_string().replace('\n', "; ")));
+    let mut message = error.to_string();
+    if let Some((problems, fix)) = Fix::split(&message) {
+        message = format!("{problems}; run: {}", fix.command(&printable_arguments()));
+    }
+    console::note(&format!("dunlin: {}", message.replace('\n', "; ")));
     ExitCode::from(error.status())
+}
+
+/// Returns the command line with a placeholder for the shared secret, which must not reach logs.
+fn printable_arguments() -> Vec<String> {
+    let mut arguments: Vec<String> = Vec::new();
+    for argument in std::env::args_os() {
+        arguments.push(match argument.to_string_lossy() {
+            _ if arguments.last().is_some_and(|last| last == "--token") => "TOKEN".into(),
+            argument if argument.starts_with("--token=") => "--token=TOKEN".into(),
+            argument => argument.into(),
+        });
+    }
+    arguments
 }

@@ -2,9 +2,8 @@
 
 use crate::console::{note, plural};
 use crate::places::no_folder;
-use dunlin::data::{
-    Data, Kind, Notes, Scratch, Shape, hold_out, hold_out_on_disk, read_noting, read_to_disk, told,
-};
+use dunlin::data::{Data, Kind, Loaded, Notes, Reader, Scratch, Shape, hold_out, hold_out_on_disk, told};
+use dunlin::earlier::Described;
 use dunlin::run::Run;
 use dunlin::train::Source;
 use dunlin::{Error, Result};
@@ -23,10 +22,40 @@ pub(crate) fn read_source(run: &Run, (says, tells): (bool, bool)) -> Result<Sour
             }
         };
     }
-    if run.memory.is_some() {
-        return source_on_disk(run, (says, tells));
+    let read = if run.memory.is_some() { source_on_disk } else { source_in_memory };
+    let reader = Reader::new(&run.read);
+    let source = read(run, reader, (says, tells));
+    let Some(expected) = resumed_fingerprint(run) else { return source };
+    let matches =
+        |source: &Result<Source>| source.as_ref().is_ok_and(|source| source.fingerprint() == expected);
+    if matches(&source) || run.train.lines().chain(run.test.as_deref()).any(is_stream) {
+        return source;
     }
-    let (train, notes) = read_noting(&run.train, &run.read, None)?;
+    let legacy = read(run, reader.with_legacy_rules(), (false, false));
+    if !matches(&legacy) {
+        return source;
+    }
+    if says {
+        note(
+            "dunlin: warning: an earlier release started this run and inferred different column types or classes; the run keeps them. \
+             Train a new model to use the corrected ones",
+        );
+    }
+    legacy
+}
+
+/// Returns the fingerprint of the training data of the run that is being resumed.
+fn resumed_fingerprint(run: &Run) -> Option<String> {
+    let out = run.out.as_deref().filter(|_| run.resume)?;
+    Described::read(out, dunlin_models::MODELS).ok()??.data
+}
+
+fn is_stream(source: &str) -> bool {
+    source == "-" || std::fs::metadata(source).is_ok_and(|found| !found.is_file() && !found.is_dir())
+}
+
+fn source_in_memory(run: &Run, reader: Reader, (says, tells): (bool, bool)) -> Result<Source> {
+    let Loaded { data: train, notes, schema, .. } = reader.read(&run.train)?;
     if tells {
         note(&format!("dunlin: {}: {}", in_line(&run.train), told(&train, &notes)));
     }
@@ -41,15 +70,14 @@ pub(crate) fn read_source(run: &Run, (says, tells): (bool, bool)) -> Result<Sour
     let test: Option<Data> = match &run.test {
         None => None,
         Some(test) => {
-            let (data, notes) = read_noting(test, &run.read, Some(&train))?;
-            check_labels(test, &notes, run.read.any_labels)?;
+            let Loaded { data, notes, .. } = reader.for_evaluation(&train, &schema).read(test)?;
             if says {
                 tell(test, &notes);
             }
             Some(data)
         }
     };
-    let source = Source::new(train, test).read_as(notes.understood);
+    let source = Source::new(train, test).read_as(notes.understood).with_schema(schema);
     match validation {
         Some(held) => source.validated_on(held),
         None => Ok(source),
@@ -75,40 +103,11 @@ pub(crate) fn in_line(source: &str) -> String {
 
 /// Tells what of `test` the training data have nothing like.
 pub(crate) fn tell(test: &str, notes: &Notes) {
-    let say = |what: String| note(&format!("dunlin: {}: {what}", in_line(test)));
-    let (rows, items) = (notes.unknown_rows as usize, notes.unknown_columns as usize);
-    if notes.dropped_entries > 0 {
-        say(format!("{} entries in columns not seen in training were left out", notes.dropped_entries));
-    }
-    if !notes.unknown_labels.is_empty() {
-        let labels = notes.unknown_labels.join(", ");
-        say(format!("{} with labels not seen in training ({labels})", plural(rows, "row")));
-    } else if rows > 0 {
-        say(format!("{} by users not seen in training", plural(rows, "rating")));
-    }
-    if items > 0 {
-        say(format!("{} of items not seen in training", plural(items, "rating")));
-    }
-    notes.understood.remarks.iter().for_each(|remark| say(remark.clone()));
-}
-
-/// Refuses data without labels where predictions are to be compared with them.
-///
-/// # Errors
-/// [`Error::Data`] with the number of rows.
-pub(crate) fn check_labels(file: &str, notes: &Notes, any_labels: bool) -> Result<()> {
-    match notes.unlabelled {
-        0 => Ok(()),
-        _ if any_labels => Ok(()),
-        rows => Err(Error::Data(format!(
-            "{file}: {} without a label to compare with (`dunlin predict` needs none; --label NAME says which column it is)",
-            plural(rows as usize, "row")
-        ))),
-    }
+    notes.warnings().iter().for_each(|warning| note(&format!("dunlin: {}: {warning}", in_line(test))));
 }
 
 /// The same for data that stay on disk: in the run folder if there is one.
-fn source_on_disk(run: &Run, (says, tells): (bool, bool)) -> Result<Source> {
+fn source_on_disk(run: &Run, reader: Reader, (says, tells): (bool, bool)) -> Result<Source> {
     let folder = match &run.out {
         None => dunlin::memory::scratch_folder(),
         Some(out) => {
@@ -119,7 +118,7 @@ fn source_on_disk(run: &Run, (says, tells): (bool, bool)) -> Result<Source> {
         }
     };
     let scratch = Scratch::new(&folder);
-    let (train, notes, blocks) = read_to_disk(&run.train, &run.read, None, &scratch)?;
+    let (Loaded { data: train, notes, schema, .. }, blocks) = reader.read_to_disk(&run.train, &scratch)?;
     if tells {
         note(&format!("dunlin: {}: {}", in_line(&run.train), told(&train, &notes)));
     }
@@ -136,15 +135,16 @@ fn source_on_disk(run: &Run, (says, tells): (bool, bool)) -> Result<Source> {
     let test = match &run.test {
         None => None,
         Some(test) => {
-            let (data, notes, blocks) = read_to_disk(test, &run.read, Some(&train), &scratch)?;
-            check_labels(test, &notes, run.read.any_labels)?;
+            let (Loaded { data, notes, .. }, blocks) =
+                reader.for_evaluation(&train, &schema).read_to_disk(test, &scratch)?;
             if says {
                 tell(test, &notes);
             }
             Some((data, blocks))
         }
     };
-    let source = Source::on_disk((train, blocks), test, &scratch)?.read_as(notes.understood);
+    let source =
+        Source::on_disk((train, blocks), test, &scratch)?.read_as(notes.understood).with_schema(schema);
     match validation {
         Some(held) => source.validated_on_disk(held),
         None => Ok(source),

@@ -1,5 +1,9 @@
 //! Spreadsheets' files through the program: what is understood is told, new rows need no label, names stay those of the file.
 
+mod corrections;
+mod precision;
+mod schema;
+
 use crate::common::{Folder, dunlin, holds};
 
 const FLOWERS: &str = "length,width,species\n5.1,0.2,setosa\n4.9,0.2,setosa\n4.7,0.3,setosa\n7.0,1.4,versicolor\n\
@@ -31,10 +35,7 @@ fn rows_that_lack_a_value_can_be_left_out_of_predictions() {
     dunlin(&folder, "train softmax --train train.csv --epochs 50 --out run").exits(0);
     let refused = dunlin(&folder, "predict run new.csv").exits(2).err;
     holds(&refused, "new.csv:3: no value in column \"length\"");
-    holds(
-        &refused,
-        "a model that was trained with --missing mean puts the column's mean there, --missing drop",
-    );
+    holds(&refused, "predict run new.csv --missing mean");
     let said = dunlin(&folder, "predict run new.csv --missing drop --json").exits(0);
     holds(&said.err, "1 row lacks a value and was left out");
     let rows = said.out.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());

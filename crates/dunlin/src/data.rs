@@ -4,7 +4,7 @@
 //! about the same number of entries, and dealt contiguously to lanes. A block is the unit of work, of random
 //! streams and of local state.
 //!
-//! Reading order: [`read()`] (the entry), one file per format (`svmlight`, `ratings`, `docword`, `idx`, `csv`,
+//! Reading order: [`Reader`] (the entry), one file per format (`svmlight`, `ratings`, `docword`, `idx`, `csv`,
 //! `matrix_market`, `synth`), `labelled` (rows to blocks), `pairs` (rows to pairs), `pair_file`, [`cut()`], `input` (files, packing),
 //! `text` (numbers); `arrays` for data in memory; `hold` (what is held out of the training data); for data that do not fit into memory `shelf`, `store` (blocks on disk), `scratch` (bytes on disk), `buckets`.
 
@@ -20,6 +20,7 @@ mod detect;
 mod docword;
 mod far;
 mod files;
+mod fix;
 mod hold;
 mod idx;
 mod input;
@@ -30,10 +31,13 @@ mod mix;
 mod options;
 mod pair_file;
 mod pairs;
+mod precision;
 mod ratings;
 mod read;
+mod reader;
 mod rows;
 mod sample;
+mod schema;
 mod scratch;
 mod shelf;
 mod sound;
@@ -50,6 +54,7 @@ pub use arrays::{Csr, Labels, Weighted};
 pub use cells::{ColumnCounts, cut_columns, join_columns};
 pub use cut::cut;
 pub use files::{below, files_of};
+pub use fix::Fix;
 pub use hold::{HoldOut, hold_out, hold_out_on_disk};
 pub use labelled::ClassWeights;
 pub(crate) use mix::each_mixed;
@@ -57,8 +62,10 @@ pub use mix::{mix, mix_on_disk};
 pub use options::{Format, Layout, Missing, Notes, ReadOptions, Units};
 pub use pairs::{ByClass, PairList, Pairing, RowPairs, pair};
 pub use read::{read, read_from, read_idx, read_noting, write};
+pub use reader::{Loaded, Reader};
 pub use rows::Rows;
 pub use sample::SAMPLES;
+pub use schema::Schema;
 pub use scratch::{Piece, Scratch, ScratchFile};
 pub use shelf::{Shelf, read_to_disk};
 pub use store::Store;
@@ -325,11 +332,12 @@ pub struct Names {
     /// What the column of weights is called, if there is one.
     #[serde(default)]
     pub weight: Option<String>,
-    /// Mean of each feature that is a number, where means stand for missing values.
+    /// The mean of each numeric feature of a table, for imputing missing values.
     #[serde(default)]
     pub means: Vec<f32>,
     /// What was taken from the values of each feature that is a number as they were read, so that single precision holds what
-    /// tells rows apart: seconds since 1970, say. Empty for nothing; [`Names::in_file`] adds it again.
+    /// tells rows apart: seconds since 1970, say. Empty for nothing; [`Names::in_file`] adds it again. An entry after the last
+    /// feature is [`Names::target_origin`].
     #[serde(default)]
     pub origins: Vec<f64>,
     /// Columns whose words are features.

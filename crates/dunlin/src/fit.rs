@@ -25,6 +25,7 @@ impl Model {
         watch: &mut (dyn FnMut(&Event) + Send),
     ) -> Result<(Outcome, SavedModel)> {
         self.check_strategy(run.strategy.kind())?;
+        self.check_copies(run, source.shape(), source.names())?;
         let keeper = Mutex::new(Keeper { model: self, run, watch, trained: None });
         let outcomes = cluster.run_closure(|comm| match comm.rank() {
             0 => {
@@ -56,6 +57,9 @@ impl Observer for Keeper<'_> {
         let trained =
             params.map(|params| self.model.trained(self.run, (source.shape(), source.names()), params));
         self.trained = trained.transpose()?;
+        if let Some(trained) = &mut self.trained {
+            trained.schema = source.schema().clone();
+        }
         Ok(())
     }
 }

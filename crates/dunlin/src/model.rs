@@ -11,8 +11,8 @@ pub(crate) use learner::{Learner, State};
 
 use crate::Sums;
 use crate::algorithm::{Algorithm, Build, Conditions, Settings, StrategyKind, Unit};
-use crate::data::{Data, Kind, Names, ReadOptions, Shape};
-use crate::details::{About, as_meant};
+use crate::data::{Data, Kind, Missing, Names, Pairing, ReadOptions, Schema, Shape};
+use crate::details::{About, Predicted, as_meant};
 use crate::run::Run;
 use crate::saved::{self, write_atomically};
 use crate::spec::StrategySpec;
@@ -197,9 +197,23 @@ impl Model {
         (shape, names): (&Shape, &Names),
         params: Option<&Params>,
     ) -> Result<()> {
+        self.save_with_schema(out, run, (shape, names, &Schema::default()), params)
+    }
+
+    /// Saves a model as [`Model::save`] does, together with the schema of its training data.
+    ///
+    /// # Errors
+    /// [`Error::Io`] naming the file.
+    pub fn save_with_schema(
+        &self,
+        out: &Path,
+        run: &Run,
+        (shape, names, schema): (&Shape, &Names, &Schema),
+        params: Option<&Params>,
+    ) -> Result<()> {
         let at = run.conditions(shape, !run.is_limited());
         let learner = params.map(|_| self.create(&run.settings, &at)).transpose()?;
-        write_model(out, Card::new(run, shape), names, learner.as_deref().zip(params))
+        write_model(out, Card::new(run, shape), (names, schema), learner.as_deref().zip(params))
     }
 
     /// The model of a card, as one that is trained no further.
@@ -214,7 +228,7 @@ impl Model {
 fn write_model(
     out: &Path,
     mut card: Card,
-    names: &Names,
+    (names, schema): (&Names, &Schema),
     trained: Option<(&dyn Learner, &Params)>,
 ) -> Result<()> {
     let tables = out.join(saved::MODEL);
@@ -233,8 +247,16 @@ fn write_model(
         }
         None => saved::checksum_of_file(&tables)?,
     });
-    write_atomically(&out.join(NAMES), &json(names)?)?;
+    write_atomically(&out.join(NAMES), &json(&NamesFile { names, schema })?)?;
     write_atomically(&out.join(CARD), &json_in_lines(&card)?)
+}
+
+/// The contents of `names.json`.
+#[derive(Serialize)]
+struct NamesFile<'a> {
+    #[serde(flatten)]
+    names: &'a Names,
+    schema: &'a Schema,
 }
 
 fn json(value: &impl Serialize) -> Result<Vec<u8>> {
@@ -296,6 +318,7 @@ pub struct SavedModel {
     /// The tables.
     pub params: Params,
     learner: Box<dyn Learner>,
+    pub(crate) schema: Schema,
 }
 
 impl SavedModel {
@@ -322,12 +345,62 @@ impl SavedModel {
         Data { shape: self.card.shape.clone(), names: self.names.clone(), blocks: Vec::new() }
     }
 
+    /// Returns the schema of the training data, for use with a [`Reader`](crate::data::Reader).
+    pub fn schema(&self) -> &Schema {
+        &self.schema
+    }
+
+    /// Returns the options for reading evaluation data. The encoding, header and decimal mark are left to the file and the schema.
+    pub fn evaluation_options(&self) -> ReadOptions {
+        let kind = Some(self.card.shape.kind);
+        ReadOptions { kind, encoding: None, header: None, decimal_comma: None, ..self.card.run.read.clone() }
+    }
+
+    /// Returns the options for reading rows to predict, which never drop or pair rows.
+    pub fn prediction_options(&self) -> ReadOptions {
+        let options = self.evaluation_options();
+        let missing = if options.missing == Missing::Drop { Missing::Refuse } else { options.missing };
+        ReadOptions { pairing: Pairing::None, missing, ..options }
+    }
+
     /// Predictions for all rows of `data`, in order.
     ///
     /// # Errors
     /// [`Error::Usage`] where the model predicts nothing.
     pub fn predict(&self, data: &Data, out: Predictions) -> Result<()> {
+        if self.target_origin() != 0.0 {
+            return self.predict_f64(data, &mut |row, values| out(row, &[values[0] as f32]));
+        }
         data.blocks.iter().try_for_each(|block| self.learner.predict(block, &self.params, out))
+    }
+
+    /// Returns the offset that is added to regression outputs. If it is not zero, use [`SavedModel::predict_f64`].
+    pub fn target_origin(&self) -> f64 {
+        self.names.target_origin(&self.card.shape)
+    }
+
+    /// Predicts in double precision, which large targets such as Unix times need.
+    ///
+    /// # Errors
+    /// As [`SavedModel::predict`].
+    pub fn predict_f64(&self, data: &Data, out: &mut dyn FnMut(usize, &[f64])) -> Result<()> {
+        let (origin, mut wide) = (self.target_origin(), Vec::new());
+        let mut widen = |row: usize, values: &[f32]| {
+            wide.clear();
+            wide.extend(values.iter().map(|value| origin + f64::from(*value)));
+            out(row, &wide);
+        };
+        data.blocks.iter().try_for_each(|block| self.learner.predict(block, &self.params, &mut widen))
+    }
+
+    /// Returns the meaning of the predicted values, which for `mlp` depends on the task.
+    pub fn predicted(&self) -> Predicted {
+        let predicted = self.learner.model().details.predicted;
+        if self.card.run.read.targets && predicted.is_of_classes() {
+            Predicted::Named(&["target"])
+        } else {
+            predicted
+        }
     }
 
     /// The test metrics on `data`.

@@ -3,8 +3,8 @@
 use crate::console::{figure, note, out};
 use crate::flags::Reading;
 use crate::seen::Seen;
-use crate::source::{check_labels, tell};
-use dunlin::data::{Missing, Pairing, ReadOptions, read_noting};
+use crate::source::tell;
+use dunlin::data::{Loaded, Reader, tsv_cell};
 use dunlin::details::Predicted;
 use dunlin::model::SavedModel;
 use dunlin::{Error, Result};
@@ -46,51 +46,38 @@ pub(crate) struct Eval {
     json: bool,
 }
 
-/// The model of run folder `run`, and how to read data like its training data.
-pub(super) fn load(run: &std::path::Path, reading: &Reading) -> Result<(SavedModel, ReadOptions)> {
-    let saved = SavedModel::load(run, MODELS)?;
-    // How the training file was written says nothing of this one.
-    let then =
-        ReadOptions { encoding: None, header: None, decimal_comma: None, ..saved.card.run.read.clone() };
-    let options = ReadOptions { kind: Some(saved.card.shape.kind), ..reading.over(then)? };
-    Ok((saved, options))
-}
-
 impl Predict {
     pub(crate) fn run(self) -> Result<()> {
-        let (saved, options) = load(&self.run, &self.reading)?;
-        // A prediction for each row, unless somebody says otherwise here.
-        let missing = match (options.missing, &self.reading.missing) {
-            (Missing::Drop, None) => Missing::Refuse,
-            (missing, _) => missing,
-        };
-        let options = ReadOptions { pairing: Pairing::None, missing, ..options };
+        let saved = SavedModel::load(&self.run, MODELS)?;
+        let options = self.reading.over(saved.prediction_options())?;
         let details = &dunlin_models::find(&saved.card.model)?.details;
         let shape = &saved.card.shape;
-        let labels = (0..shape.classes.len()).map(|class| saved.names.class(shape, class)).collect();
-        let names = Names { predicted: details.predicted, labels };
-        if self.labels && !details.predicted.is_of_classes() {
-            let text =
-                format!("--labels: {} has no classes; a line holds {}", saved.card.model, details.predicts);
+        let labels = (0..shape.classes.len()).map(|class| saved.names.class_name(shape, class)).collect();
+        let names = Names { predicted: saved.predicted(), labels, is_f64: saved.target_origin() != 0.0 };
+        let is_regression = details.predicted.is_of_classes() && !names.predicted.is_of_classes();
+        let predicts = if is_regression { "the predicted target" } else { details.predicts };
+        if self.labels && !names.predicted.is_of_classes() {
+            let text = format!("--labels: {} has no classes; a line holds {predicts}", saved.card.model);
             return Err(Error::Usage(text));
         }
-        let (data, notes) = read_noting(&self.file, &options, Some(&saved.like()))?;
+        let Loaded { data, notes, .. } =
+            Reader::new(&options).for_prediction(&saved.like(), saved.schema()).read(&self.file)?;
         tell(&self.file, &notes);
         // For a person; what goes to a file or a program says the same every time.
         if !self.labels && !self.json && !self.table && std::io::stdout().is_terminal() {
-            note(&format!("dunlin: {}{}", details.predicts, names.in_order()));
+            note(&format!("dunlin: {predicts}{}", names.in_order()));
         }
         let mut lines = BufWriter::new(std::io::stdout());
         let mut is_first = self.table;
         // By their places in the file, of which rows may have been left out.
         let mut rows = (0..).filter(|row| notes.left_out.binary_search(row).is_err());
         let mut outcome = Ok(());
-        saved.predict(&data, &mut |_, values| {
+        saved.predict_f64(&data, &mut |_, values| {
             let line = match (self.labels, self.json) {
-                (true, _) => names.most_likely(values).into(),
+                (true, _) => names.most_likely(values).replace(char::is_control, " "),
                 (_, true) => names.object(rows.next().unwrap_or(0), values).to_string(),
                 _ if self.table => names.line(values),
-                _ => in_columns(values.iter().map(f32::to_string)),
+                _ => in_columns(values.iter().map(|value| names.text(*value))),
             };
             if std::mem::take(&mut is_first) {
                 outcome = writeln!(lines, "{}", names.header(values.len()));
@@ -112,13 +99,25 @@ struct Names {
     predicted: Predicted,
     /// Of all classes, in their order.
     labels: Vec<String>,
+    /// Whether the values have more digits than single precision.
+    is_f64: bool,
 }
 
 impl Names {
+    fn text(&self, value: f64) -> String {
+        if self.is_f64 { value.to_string() } else { (value as f32).to_string() }
+    }
+
+    fn json(&self, value: f64) -> serde_json::Value {
+        if self.is_f64 { value.into() } else { shortest(value as f32) }
+    }
+
     /// The classes in their order, as far as a person wants to read them.
     fn in_order(&self) -> String {
         match self.labels.len() {
-            1..=20 if self.predicted.is_of_classes() => format!("; labels: {}", self.labels.join(", ")),
+            1..=20 if self.predicted.is_of_classes() => {
+                format!("; labels: {}", self.labels.join(", ").replace(char::is_control, " "))
+            }
             _ => String::new(),
         }
     }
@@ -133,17 +132,17 @@ impl Names {
     }
 
     /// The most likely class with its number, or all numbers where there are no classes.
-    fn line(&self, values: &[f32]) -> String {
+    fn line(&self, values: &[f64]) -> String {
         if !self.predicted.is_of_classes() {
-            return in_columns(values.iter().map(f32::to_string));
+            return in_columns(values.iter().map(|value| self.text(*value)));
         }
         // One margin alone is below 0 for the first class.
         let best = if let [margin] = values {
             margin.abs()
         } else {
-            values.iter().copied().fold(f32::MIN, f32::max)
+            values.iter().copied().fold(f64::MIN, f64::max)
         };
-        format!("{}\t{best}", self.most_likely(values))
+        format!("{}\t{}", tsv_cell(self.most_likely(values)), self.text(best))
     }
 
     /// The name of number `at` of `count`.
@@ -157,7 +156,7 @@ impl Names {
         }
     }
 
-    fn most_likely(&self, values: &[f32]) -> &str {
+    fn most_likely(&self, values: &[f64]) -> &str {
         let best = match values {
             [margin] => usize::from(*margin > 0.0),
             _ => (0..values.len()).rev().max_by(|a, b| values[*a].total_cmp(&values[*b])).unwrap_or(0),
@@ -165,10 +164,10 @@ impl Names {
         self.labels.get(best).map_or("", String::as_str)
     }
 
-    fn object(&self, row: u64, values: &[f32]) -> serde_json::Value {
+    fn object(&self, row: u64, values: &[f64]) -> serde_json::Value {
         let numbers = values.iter().enumerate();
         let values_by_name: serde_json::Map<_, _> =
-            numbers.map(|(at, value)| (self.name(at, values.len()), shortest(*value))).collect();
+            numbers.map(|(at, value)| (self.name(at, values.len()), self.json(*value))).collect();
         let mut object = serde_json::json!({"row": row, "values": values_by_name});
         if self.predicted.is_of_classes() {
             object["label"] = self.most_likely(values).into();
@@ -184,9 +183,10 @@ pub(super) fn shortest(value: f32) -> serde_json::Value {
 
 impl Eval {
     pub(crate) fn run(self) -> Result<()> {
-        let (saved, options) = load(&self.run, &self.reading)?;
-        let (data, notes) = read_noting(&self.file, &options, Some(&saved.like()))?;
-        check_labels(&self.file, &notes, options.any_labels)?;
+        let saved = SavedModel::load(&self.run, MODELS)?;
+        let options = self.reading.over(saved.evaluation_options())?;
+        let Loaded { data, notes, .. } =
+            Reader::new(&options).for_evaluation(&saved.like(), saved.schema()).read(&self.file)?;
         tell(&self.file, &notes);
         let trained = match dunlin_models::find(&saved.card.model)?.details.measures_beside {
             true => Some(self.seen.read(&self.run, &saved)?),

@@ -1,22 +1,33 @@
-//! Comma-separated values and their relatives: rows of numbers with a column of labels, with or without names of columns.
+//! The reader for comma-separated values and similar tables.
 //!
-//! What separates fields, how numbers are written and whether there is a header is found out by [`dunlin_text::sniff`], what each
-//! column is for by `columns`; `table` takes the rows and `labels` says what labels mean. Lines without quotes are read in place,
-//! the others by the parser of the `csv` crate.
+//! `layout` finds the separator and the header, `profile` collects statistics of the columns, `columns` turns them into a plan, and
+//! `table` parses the rows by that plan. The plan is made from the first rows. If a later value contradicts it, the whole table is
+//! profiled and either read again with a better plan or rejected by `diagnosis`, which lists everything that it needs.
 
 mod columns;
+mod diagnosis;
 mod labels;
+mod layout;
+pub(super) mod numbers;
+mod profile;
 mod table;
 #[cfg(test)]
 mod tests;
 mod units;
+mod vocabulary;
 
 use super::input::Input;
-use super::{Data, Notes, ReadOptions};
-use crate::Result;
-use columns::Columns;
+use super::reader::{Loaded, Reader, Replay};
+use crate::{Error, Result};
+use columns::{Columns, Plan};
 use dunlin_text::{Cutter, Hints, Separator, number, rows, sniff};
+use layout::Layout;
+pub(super) use layout::has_training_header;
+use profile::{MAX_TRACKED_VALUES, Profile};
 use table::Table;
+
+/// The number of rows that the first plan is made from.
+const SAMPLE_ROWS: usize = 200;
 
 /// True if the first lines of a file are a table with numbers in it.
 pub(super) fn looks_like(lines: &[&[u8]]) -> bool {
@@ -28,27 +39,67 @@ pub(super) fn looks_like(lines: &[&[u8]]) -> bool {
     })
 }
 
-/// Reads rows.
+/// Reads a table from `input`, and from `replay` if it takes more than one pass.
 ///
 /// # Errors
-/// [`crate::Error::Data`] with file and line; [`crate::Error::Usage`] for a column that is not there.
-pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
+/// [`Error::Data`] with the file and line; [`Error::Usage`] for an option that names an unknown column.
+pub(super) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result<Loaded> {
     let head = input.first_lines()?;
-    let hints = options.hints(false);
-    let form = sniff(&head, &hints).map_err(|unclear| input.whole_fault(unclear))?;
-    let first: Vec<_> = rows(&head, &form).take(200).map_while(std::result::Result::ok).collect();
-    let columns = Columns::new(input.name(), &form, &first)?;
-    let plan = match like {
-        Some(like) => columns.plan_like(options, like)?,
-        None => columns.plan(options)?,
-    };
-    let mut table = Table::new(plan, &form, options, like);
-    let mut cutter = Cutter::new(form.separator);
-    // Titles and names of columns.
-    input.skip(form.first_line - 1)?;
-    input.join(Some((&form, hints)));
-    input.each_row_line(|line| {
-        match form.separator {
+    let layout = Layout::detect(&head, reader).map_err(|unclear| input.whole_fault(unclear))?;
+    let sample: Vec<_> =
+        rows(&head, &layout.form).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
+    let columns = Columns::new(input.name(), &layout.form, &sample, reader)?;
+    let scan = |max_rows| Profile::scan(replay, &layout, max_rows).unwrap_or_else(|| columns.sample.clone());
+    let mut plan = columns.plan(&columns.sample)?;
+    if plan.needs_larger_sample {
+        plan = columns.plan(&scan(MAX_TRACKED_VALUES))?;
+    }
+    let can_retry = replay.is_complete() && !reader.legacy_rules;
+    let (mut full_profile, mut moved_origins) = (None, false);
+    loop {
+        columns.check_features(&plan)?;
+        match parse(input, &layout, &plan, reader)? {
+            Ok(table) => {
+                if !can_retry
+                    || moved_origins
+                    || !table.precision.move_origins(&mut plan.names.origins, reader.options)
+                {
+                    return table.finish(input);
+                }
+                plan.names.origins.resize(plan.numbers, 0.0);
+                moved_origins = true;
+            }
+            Err(problem) => {
+                let profile = full_profile.get_or_insert_with(|| scan(u64::MAX));
+                let revised = columns.plan(profile)?;
+                if !can_retry || revised.parses_like(&plan) {
+                    return Err(Error::Data(diagnosis::describe(&problem, &columns, &plan, profile)));
+                }
+                plan = revised;
+            }
+        }
+        *input = replay.reopen()?;
+    }
+}
+
+/// Parses all rows. The inner error is a problem that another plan or other options may resolve.
+fn parse<'a>(
+    input: &mut Input,
+    layout: &Layout,
+    plan: &Plan,
+    reader: Reader<'a>,
+) -> Result<std::result::Result<Table<'a>, String>> {
+    if let Some(question) = plan.questions().next() {
+        return Ok(Err(input.whole_fault(question).to_string()));
+    }
+    let separator = layout.form.separator;
+    let mut table = Table::new(plan.clone(), &layout.form, reader);
+    let mut cutter = Cutter::new(separator);
+    layout.skip_header(input)?;
+    let parsed = input.each_row_line(|line| {
+        table.next_line();
+        match separator {
+            _ if !cutter.is_open() && line.iter().all(|byte| *byte == b' ') => table.blank_line()?,
             Separator::Byte(byte) if !cutter.is_open() && memchr::memchr(b'"', line).is_none() => {
                 table.plain_row(line, byte)?;
             }
@@ -56,6 +107,13 @@ pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>
             _ => {}
         }
         Ok(cutter.is_open())
-    })?;
-    table.finish(input, &form, options, like)
+    });
+    match (parsed, table.bad_value.take()) {
+        (Ok(()), _) => Ok(Ok(table)),
+        (Err(_), Some(bad)) => {
+            let line = input.line().saturating_sub(bad.lines_back).max(1);
+            Ok(Err(input.fault_at(line, bad.message).to_string()))
+        }
+        (Err(error), None) => Err(error),
+    }
 }

@@ -1,10 +1,14 @@
 //! What is said of how data are read, and what is told of data that were.
 
+use super::text::counted;
 use super::{ClassWeights, Kind, Pairing, Shelf, Understood};
 use crate::{Error, Result};
 use dunlin_text::{Decimals, Hints};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
+
+/// The role in [`ReadOptions::columns`] of a column that is declared numeric.
+pub(super) const NUMERIC: &str = "numeric";
 
 /// A format of files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,7 +84,7 @@ pub enum Missing {
     /// The file is refused, with row and column.
     #[default]
     Refuse,
-    /// The mean of the column's other values in the training data stands for it.
+    /// The mean of the column's other values in the training data stands for it. Rows without a label or weight are dropped.
     Mean,
     /// The row is left out.
     Drop,
@@ -117,10 +121,11 @@ pub struct ReadOptions {
     /// Columns to leave out, by name.
     #[serde(default)]
     pub ignore: Vec<String>,
-    /// Which column is the user, the item, the rating and the time of ratings: pairs of these words and a name.
+    /// Pairs of a role and a column name. The roles are `user`, `item`, `rating` and `time` for ratings, and `numeric` for columns
+    /// of a table in which any value other than a number counts as missing.
     #[serde(default)]
     pub columns: Vec<(String, String)>,
-    /// Columns of text of which each word becomes a feature, by name; `auto` alone stands for all columns of text.
+    /// Columns of text of which each word becomes a feature, by name; `auto` stands for all columns of text.
     #[serde(default)]
     pub categorical: Vec<String>,
     /// Whether a line of a table names its columns; found out if `None`.
@@ -173,6 +178,52 @@ pub enum Units {
 }
 
 impl ReadOptions {
+    /// Sets an option from text. `name` is its command-line flag without dashes; empty `values` leave it unchanged.
+    ///
+    /// # Errors
+    /// [`Error::Usage`] for an unknown option or an invalid value.
+    pub fn set(&mut self, name: &str, values: &[String]) -> Result<()> {
+        match (name, values) {
+            (_, []) => {}
+            ("format", [value]) => self.format = Some(Format::from_name(value)?),
+            ("encoding", [value]) => self.encoding = Some(value.clone()),
+            ("label", [value]) => self.label = Some(value.clone()),
+            ("weight", [value]) => self.weight = Some(value.clone()),
+            ("missing", [value]) => self.missing = missing(value)?,
+            ("header", [value]) => self.header = Some(either("--header", value, ["yes", "no"])?),
+            ("decimal", [value]) => {
+                self.decimal_comma = Some(either("--decimal", value, ["comma", "point"])?)
+            }
+            ("ignore", _) => self.ignore = values.to_vec(),
+            ("categorical", _) => self.categorical = values.to_vec(),
+            ("numeric", _) => {
+                self.columns.retain(|(role, _)| role != NUMERIC);
+                self.columns.extend(values.iter().map(|column| (NUMERIC.into(), column.clone())));
+            }
+            ("columns", _) => {
+                let roles = values.iter().map(|text| column(text)).collect::<Result<Vec<_>>>()?;
+                self.columns.retain(|(role, _)| role == NUMERIC);
+                self.columns.extend(roles);
+            }
+            _ => {
+                return Err(Error::Usage(format!(
+                    "--{name} {}: unknown option or too many values",
+                    values.join(",")
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the columns that are declared numeric.
+    pub fn numeric_columns(&self) -> Vec<String> {
+        self.columns.iter().filter(|(role, _)| role == NUMERIC).map(|(_, name)| name.clone()).collect()
+    }
+
+    pub(super) fn infers_categorical(&self) -> bool {
+        self.categorical.iter().any(|name| name == "auto")
+    }
+
     /// True for a model that learns to tell classes apart, by the labels in the data.
     pub(super) fn wants_classes(&self) -> bool {
         let has_own_pairs = matches!(self.pairing, Pairing::File(_));
@@ -183,6 +234,34 @@ impl ReadOptions {
     pub(super) fn hints(&self, worded: bool) -> Hints {
         let decimals = self.decimal_comma.map(|comma| if comma { Decimals::Comma } else { Decimals::Point });
         Hints { header: self.header, decimals, worded }
+    }
+}
+
+fn missing(word: &str) -> Result<Missing> {
+    match word {
+        "mean" => Ok(Missing::Mean),
+        "drop" => Ok(Missing::Drop),
+        "refuse" => Ok(Missing::Refuse),
+        _ => Err(Error::Usage(format!("--missing {word}: there is mean, drop and refuse"))),
+    }
+}
+
+/// True for the first of two words.
+fn either(flag: &str, word: &str, words: [&str; 2]) -> Result<bool> {
+    match words.iter().position(|known| *known == word) {
+        Some(at) => Ok(at == 0),
+        None => Err(Error::Usage(format!("{flag} {word}: there is {} and {}", words[0], words[1]))),
+    }
+}
+
+/// `user=NAME` as a pair.
+fn column(text: &str) -> Result<(String, String)> {
+    let words = ["user", "item", "rating", "time"];
+    match text.split_once('=') {
+        Some((word, name)) if words.contains(&word) && !name.is_empty() => Ok((word.into(), name.into())),
+        _ => Err(Error::Usage(format!(
+            "--columns {text}: write user=NAME, item=NAME, rating=NAME or time=NAME, with commas between"
+        ))),
     }
 }
 
@@ -235,4 +314,32 @@ pub struct Notes {
     pub left_out: Vec<u64>,
     /// How a text was understood.
     pub understood: Understood,
+}
+
+impl Notes {
+    /// Returns one message for each part of the data that was dropped, unknown to the model, or read in an unexpected way.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.dropped_entries > 0 {
+            warnings.push(format!(
+                "{} entries in columns not seen in training were left out",
+                self.dropped_entries
+            ));
+        }
+        if !self.unknown_labels.is_empty() {
+            let labels = self.unknown_labels.join(", ");
+            warnings.push(format!(
+                "{} with labels not seen in training ({labels})",
+                counted(self.unknown_rows, "row")
+            ));
+        } else if self.unknown_rows > 0 {
+            warnings.push(format!("{} by users not seen in training", counted(self.unknown_rows, "rating")));
+        }
+        if self.unknown_columns > 0 {
+            warnings
+                .push(format!("{} of items not seen in training", counted(self.unknown_columns, "rating")));
+        }
+        warnings.extend_from_slice(&self.understood.remarks);
+        warnings
+    }
 }

@@ -1,8 +1,7 @@
 //! What comes with the program: a small real set of handwritten digits, and made-up ratings and documents.
 
-use super::input::Input;
-use super::read::{read_input, read_rows, unknown};
-use super::{Data, Notes, ReadOptions};
+use super::read::unknown;
+use super::{Loaded, Reader};
 use crate::Result;
 
 const DIGITS: &[u8] = include_bytes!("../../data/optdigits.train.svm.gz");
@@ -22,18 +21,15 @@ pub const SAMPLES: [(&str, &str); 6] = [
 ///
 /// # Errors
 /// [`crate::Error::Usage`] if there is none; [`crate::Error::Data`] if it is of another kind than is wanted.
-pub(super) fn read(name: &str, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    let digits = |bytes: &'static [u8]| {
-        let mut input = Input::new(&format!("sample:{name}.svm"), Box::new(bytes))?;
-        read_input(&mut input, options, like)
-    };
+pub(super) fn read(name: &str, reader: Reader) -> Result<Loaded> {
+    let digits = |bytes: &'static [u8]| reader.read_stream(&format!("sample:{name}.svm"), Box::new(bytes));
     match name {
         "digits" => digits(DIGITS),
         "digits-test" => digits(DIGITS_TEST),
-        "ratings" => read_rows("synth:mf", options, like),
-        "ratings-test" => read_rows("synth:mf?n=5000&part=test", options, like),
-        "documents" => read_rows("synth:lda", options, like),
-        "documents-test" => read_rows("synth:lda?docs=100&part=test", options, like),
+        "ratings" => reader.read_rows("synth:mf"),
+        "ratings-test" => reader.read_rows("synth:mf?n=5000&part=test"),
+        "documents" => reader.read_rows("synth:lda"),
+        "documents-test" => reader.read_rows("synth:lda?docs=100&part=test"),
         _ => Err(unknown("sample", name, &SAMPLES.map(|(name, _)| name))),
     }
 }

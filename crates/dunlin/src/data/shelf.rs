@@ -4,10 +4,9 @@
 //! in memory while reading: 8 bytes a row of features, 16 a document, the names of users, items and words, and two
 //! blocks.
 
-use super::read::read_rows;
 use super::scratch::Scratch;
 use super::store::Store;
-use super::{Block, Data, Notes, Pairing, ReadOptions};
+use super::{Block, Data, Loaded, Notes, Pairing, ReadOptions, Reader};
 use crate::{Error, Result};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -54,18 +53,29 @@ pub fn read_to_disk(
     like: Option<&Data>,
     scratch: &Scratch,
 ) -> Result<(Data, Notes, Store)> {
-    if options.pairing != Pairing::None {
-        return Err(Error::Usage(
+    let (loaded, store) = Reader::like(options, like).read_to_disk(source, scratch)?;
+    Ok((loaded.data, loaded.notes, store))
+}
+
+impl Reader<'_> {
+    /// Reads `source` into files of `scratch`. The returned blocks are empty, and the store has their contents.
+    ///
+    /// # Errors
+    /// As [`read_to_disk`].
+    pub fn read_to_disk(self, source: &str, scratch: &Scratch) -> Result<(Loaded, Store)> {
+        if self.options.pairing != Pairing::None {
+            return Err(Error::Usage(
             "--memory: pairs join rows from anywhere in the data, which must fit into memory for that; leave --memory out"
                 .into(),
         ));
+        }
+        let blocks = Arc::new(Mutex::new(Store::new(scratch)?));
+        let shelf = Shelf { scratch: scratch.clone(), blocks: blocks.clone() };
+        let options = ReadOptions { shelf: Some(shelf), ..self.options.clone() };
+        let loaded = Reader { options: &options, ..self }.read_rows(source)?;
+        let store = blocks.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Ok((loaded, store))
     }
-    let blocks = Arc::new(Mutex::new(Store::new(scratch)?));
-    let shelf = Shelf { scratch: scratch.clone(), blocks: blocks.clone() };
-    let options = ReadOptions { shelf: Some(shelf), ..options.clone() };
-    let (data, notes) = read_rows(source, &options, like)?;
-    let store = blocks.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    Ok((data, notes, store))
 }
 
 #[cfg(test)]

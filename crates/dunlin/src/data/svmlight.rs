@@ -8,10 +8,12 @@
 use super::far;
 use super::input::Input;
 use super::labelled::{LAST_COLUMN, Labels, Rows};
+use super::precision::{PrecisionCheck, SparseOrigins};
+use super::reader::{Reader, Replay};
 use super::text::{
-    Parsed, bad_label, bad_number, digits, is_blank, label, number, real, show, skip_blanks, word_end,
+    Parsed, bad_label, bad_number, digits, is_blank, label, number, show, skip_blanks, word_end,
 };
-use super::{Contents, Data, Names, Notes, ReadOptions};
+use super::{Contents, Data, Names, Notes};
 use crate::{Error, Result};
 use std::io::Write;
 
@@ -19,28 +21,77 @@ use std::io::Write;
 ///
 /// # Errors
 /// [`Error::Data`] with file and line.
-pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
+pub(super) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result<(Data, Notes)> {
+    let Reader { options, like, .. } = reader;
+    let mut names =
+        Names { origins: like.map_or(Vec::new(), |like| like.names.origins.clone()), ..Names::default() };
+    let (mut rows, mut labels, mut precision) = parse(input, reader, &names.origins)?;
+    if replay.is_complete() && precision.move_origins(&mut names.origins, options) {
+        drop(rows);
+        *input = replay.reopen()?;
+        (rows, labels, precision) = parse(input, reader, &names.origins)?;
+    }
+    let warning = precision
+        .finish(input.name(), options, |column| (column + usize::from(!options.zero_based)).to_string())?;
+    let (mut data, mut notes) = rows.finish(input.name(), &labels, names, options, like)?;
+    if like.is_none() && (1..data.shape.columns).contains(&data.names.origins.len()) {
+        data.names.origins.resize(data.shape.columns, 0.0);
+    }
+    notes.understood.remarks.extend(warning);
+    Ok((data, notes))
+}
+
+/// Parses all rows and subtracts `origins` from their features.
+fn parse(input: &mut Input, reader: Reader, origins: &[f64]) -> Result<(Rows, Labels, PrecisionCheck)> {
+    let Reader { options, like, .. } = reader;
     let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
+    let origins = SparseOrigins::new(origins, like.map_or(usize::MAX, |like| like.shape.columns));
+    let (mut precision, mut entries) = (PrecisionCheck::new([]), Vec::new());
     let first = u64::from(!options.zero_based);
     input.join(None);
     input.each_line(|line| {
         let line = &line[..memchr::memchr(b'#', line).unwrap_or(line.len())];
-        row(line, first, &mut rows, (!options.targets).then_some(&mut labels))
+        let Some(label) = row(line, first, &mut entries, (!options.targets).then_some(&mut labels))? else {
+            return Ok(());
+        };
+        origins.subtract(&mut entries);
+        if rows.len() == 0 && like.is_none() && !reader.legacy_rules {
+            precision = PrecisionCheck::new(entries.iter().map(|entry| entry.0));
+        }
+        precision.add(|column| {
+            entries.binary_search_by_key(&column, |entry| entry.0).map_or(0.0, |at| entries[at].1)
+        });
+        entries.drain(..).for_each(|(column, value)| rows.entry(column, value as f32));
+        match label {
+            Label::Class(position) => rows.end_row(position),
+            Label::Target(target) => rows.end_row_with(target),
+        }
+        Ok(())
     })?;
-    rows.finish(input.name(), &labels, Names::default(), options, like)
+    Ok((rows, labels, precision))
 }
 
-/// Reads one row, with a target if there are no `labels`; a line with nothing on it is passed over.
-fn row(line: &[u8], first: u64, rows: &mut Rows, labels: Option<&mut Labels>) -> Parsed<()> {
+enum Label {
+    Class(u32),
+    Target(f64),
+}
+
+/// Parses one row into `entries` and returns its label, which is a target if there are no `labels`. A blank line has none.
+fn row(
+    line: &[u8],
+    first: u64,
+    entries: &mut Vec<(u32, f64)>,
+    labels: Option<&mut Labels>,
+) -> Parsed<Option<Label>> {
     let mut at = skip_blanks(line, 0);
     if at == line.len() {
-        return Ok(());
+        return Ok(None);
     }
     let end = word_end(line, at);
     let word = &line[at..end];
-    let (position, target) = match labels {
-        Some(labels) => (Some(labels.position(label(word)?)), 0.0),
-        None => (None, target(word)?),
+    let label = match labels {
+        Some(labels) => Label::Class(labels.position(label(word)?)),
+        None => Label::Target(target(word)?),
     };
     at = skip_blanks(line, end);
     if line[at..].starts_with(b"qid:") {
@@ -60,23 +111,20 @@ fn row(line: &[u8], first: u64, rows: &mut Rows, labels: Option<&mut Labels>) ->
                 if (value as f32).is_finite() && (end == line.len() || is_blank(line[end])) =>
             {
                 at = skip_blanks(line, end);
-                value as f32
+                value
             }
             _ => return Err(bad_number(&line[colon + 1..word_end(line, colon + 1)], "value")),
         };
-        rows.entry((index - first) as u32, value);
+        entries.push(((index - first) as u32, value));
     }
-    match position {
-        Some(position) => rows.end_row(position),
-        None => rows.end_row_with(target),
-    }
-    Ok(())
+    Ok(Some(label))
 }
 
-fn target(word: &[u8]) -> Parsed<f32> {
-    match word.contains(&b':') {
-        true => Err(bad_label(word)),
-        false => real(word, "target"),
+fn target(word: &[u8]) -> Parsed<f64> {
+    match number(word, 0) {
+        Some((value, end)) if end == word.len() && (value as f32).is_finite() => Ok(value),
+        _ if word.contains(&b':') => Err(bad_label(word)),
+        _ => Err(bad_number(word, "target")),
     }
 }
 

@@ -158,7 +158,7 @@ pub(super) fn bad_label(word: &[u8]) -> String {
         format!("{shown:?} where the label should be; a row is: label index:value index:value ...")
     } else if number(word, 0).is_some_and(|(_, end)| end == word.len()) {
         format!(
-            "label {shown}; labels are classes: whole numbers such as -1, 1, 7 (`dunlin data --targets` and models that predict numbers read others)"
+            "label {shown}; labels are classes: whole numbers such as -1, 1, 7 (for regression, use lasso, mlp with --set task=regression, or `dunlin data --targets`)"
         )
     } else {
         format!("label {shown:?} is not a whole number; labels are classes such as -1, 1, 7")
@@ -182,6 +182,20 @@ pub(super) fn left_out(rows: &[u64]) -> Option<String> {
         0 => None,
         1 => Some("1 row lacks a value and was left out".into()),
         more => Some(format!("{} rows lack a value and were left out", grouped(more as u64))),
+    }
+}
+
+/// Formats a count with its noun: `1 row`, `1,200 rows`.
+pub(super) fn counted(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", grouped(count), if count == 1 { "" } else { "s" })
+}
+
+/// Joins the first ten items and counts the rest.
+pub(super) fn listed(mut items: impl Iterator<Item = String>) -> String {
+    let shown = items.by_ref().take(10).collect::<Vec<_>>().join(", ");
+    match items.count() {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
     }
 }
 

@@ -1,12 +1,21 @@
 //! A trained model that has not been in a folder: made of tables in memory, and saved when somebody asks for it.
 
-use super::{CARD, CARD_FORMAT, Card, CardRun, Model, NAMES, SavedModel, json, json_in_lines, write_model};
-use crate::data::{Names, Shape};
+use super::{
+    CARD, CARD_FORMAT, Card, CardRun, Model, NAMES, NamesFile, SavedModel, json, json_in_lines, write_model,
+};
+use crate::data::{Names, Schema, Shape};
 use crate::run::Run;
 use crate::saved;
 use crate::table::{Params, Replica};
 use crate::{Error, Result};
 use std::path::Path;
+
+/// The part of `names.json` that [`Names`] does not cover. Older models lack it.
+#[derive(serde::Deserialize)]
+struct StoredSchema {
+    #[serde(default)]
+    schema: Schema,
+}
 
 impl Model {
     /// What [`SavedModel::load`] would give if the tables that `run` has trained on such data had been saved.
@@ -40,7 +49,13 @@ impl Model {
             }
             replicas.push(replica);
         }
-        Ok(SavedModel { card, names: names.clone(), params: Params { replicas, lanes: 1 }, learner })
+        Ok(SavedModel {
+            card,
+            names: names.clone(),
+            params: Params { replicas, lanes: 1 },
+            learner,
+            schema: Schema::default(),
+        })
     }
 }
 
@@ -51,7 +66,7 @@ impl SavedModel {
     /// [`Error::Io`] naming the path.
     pub fn save(&self, out: &Path) -> Result<()> {
         std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())))?;
-        write_model(out, self.card.clone(), &self.names, Some((&*self.learner, &self.params)))
+        write_model(out, self.card.clone(), (&self.names, &self.schema), Some((&*self.learner, &self.params)))
     }
 
     /// The files that [`SavedModel::from_files`] asks for, by name: for those who keep models elsewhere than in folders.
@@ -61,7 +76,11 @@ impl SavedModel {
     pub fn files(&self) -> Result<[(&'static str, Vec<u8>); 3]> {
         let tables = saved::to_bytes(&self.params, |replica| replica.spec.saved)?;
         let card = Card { xxh3: Some(saved::checksum(&tables)), ..self.card.clone() };
-        Ok([(saved::MODEL, tables), (NAMES, json(&self.names)?), (CARD, json_in_lines(&card)?)])
+        Ok([
+            (saved::MODEL, tables),
+            (NAMES, json(&NamesFile { names: &self.names, schema: &self.schema })?),
+            (CARD, json_in_lines(&card)?),
+        ])
     }
 
     /// A model from wherever `read` finds its files; `place` is for messages, and `models` are those that this program knows.
@@ -84,7 +103,10 @@ impl SavedModel {
                 env!("CARGO_PKG_VERSION")
             )));
         }
-        let names = serde_json::from_slice(&read(NAMES)?).map_err(|e| damaged(NAMES, e))?;
+        let names = read(NAMES)?;
+        let StoredSchema { schema } = serde_json::from_slice(&names).map_err(|e| damaged(NAMES, e))?;
+        let schema = schema.or_options(&card.run.read);
+        let names = serde_json::from_slice(&names).map_err(|e| damaged(NAMES, e))?;
         let model = models.iter().find(|model| model.name == card.model).copied().ok_or_else(|| {
             Error::Damaged(format!("{place}: model {:?}, which this program has not", card.model))
         })?;
@@ -101,7 +123,7 @@ impl SavedModel {
             )));
         }
         saved::from_bytes(&tables, &place, &mut params, |replica| replica.spec.saved)?;
-        Ok(SavedModel { card, names, params, learner })
+        Ok(SavedModel { card, names, params, learner, schema })
     }
 }
 

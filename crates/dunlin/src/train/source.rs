@@ -8,7 +8,7 @@ use super::rehost::may_move;
 use super::stock::{self, Head, How, Stock};
 use super::tables::is_spread;
 use crate::algorithm::Cut;
-use crate::data::{Block, Data, Names, Scratch, Shape, Store, Understood, mix, mix_on_disk};
+use crate::data::{Block, Data, Names, Schema, Scratch, Shape, Store, Understood, mix, mix_on_disk};
 use crate::event::DataFacts;
 use crate::model::Learner;
 use crate::run::Run;
@@ -26,6 +26,7 @@ pub struct Source {
     pub(super) stock: Stock,
     pub(super) fingerprint: String,
     understood: Understood,
+    schema: Schema,
     /// What a run that lost a rank has left.
     pub(super) left: Left,
     pub(super) stop: StopToken,
@@ -54,7 +55,7 @@ impl Source {
         let (shape, names) = (train.shape.clone(), train.names.clone());
         let stock = Stock::in_memory(train, test);
         let (understood, left, stop) = (Understood::default(), Left::default(), StopToken::default());
-        Source { shape, names, stock, fingerprint, understood, left, stop }
+        Source { shape, names, stock, fingerprint, understood, schema: Schema::default(), left, stop }
     }
 
     /// From data that are on disk ([`crate::data::read_to_disk`]), in files of `scratch`. As [`Source::new`]: the same
@@ -76,7 +77,7 @@ impl Source {
             })
         })?;
         let (understood, left, stop) = (Understood::default(), Left::default(), StopToken::default());
-        Ok(Source { shape, names, stock, fingerprint, understood, left, stop })
+        Ok(Source { shape, names, stock, fingerprint, understood, schema: Schema::default(), left, stop })
     }
 
     /// The same with validation data, such as [`hold_out`](crate::data::hold_out) takes out of the training data: runs tell their metrics
@@ -101,7 +102,20 @@ impl Source {
     /// # Errors
     /// [`Error::Io`] with the file.
     pub fn pack(train: Data, held_out: [Option<Data>; 2], path: &Path) -> Result<()> {
-        stock::write(train, held_out, path)
+        Source::pack_with_schema(train, held_out, &Schema::default(), path)
+    }
+
+    /// Writes the same file as [`Source::pack`], including the schema of the training data.
+    ///
+    /// # Errors
+    /// [`Error::Io`] with the file.
+    pub fn pack_with_schema(
+        train: Data,
+        held_out: [Option<Data>; 2],
+        schema: &Schema,
+        path: &Path,
+    ) -> Result<()> {
+        stock::write(train, held_out, schema, path)
     }
 
     /// What [`Source::pack`] has written; `None` if `path` is another kind of file, or none.
@@ -109,16 +123,26 @@ impl Source {
     /// # Errors
     /// [`Error::Io`]; [`Error::Damaged`] with the file.
     pub fn packed(path: &Path) -> Result<Option<Source>> {
-        let Some((Head { shape, names, fingerprint, .. }, stock)) = Stock::packed(path)? else {
+        let Some((Head { shape, names, fingerprint, schema, .. }, stock)) = Stock::packed(path)? else {
             return Ok(None);
         };
         let (understood, left, stop) = (Understood::default(), Left::default(), StopToken::default());
-        Ok(Some(Source { shape, names, stock, fingerprint, understood, left, stop }))
+        Ok(Some(Source { shape, names, stock, fingerprint, understood, schema, left, stop }))
     }
 
     /// The same, with how the training data's text was understood, for the [`Outcome`](crate::event::Outcome).
     pub fn read_as(self, understood: Understood) -> Source {
         Source { understood, ..self }
+    }
+
+    /// Attaches the schema of the training data, which is saved with the model.
+    pub fn with_schema(self, schema: Schema) -> Source {
+        Source { schema, ..self }
+    }
+
+    /// Returns the schema of the training data.
+    pub fn schema(&self) -> &Schema {
+        &self.schema
     }
 
     /// The same; runs on it end once `token` says so.
@@ -155,7 +179,8 @@ impl Source {
 
     pub(super) fn facts(&self) -> DataFacts {
         let Shape { rows, columns, classes, .. } = &self.shape;
-        let labels = (0..classes.len().min(20)).map(|class| self.names.class(&self.shape, class)).collect();
+        let labels =
+            (0..classes.len().min(20)).map(|class| self.names.class_name(&self.shape, class)).collect();
         let Understood { header, label, encoding, remarks } = self.understood.clone();
         let (rows, columns, classes) = (*rows, *columns, classes.len());
         DataFacts { rows, columns, classes, labels, header, label, encoding, remarks }

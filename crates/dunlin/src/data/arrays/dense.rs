@@ -2,6 +2,7 @@
 
 use super::pages::room_for;
 use super::{Marks, Rows, Weighted, check_sizes};
+use crate::data::precision::PrecisionCheck;
 use crate::data::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};
 use crate::{Error, Result};
 use std::ops::Range;
@@ -48,7 +49,21 @@ impl Data {
                 (&counted[..], rows.len())
             }
         };
-        let table = Table { values, columns, origins: origins(values, columns, options, like) };
+        let mut origins = origins(values, columns, options, like);
+        if like.is_none() && size_of::<T>() > size_of::<f32>() {
+            let mut precision = PrecisionCheck::new(
+                (0..columns as u32)
+                    .filter(|column| origins.get(*column as usize).is_none_or(|origin| *origin == 0.0)),
+            );
+            values.chunks_exact(columns).for_each(|row| precision.add(|column| row[column as usize].into()));
+            if !precision.move_origins(&mut origins, options) {
+                precision.finish("the array", options, |column| column.to_string())?;
+            }
+        }
+        if !origins.is_empty() {
+            origins.resize(columns, 0.0); // the one-hot features of a table have none
+        }
+        let table = Table { values, columns, origins };
         let names = Names { origins: table.origins.clone(), ..Names::default() };
         let mut rows = Rows { marks, count: rows, columns, lengths: Vec::new(), names, options, like };
         // Entries that are enough for dense rows are no fewer with the rest of the rows.

@@ -2,6 +2,7 @@
 
 use super::{Marks, Rows, Weighted, check_sizes};
 use crate::data::docword::{Bags, MOST_COUNT};
+use crate::data::precision::{PrecisionCheck, SparseOrigins};
 use crate::data::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};
 use crate::{Error, Result};
 use std::ops::Range;
@@ -67,6 +68,56 @@ impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
         (offsets, places, values)
     }
 
+    /// Returns the origins that keep the variation of all columns in single precision; empty if none is needed.
+    fn origins(&self, options: &ReadOptions) -> Result<Vec<f64>> {
+        let first_row = &self.places[self.entries(0..self.rows().min(1))];
+        let mut precision = PrecisionCheck::new(first_row.iter().map(|column| *column as u32));
+        for entries in (0..self.rows()).map(|row| self.entries(row..row + 1)) {
+            let (places, values) = (&self.places[entries.clone()], &self.values[entries]);
+            precision
+                .add(|column| places.binary_search(&(column as i32)).map_or(0.0, |at| values[at].into()));
+        }
+        let mut origins = Vec::new();
+        if precision.move_origins(&mut origins, options) {
+            origins.resize(self.columns, 0.0);
+        } else {
+            precision.finish("the sparse matrix", options, |column| column.to_string())?;
+        }
+        Ok(origins)
+    }
+
+    /// Returns the offsets, columns and values of the rows minus `origins`.
+    fn subtract(&self, origins: &SparseOrigins) -> (Vec<i64>, Vec<i32>, Vec<f64>) {
+        let (mut offsets, mut places, mut values, mut entries) =
+            (vec![0], Vec::new(), Vec::new(), Vec::new());
+        for row in 0..self.rows() {
+            entries.extend(
+                self.entries(row..row + 1).map(|at| (self.places[at] as u32, self.values[at].into())),
+            );
+            origins.subtract(&mut entries);
+            for (column, value) in entries.drain(..) {
+                places.push(column as i32);
+                values.push(value);
+            }
+            offsets.push(values.len() as i64);
+        }
+        (offsets, places, values)
+    }
+
+    fn cut(&self, mut rows: Rows) -> Result<Data> {
+        rows.lengths = (0..self.rows()).map(|row| self.entries(row..row + 1).len() as u32).collect();
+        rows.cut(
+            |range, entries| match entries {
+                None => Contents::Dense(self.dense(range)),
+                Some(_) => Contents::Sparse(self.sparse(range)),
+            },
+            |contents, at| match contents {
+                Contents::Sparse(rows) => rows.place(at),
+                _ => (at / self.columns, at % self.columns),
+            },
+        )
+    }
+
     fn sparse(&self, rows: Range<usize>) -> SparseRows {
         let (first, entries) = (self.offsets[rows.start], self.entries(rows.clone()));
         SparseRows {
@@ -114,19 +165,18 @@ impl Data {
                 Csr { offsets: &offsets, places: &places, values: &values, columns }
             }
         };
-        let rows = table.rows();
-        let lengths = (0..rows).map(|row| table.entries(row..row + 1).len() as u32).collect();
-        let rows = Rows { marks, count: rows, columns, lengths, names: Names::default(), options, like };
-        rows.cut(
-            |range, entries| match entries {
-                None => Contents::Dense(table.dense(range)),
-                Some(_) => Contents::Sparse(table.sparse(range)),
-            },
-            |contents, at| match contents {
-                Contents::Sparse(rows) => rows.place(at),
-                _ => (at / columns, at % columns),
-            },
-        )
+        let origins = match like {
+            Some(like) => like.names.origins.clone(),
+            None => table.origins(options)?,
+        };
+        let nonzero_origins = SparseOrigins::new(&origins, columns);
+        let names = Names { origins, ..Names::default() };
+        let rows = Rows { marks, count: table.rows(), columns, lengths: Vec::new(), names, options, like };
+        if nonzero_origins.is_empty() {
+            return table.cut(rows);
+        }
+        let (offsets, places, values) = table.subtract(&nonzero_origins);
+        Csr { offsets: &offsets, places: &places, values: &values, columns }.cut(rows)
     }
 
     /// Documents, one a row: how often each word, which is a column, occurs in it. `like` as in [`Data::from_dense`].

@@ -1,13 +1,17 @@
 //! What each column of a table is for: a feature, words that become features, the label, or nothing.
 
-mod words;
+mod inference;
+mod matching;
 
+use super::numbers;
+use super::profile::{ColumnType, Profile};
 use super::units::variance;
 use crate::data::read::unknown;
-use crate::data::{Category, Data, Names, ReadOptions, Units};
+use crate::data::{Category, Names, ReadOptions, Reader, Units};
 use crate::{Error, Result};
-use dunlin_text::{Decimals, Form, LABEL_NAMES, Row, is_missing, number};
-use std::collections::{HashMap, HashSet};
+use dunlin_text::{Decimals, Form, LABEL_NAMES, Row, number};
+pub(super) use matching::feature_columns;
+use std::collections::HashSet;
 
 /// What a column is for.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -26,8 +30,17 @@ pub(super) enum Use {
     Empty,
 }
 
+/// The parsing rules of a numeric column.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct NumberFormat {
+    /// The unit of its values; empty if they have none.
+    pub(super) unit: String,
+    /// Whether the user declared the column numeric, so that other values count as missing.
+    pub(super) is_declared: bool,
+}
+
 /// What all columns are for.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Plan {
     /// By place in a row.
     pub(super) uses: Vec<Use>,
@@ -45,38 +58,87 @@ pub(super) struct Plan {
     pub(super) remarks: Vec<String>,
     /// Of columns of numbers in the first rows, where units matter to the model.
     pub(super) variances: Vec<(f64, String)>,
+    /// The number format of each column.
+    pub(super) formats: Vec<NumberFormat>,
+    /// Whether the decimal mark is a comma; `None` if nothing shows it.
+    pub(super) decimal_comma: Option<bool>,
+    /// Whether the label column was chosen by its position or contents.
+    pub(super) is_label_guessed: bool,
+    /// Whether the user declared the label categorical, so that every non-empty value is a class.
+    pub(super) is_label_verbatim: bool,
+    /// The ambiguity that the user must resolve with `--label`.
+    pub(super) label_question: Option<String>,
+    /// The ambiguity that the user must resolve with `--decimal`.
+    pub(super) decimal_question: Option<String>,
+    /// Whether a column type was inferred that more rows could change without causing a parse error.
+    pub(super) needs_larger_sample: bool,
 }
 
-/// The number that a field is; `True` and `False`, as pandas writes them, are 1 and 0.
-pub(super) fn value(field: &str, decimals: Decimals) -> Option<f64> {
-    let word = |word: &str, value| field.eq_ignore_ascii_case(word).then_some(value);
-    number(field, decimals).or_else(|| word("true", 1.0)).or_else(|| word("false", 0.0))
+impl Plan {
+    pub(super) fn decimals(&self) -> Decimals {
+        match self.decimal_comma {
+            Some(true) => Decimals::Comma,
+            Some(false) => Decimals::Point,
+            None => Decimals::Plain,
+        }
+    }
+
+    /// Returns the position of the label column.
+    pub(super) fn label(&self) -> Option<usize> {
+        self.uses.iter().position(|used_as| *used_as == Use::Label)
+    }
+
+    pub(super) fn questions(&self) -> impl Iterator<Item = &String> {
+        self.label_question.iter().chain(&self.decimal_question)
+    }
+
+    /// Returns whether both plans accept the same values.
+    pub(super) fn parses_like(&self, other: &Plan) -> bool {
+        (&self.uses, &self.formats, self.decimal_comma) == (&other.uses, &other.formats, other.decimal_comma)
+            && self.questions().eq(other.questions())
+    }
+
+    /// Parses a field of the numeric column at position `at`.
+    pub(super) fn number(&self, at: usize, field: &str) -> Option<f64> {
+        numbers::parse(field, self.decimals(), &self.formats[at].unit)
+            .filter(|value| (*value as f32).is_finite())
+    }
 }
 
 /// A table's columns with its first rows.
 pub(super) struct Columns<'a> {
     /// File and line of the names of columns, for messages.
     place: String,
-    form: &'a Form,
+    pub(super) form: &'a Form,
+    pub(super) reader: Reader<'a>,
     rows: &'a [Row],
+    /// The profile of `rows`.
+    pub(super) sample: Profile,
     titles: Vec<String>,
 }
 
 impl<'a> Columns<'a> {
     /// # Errors
     /// [`Error::Data`] if two columns have one name, or there is one column alone.
-    pub(super) fn new(file: &str, form: &'a Form, rows: &'a [Row]) -> Result<Columns<'a>> {
+    pub(super) fn new(
+        file: &str,
+        form: &'a Form,
+        rows: &'a [Row],
+        reader: Reader<'a>,
+    ) -> Result<Columns<'a>> {
         let title = |at: usize| match form.names.get(at) {
             Some(name) if !name.is_empty() => name.clone(),
             _ => at.to_string(),
         };
-        let titles: Vec<String> = (0..form.width.max(form.names.len())).map(title).collect();
+        let width = form.width.max(form.names.len());
+        let from_schema = form.names.is_empty().then(|| matching::training_titles(reader, width)).flatten();
+        let titles = from_schema.unwrap_or_else(|| (0..width).map(title).collect());
         let place = format!("{file}:{}", (form.first_line - 1).max(1));
         let mut seen = HashSet::new();
         if let Some(twice) = titles.iter().find(|title| !seen.insert(title.as_str())) {
             return Err(Error::Data(format!("{place}: two columns are called {twice:?}")));
         }
-        Ok(Columns { place, form, rows, titles })
+        Ok(Columns { place, form, reader, rows, sample: Profile::of_rows(rows, width), titles })
     }
 
     fn values(&self, at: usize) -> impl Iterator<Item = &str> {
@@ -102,18 +164,8 @@ impl<'a> Columns<'a> {
             && self.values(at).all(|value| !value.is_empty() && is_name(value) && seen.insert(value))
     }
 
-    /// True if most values are words: one word among numbers is a mistake.
-    fn is_text(&self, at: usize) -> bool {
-        let values = self.values(at).filter(|value| !is_missing(value));
-        let (mut words, mut numbers) = (0, 0);
-        for word in values {
-            *(if value(word, self.form.decimals).is_none() { &mut words } else { &mut numbers }) += 1;
-        }
-        words > numbers
-    }
-
     /// The column called `name`: exactly so, or but for capitals, or the one at this place from 0.
-    fn find(&self, name: &str) -> Option<usize> {
+    pub(super) fn find(&self, name: &str) -> Option<usize> {
         let place = || name.parse().ok().filter(|at| *at < self.titles.len());
         self.named(name).or_else(place)
     }
@@ -138,13 +190,30 @@ impl<'a> Columns<'a> {
         self.titles.iter().position(|title| LABEL_NAMES.contains(&title.to_lowercase().as_str()))
     }
 
-    /// What the columns of training data are for.
+    /// Decides how to parse each column, given the `profile` of some or all rows.
     ///
     /// # Errors
-    /// [`Error::Usage`] for a column that is not there; [`Error::Data`] if nothing is left.
-    pub(super) fn plan(self, options: &ReadOptions) -> Result<Plan> {
+    /// [`Error::Usage`] for an option that names an unknown column; [`Error::Data`] if features are absent.
+    pub(super) fn plan(&self, profile: &Profile) -> Result<Plan> {
+        match self.reader.like {
+            Some(like) => self.plan_like(like, profile),
+            None => self.plan_training(profile),
+        }
+    }
+
+    fn uniform_plan(&self, used_as: Use) -> Plan {
         let width = self.titles.len();
-        let mut plan = Plan { uses: vec![Use::Number(0); width], ..Plan::default() };
+        Plan {
+            uses: vec![used_as; width],
+            formats: vec![NumberFormat::default(); width],
+            titles: self.titles.clone(),
+            ..Plan::default()
+        }
+    }
+
+    fn plan_training(&self, profile: &Profile) -> Result<Plan> {
+        let (options, width) = (self.reader.options, self.titles.len());
+        let mut plan = self.uniform_plan(Use::Number(0));
         for at in 0..width {
             if self.is_empty(at) {
                 plan.uses[at] = Use::Empty;
@@ -159,8 +228,18 @@ impl<'a> Columns<'a> {
             plan.uses[self.wanted("--ignore", name)?] = Use::Skip;
         }
         let mut words = Vec::new();
-        for name in options.categorical.iter().filter(|_| options.categorical != ["auto"]) {
+        for name in options.categorical.iter().filter(|name| *name != "auto") {
             words.push(self.wanted("--categorical", name)?);
+        }
+        for name in options.numeric_columns() {
+            let at = self.wanted("--numeric", &name)?;
+            if words.contains(&at) {
+                return Err(Error::Usage(format!(
+                    "{}: column {name:?} cannot be both numeric and categorical",
+                    self.place
+                )));
+            }
+            plan.formats[at].is_declared = true;
         }
         if let Some(name) = &options.weight {
             let at = self.wanted("--weight", name)?;
@@ -168,7 +247,7 @@ impl<'a> Columns<'a> {
             plan.names.weight = Some(self.titles[at].clone());
             plan.remarks.push(format!("column {:?} has the weights of rows", self.titles[at]));
         }
-        let label = self.label(options, &plan, &words)?;
+        let label = self.label(options, &mut plan, &words)?;
         if let Some(at) = label {
             if plan.uses[at] == Use::Weight {
                 let title = &self.titles[at];
@@ -178,85 +257,113 @@ impl<'a> Columns<'a> {
                 )));
             }
             plan.uses[at] = Use::Label;
-            plan.is_numeric_label = !self.is_text(at);
+            plan.is_label_verbatim = words.contains(&at) && !self.reader.legacy_rules;
+            plan.is_numeric_label = !self.is_text(at) && self.sample.columns[at].has_numbers();
+            if !options.wants_classes() {
+                self.choose_unit(&mut plan, at, profile);
+            }
             plan.names.label = Some(self.titles[at].clone());
         }
-        self.features(&mut plan, options, &words);
-        self.check_words(&plan, options)?;
-        if plan.numbers + plan.names.categories.len() == 0 {
-            let (place, names) = (self.place, self.titles.join(", "));
-            return Err(Error::Data(format!(
-                "{place}: one column ({names:?}); features and a label make at least two"
-            )));
+        self.features(&mut plan, &words, profile);
+        self.choose_decimals(&mut plan, profile);
+        let numeric: Vec<usize> = (0..width).filter(|at| matches!(plan.uses[*at], Use::Number(_))).collect();
+        if options.from_origins {
+            plan.names.origins = numeric.iter().map(|at| origin(&self.numbers(&plan, *at))).collect();
         }
         if plan.names.origins.iter().all(|origin| *origin == 0.0) {
             plan.names.origins = Vec::new();
         }
         if options.units != Units::NoMatter {
-            plan.variances = self.variances(&plan);
+            let of_column =
+                |at: &usize| (variance(self.numbers(&plan, *at).into_iter()), self.titles[*at].clone());
+            plan.variances = numeric.iter().map(of_column).collect();
         }
-        plan.titles = self.titles;
         Ok(plan)
     }
 
-    /// Makes features of the columns that are left, those of `words` and, if that is asked for, of all text by their words.
-    fn features(&self, plan: &mut Plan, options: &ReadOptions, words: &[usize]) {
-        let all_words = options.categorical == ["auto"];
-        for at in 0..self.titles.len() {
+    /// # Errors
+    /// [`Error::Data`] if `plan` has no features.
+    pub(super) fn check_features(&self, plan: &Plan) -> Result<()> {
+        if plan.numbers + plan.names.categories.len() > 0 {
+            return Ok(());
+        }
+        let problem = match &self.titles[..] {
+            [only] => format!("one column ({only:?}); features and a label make at least two"),
+            _ => [&["no feature column is left".to_string()], &plan.remarks[..]].concat().join("; "),
+        };
+        Err(Error::Data(format!("{}: {problem}", self.place)))
+    }
+
+    /// Turns the remaining columns into features. `categorical` has the columns that the user declared so.
+    fn features(&self, plan: &mut Plan, categorical: &[usize], profile: &Profile) {
+        for (at, (title, column)) in self.titles.iter().zip(&profile.columns).enumerate() {
             if !matches!(plan.uses[at], Use::Number(_)) {
                 continue;
             }
-            let title = self.titles[at].clone();
-            let is_words = words.contains(&at) || all_words && self.is_text(at);
-            if is_words && all_words && (self.differs_everywhere(at) || self.is_dates(at)) {
-                plan.uses[at] = Use::Skip;
-                plan.remarks.push(format!(
-                    "column {title:?} has {} and was left out; --categorical {title:?} makes features of them",
-                    if self.is_dates(at) { "dates" } else { "other words in every row" }
-                ));
-                continue;
-            }
-            if self.counts_rows(at) {
-                plan.remarks.push(format!(
-                    "column {title:?} counts the rows and is a feature all the same; --ignore {title:?} leaves it out"
-                ));
-            }
-            if is_words {
-                plan.uses[at] = Use::Words(plan.names.categories.len());
-                plan.names.categories.push(Category { column: title, words: Vec::new() });
+            let column_type = if categorical.contains(&at) {
+                ColumnType::Categorical
+            } else if self.reader.options.infers_categorical() && !plan.formats[at].is_declared {
+                self.column_type(at, profile)
             } else {
-                plan.uses[at] = Use::Number(plan.numbers as u32);
-                plan.names.columns.push(title);
-                plan.names.origins.push(if options.from_origins { self.origin(at) } else { 0.0 });
-                plan.numbers += 1;
+                ColumnType::Numeric
+            };
+            match column_type {
+                ColumnType::Date | ColumnType::Identifier => {
+                    plan.uses[at] = Use::Skip;
+                    plan.needs_larger_sample |= column_type == ColumnType::Identifier;
+                    let contents = if column_type == ColumnType::Date { "dates" } else { "IDs or free text" };
+                    plan.remarks.push(format!("column {title:?} has {contents} and was left out"));
+                }
+                ColumnType::Categorical => {
+                    plan.uses[at] = Use::Words(plan.names.categories.len());
+                    plan.names.categories.push(Category { column: title.clone(), words: Vec::new() });
+                    if !categorical.contains(&at) && column.has_numbers() {
+                        plan.remarks.push(format!(
+                            "column {title:?} mixes numbers and text and is read as categorical"
+                        ));
+                    }
+                    // The first rows of a sorted table may hold only a marker such as `unknown`.
+                    plan.needs_larger_sample |= !categorical.contains(&at);
+                }
+                ColumnType::Numeric | ColumnType::MostlyNumeric => {
+                    plan.uses[at] = Use::Number(plan.numbers as u32);
+                    plan.names.columns.push(title.clone());
+                    plan.numbers += 1;
+                    self.choose_unit(plan, at, profile);
+                    if self.counts_rows(at) || self.is_numeric_id(at) {
+                        let kind = if self.counts_rows(at) { "counts the rows" } else { "looks like an ID" };
+                        plan.remarks.push(format!("column {title:?} {kind} but is used as a feature; --ignore {title:?} leaves it out"));
+                    }
+                    continue;
+                }
+            }
+            if !categorical.contains(&at) && column.looks_like_quantities() {
+                plan.remarks.push(format!(
+                    "column {title:?} looks numeric but is read as text; if its values share one unit, --numeric {title:?} parses them"
+                ));
             }
         }
     }
 
-    /// The columns of numbers with their variance in the first rows.
-    fn variances(&self, plan: &Plan) -> Vec<(f64, String)> {
-        let numbers = (0..self.titles.len()).filter(|at| matches!(plan.uses[*at], Use::Number(_)));
-        let values = |at: usize| self.values(at).filter_map(|text| value(text, self.form.decimals));
-        numbers.map(|at| (variance(values(at)), self.titles[at].clone())).collect()
+    fn choose_unit(&self, plan: &mut Plan, at: usize, profile: &Profile) {
+        let unit = profile.columns[at].unit(plan.formats[at].is_declared);
+        if !unit.is_empty() {
+            plan.remarks.push(format!("column {:?} is read as numbers in {unit}", self.titles[at]));
+            plan.formats[at].unit = unit.into();
+        }
     }
 
-    /// Where the values of a column are counted from: 0, or its first value if single precision would move one of the first
-    /// values by more than a millionth of what they span.
-    fn origin(&self, at: usize) -> f64 {
-        let values = || self.values(at).filter_map(|text| value(text, self.form.decimals));
-        let (least, most) = values().fold((f64::INFINITY, f64::NEG_INFINITY), |(least, most), value| {
-            (least.min(value), most.max(value))
-        });
-        let is_moved = |value: f64| (value - f64::from(value as f32)).abs() > 1e-6 * (most - least);
-        values().next().filter(|_| values().any(is_moved)).unwrap_or(0.0)
+    /// Returns the sampled numbers of a column.
+    fn numbers(&self, plan: &Plan, at: usize) -> Vec<f64> {
+        self.values(at).filter_map(|field| plan.number(at, field)).collect()
     }
 
     /// The column of labels: as asked, or by its name, or the last. Models that do not look at labels take a column as a feature
     /// rather than that, unless it has words.
     ///
     /// # Errors
-    /// [`Error::Usage`] for a column that is not there; [`Error::Data`] if the only column with words is as likely as the last.
-    fn label(&self, options: &ReadOptions, plan: &Plan, words: &[usize]) -> Result<Option<usize>> {
+    /// [`Error::Usage`] for a column that is not there.
+    fn label(&self, options: &ReadOptions, plan: &mut Plan, words: &[usize]) -> Result<Option<usize>> {
         if let Some(wanted) = &options.label {
             return match self.named(wanted) {
                 None if wanted == "none" => Ok(None),
@@ -267,8 +374,11 @@ impl<'a> Columns<'a> {
         if let Some(named) = self.label_name().filter(is_free) {
             return Ok(Some(named));
         }
-        let texts: Vec<usize> =
-            (0..self.titles.len()).filter(is_free).filter(|at| self.is_text(*at)).collect();
+        plan.is_label_guessed = true;
+        let texts: Vec<usize> = (0..self.titles.len())
+            .filter(is_free)
+            .filter(|at| self.is_text(*at) && !plan.formats[*at].is_declared)
+            .collect();
         let last =
             |texts: bool| (0..self.titles.len()).filter(is_free).rfind(|at| texts || !self.is_text(*at));
         let has_fractions = |at: usize| {
@@ -280,100 +390,25 @@ impl<'a> Columns<'a> {
             ([text], Some(last)) if options.any_labels || *text == last || has_fractions(last) => {
                 Ok(Some(*text))
             }
-            ([text], Some(last)) => {
-                let (place, text, last) = (&self.place, &self.titles[*text], &self.titles[last]);
-                Err(Error::Data(format!(
-                    "{place}: is the label {text:?}, the only column with words, or {last:?}, the last? Say --label {text:?}, or \
-                     --label {last:?} and --categorical {text:?} or --ignore {text:?}"
-                )))
+            ([text], Some(last)) if self.column_type(*text, &self.sample) == ColumnType::Categorical => {
+                plan.label_question = Some(format!(
+                    "the label could be the only text column (--label {:?}) or the last column (--label {:?})",
+                    self.titles[*text], self.titles[last]
+                ));
+                Ok(Some(last))
             }
             _ if options.any_labels => Ok(None),
             (_, last) => Ok(last),
         }
     }
+}
 
-    /// What the columns are for in data that are like the training data: matched by name, in any order.
-    ///
-    /// # Errors
-    /// [`Error::Data`] with the columns that are missing.
-    pub(super) fn plan_like(self, options: &ReadOptions, like: &Data) -> Result<Plan> {
-        let (names, width) = (&like.names, self.titles.len());
-        let words: usize = names.categories.iter().map(|category| category.words.len()).sum();
-        let numbers = like.shape.columns - words.min(like.shape.columns);
-        let mut plan =
-            Plan { uses: vec![Use::Skip; width], numbers, names: names.clone(), ..Plan::default() };
-        let positions: HashMap<&str, usize> = self.titles.iter().map(String::as_str).zip(0..).collect();
-        let find = |name: &String| positions.get(name.as_str()).copied().or_else(|| self.named(name));
-        let features = names.columns.get(..numbers).unwrap_or_default();
-        let mut lacking = Vec::new();
-        for (name, number) in features.iter().zip(0..) {
-            match find(name) {
-                Some(at) => plan.uses[at] = Use::Number(number),
-                None => lacking.push(name.as_str()),
-            }
-        }
-        for (category, number) in names.categories.iter().zip(0..) {
-            match find(&category.column) {
-                Some(at) => plan.uses[at] = Use::Words(number),
-                None => lacking.push(&category.column),
-            }
-        }
-        // Rows to predict need none: by its place it would be another column there.
-        let by_place = |name: &String| if self.form.names.is_empty() { self.find(name) } else { None };
-        let weight = [&options.weight, &names.weight].into_iter().flatten();
-        let weight = weight.into_iter().find_map(|name| self.named(name).or_else(|| by_place(name)));
-        if let Some(at) = weight.filter(|at| plan.uses[*at] == Use::Skip) {
-            plan.uses[at] = Use::Weight;
-        }
-        let known = !features.is_empty() || !names.categories.is_empty();
-        // Columns without names are those of the training data, in their order.
-        let is_bare = self.form.names.is_empty() && width == numbers && names.categories.is_empty();
-        if known && !lacking.is_empty() && !is_bare {
-            let missing: Vec<String> = lacking.iter().take(10).map(|name| format!("{name:?}")).collect();
-            let more =
-                if lacking.len() > 10 { format!(" and {} more", lacking.len() - 10) } else { String::new() };
-            return Err(Error::Data(format!(
-                "{}: no column {}{more}, which the training data have",
-                self.place,
-                missing.join(", ")
-            )));
-        }
-        if is_bare && (!known || !lacking.is_empty()) {
-            plan.uses = (0..width as u32).map(Use::Number).collect();
-        } else if let Some(at) = self.label_like(options, like, &plan) {
-            plan.uses[at] = Use::Label;
-            plan.is_numeric_label = names.classes.is_empty();
-            if !known {
-                let others = (0..width).filter(|other| *other != at && !self.is_empty(*other));
-                others.zip(0..).for_each(|(other, number)| {
-                    plan.uses[other] =
-                        if (number as usize) < numbers { Use::Number(number) } else { Use::Skip };
-                });
-            }
-        } else if !known {
-            (0..width.min(numbers)).for_each(|at| plan.uses[at] = Use::Number(at as u32));
-        }
-        let is_unknown = |at: &usize| plan.uses[*at] == Use::Skip && !self.is_unnamed(*at);
-        let is_left_out = |at: &usize| options.ignore.iter().any(|name| self.named(name) == Some(*at));
-        plan.unknown = (0..width).filter(is_unknown).filter(|at| !is_left_out(at)).count();
-        plan.titles = self.titles;
-        Ok(plan)
-    }
-
-    /// The column of labels in data that are like the training data, if they have one: new rows often have none.
-    fn label_like(&self, options: &ReadOptions, like: &Data, plan: &Plan) -> Option<usize> {
-        let is_free = |at: &usize| plan.uses[*at] == Use::Skip;
-        let asked = options.label.as_ref().filter(|label| *label != "none");
-        let known = [asked, like.names.label.as_ref()].into_iter().flatten();
-        let named = known.filter_map(|name| self.find(name)).find(is_free);
-        if like.names.label.is_some() {
-            return named;
-        }
-        // Models of older programs do not say what the label was called; other formats have no names.
-        let last = || (0..self.titles.len()).rfind(|at| is_free(at) && !self.is_empty(*at));
-        let has_more = self.titles.len() > like.shape.columns;
-        named
-            .or_else(|| self.label_name().filter(is_free))
-            .or_else(|| last().filter(|_| has_more && !options.any_labels))
-    }
+/// Returns the origin of a column: 0, or its first value if single precision would change one of `values` by more than a millionth
+/// of their range.
+fn origin(values: &[f64]) -> f64 {
+    let (min, max) = values
+        .iter()
+        .fold((f64::INFINITY, f64::NEG_INFINITY), |(min, max), value| (min.min(*value), max.max(*value)));
+    let is_changed = |value: &f64| (value - f64::from(*value as f32)).abs() > 1e-6 * (max - min);
+    if values.iter().any(is_changed) { values[0] } else { 0.0 }
 }

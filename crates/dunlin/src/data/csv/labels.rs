@@ -1,9 +1,11 @@
 //! What the labels of a table mean: classes by number or word, or numbers to be predicted. And what its weights are.
 
-use crate::data::Data;
+use super::columns::Plan;
+use super::vocabulary::Vocabulary;
+use crate::data::Reader;
 use crate::data::labelled::Labels;
 use crate::data::text::{self, Parsed};
-use dunlin_text::{Decimals, number};
+use dunlin_text::{Decimals, is_missing, number};
 use std::collections::HashMap;
 
 /// Words, numbered by first appearance.
@@ -39,32 +41,64 @@ pub(super) fn alike(classes: &[String]) -> Option<[&String; 2]> {
 }
 
 /// The labels as numbers, if all are numbers and some not whole.
-pub(super) fn reals(words: &Words, decimals: Decimals) -> Option<Vec<f32>> {
-    let value = |word: &Vec<u8>| number(std::str::from_utf8(word).ok()?, decimals).map(|value| value as f32);
-    let values: Vec<f32> = words.list.iter().map(value).collect::<Option<_>>()?;
+pub(super) fn reals(words: &Words, plan: &Plan) -> Option<Vec<f64>> {
+    let at = plan.label().filter(|_| !plan.is_label_verbatim)?;
+    let value = |word: &Vec<u8>| plan.number(at, std::str::from_utf8(word).ok()?);
+    let values: Vec<f64> = words.list.iter().map(value).collect::<Option<_>>()?;
     values.iter().any(|value| value.fract() != 0.0).then_some(values)
 }
 
-/// What each label is: whole numbers if all are, else words in alphabetical order, or the training data's. Then names of the
-/// classes, if they have any, and up to ten labels that the training data lack.
-pub(super) fn settle(words: &Words, like: Option<&Data>) -> Parsed<(Labels, Vec<String>, Vec<String>)> {
+/// Returns whether a field of a text label column is a missing value. Markers that are plausible class names are not.
+pub(super) fn is_missing_class(field: &str) -> bool {
+    let is_name = || ["none", "nil", "missing", "-", "."].iter().any(|name| field.eq_ignore_ascii_case(name));
+    is_missing(field) && !is_name() && !matches!(field, "Na" | "Nan")
+}
+
+/// Returns whether a label is a code such as `007`, which would change if it were printed as a number.
+fn has_leading_zero(label: &str) -> bool {
+    matches!(label.as_bytes(), [b'0', b'0'..=b'9', ..])
+}
+
+/// Maps labels to classes: integers if all labels are, else text in alphabetical order, or the classes of the training data.
+/// Also returns the class names, if they are text, and up to ten labels that were not seen in training.
+pub(super) fn settle(
+    words: &Words,
+    plan: &Plan,
+    reader: Reader,
+) -> Parsed<(Labels, Vec<String>, Vec<String>)> {
     let texts: Vec<String> =
         words.list.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect();
-    let known = like.map(|like| &like.names.classes).filter(|known| !known.is_empty());
-    let numbers: Option<Vec<i64>> = words.list.iter().map(|word| text::label(word).ok()).collect();
-    if let (Some(numbers), None) = (numbers, known) {
-        return Ok((Labels::of(numbers), Vec::new(), Vec::new()));
-    }
-    if let (Some(like), None) = (like, known) {
-        let bad =
-            texts.iter().find(|word| text::label(word.as_bytes()).is_err()).cloned().unwrap_or_default();
-        let classes = like.shape.classes.len();
-        return Err(format!("label {bad:?}; the training data's {classes} labels are whole numbers"));
+    let known = reader.like.map(|like| &like.names.classes).filter(|known| !known.is_empty());
+    let integer = |label: &String| match number(label, plan.decimals()).filter(|_| !reader.legacy_rules) {
+        Some(value) => (value.fract() == 0.0 && value.abs() < (1u64 << 53) as f64).then_some(value as i64),
+        None => text::label(label.as_bytes()).ok(),
+    };
+    let keeps_text = match reader.like {
+        Some(_) => known.is_some(),
+        None => {
+            plan.is_label_verbatim
+                || !reader.legacy_rules && texts.iter().any(|label| has_leading_zero(label))
+        }
+    };
+    if !keeps_text {
+        match (texts.iter().map(|label| integer(label).ok_or(label)).collect(), reader.like) {
+            (Ok(integers), _) => return Ok((Labels::of(integers), Vec::new(), Vec::new())),
+            (Err(bad), Some(like)) => {
+                let classes = like.shape.classes.len();
+                return Err(format!("label {bad:?}; the training data's {classes} labels are whole numbers"));
+            }
+            (Err(_), None) => {}
+        }
     }
     let mut sorted = known.unwrap_or(&texts).clone();
-    sorted.sort_unstable();
-    // A label that the training data lack gets a number that no class has.
-    let class = |word: &String| sorted.binary_search(word).map_or(-1, |class| class as i64);
+    if known.is_none() {
+        sorted.sort_unstable();
+    }
+    let vocabulary = Vocabulary::of(sorted.iter().map(String::as_str).zip(0..));
+    // Files in the C4.5 style end each row with a period. An unseen label gets a number that no class has.
+    let class = |label: &String| {
+        vocabulary.find(label).or_else(|| vocabulary.get(label.strip_suffix('.')?)).map_or(-1, i64::from)
+    };
     let classes: Vec<i64> = texts.iter().map(class).collect();
     let unknown = texts.iter().zip(&classes).filter(|(_, class)| **class < 0).map(|(text, _)| text.clone());
     let unknown = unknown.take(10).collect();
@@ -76,8 +110,8 @@ pub(super) fn no_class(words: &Words, title: &str) -> String {
     let label = words.list.iter().find(|word| text::label(word).is_err());
     let shown = text::show(label.map_or(b"", Vec::as_slice));
     format!(
-        "label {shown} in column {title:?} is a number, not a class; lasso learns to predict numbers, and \
-         --label NAME takes another column"
+        "label {shown} in column {title:?} is a number, not a class; for regression, use lasso, or mlp with --set task=regression; \
+         --label NAME selects another column"
     )
 }
 

@@ -1,25 +1,38 @@
 //! The rows of a table as they are read: features by number, words that become features, labels, and what is missing.
 
-use super::columns::{Plan, Use, value};
-use super::labels::{Words, alike, no_class, reals, settle, weight};
+mod fields;
+
+use super::columns::{Plan, Use};
+use super::labels::{Words, alike, no_class, reals, settle};
 use super::units;
+use super::vocabulary::Vocabulary;
 use crate::Result;
 use crate::data::input::Input;
 use crate::data::labelled::{Labels, Rows};
-use crate::data::text::{self, Parsed, bad_number, is_blank, number_to};
-use crate::data::{Data, Missing, Names, Notes, ReadOptions, UNKNOWN, Understood};
-use dunlin_text::{Decimals, Form, is_missing, number};
-use std::collections::HashMap;
+use crate::data::precision::PrecisionCheck;
+use crate::data::reader::{Loaded, Purpose, Reader};
+use crate::data::text::{self, Parsed, is_blank, number_to};
+use crate::data::{Category, Missing, Names, Notes, ReadOptions, Schema, UNKNOWN, Understood};
+use dunlin_text::{Decimals, Form};
+use fields::Unusable;
+use std::collections::BTreeMap;
 
-/// The most words that become features.
-const MOST_WORDS: usize = 1 << 24;
+/// The error for a row to predict that has no values.
+pub(super) const EMPTY_ROW: &str = "all values of the row are missing";
+
+/// A value that the plan does not accept.
+pub(super) struct BadValue {
+    pub(super) message: String,
+    /// The distance from its line to the line that was read last.
+    pub(super) lines_back: u64,
+}
 
 /// What stands in the label column of a row.
 #[derive(Clone, Copy)]
 enum Label {
     /// The word that waits in [`Table::class`].
     Class,
-    Target(f32),
+    Target(f64),
     None,
 }
 
@@ -30,11 +43,11 @@ pub(super) struct Table<'a> {
     has_header: bool,
     missing: Missing,
     targets: bool,
-    like: Option<&'a Data>,
+    reader: Reader<'a>,
     rows: Rows,
     labels: Words,
     /// Numbers of the row at hand, and the features of its words.
-    values: Vec<f32>,
+    values: Vec<f64>,
     words: Vec<u32>,
     label: Label,
     class: Vec<u8>,
@@ -48,25 +61,39 @@ pub(super) struct Table<'a> {
     left_out: Vec<u64>,
     unlabelled: u64,
     /// Feature of each word, by category.
-    categories: Vec<HashMap<Vec<u8>, u32>>,
+    categories: Vec<Vocabulary>,
     features: u32,
-    unknown_words: u64,
-    /// Sum and number of the values of each feature, where means stand for missing values.
+    /// Unseen categories, and text in columns that were declared numeric, by column position.
+    unusable: BTreeMap<usize, Unusable>,
+    /// The sum and count of each numeric feature of the training data.
     sums: Vec<(f64, u64)>,
+    /// The feature of each column whose plain numbers can be parsed in place.
+    fast_columns: Vec<Option<u32>>,
+    /// The number of lines read.
+    lines: u64,
+    /// The first line and the number of empty rows that count only if another row follows.
+    pending: Option<(u64, u64)>,
+    pub(super) precision: PrecisionCheck,
+    pub(super) bad_value: Option<BadValue>,
 }
 
 impl<'a> Table<'a> {
-    pub(super) fn new(plan: Plan, form: &Form, options: &ReadOptions, like: Option<&'a Data>) -> Table<'a> {
-        let known = |words: &Vec<(String, u32)>| {
-            words.iter().map(|(word, feature)| (word.as_bytes().to_vec(), *feature)).collect()
+    pub(super) fn new(plan: Plan, form: &Form, reader: Reader<'a>) -> Table<'a> {
+        let Reader { options, like, .. } = reader;
+        let known = |category: &Category| {
+            Vocabulary::of(category.words.iter().map(|(value, feature)| (value.as_str(), *feature)))
         };
-        let needs_means = options.missing == Missing::Mean && like.is_none();
+        let fast_columns = plan.uses.iter().zip(&plan.formats).map(|(used_as, format)| match used_as {
+            Use::Number(column) if format.unit.is_empty() => Some(*column),
+            _ => None,
+        });
+        let training_features = if like.is_none() { plan.numbers } else { 0 };
         Table {
-            decimals: form.decimals,
+            decimals: plan.decimals(),
             has_header: !form.names.is_empty(),
             missing: options.missing,
             targets: options.targets,
-            like,
+            reader,
             rows: Rows::new(options, like),
             labels: Words::default(),
             values: vec![0.0; plan.numbers],
@@ -78,34 +105,73 @@ impl<'a> Table<'a> {
             is_left_out: false,
             left_out: Vec::new(),
             unlabelled: 0,
-            categories: plan.names.categories.iter().map(|category| known(&category.words)).collect(),
+            categories: plan.names.categories.iter().map(known).collect(),
             features: plan.numbers as u32,
-            unknown_words: 0,
-            sums: vec![(0.0, 0); if needs_means { plan.numbers } else { 0 }],
+            unusable: BTreeMap::new(),
+            sums: vec![(0.0, 0); training_features],
+            fast_columns: fast_columns.collect(),
+            lines: 0,
+            pending: None,
+            precision: PrecisionCheck::new(0..if reader.legacy_rules { 0 } else { training_features as u32 }),
+            bad_value: None,
             plan,
         }
+    }
+
+    pub(super) fn next_line(&mut self) {
+        self.lines += 1;
+    }
+
+    /// Handles a line without fields, which is a row only in a table of one column.
+    pub(super) fn blank_line(&mut self) -> Parsed<()> {
+        if self.plan.uses.len() == 1 { self.empty_row(true) } else { Ok(()) }
+    }
+
+    /// Handles a row without values. It needs a prediction like any other, but files often end in such rows, which must not cause
+    /// an error.
+    fn empty_row(&mut self, is_blank_line: bool) -> Parsed<()> {
+        if self.reader.purpose != Purpose::Prediction {
+            return Ok(());
+        }
+        self.pending.get_or_insert((self.lines, 0)).1 += 1;
+        let may_be_padding = !self.reader.is_frame && (is_blank_line || self.missing == Missing::Refuse);
+        if may_be_padding { Ok(()) } else { self.add_pending_rows() }
+    }
+
+    fn add_pending_rows(&mut self) -> Parsed<()> {
+        let Some((first_line, rows)) = self.pending.take() else { return Ok(()) };
+        if self.missing == Missing::Refuse {
+            self.bad_value =
+                Some(BadValue { message: EMPTY_ROW.into(), lines_back: self.lines - first_line });
+            return Err(EMPTY_ROW.into());
+        }
+        let width = self.plan.uses.len();
+        for _ in 0..rows {
+            (0..width).try_for_each(|place| self.field(place, b""))?;
+            self.end_row(width)?;
+        }
+        Ok(())
     }
 
     /// A row without quotes: numbers are read where they stand.
     pub(super) fn plain_row(&mut self, line: &[u8], separator: u8) -> Parsed<()> {
         if line.iter().all(|byte| *byte == separator || is_blank(*byte)) {
-            return Ok(());
+            return if line.contains(&separator) { self.empty_row(false) } else { self.blank_line() };
         }
+        self.add_pending_rows()?;
         let (mut at, mut place) = (0, 0);
         while at <= line.len() {
             while at < line.len() && line[at] == b' ' {
                 at += 1;
             }
             let ends = |end: usize| end == line.len() || line[end] == separator;
-            let number = match self.plan.uses.get(place) {
+            let number = match self.fast_columns.get(place) {
                 // Between commas there is no decimal comma without quotes.
-                Some(Use::Number(column)) if self.decimals == Decimals::Comma => (separator != b',')
+                Some(Some(column)) if self.decimals == Decimals::Comma => (separator != b',')
                     .then(|| number_to::<b','>(line, at, separator))
                     .flatten()
                     .map(|number| (*column, number)),
-                Some(Use::Number(column)) => {
-                    number_to::<b'.'>(line, at, separator).map(|number| (*column, number))
-                }
+                Some(Some(column)) => number_to::<b'.'>(line, at, separator).map(|number| (*column, number)),
                 _ => None,
             };
             match number {
@@ -127,8 +193,9 @@ impl<'a> Table<'a> {
     /// A row that is cut into fields already.
     pub(super) fn row<'f>(&mut self, fields: impl Iterator<Item = &'f [u8]> + Clone) -> Parsed<()> {
         if fields.clone().all(<[u8]>::is_empty) {
-            return Ok(());
+            return self.empty_row(false);
         }
+        self.add_pending_rows()?;
         let mut count = 0;
         for field in fields {
             self.field(count, field)?;
@@ -137,144 +204,10 @@ impl<'a> Table<'a> {
         self.end_row(count)
     }
 
-    /// The field at `place` in the row, whatever it is.
-    fn field(&mut self, place: usize, field: &[u8]) -> Parsed<()> {
-        match self.plan.uses.get(place) {
-            Some(Use::Number(column)) => {
-                let column = *column as usize;
-                self.values[column] = self.number(place, column, field)?;
-            }
-            Some(Use::Label) => self.label = self.label(place, field)?,
-            Some(Use::Weight) => {
-                let is_missing = is_missing(std::str::from_utf8(field).unwrap_or("?"));
-                self.is_left_out |= is_missing && self.missing == Missing::Drop;
-                if !self.is_left_out {
-                    self.weight = Some(weight(field, self.decimals, &self.plan.titles[place])?);
-                }
-            }
-            Some(Use::Words(category)) => {
-                let category = *category;
-                self.word(place, category, field)?;
-            }
-            Some(Use::Empty) if !field.is_empty() => {
-                return Err(format!("{:?} in column {place}, which has no name", text::show(field)));
-            }
-            Some(Use::Skip | Use::Empty) | None => {}
-        }
-        Ok(())
-    }
-
-    /// `value` of feature `column` as it is worked with.
+    /// Subtracts the origin of feature `column` from `value`.
     #[inline(always)]
-    fn relative(&self, column: usize, value: f64) -> f32 {
-        (value - self.plan.names.origins.get(column).unwrap_or(&0.0)) as f32
-    }
-
-    fn number(&mut self, place: usize, column: usize, field: &[u8]) -> Parsed<f32> {
-        let word = std::str::from_utf8(field).unwrap_or("?");
-        if let Some(value) = value(word, self.decimals).filter(|value| (*value as f32).is_finite()) {
-            return Ok(self.relative(column, value));
-        }
-        let title = &self.plan.titles[place];
-        if !is_missing(word) {
-            let message = format!("{} (column {title:?})", bad_number(field, "value"));
-            return Err(if self.decimals == Decimals::Comma && number(word, Decimals::Plain).is_some() {
-                format!("value {word} has a decimal point, others a comma (column {title:?})")
-            } else if word.contains(',') && number(word, Decimals::Comma).is_some() {
-                format!("{message}; if commas are decimal: --decimal comma")
-            } else if word.starts_with(char::is_alphabetic) && !word.starts_with("inf") {
-                format!(
-                    "{message}; if it stands for a missing value, write NA; --categorical {title:?} makes features of words, --ignore {title:?} leaves the column out, --label {title:?} learns it"
-                )
-            } else if word.matches(['-', '/', ':', '.']).count() >= 2 {
-                format!("{message}; --ignore {title:?} leaves dates out")
-            } else {
-                message
-            });
-        }
-        match (self.missing, self.like) {
-            (Missing::Drop, _) => {
-                self.is_left_out = true;
-                Ok(0.0)
-            }
-            // Stands there until all are read.
-            (Missing::Mean, None) => Ok(f32::NAN),
-            (Missing::Mean, Some(like)) if column < like.names.means.len() => Ok(like.names.means[column]),
-            (Missing::Mean, Some(_)) => Err(format!(
-                "no value in column {title:?}, and the model has no means; train it with --missing mean, or say --missing drop"
-            )),
-            (Missing::Refuse, like) => {
-                let what = match field {
-                    [] => format!("no value in column {title:?}; every feature must have a number"),
-                    _ => format!("{} (column {title:?})", bad_number(field, "value")),
-                };
-                let mean = match like {
-                    Some(like) if like.names.means.is_empty() => {
-                        "a model that was trained with --missing mean puts the column's mean there"
-                    }
-                    _ => "--missing mean puts the column's mean there",
-                };
-                Err(format!("{what}; {mean}, --missing drop leaves such rows out"))
-            }
-        }
-    }
-
-    fn label(&mut self, place: usize, field: &[u8]) -> Parsed<Label> {
-        let word = || std::str::from_utf8(field).unwrap_or("?");
-        if field.is_empty() || self.plan.is_numeric_label && is_missing(word()) && !self.targets {
-            let title = &self.plan.titles[place];
-            return match (self.missing, self.like) {
-                (_, Some(_)) => Ok(Label::None),
-                (Missing::Drop, None) => {
-                    self.is_left_out = true;
-                    Ok(Label::None)
-                }
-                _ => Err(format!("no label in column {title:?}; --missing drop leaves such rows out")),
-            };
-        }
-        if !self.targets {
-            self.class.clear();
-            self.class.extend_from_slice(field);
-            return Ok(Label::Class);
-        }
-        let title = &self.plan.titles[place];
-        let value = number(word(), self.decimals).filter(|value| (*value as f32).is_finite());
-        let bad = || format!("{} (column {title:?})", bad_number(field, "value"));
-        value.map(|value| Label::Target(value as f32)).ok_or_else(bad)
-    }
-
-    /// A word that is a feature; a missing one is none.
-    fn word(&mut self, place: usize, category: usize, field: &[u8]) -> Parsed<()> {
-        if is_missing(std::str::from_utf8(field).unwrap_or("?")) {
-            let title = &self.plan.titles[place];
-            match self.missing {
-                Missing::Mean => {}
-                Missing::Drop => self.is_left_out = true,
-                Missing::Refuse => {
-                    return Err(format!(
-                        "no word in column {title:?}; --missing mean leaves all its features 0, --missing drop leaves such rows out"
-                    ));
-                }
-            }
-            return Ok(());
-        }
-        if let Some(feature) = self.categories[category].get(field) {
-            self.words.push(*feature);
-        } else if self.like.is_some() {
-            self.unknown_words += 1;
-        } else {
-            if self.features as usize >= MOST_WORDS {
-                return Err(format!("more than {MOST_WORDS} different words in columns of words"));
-            }
-            self.categories[category].insert(field.to_vec(), self.features);
-            let word = String::from_utf8_lossy(field).into_owned();
-            let known = &mut self.plan.names.categories[category];
-            self.plan.names.columns.push(format!("{}={word}", known.column));
-            known.words.push((word, self.features));
-            self.words.push(self.features);
-            self.features += 1;
-        }
-        Ok(())
+    fn relative(&self, column: usize, value: f64) -> f64 {
+        value - self.plan.names.origins.get(column).unwrap_or(&0.0)
     }
 
     /// Ends a row of `count` fields.
@@ -290,7 +223,7 @@ impl<'a> Table<'a> {
             self.words.clear();
             return Ok(());
         }
-        if weight == Some(0.0) && self.like.is_none() {
+        if weight == Some(0.0) && self.reader.like.is_none() {
             self.weightless += 1;
             self.words.clear();
             return Ok(());
@@ -298,9 +231,10 @@ impl<'a> Table<'a> {
         for ((sum, count), value) in
             self.sums.iter_mut().zip(&self.values).filter(|(_, value)| !value.is_nan())
         {
-            (*sum, *count) = (*sum + f64::from(*value), *count + 1);
+            (*sum, *count) = (*sum + f64::from(*value as f32), *count + 1);
         }
-        self.values.iter().zip(0..).for_each(|(value, column)| self.rows.entry(column, *value));
+        self.values.iter().zip(0..).for_each(|(value, column)| self.rows.entry(column, *value as f32));
+        self.precision.add(|column| self.values[column as usize]);
         self.words.sort_unstable();
         self.words.drain(..).for_each(|feature| self.rows.entry(feature, 1.0));
         match label {
@@ -308,7 +242,7 @@ impl<'a> Table<'a> {
             Label::Target(target) => self.rows.end_row_with(target),
             Label::None => {
                 self.unlabelled += 1;
-                match (self.targets, self.like) {
+                match (self.targets, self.reader.like) {
                     (true, _) => self.rows.end_row_with(0.0),
                     (false, Some(_)) => self.rows.end_row(UNKNOWN),
                     (false, None) => self.rows.end_row(0), // the one class of all
@@ -319,16 +253,26 @@ impl<'a> Table<'a> {
         Ok(())
     }
 
-    pub(super) fn finish(
-        mut self,
-        input: &Input,
-        form: &Form,
-        options: &ReadOptions,
-        like: Option<&Data>,
-    ) -> Result<(Data, Notes)> {
+    fn schema(&self) -> Schema {
+        let formats =
+            self.plan.titles.iter().zip(&self.plan.formats).filter(|(_, format)| !format.unit.is_empty());
+        Schema {
+            header: Some(self.has_header),
+            // The decimal point of a data frame says nothing about the user's files.
+            decimal_comma: self.plan.decimal_comma.filter(|comma| *comma || !self.reader.is_frame),
+            columns: self.plan.titles.clone(),
+            units: formats.map(|(title, format)| (title.clone(), format.unit.clone())).collect(),
+            ..Schema::default()
+        }
+    }
+
+    pub(super) fn finish(mut self, input: &Input) -> Result<Loaded> {
+        let Reader { options, like, .. } = self.reader;
+        let schema = self.schema();
         self.rows.at_least(self.features as usize);
-        if self.rows.len() == 0 && !form.names.is_empty() {
+        if self.rows.len() == 0 && self.has_header {
             let why = match (self.left_out.is_empty(), self.weightless) {
+                (true, 0) if self.pending.is_some() => "all values are missing",
                 (true, 0) => "there are names of columns and nothing below",
                 (false, 0) => "each lacks a value",
                 _ => "none has a weight above 0",
@@ -340,10 +284,10 @@ impl<'a> Table<'a> {
         if like.is_none() && self.plan.names.label.is_none() && (looks_at_labels || options.targets) {
             return Err(input.whole_fault("no column of labels; this model learns from them: --label NAME"));
         }
-        let settled = settle(&self.labels, like);
+        let settled = settle(&self.labels, &self.plan, self.reader);
         let (mut labels, mut classes, unknown_labels) =
             settled.map_err(|message| input.whole_fault(message))?;
-        if let Some(targets) = reals(&self.labels, self.decimals).filter(|_| like.is_none()) {
+        if let Some(targets) = reals(&self.labels, &self.plan).filter(|_| like.is_none()) {
             let title = self.plan.names.label.clone().unwrap_or_default();
             if looks_at_labels {
                 return Err(input.whole_fault(no_class(&self.labels, &title)));
@@ -358,6 +302,9 @@ impl<'a> Table<'a> {
             labels = Labels::of(vec![0]);
         }
         let mut remarks = self.remarks(options);
+        remarks.extend(
+            self.precision.finish(input.name(), options, |column| self.plan.names.column_name(column))?,
+        );
         if let (Some([one, other]), None) = (alike(&classes), like) {
             remarks.push(format!("labels {one:?} and {other:?} differ only in how they are written"));
         }
@@ -367,7 +314,7 @@ impl<'a> Table<'a> {
         let (data, notes) = self.rows.finish(input.name(), &labels, names, options, like)?;
         remarks.extend(notes.understood.remarks);
         let understood =
-            Understood { header: Some(!form.names.is_empty()), label, remarks, ..Understood::default() };
+            Understood { header: Some(self.has_header), label, remarks, ..Understood::default() };
         let notes = Notes {
             dropped_entries: notes.dropped_entries + self.plan.unknown as u64 * rows,
             unknown_rows: notes.unknown_rows.saturating_sub(unlabelled),
@@ -377,15 +324,17 @@ impl<'a> Table<'a> {
             understood,
             ..notes
         };
-        Ok((data, notes))
+        Ok(Loaded { data, notes, schema })
     }
 
-    /// Puts means where values are missing, if that was asked for.
+    /// Records the means, which new data may need even if the training data is complete, and imputes missing values.
     fn fill_gaps(&mut self) {
         if !self.sums.is_empty() {
             let mean = |(sum, count): &(f64, u64)| (sum / (*count).max(1) as f64) as f32;
             self.plan.names.means = self.sums.iter().map(mean).collect();
-            self.rows.fill(&self.plan.names.means);
+            if self.missing == Missing::Mean {
+                self.rows.fill(&self.plan.names.means);
+            }
         }
     }
 
@@ -399,9 +348,18 @@ impl<'a> Table<'a> {
         }
         let variances = std::mem::take(&mut self.plan.variances);
         remarks.extend(units::remark(variances, options.units, self.rows.len() as f64));
-        if self.unknown_words > 0 {
-            let count = text::grouped(self.unknown_words);
-            remarks.push(format!("words that the training data lack were passed over, {count} times"));
+        for (place, values) in &self.unusable {
+            let problem = match self.plan.uses[*place] {
+                Use::Words(_) => "categories not seen in training",
+                _ => "non-numeric values",
+            };
+            remarks.push(format!(
+                "column {:?}: {problem} are treated as missing in {values}",
+                self.plan.titles[*place]
+            ));
+        }
+        if let Some((_, rows)) = self.pending {
+            remarks.push(format!("skipped {} at the end of the table", text::counted(rows, "empty row")));
         }
         remarks
     }

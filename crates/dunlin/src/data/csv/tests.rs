@@ -215,7 +215,7 @@ fn missing_values_are_refused_or_filled_or_left_out() {
     let text = b"a,b,label\n1,10,x\n,20,y\n5,NA,x\n3,30,\n6,30,y\n";
     refused(
         parse(text, &one_block(), None),
-        &["x.csv:3", "no value in column \"a\"", "--missing mean", "--missing drop"],
+        &["x.csv:3", "no value in column \"a\"", "\"a\" (1), \"b\" (1), \"label\" (1); add --missing mean"],
     );
     let drop = ReadOptions { missing: Missing::Drop, ..one_block() };
     let (data, notes) = parse(text, &drop, None).unwrap();
@@ -223,7 +223,7 @@ fn missing_values_are_refused_or_filled_or_left_out() {
     assert!(told(&data, &notes).ends_with("; 3 rows lack a value and were left out"));
     assert_eq!(notes.left_out, [1, 2, 3]);
     let mean = ReadOptions { missing: Missing::Mean, ..one_block() };
-    refused(parse(text, &mean, None), &["x.csv:5", "no label in column \"label\""]);
+    assert_eq!(parse(text, &mean, None).unwrap().1.left_out, [3]);
     let text = b"a,b,label\n1,10,x\n,20,y\n5,NA,x\n6,30,y\n";
     let (data, _) = parse(text, &mean, None).unwrap();
     assert_eq!((data.names.means.as_slice(), data.shape.rows), (&[4.0, 20.0][..], 4));
@@ -283,7 +283,7 @@ fn columns_whose_units_decide_are_named_where_that_matters() {
 #[test]
 fn words_become_features_if_asked_for() {
     let text = b"colour,size,label\nred,1,0\nblue,2,1\nred,3,1\n";
-    let hint = &["x.csv:2", "\"red\"", "--categorical \"colour\"", "--ignore \"colour\""];
+    let hint = &["x.csv:2", "\"red\"", "add --categorical colour"];
     refused(parse(text, &one_block(), None), hint);
     for words in ["colour", "auto"] {
         let options = ReadOptions { categorical: vec![words.into()], ..one_block() };
@@ -295,7 +295,10 @@ fn words_become_features_if_asked_for() {
         );
         let (new, notes) = parse(b"size,colour\n4,blue\n5,green\n", &options, Some(&data)).unwrap();
         assert_eq!(rows(&new).0, [(UNKNOWN, vec![4.0, 0.0, 1.0]), (UNKNOWN, vec![5.0, 0.0, 0.0])]);
-        assert!(notes.understood.remarks[0].contains("words that the training data lack"));
+        assert!(
+            notes.understood.remarks[0]
+                .contains("not seen in training are treated as missing in 1 row, such as \"green\"")
+        );
     }
     let ignore = ReadOptions { ignore: vec!["colour".into()], ..one_block() };
     assert_eq!(parse(text, &ignore, None).unwrap().0.names.columns, ["size"]);
@@ -346,11 +349,10 @@ fn what_is_wrong_is_told_with_its_place() {
         ),
         ("a,b,c\n１.５,2,3\n1,2,3\n", "x.csv:2: value \"１.５\""),
         ("a,b,c\n#DIV/0!,2,3\n1,2,3\n", "x.csv:2: value \"#DIV/0!\" is not a number (column \"a\")"),
-        ("a,b,c\ncm,kg,\n1,2,3\n3,4,5\n", "x.csv:2: value \"cm\" is not a number (column \"a\")"),
         ("a,b,c\n1,2,3\n1,2\n1,2,3\n", "x.csv:3: 2 fields; the header has 3"),
         (
             "plan,day,age,label\nx,2023-01-02,,1\ny,2023-02-03,4,0\n",
-            "x.csv:1: 2 columns have words, and features are numbers: \"plan\", \"day\"; \
+            "categorical columns: \"plan\"; dates: \"day\"; missing values: \"age\" (1); \
              add --ignore day --categorical plan --missing mean",
         ),
         ("a,b\n1.5,2\n1.234,1\n\"2,5\",3\n\"1,5\",3\n", "--decimal comma"),

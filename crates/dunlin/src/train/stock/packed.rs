@@ -2,11 +2,11 @@
 //! that all processes together hold the data once.
 //!
 //! ```text
-//! MAGIC | blocks, each in postcard | Head in postcard | its place, its length, its checksum: u64 each, little-endian
+//! MAGIC | blocks, each in postcard | Head and the schema as a JSON string, in postcard | its place, its length, its checksum: u64 each, little-endian
 //! ```
 
 use super::VALIDATION;
-use crate::data::{Block, Contents, Data, Names, RowPairs, Shape, each_mixed};
+use crate::data::{Block, Contents, Data, Names, RowPairs, Schema, Shape, each_mixed};
 use crate::train::fingerprint::fingerprint_of;
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,9 @@ pub(in crate::train) struct Head {
     train: Vec<Piece>,
     /// Of test data and of validation data.
     held_out: [Option<Vec<Piece>>; 2],
+    /// Stored after the head; older files lack it.
+    #[serde(skip)]
+    pub(in crate::train) schema: Schema,
 }
 
 /// A file that is being written.
@@ -63,7 +66,12 @@ impl Packing {
 ///
 /// # Errors
 /// [`Error::Io`] with the file.
-pub(in crate::train) fn write(train: Data, held_out: [Option<Data>; 2], path: &Path) -> Result<()> {
+pub(in crate::train) fn write(
+    train: Data,
+    held_out: [Option<Data>; 2],
+    schema: &Schema,
+    path: &Path,
+) -> Result<()> {
     let place = format!("cannot write {}", path.display());
     let file = BufWriter::new(File::create(path).map_err(Error::io(&place))?);
     let mut packing = Packing { file, place: place.clone(), at: MAGIC.len() as u64 };
@@ -84,8 +92,17 @@ pub(in crate::train) fn write(train: Data, held_out: [Option<Data>; 2], path: &P
     };
     let [test, validation] = held_out;
     let held_out = [pieces_of(test, 0)?, pieces_of(validation, VALIDATION)?];
-    let head = Head { shape: train.shape, names: train.names, fingerprint, train: train_pieces, held_out };
-    let Piece { at, length, checksum } = packing.write(&head)?;
+    let head = Head {
+        shape: train.shape,
+        names: train.names,
+        fingerprint,
+        train: train_pieces,
+        held_out,
+        schema: Schema::default(),
+    };
+    let schema =
+        serde_json::to_string(schema).map_err(|error| Error::Damaged(format!("{place}: {error}")))?;
+    let Piece { at, length, checksum } = packing.write(&(head, schema))?;
     let tail = [at, length, checksum].map(u64::to_le_bytes).concat();
     let written = packing.file.write_all(&tail).and_then(|()| packing.file.flush());
     written.map_err(Error::io(place))
@@ -178,7 +195,14 @@ pub(super) fn open(path: &Path) -> Result<Option<Found>> {
         return Err(file.damaged("it is not whole, or of another version of dunlin"));
     }
     let [at, length, checksum] = tail.map(u64::from_le_bytes);
-    let head: Head = file.read(Piece { at, length, checksum })?;
+    let piece = Piece { at, length, checksum };
+    let head = match file.read::<(Head, String)>(piece) {
+        Ok((head, schema)) => Head {
+            schema: serde_json::from_str(&schema).map_err(|_| file.damaged("its schema is invalid"))?,
+            ..head
+        },
+        Err(_) => file.read(piece)?,
+    };
     let (file, shape) = (Arc::new(file), Arc::new(head.shape.clone()));
     let places = |pieces: &Vec<Piece>, is_test| {
         let there =

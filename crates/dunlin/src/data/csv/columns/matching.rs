@@ -1,0 +1,160 @@
+//! Matching of a new table's columns with those of the training data.
+
+use super::{Columns, Plan, Use};
+use crate::data::csv::profile::Profile;
+use crate::data::reader::{Purpose, Reader};
+use crate::data::text::listed;
+use crate::data::{Data, ReadOptions};
+use crate::{Error, Result};
+use std::collections::{HashMap, HashSet};
+
+fn numeric_features(training: &Data) -> usize {
+    let one_hot = training.names.categories.iter().map(|category| category.words.len()).sum();
+    training.shape.columns.saturating_sub(one_hot)
+}
+
+/// Returns the names of the columns that the features of `training` come from.
+pub(in crate::data::csv) fn feature_columns(training: &Data) -> impl Iterator<Item = &String> {
+    let numeric = training.names.columns.iter().take(numeric_features(training));
+    numeric.chain(training.names.categories.iter().map(|category| &category.column))
+}
+
+/// Returns the column names of a table without a header: all training columns, all but the label, or only the features, whichever
+/// has this `width`.
+pub(super) fn training_titles(reader: Reader, width: usize) -> Option<Vec<String>> {
+    let (like, schema) = (reader.like?, reader.schema?);
+    let features: HashSet<&String> = feature_columns(like).collect();
+    let select = |keep: &dyn Fn(&String) -> bool| {
+        Some(schema.columns.iter().filter(|name| keep(name)).cloned().collect::<Vec<_>>())
+            .filter(|titles| titles.len() == width)
+    };
+    select(&|name| features.contains(name))
+        .or_else(|| select(&|_| true))
+        .or_else(|| select(&|name| like.names.label.as_ref() != Some(name)))
+}
+
+impl Columns<'_> {
+    /// What the columns are for in data that are like the training data: matched by name, in any order.
+    ///
+    /// # Errors
+    /// [`Error::Data`] with the columns that are missing.
+    pub(super) fn plan_like(&self, like: &Data, profile: &Profile) -> Result<Plan> {
+        let (options, names, width) = (self.reader.options, &like.names, self.titles.len());
+        let numbers = numeric_features(like);
+        let mut plan = Plan { numbers, names: names.clone(), ..self.uniform_plan(Use::Skip) };
+        let positions: HashMap<&str, usize> = self.titles.iter().map(String::as_str).zip(0..).collect();
+        let find = |name: &String| positions.get(name.as_str()).copied().or_else(|| self.named(name));
+        let features = names.columns.get(..numbers).unwrap_or_default();
+        let mut lacking = Vec::new();
+        for (name, number) in features.iter().zip(0..) {
+            match find(name) {
+                Some(at) => plan.uses[at] = Use::Number(number),
+                None => lacking.push(name.as_str()),
+            }
+        }
+        for (category, number) in names.categories.iter().zip(0..) {
+            match find(&category.column) {
+                Some(at) => plan.uses[at] = Use::Words(number),
+                None => lacking.push(&category.column),
+            }
+        }
+        // Rows to predict need none: by its place it would be another column there.
+        let by_place = |name: &String| if self.form.names.is_empty() { self.find(name) } else { None };
+        let weight = [&options.weight, &names.weight].into_iter().flatten();
+        let weight = weight.into_iter().find_map(|name| self.named(name).or_else(|| by_place(name)));
+        if let Some(at) = weight.filter(|at| plan.uses[*at] == Use::Skip) {
+            plan.uses[at] = Use::Weight;
+        }
+        let known = !features.is_empty() || !names.categories.is_empty();
+        // Columns without names are those of the training data, in their order.
+        let is_bare = self.form.names.is_empty() && width == numbers && names.categories.is_empty();
+        if known && !lacking.is_empty() && !is_bare {
+            let missing = listed(lacking.iter().map(|name| format!("{name:?}")));
+            return Err(Error::Data(format!(
+                "{}: no column {missing}, which the training data have",
+                self.place
+            )));
+        }
+        if is_bare && (!known || !lacking.is_empty()) {
+            plan.uses = (0..width as u32).map(Use::Number).collect();
+        } else if let Some(at) = self.label_like(options, like, &plan) {
+            plan.uses[at] = Use::Label;
+            plan.is_numeric_label = names.classes.is_empty();
+            if !known {
+                let others = (0..width).filter(|other| *other != at && !self.is_empty(*other));
+                others.zip(0..).for_each(|(other, number)| {
+                    plan.uses[other] =
+                        if (number as usize) < numbers { Use::Number(number) } else { Use::Skip };
+                });
+            }
+        } else if !known {
+            (0..width.min(numbers)).for_each(|at| plan.uses[at] = Use::Number(at as u32));
+        }
+        self.apply_schema(&mut plan);
+        self.choose_decimals(&mut plan, profile);
+        if self.reader.purpose == Purpose::Prediction {
+            plan.uses
+                .iter_mut()
+                .filter(|used_as| matches!(used_as, Use::Label | Use::Weight))
+                .for_each(|used_as| *used_as = Use::Skip);
+        }
+        Ok(plan)
+    }
+
+    /// Sets the number formats of the training data, and counts the columns that it did not have.
+    fn apply_schema(&self, plan: &mut Plan) {
+        let Reader { options, schema, .. } = self.reader;
+        let training = schema.map_or(&[][..], |schema| &schema.columns);
+        for (name, unit) in schema.iter().flat_map(|schema| &schema.units) {
+            if let Some(at) = self.named(name) {
+                plan.formats[at].unit.clone_from(unit);
+            }
+        }
+        for at in options.numeric_columns().iter().filter_map(|name| self.find_as_in_training(name)) {
+            plan.formats[at].is_declared = true;
+        }
+        let expected: HashSet<String> =
+            training.iter().chain(&options.ignore).map(|name| name.to_lowercase()).collect();
+        let skipped =
+            || (0..self.titles.len()).filter(|at| plan.uses[*at] == Use::Skip && !self.is_unnamed(*at));
+        plan.unknown = skipped().filter(|at| !expected.contains(&self.titles[*at].to_lowercase())).count();
+        if self.form.names.is_empty() && self.titles.len() < training.len() && skipped().next().is_some() {
+            let titles = listed(self.titles.iter().map(|title| format!("{title:?}")));
+            plan.remarks.push(format!("the table has no header; its columns are assumed to be {titles}"));
+        }
+    }
+
+    /// Finds a column by name, or by its position in the training table.
+    fn find_as_in_training(&self, name: &str) -> Option<usize> {
+        match self
+            .reader
+            .schema
+            .zip(name.parse::<usize>().ok())
+            .and_then(|(schema, at)| schema.columns.get(at))
+        {
+            Some(title) => self.named(name).or_else(|| self.named(title)),
+            None => self.find(name),
+        }
+    }
+
+    /// The column of labels in data that are like the training data, if they have one: new rows often have none.
+    fn label_like(&self, options: &ReadOptions, like: &Data, plan: &Plan) -> Option<usize> {
+        let is_free = |at: &usize| plan.uses[*at] == Use::Skip;
+        let asked = options.label.as_ref().filter(|label| *label != "none");
+        let known = [asked, like.names.label.as_ref()].into_iter().flatten();
+        let named = known
+            .clone()
+            .filter_map(|name| self.named(name))
+            .chain(known.filter_map(|name| self.find(name)))
+            .find(is_free);
+        if like.names.label.is_some() {
+            return named;
+        }
+        // Models of older programs do not say what the label was called; other formats have no names.
+        let last = || (0..self.titles.len()).rfind(|at| is_free(at) && !self.is_empty(*at));
+        let has_more = self.titles.len() > like.shape.columns;
+        named
+            .or_else(|| self.label_name().filter(is_free))
+            .or_else(|| last().filter(|_| has_more && !options.any_labels))
+    }
+}

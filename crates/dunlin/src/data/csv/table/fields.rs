@@ -1,0 +1,200 @@
+//! Parsing of single fields, including the handling of missing values.
+
+use super::{BadValue, Label, Table};
+use crate::data::Missing;
+use crate::data::csv::columns::Use;
+use crate::data::csv::labels::{is_missing_class, weight};
+use crate::data::csv::numbers::{self, Formatted};
+use crate::data::csv::vocabulary::without_zero_fraction;
+use crate::data::reader::Purpose;
+use crate::data::text::{Parsed, bad_number, counted, show};
+use dunlin_text::{Decimals, is_missing};
+use std::fmt;
+
+const MAX_FEATURES: u32 = 1 << 24;
+const MAX_EXAMPLES: usize = 5;
+
+/// The values of one column that were treated as missing.
+#[derive(Default)]
+pub(super) struct Unusable {
+    rows: u64,
+    examples: Vec<String>,
+}
+
+impl Unusable {
+    fn add(&mut self, field: &str) {
+        self.rows += 1;
+        if self.examples.len() < MAX_EXAMPLES {
+            let example = format!("{:?}", show(field.as_bytes()));
+            if !self.examples.contains(&example) {
+                self.examples.push(example);
+            }
+        }
+    }
+}
+
+impl fmt::Display for Unusable {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}, such as {}", counted(self.rows, "row"), self.examples.join(", "))
+    }
+}
+
+impl Table<'_> {
+    /// Parses the field at position `place` of the current row.
+    pub(super) fn field(&mut self, place: usize, field: &[u8]) -> Parsed<()> {
+        let text = || std::str::from_utf8(field).unwrap_or("?");
+        let parsed = match self.plan.uses.get(place).copied() {
+            Some(Use::Number(column)) => self.feature(place, column as usize, text()),
+            Some(Use::Words(category)) => self.category(place, category, text()),
+            Some(Use::Label) => self.label(place, text()),
+            Some(Use::Weight) => self.row_weight(place, text()),
+            Some(Use::Empty) if !field.is_empty() => {
+                return Err(format!("{:?} in column {place}, which has no name", show(field)));
+            }
+            Some(Use::Skip | Use::Empty) | None => Ok(()),
+        };
+        parsed.inspect_err(|message| {
+            self.bad_value = Some(BadValue { message: message.clone(), lines_back: 0 })
+        })
+    }
+
+    /// Parses a number, or returns `None` if it is missing.
+    fn number(&mut self, place: usize, field: &str) -> Parsed<Option<f64>> {
+        let value = self.plan.number(place, field);
+        if value.is_some() || is_missing(field) {
+            return Ok(value);
+        }
+        let (title, format) = (&self.plan.titles[place], &self.plan.formats[place]);
+        let parses_with = |decimals| {
+            numbers::parse(field, decimals, &format.unit).is_some_and(|value| (value as f32).is_finite())
+        };
+        let shown = show(field.as_bytes());
+        if let Some((_, mark)) = [(Decimals::Point, "point"), (Decimals::Comma, "comma")]
+            .into_iter()
+            .find(|(decimals, _)| parses_with(*decimals))
+        {
+            return Err(format!(
+                "value {shown:?} (column {title:?}) is a number only with --decimal {mark}; all numeric columns must use the same decimal mark"
+            ));
+        }
+        if format.is_declared {
+            self.unusable.entry(place).or_default().add(field);
+            return Ok(None);
+        }
+        if !format.unit.is_empty() && Formatted::split(field).is_some() {
+            return Err(format!("value {shown:?} is not in {}, the unit of column {title:?}", format.unit));
+        }
+        Err(format!("{} (column {title:?})", bad_number(field.as_bytes(), "value")))
+    }
+
+    fn feature(&mut self, place: usize, column: usize, field: &str) -> Parsed<()> {
+        let value = self.number(place, field)?;
+        let title = &self.plan.titles[place];
+        self.values[column] = match (value, self.missing, self.reader.like) {
+            (Some(value), ..) => self.relative(column, value),
+            (None, Missing::Drop, _) => {
+                self.is_left_out = true;
+                0.0
+            }
+            // Replaced once the mean is known.
+            (None, Missing::Mean, None) => f64::NAN,
+            (None, Missing::Mean, Some(like)) => f64::from(*like.names.means.get(column).ok_or_else(|| {
+                format!("no value in column {title:?}, and the model stores no means; train it again or use --missing drop")
+            })?),
+            (None, Missing::Refuse, _) if field.is_empty() => return Err(format!("no value in column {title:?}")),
+            (None, Missing::Refuse, _) => return Err(format!("{} (column {title:?})", bad_number(field.as_bytes(), "value"))),
+        };
+        Ok(())
+    }
+
+    fn label(&mut self, place: usize, field: &str) -> Parsed<()> {
+        if self.targets {
+            if let Some(target) = self.number(place, field)? {
+                self.label = Label::Target(target);
+                return Ok(());
+            }
+        } else if !self.is_missing_label(field) {
+            self.class.clear();
+            self.class.extend_from_slice(field.as_bytes());
+            self.label = Label::Class;
+            return Ok(());
+        }
+        if self.reader.purpose == Purpose::Either
+            || self.reader.options.any_labels && self.reader.like.is_some()
+        {
+            return Ok(());
+        }
+        if self.missing != Missing::Refuse {
+            self.is_left_out = true; // labels are never imputed
+            return Ok(());
+        }
+        let title = &self.plan.titles[place];
+        Err(if field.is_empty() || self.targets || self.plan.is_numeric_label || self.reader.like.is_some() {
+            format!("no label in column {title:?}")
+        } else {
+            format!(
+                "no label in column {title:?} (if {field:?} is a class, use --label {title:?} --categorical {title:?})"
+            )
+        })
+    }
+
+    fn is_missing_label(&self, field: &str) -> bool {
+        let ignores_labels = self.reader.options.any_labels;
+        if !is_missing(field) || ignores_labels && self.reader.like.is_none() && self.missing != Missing::Drop
+        {
+            return false;
+        }
+        if field.is_empty() || self.plan.is_label_verbatim {
+            return field.is_empty();
+        }
+        let is_class = ignores_labels
+            || self.reader.legacy_rules
+            || self.plan.names.classes.iter().any(|class| class == field);
+        self.plan.is_numeric_label || is_missing_class(field) && !is_class
+    }
+
+    fn row_weight(&mut self, place: usize, field: &str) -> Parsed<()> {
+        self.is_left_out |= is_missing(field) && self.missing != Missing::Refuse;
+        if !self.is_left_out {
+            self.weight = Some(weight(field.as_bytes(), self.decimals, &self.plan.titles[place])?);
+        }
+        Ok(())
+    }
+
+    /// One-hot encodes a categorical value. A missing or unseen value sets none of the column's features.
+    fn category(&mut self, place: usize, category: usize, field: &str) -> Parsed<()> {
+        let vocabulary = &mut self.categories[category];
+        if let Some(feature) = vocabulary.get(field) {
+            self.words.push(feature);
+        } else if is_missing(field) {
+            if self.missing == Missing::Refuse {
+                let marker =
+                    if field.is_empty() { String::new() } else { format!(" ({field:?} counts as missing)") };
+                return Err(format!("no value in column {:?}{marker}", self.plan.titles[place]));
+            }
+            self.is_left_out |= self.missing == Missing::Drop;
+        } else if self.reader.like.is_some() {
+            match vocabulary.find(field) {
+                Some(feature) => self.words.push(feature),
+                None => self.unusable.entry(place).or_default().add(field),
+            }
+        } else {
+            let key = if self.reader.legacy_rules { field } else { without_zero_fraction(field) };
+            let feature = vocabulary.get(key).unwrap_or(self.features);
+            if feature == self.features {
+                if feature >= MAX_FEATURES {
+                    return Err(format!(
+                        "the categorical columns have more than {MAX_FEATURES} distinct values"
+                    ));
+                }
+                vocabulary.insert(key, feature);
+                let known = &mut self.plan.names.categories[category];
+                self.plan.names.columns.push(format!("{}={key}", known.column));
+                known.words.push((key.into(), feature));
+                self.features += 1;
+            }
+            self.words.push(feature);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,71 @@
+//! Lookup of categories and classes that tolerates the ways in which programs rewrite values.
+
+use std::collections::HashMap;
+
+/// A map from the values of a column to their indices.
+#[derive(Default)]
+pub(super) struct Vocabulary {
+    exact: HashMap<String, u32>,
+    /// Indices by normalized value; `None` where several values share one.
+    normalized: HashMap<String, Option<u32>>,
+}
+
+impl Vocabulary {
+    /// Creates the vocabulary of a trained model.
+    pub(super) fn of<'a>(values: impl Iterator<Item = (&'a str, u32)>) -> Vocabulary {
+        let mut vocabulary = Vocabulary::default();
+        for (value, index) in values {
+            vocabulary.insert(value, index);
+            vocabulary
+                .normalized
+                .entry(normalize(value))
+                .and_modify(|shared| *shared = None)
+                .or_insert(Some(index));
+        }
+        vocabulary
+    }
+
+    pub(super) fn insert(&mut self, value: &str, index: u32) {
+        self.exact.insert(value.into(), index);
+    }
+
+    pub(super) fn get(&self, value: &str) -> Option<u32> {
+        self.exact.get(value).copied()
+    }
+
+    /// Returns the index of `value`, or of the only entry that is the same number or boolean.
+    pub(super) fn find(&self, value: &str) -> Option<u32> {
+        self.get(value)
+            .or_else(|| self.get(without_zero_fraction(value)))
+            .or_else(|| *self.normalized.get(&normalize(value))?)
+    }
+}
+
+/// Splits a decimal number at its mark. Returns `None` for text, and for `1.000` and `1,000`, which may be a thousand.
+fn split_number(value: &str) -> Option<(&str, &str)> {
+    let (whole, fraction) = value.split_once(['.', ',']).unwrap_or((value, ""));
+    let digits = whole.strip_prefix('-').unwrap_or(whole);
+    let is_number =
+        !digits.is_empty() && digits.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit());
+    (is_number && fraction.len() != 3).then_some((whole, fraction))
+}
+
+/// Turns `1.0` into `1`. pandas writes integers that way when their column has a missing value.
+pub(super) fn without_zero_fraction(value: &str) -> &str {
+    match split_number(value) {
+        Some((whole, fraction)) if !value.contains(',') && fraction.bytes().all(|byte| byte == b'0') => whole,
+        _ => value,
+    }
+}
+
+/// Removes leading and trailing zeros from a number. It works on text, so that long IDs stay distinct.
+fn normalize(value: &str) -> String {
+    match split_number(value) {
+        Some((whole, fraction)) => {
+            format!("0{}.{}", whole.trim_start_matches('0'), fraction.trim_end_matches('0'))
+        }
+        None if value.eq_ignore_ascii_case("true") => normalize("1"),
+        None if value.eq_ignore_ascii_case("false") => normalize("0"),
+        None => value.into(),
+    }
+}

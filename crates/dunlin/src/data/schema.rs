@@ -1,0 +1,48 @@
+//! The properties of a training file that are stored with the model.
+
+use super::ReadOptions;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The layout, encoding and number format of a training file.
+///
+/// Together with [`Names`](super::Names), which holds the features, categories and classes, it lets a [`Reader`](super::Reader)
+/// parse new data in the same way. The default stands for arrays and for models that were saved without a schema.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Schema {
+    /// The encoding, unless it is UTF-8.
+    pub(super) encoding: Option<String>,
+    /// Whether the table has a header.
+    pub(super) header: Option<bool>,
+    /// Whether the decimal mark is a comma; `None` if the table does not show it.
+    pub(super) decimal_comma: Option<bool>,
+    /// The names of all columns in file order, including the label and ignored columns.
+    pub(super) columns: Vec<String>,
+    /// The unit, such as `$` or `%`, of each numeric column that has one.
+    pub(super) units: BTreeMap<String, String>,
+    /// The positions of the user, item and rating columns of a ratings file.
+    pub(super) roles: Vec<(String, usize)>,
+}
+
+impl Schema {
+    /// Returns whether the training table has decimal commas, or `None` if it does not show it.
+    pub fn decimal_comma(&self) -> Option<bool> {
+        self.decimal_comma
+    }
+
+    /// Completes the schema from the explicit training options, which are all that older models store.
+    pub(crate) fn or_options(self, options: &ReadOptions) -> Schema {
+        if self != Schema::default() {
+            return self;
+        }
+        let encoding =
+            options.encoding.as_deref().and_then(|name| dunlin_text::Encoding::from_name(name).ok());
+        Schema {
+            encoding: encoding.map(|encoding| encoding.name()),
+            decimal_comma: options.decimal_comma,
+            ..self
+        }
+    }
+}
