@@ -1,12 +1,14 @@
 //! `mlp`, a network of dense layers: every number of a layer hears all of the one before, and is cut off at 0.
 
-use crate::details::setting;
+use crate::details::{metric, setting, test_metric};
 use crate::network::dense::Dense;
-use crate::network::details::{about, before_training};
+use crate::network::details::{self, about, before_training};
 use crate::network::layers::Layer;
 use crate::network::settings::{self, Config, Training};
+use crate::network::task::Task;
 use crate::network::{Architecture, Network};
-use dunlin::details::{About, Setting};
+use dunlin::data::ReadOptions;
+use dunlin::details::{About, MetricNote, Setting};
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 
@@ -25,15 +27,23 @@ pub(crate) struct Layers;
 pub(crate) struct Own {
     /// Numbers of each layer between input and output, such as `512,512`. Default `256,128`.
     pub(crate) hidden: Hidden,
+    /// `auto`, `classification` or `regression`. Default `auto`.
+    pub(crate) task: Task,
 }
 
 impl settings::Own for Own {
     const SHARED_FROM: Option<usize> = None;
+
+    fn reading(&self, options: &mut ReadOptions) {
+        if self.task == Task::Regression {
+            options.shift_targets();
+        }
+    }
 }
 
 impl Default for Own {
     fn default() -> Own {
-        Own { hidden: Hidden(vec![256, 128]) }
+        Own { hidden: Hidden(vec![256, 128]), task: Task::Auto }
     }
 }
 
@@ -62,23 +72,49 @@ impl From<Hidden> for String {
     }
 }
 
-const SETTINGS: &[Setting] = &before_training(setting(
-    "hidden",
-    "sizes from 1, with commas between",
-    "numbers of each layer between input and output; empty for none",
-));
+const TASK: Setting = setting(
+    "task",
+    "auto, classification or regression",
+    "whether the label is a class or a number to predict; auto classifies, but rejects labels that look like quantities",
+)
+.before("classification")
+.hint("the labels are treated as classes; to predict a number, use --set task=regression");
+
+const METRICS: &[MetricNote] = &{
+    let [a, b, c, d] = details::METRICS;
+    let train = metric(
+        "train_rmse",
+        "task=regression: root mean squared error during the epoch, in the target's unit",
+    );
+    [a, b, c, d, train, test_metric("test_rmse", "task=regression: the same on test rows, after the epoch")]
+};
+
+const SETTINGS: &[Setting] = &{
+    let [hidden, a, b, c, d, e, f, g, h, i, j] = before_training(setting(
+        "hidden",
+        "sizes from 1, with commas between",
+        "numbers of each layer between input and output; empty for none",
+    ));
+    [hidden, TASK, a, b, c, d, e, f, g, h, i, j]
+};
 
 impl Architecture for Layers {
     const ABOUT: &'static About = &About {
         settings: SETTINGS,
+        metrics: METRICS,
+        predicts: "the probability of each class, in the order of the labels; with task=regression, the target",
         example: "dunlin train mlp --train sample:digits --test sample:digits-test --epochs 10",
-        ..about("mlp", "network of dense layers for rows with a class each, by stochastic gradients")
+        ..about("mlp", "network of dense layers for classification or regression, by stochastic gradients")
     };
     type Config = Config<Own>;
     const IS_IMAGE: bool = false;
 
     fn training(config: &Config<Own>) -> &Training {
         &config.training
+    }
+
+    fn task(config: &Config<Own>) -> Task {
+        config.own.task
     }
 
     fn layers(config: &Config<Own>, columns: usize, classes: usize) -> Result<Vec<Box<dyn Layer>>> {

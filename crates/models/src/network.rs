@@ -3,7 +3,7 @@
 //! ```text
 //! f = mean over a batch of −ln p(class)        p = softmax(last layer)
 //! ```
-//! where a row of weight v counts like v rows.
+//! where a row of weight v counts like v rows. For regression, f is half the squared error of the standardized target (`task`).
 //! All parameters lie in one flat array, so that strategies, optimisers and files need know nothing of layers. A model is a list of
 //! layers ([`Architecture`]); the rest is here: `layers` (what a layer computes), `pass` (forward, loss, backward), `input` (batches, and the
 //! units of columns), `optimiser` (steps), `settings` (what users say of these).
@@ -17,12 +17,13 @@ mod optimiser;
 mod pass;
 pub(crate) mod pool;
 pub(crate) mod settings;
+pub(crate) mod task;
 #[cfg(test)]
 mod tests;
 
 use crate::linear::{per_row, test_metrics};
 use dunlin::algorithm::{Conditions, LaneBlocks, Measured, Plan, Replicated, Settings};
-use dunlin::data::{Kind, Names};
+use dunlin::data::{ClassWeights, Kind, Names};
 use dunlin::details::About;
 use dunlin::hosting::share;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -34,12 +35,14 @@ use serde::{Deserialize, Serialize};
 use settings::Training;
 use std::marker::PhantomData;
 use std::sync::{Mutex, OnceLock, PoisonError};
+use task::{TargetMoments, TargetScale, Task};
 
 /// Number of the table of parameters: one row, layer after layer.
 pub(crate) const PARAMETERS: usize = 0;
 /// Number of the table of their gradient, of the samples that it is the sum over, and of the sum of their losses.
 const GRADIENT: usize = 1;
-/// What is taken from each column, then what it is multiplied by.
+/// What is taken from each column, then what it is multiplied by. For regression, an extra column has the mean and the standard
+/// deviation of the target.
 const INPUT: usize = 2;
 /// What the optimiser knows beside its moments: the steps done.
 const PROGRESS: usize = 3;
@@ -61,6 +64,11 @@ pub(crate) trait Architecture: Send + Sync + 'static {
     /// How it is trained.
     fn training(config: &Self::Config) -> &Training;
 
+    /// Returns what the network predicts.
+    fn task(_config: &Self::Config) -> Task {
+        Task::Classification
+    }
+
     /// Its layers, for rows of `columns` numbers and so many classes.
     ///
     /// # Errors
@@ -75,10 +83,12 @@ pub(crate) struct Network<A> {
     /// Samples of a step in all lanes together.
     batch: usize,
     epochs: usize,
-    classes: usize,
+    /// The width of the last layer: the number of classes, or 1 for regression.
+    outputs: usize,
+    is_regression: bool,
     columns: usize,
     /// How all begins: known once the data have been looked over.
-    start: OnceLock<(Scale, u64)>,
+    start: OnceLock<(Scale, TargetScale, u64)>,
     /// Memory of passes that are over.
     spare: Mutex<Vec<Pass>>,
     architecture: PhantomData<A>,
@@ -99,7 +109,7 @@ impl<A: Architecture> Network<A> {
         let mut tables = vec![
             parameters.parts(layers::parts(&self.layers)),
             working("gradient", length + 2),
-            TableSpec::new("input", 2, self.columns).axis(Axis::Whole),
+            TableSpec::new("input", 2, self.columns + usize::from(self.is_regression)).axis(Axis::Whole),
             working("progress", 1).element(dunlin::table::Type::F64),
         ];
         tables.extend(self.training.moments().iter().map(|name| working(name, length)));
@@ -107,6 +117,26 @@ impl<A: Architecture> Network<A> {
             tables.push(TableSpec::new("average", 1, length).axis(Axis::Whole));
         }
         tables
+    }
+
+    /// Returns the scale of the target, or `None` for classification.
+    fn target_scale(&self, params: &Params) -> Option<TargetScale> {
+        let value = |row| params.table::<f32>(INPUT).row(row)[self.columns];
+        self.is_regression.then(|| TargetScale { mean: value(0), deviation: value(1) })
+    }
+
+    /// Computes the loss of a forward pass over `rows`, and its gradient with respect to the outputs.
+    fn loss(
+        &self,
+        pass: &mut Pass,
+        block: &Block,
+        rows: impl Iterator<Item = usize>,
+        scale: Option<TargetScale>,
+    ) -> Found {
+        match scale {
+            Some(scale) => pass.squared_loss(block, rows, scale),
+            None => pass.loss(block, rows, self.outputs),
+        }
     }
 
     /// Has `work` done with memory of a pass.
@@ -132,7 +162,7 @@ impl<A: Architecture> Network<A> {
         params: &Params,
         mut take: impl FnMut(&mut Pass, std::ops::Range<usize>),
     ) {
-        let input = Input::new(block, params.table(INPUT));
+        let input = Input::new(block, params.table(INPUT), self.columns);
         self.with_pass(|pass| {
             for start in (0..block.rows()).step_by(ROWS) {
                 let rows = start..(start + ROWS).min(block.rows());
@@ -157,26 +187,29 @@ impl<A: Architecture> Algorithm for Network<A> {
     type Local = Seen;
 
     fn new(config: &A::Config, at: &Conditions) -> Result<(Network<A>, Plan)> {
-        let Shape { kind, rows, columns, classes, .. } = at.shape;
+        let Shape { kind, rows, columns, .. } = at.shape;
         let name = A::ABOUT.name;
         if *kind != Kind::Labelled {
             return Err(Error::Usage(format!(
                 "{name}: data of kind {kind:?}; needed: rows with a class each (Labelled)"
             )));
         }
-        if classes.len() < 2 {
-            return Err(Error::Data(format!(
-                "{name}: the only label is {classes:?}; at least two classes are needed"
-            )));
-        }
+        let task = A::task(config);
+        let outputs = task.outputs(name, at.shape)?;
         let training = A::training(config).clone();
         training.check(name)?;
+        if task == Task::Regression && training.class_weight != ClassWeights::None {
+            return Err(Error::Usage(format!(
+                "{name}: class_weight does not apply to task = regression; remove it"
+            )));
+        }
         let network = Network {
-            layers: A::layers(config, *columns, classes.len())?,
+            layers: A::layers(config, *columns, outputs)?,
             batch: training.batch.of(name, *rows)?,
             training,
             epochs: at.epochs,
-            classes: classes.len(),
+            outputs,
+            is_regression: task == Task::Regression,
             columns: *columns,
             start: OnceLock::new(),
             spare: Mutex::default(),
@@ -189,22 +222,30 @@ impl<A: Architecture> Algorithm for Network<A> {
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
         let (mut scale, mut most) = (Scale::new(self.columns), 0);
+        let mut targets = TargetMoments::default();
         for lane in 0..lanes {
             let mut rows = 0;
             blocks(lane, &mut |block| {
                 rows += block.rows();
                 scale.add(block);
+                targets.add(block);
                 std::ops::ControlFlow::Continue(())
             })?;
             most = most.max(rows);
         }
         scale.finish(A::IS_IMAGE);
-        let _ = self.start.set((scale, seed)); // of another look at the same data
+        let _ = self.start.set((scale, targets.scale(), seed)); // of another look at the same data
         Ok(most.div_ceil((self.batch / lanes).max(1)))
     }
 
     fn begin(&self, unit: &Unit, _: &mut Params, _: Option<Seen>) -> Result<Seen> {
-        crate::linear::check_rows(A::ABOUT.name, unit.block, self.columns, self.classes)?;
+        crate::linear::check_rows(A::ABOUT.name, unit.block, self.columns, self.outputs)?;
+        if self.is_regression && unit.block.targets().len() != unit.block.rows() {
+            return Err(Error::Data(format!(
+                "{}: task = regression needs a numeric target for each row",
+                A::ABOUT.name
+            )));
+        }
         Ok(Seen::default())
     }
 
@@ -213,12 +254,14 @@ impl<A: Architecture> Algorithm for Network<A> {
         if seen.epoch != unit.epoch || unit.visit == 0 {
             *seen = Seen { epoch: unit.epoch, found: Found::default() };
         }
+        let scale = self.target_scale(params);
         let found = self.with_pass(|pass| {
-            Input::new(unit.block, params.table(INPUT)).fill(&mut pass.input, rows.iter().copied());
+            Input::new(unit.block, params.table(INPUT), self.columns)
+                .fill(&mut pass.input, rows.iter().copied());
             let [parameters, mut gradient] = params.tables_mut([PARAMETERS, GRADIENT]);
             let gradient = gradient.row_mut(0);
             pass.forward(&self.layers, parameters.row(0), rows.len());
-            let found = pass.loss(unit.block, rows.iter().copied(), self.classes);
+            let found = self.loss(pass, unit.block, rows.iter().copied(), scale);
             if let [.., samples, loss] = gradient {
                 (*samples, *loss) = (*samples + found.rows as f32, *loss + found.loss as f32);
             }
@@ -249,13 +292,22 @@ impl<A: Architecture> Algorithm for Network<A> {
             return Step { training: &self.training, epoch, epochs: self.epochs }.take(A::ABOUT.name, params);
         }
         // Before the first step; a run that goes on from a checkpoint has all this.
-        if let Some((scale, seed)) =
+        if let Some((scale, target, seed)) =
             self.start.get().filter(|_| params.table::<f64>(PROGRESS).row(0)[0] == 0.0)
         {
             let mut input = params.table_mut::<f32>(INPUT);
-            input.row_mut(0).copy_from_slice(&scale.origins);
-            input.row_mut(1).copy_from_slice(&scale.factors);
-            layers::start(&self.layers, *seed, params.table_mut::<f32>(PARAMETERS).row_mut(0));
+            input.row_mut(0)[..self.columns].copy_from_slice(&scale.origins);
+            input.row_mut(1)[..self.columns].copy_from_slice(&scale.factors);
+            if self.is_regression {
+                input.row_mut(0)[self.columns] = target.mean;
+                input.row_mut(1)[self.columns] = target.deviation;
+            }
+            layers::start(
+                &self.layers,
+                *seed,
+                self.is_regression,
+                params.table_mut::<f32>(PARAMETERS).row_mut(0),
+            );
             if self.training.average > 0.0 {
                 let [from, mut to] = params.tables_mut::<f32, 2>([PARAMETERS, params.replicas.len() - 1]);
                 to.row_mut(0).copy_from_slice(from.row(0));
@@ -274,17 +326,24 @@ impl<A: Architecture> Algorithm for Network<A> {
                 found.add(&if seen.epoch == now { seen.found } else { Found::default() });
             }
             _ => self.evaluate(unit.block, params, |pass, rows| {
-                found.add(&pass.loss(unit.block, rows, self.classes));
+                found.add(&self.loss(pass, unit.block, rows, self.target_scale(params)));
             }),
         }
+        let score = if self.is_regression { "squares" } else { "correct" };
         for (name, value) in
-            [("rows", found.rows), ("known", found.known), ("correct", found.correct), ("loss", found.loss)]
+            [("rows", found.rows), ("known", found.known), (score, found.score), ("loss", found.loss)]
         {
             sums.add(name, value);
         }
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, _: &Params) -> Measured {
+        if self.is_regression {
+            let rmse = |sums: &Sums| per_row(sums, "squares").sqrt();
+            let mut metrics = vec![("train_objective", per_row(train, "loss")), ("train_rmse", rmse(train))];
+            metrics.extend(test.map(|test| ("test_rmse", rmse(test))));
+            return metrics.into();
+        }
         let mut metrics =
             vec![("train_objective", per_row(train, "loss")), ("train_accuracy", per_row(train, "correct"))];
         metrics.extend(test.into_iter().flat_map(test_metrics));
@@ -293,8 +352,11 @@ impl<A: Architecture> Algorithm for Network<A> {
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         self.evaluate(block, params, |pass, rows| {
-            let chances = pass.chances(self.classes);
-            rows.zip(chances.chunks(self.classes)).for_each(|(row, chances)| out(row, chances));
+            if let Some(scale) = self.target_scale(params) {
+                return rows.zip(pass.output()).for_each(|(row, output)| out(row, &[scale.restore(*output)]));
+            }
+            let chances = pass.chances(self.outputs);
+            rows.zip(chances.chunks(self.outputs)).for_each(|(row, chances)| out(row, chances));
         });
         Ok(())
     }

@@ -54,7 +54,11 @@ pub(crate) const TABLES: [TableNote; 8] = [
         "1 x (all + 2)",
         "of the loss, how many samples it is of, and their loss; working memory, not saved",
     ),
-    table("input", "2 x columns", "what is taken from each column, and what it is multiplied by then"),
+    table(
+        "input",
+        "2 x columns",
+        "what is taken from each column, and what it is multiplied by then; regression appends the mean and deviation of the target",
+    ),
     table("progress", "1 x 1", "steps done; working memory, not saved"),
     table("first_moment", "1 x all", "what the optimiser remembers; likewise"),
     table("second_moment", "1 x all", "likewise"),
@@ -66,7 +70,8 @@ pub(crate) const TABLES: [TableNote; 8] = [
 pub(crate) const METRICS: [MetricNote; 4] = [
     metric(
         "train_objective",
-        "mean -log p(class), in nats, of the training rows as they were learned from in this epoch; falls",
+        "mean -log p(class), in nats, of the training rows as they were learned from in this epoch (regression: half the squared \
+         error of the standardized target); falls",
     ),
     metric("train_accuracy", "share of these rows whose likeliest class was theirs, 0 to 1; rises"),
     test_metric(

@@ -81,8 +81,8 @@ pub(super) struct Input<'a> {
 
 impl<'a> Input<'a> {
     /// `scale` has the origins, then the factors.
-    pub(super) fn new(block: &'a Block, scale: Table<'a, f32>) -> Input<'a> {
-        let (origins, factors) = (scale.row(0), scale.row(1));
+    pub(super) fn new(block: &'a Block, scale: Table<'a, f32>, columns: usize) -> Input<'a> {
+        let (origins, factors) = (&scale.row(0)[..columns], &scale.row(1)[..columns]);
         let nothing = origins.iter().zip(factors).map(|(origin, factor)| (0.0 - origin) * factor).collect();
         Input { rows: Rows::of(block), origins, factors, nothing }
     }

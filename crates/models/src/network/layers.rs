@@ -86,8 +86,17 @@ pub(super) fn parts(layers: &[Box<dyn Layer>]) -> Vec<(String, Vec<usize>)> {
 }
 
 /// Sets all parameters to where training starts.
-pub(super) fn start(layers: &[Box<dyn Layer>], seed: u64, mut parameters: &mut [f32]) {
-    let tensors = layers.iter().flat_map(|layer| layer.tensors());
+///
+/// Regression uses PyTorch's default, ±1/√inputs for weights and biases. With zero biases every ReLU bends at the origin, and
+/// curved functions of few features are learned slowly.
+pub(super) fn start(layers: &[Box<dyn Layer>], seed: u64, is_regression: bool, mut parameters: &mut [f32]) {
+    let tensors = layers.iter().flat_map(|layer| {
+        let start = 1.0 / (layer.widths()[0] as f64).sqrt();
+        layer
+            .tensors()
+            .into_iter()
+            .map(move |tensor| if is_regression { Tensor { start, ..tensor } } else { tensor })
+    });
     for (number, tensor) in tensors.enumerate() {
         let mut rng = stream(seed, "network start", &[number as u64]);
         let (own, rest) = parameters.split_at_mut(tensor.length());

@@ -1,17 +1,20 @@
 //! A batch on its way through the layers, and back.
 
 use super::layers::{Layer, Room, parameters};
+use super::task::TargetScale;
 use dunlin::Block;
 use dunlin_math::isa::{self, Kernel};
 use dunlin_math::loops::{exp, greatest};
 use serde::{Deserialize, Serialize};
 
-/// What was found on some rows: how many, of a known class, told rightly, and Σ −ln p(class); each by its weight.
+/// Weighted sums over some rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Found {
     pub(super) rows: f64,
+    /// Rows whose class occurred in training.
     pub(super) known: f64,
-    pub(super) correct: f64,
+    /// Correctly classified rows, or for regression the squared errors in the target's unit.
+    pub(super) score: f64,
     pub(super) loss: f64,
 }
 
@@ -19,7 +22,7 @@ impl Found {
     pub(super) fn add(&mut self, other: &Found) {
         self.rows += other.rows;
         self.known += other.known;
-        self.correct += other.correct;
+        self.score += other.score;
         self.loss += other.loss;
     }
 }
@@ -73,7 +76,7 @@ impl Pass {
             // The first of equal ones is told.
             let likeliest = greatest(chances);
             let told = chances.iter().position(|chance| *chance == likeliest);
-            found.correct += weight * f64::from(told == Some(known[row] as usize));
+            found.score += weight * f64::from(told == Some(known[row] as usize));
             found.loss -= weight * libm::log(f64::from(chance).max(f64::from(f32::MIN_POSITIVE)));
             if chance.is_nan() {
                 found.loss = f64::NAN;
@@ -82,6 +85,31 @@ impl Pass {
             if weight != 1.0 {
                 chances.iter_mut().for_each(|slope| *slope *= weight as f32);
             }
+        }
+        found
+    }
+
+    /// Returns the output of the last layer.
+    pub(super) fn output(&self) -> &[f32] {
+        self.outputs.last().map_or(&[], |output| output)
+    }
+
+    /// Compares the outputs for `rows` of `block` with their targets; the regression counterpart of [`Pass::loss`].
+    pub(super) fn squared_loss(
+        &mut self,
+        block: &Block,
+        rows: impl Iterator<Item = usize>,
+        scale: TargetScale,
+    ) -> Found {
+        let mut found = Found::default();
+        self.slopes[0].clear();
+        for (row, output) in rows.zip(self.outputs.last().into_iter().flatten()) {
+            let (weight, target) = (block.weight(row), block.targets().get(row).copied().unwrap_or(f32::NAN));
+            let error = f64::from(output - scale.standardize(target));
+            found.rows += weight;
+            found.loss += 0.5 * weight * error * error;
+            found.score += weight * f64::from(scale.restore(*output) - target).powi(2);
+            self.slopes[0].push((weight * error) as f32);
         }
         found
     }

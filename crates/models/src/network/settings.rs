@@ -22,6 +22,9 @@ pub(crate) struct Config<O> {
 pub(crate) trait Own: Serialize + DeserializeOwned + Default + Clone + Send + Sync {
     /// Rows from which on several workers on one machine are faster; `None` if a step is too short for that.
     const SHARED_FROM: Option<usize>;
+
+    /// Adds the reading options that these settings imply.
+    fn reading(&self, _options: &mut ReadOptions) {}
 }
 
 /// `deny_unknown_fields` and `flatten` do not go together: names are dealt to those who know them, and the rest is refused.
@@ -44,6 +47,7 @@ impl<O: Own> Settings for Config<O> {
         options.from_origins = true;
         options.units = Units::NoMatter;
         options.class_weight = self.training.class_weight.clone();
+        self.own.reading(options);
     }
 
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {

@@ -79,7 +79,8 @@ fn ten_steps_of_every_optimiser_end_where_pytorchs_do() {
             schedule: "constant".into(),
             ..Training::default()
         };
-        let config = Config { own: mlp::Own { hidden: mlp::Hidden(vec![5]) }, training };
+        let config =
+            Config { own: mlp::Own { hidden: mlp::Hidden(vec![5]), ..Default::default() }, training };
         let rows = data(&vec![vec![0.0; 6]; 4], 1, true, &[0, 1, 2]);
         let (network, plan) = Network::<mlp::Layers>::new(&config, &at(&rows.shape)).unwrap();
         let replicas = plan.tables.into_iter().map(|spec| Replica::new(spec, false)).collect();

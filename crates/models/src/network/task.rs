@@ -1,0 +1,88 @@
+//! The choice between classification and regression, and the standardization of regression targets.
+
+use dunlin::{Block, Error, Result, Shape};
+use serde::{Deserialize, Serialize};
+
+/// The maximum number of arbitrary integer labels that `task=auto` treats as classes.
+const MAX_ARBITRARY_LABELS: usize = 20;
+
+/// The kind of prediction that a network learns.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Task {
+    /// Classification, but labels that look like quantities are an error.
+    #[default]
+    Auto,
+    Classification,
+    Regression,
+}
+
+impl Task {
+    /// Returns the number of outputs of the last layer.
+    ///
+    /// # Errors
+    /// [`Error::Data`] if the labels do not suit the task.
+    pub(super) fn outputs(self, model: &str, shape: &Shape) -> Result<usize> {
+        if self == Task::Regression {
+            return Ok(1);
+        }
+        let (labels, rows) = (&shape.classes, shape.rows);
+        let &[first, .., last] = labels.as_slice() else {
+            return Err(Error::Data(format!(
+                "{model}: the only label is {labels:?}; at least two classes are needed"
+            )));
+        };
+        let count = labels.len();
+        // Text labels are numbered from 0.
+        let is_enumeration = (0..=1).contains(&first) && last.abs_diff(first) < count as u64;
+        let (is_many, rarely_repeats) = (count > MAX_ARBITRARY_LABELS, count > 2 && 2 * count > rows);
+        let is_quantity = if is_enumeration { is_many && rarely_repeats } else { is_many || rarely_repeats };
+        if self == Task::Auto && is_quantity {
+            return Err(Error::Data(format!(
+                "{model}: the label looks like a quantity ({count} distinct values from {first} to {last} in {rows} rows); use \
+                 --set task=regression to predict it as a number, or --set task=classification if the values are classes"
+            )));
+        }
+        Ok(count)
+    }
+}
+
+/// The running weighted mean and variance of the targets.
+#[derive(Debug, Default)]
+pub(super) struct TargetMoments {
+    weight: f64,
+    mean: f64,
+    squares: f64,
+}
+
+impl TargetMoments {
+    pub(super) fn add(&mut self, block: &Block) {
+        for (row, target) in block.targets().iter().enumerate() {
+            let (weight, difference) = (block.weight(row), f64::from(*target) - self.mean);
+            self.weight += weight;
+            self.mean += difference * (weight / self.weight);
+            self.squares += weight * difference * (f64::from(*target) - self.mean);
+        }
+    }
+
+    pub(super) fn scale(&self) -> TargetScale {
+        TargetScale { mean: self.mean as f32, deviation: (self.squares / self.weight).max(0.0).sqrt() as f32 }
+    }
+}
+
+/// The map between targets and the standardized output of the network.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TargetScale {
+    pub(super) mean: f32,
+    pub(super) deviation: f32,
+}
+
+impl TargetScale {
+    pub(super) fn standardize(self, target: f32) -> f32 {
+        if self.deviation > 0.0 { (target - self.mean) / self.deviation } else { 0.0 }
+    }
+
+    pub(super) fn restore(self, output: f32) -> f32 {
+        self.mean + self.deviation * output
+    }
+}
