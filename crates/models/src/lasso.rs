@@ -1,4 +1,4 @@
-//! Lasso and elastic net: sparse linear regression.
+//! Linear regression: lasso, elastic net, ridge and least squares.
 //!
 //! ```text
 //! 1/(2n) ‖y − X w − b‖² + λ (ratio ‖w‖₁ + (1 − ratio)/2 ‖w‖²)
@@ -15,8 +15,12 @@
 //! are more columns than rows, the columns are, and lanes exchange those of the working set (`lasso/by_columns.rs`). Beside it
 //! stand coordinate descent, which `--strategy scheduled` chooses, cut either way (`lasso/scheduled.rs`), and `solver=proximal` for the
 //! parameter server and its stale reads ([`proximal`](crate::proximal)).
+//!
+//! `solver=cg` (`lasso/cg.rs`) adds ridge, least squares, nonnegative coefficients and the selection of λ by cross-validation. It is
+//! available through [`crate::MODELS`], whose settings are a superset of [`Config`].
 
 mod by_columns;
+mod cg;
 mod cholesky;
 mod columns;
 mod config;
@@ -29,6 +33,7 @@ mod outcome;
 pub mod problem;
 mod proximal;
 mod scheduled;
+mod settings;
 mod single;
 mod small;
 mod start;
@@ -40,7 +45,7 @@ use crate::linear::{is_near, per_row};
 use crate::proximal::{POWER, Published, VECTORS, delay};
 use columns::Columns;
 pub use config::{Config, Cut, Screening, Solver};
-use dunlin::algorithm::{self, Conditions, Measured, Plan, Settings, StrategyKind};
+use dunlin::algorithm::{self, Conditions, LaneBlocks, Measured, Plan, Settings, StrategyKind};
 use dunlin::data::{Contents, Kind, Names, ReadOptions};
 use dunlin::details::About;
 use dunlin::hosting::share;
@@ -50,12 +55,14 @@ use dunlin_math::isa::{self, Isa};
 use input::{Held, targets};
 use outcome::Solved;
 use serde::{Deserialize, Serialize};
+use settings::LassoSettings;
 use single::Progress;
 use std::ops::Range;
+use std::sync::OnceLock;
 use turn::{Clock, Turn};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Lasso>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Lasso, LassoSettings>();
 
 /// Number of the table of coefficients, for columns as they are in the data: (columns, 1).
 pub const COEFFICIENTS: usize = 0;
@@ -101,6 +108,12 @@ pub struct Lasso {
     strategy: StrategyKind,
     /// The number of lanes, if each has some columns of all rows.
     by_columns: Option<usize>,
+    /// The settings of the conjugate gradient solver, if it replaces `solver`.
+    cg: Option<LassoSettings>,
+    /// The model that selects λ before `solver` starts, if no penalty is given.
+    selector: Option<Box<Lasso>>,
+    /// The λ that `selector` chose, and its cross-validated RMSE.
+    selected: OnceLock<[f64; 2]>,
 }
 
 /// What is kept for a block.
@@ -117,6 +130,60 @@ pub struct Local {
 }
 
 impl Lasso {
+    fn from_config(config: &Config, at: &Conditions) -> Result<Lasso> {
+        let &Conditions { shape, strategy, staleness, .. } = at;
+        let refuse = |text: &str| Err(Error::Usage(format!("lasso: {text}")));
+        if shape.kind != Kind::Labelled {
+            let kind = shape.kind;
+            return refuse(&format!("data of kind {kind:?}; needed: rows with a target each (Labelled)"));
+        }
+        config.check()?;
+        let word = strategy.word();
+        let is_lock_step = matches!(strategy, StrategyKind::AllReduce | StrategyKind::Scheduled);
+        let solver = match config.solver {
+            Solver::Auto if is_lock_step => Solver::WorkingSet,
+            Solver::Auto => Solver::Proximal,
+            Solver::WorkingSet if !is_lock_step => {
+                return refuse(&format!(
+                    "--strategy {word}: solver = workingset needs what all lanes found; allowed: proximal or auto"
+                ));
+            }
+            Solver::Proximal if strategy == StrategyKind::Scheduled => {
+                return refuse(&format!(
+                    "--strategy {word}: it goes by its own rule; leave solver = proximal away"
+                ));
+            }
+            solver => solver,
+        };
+        if solver == Solver::Proximal && config.path > 1 {
+            return refuse(&format!("path = {} with solver = proximal; allowed: 1", config.path));
+        }
+        Ok(Lasso {
+            config: config.clone(),
+            solver,
+            rows: shape.rows,
+            width: shape.columns,
+            mean_weight: shape.mean_weight(),
+            isa: isa::level(),
+            delay: delay(staleness),
+            strategy,
+            by_columns: lanes_of_columns(config, solver, at)?,
+            cg: None,
+            selector: None,
+            selected: OnceLock::new(),
+        })
+    }
+
+    fn cg(&self) -> Option<cg::Cg<'_>> {
+        self.cg.as_ref().map(|settings| cg::Cg { model: self, settings })
+    }
+
+    /// Returns the settings with the selected λ, if there is one.
+    fn resolved_config(&self) -> Config {
+        let selected = self.selected.get().map(|[lambda, _]| *lambda);
+        Config { lambda: self.config.lambda.or(selected), ..self.config.clone() }
+    }
+
     fn plan(&self) -> Plan {
         let table = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64);
         let (new, most) = match (self.solver, self.by_columns) {
@@ -136,6 +203,9 @@ impl Lasso {
             table("products", new, most).axis(Axis::Whole).working().element(element),
             table("residual", 1, 1).axis(Axis::Whole).working(),
         ];
+        if let Some(cg) = self.cg() {
+            return cg.plan(tables);
+        }
         if self.schedules_columns() {
             tables[SQUARES] = table("squares", self.width, scheduled::by_columns::KNOWN).working();
             tables[CORRELATIONS] = table("correlations", 1, 1).working();
@@ -204,46 +274,17 @@ impl Algorithm for Lasso {
     type Local = Local;
 
     fn new(config: &Config, at: &Conditions) -> Result<(Lasso, Plan)> {
-        let &Conditions { shape, strategy, staleness, .. } = at;
-        let refuse = |text: &str| Err(Error::Usage(format!("lasso: {text}")));
-        if shape.kind != Kind::Labelled {
-            let kind = shape.kind;
-            return refuse(&format!("data of kind {kind:?}; needed: rows with a target each (Labelled)"));
-        }
-        config.check()?;
-        let word = strategy.word();
-        let is_lock_step = matches!(strategy, StrategyKind::AllReduce | StrategyKind::Scheduled);
-        let solver = match config.solver {
-            Solver::Auto if is_lock_step => Solver::WorkingSet,
-            Solver::Auto => Solver::Proximal,
-            Solver::WorkingSet if !is_lock_step => {
-                return refuse(&format!(
-                    "--strategy {word}: solver = workingset needs what all lanes found; allowed: proximal or auto"
-                ));
-            }
-            Solver::Proximal if strategy == StrategyKind::Scheduled => {
-                return refuse(&format!(
-                    "--strategy {word}: it goes by its own rule; leave solver = proximal away"
-                ));
-            }
-            solver => solver,
-        };
-        if solver == Solver::Proximal && config.path > 1 {
-            return refuse(&format!("path = {} with solver = proximal; allowed: 1", config.path));
-        }
-        let model = Lasso {
-            config: config.clone(),
-            solver,
-            rows: shape.rows,
-            width: shape.columns,
-            mean_weight: shape.mean_weight(),
-            isa: isa::level(),
-            delay: delay(staleness),
-            strategy,
-            by_columns: lanes_of_columns(config, solver, at)?,
-        };
+        let model = Lasso::from_config(config, at)?;
         let plan = model.plan();
         Ok((model, plan))
+    }
+
+    fn survey(&self, lanes: usize, _: u64, blocks: &mut LaneBlocks) -> Result<usize> {
+        if let (Some(selector), None) = (&self.selector, self.selected.get()) {
+            let selected = cg::select_locally(selector, lanes, blocks)?;
+            self.selected.get_or_init(|| selected);
+        }
+        Ok(if self.cg.is_some() { cg::CLOCKS_PER_EPOCH } else { 1 })
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
@@ -257,6 +298,10 @@ impl Algorithm for Lasso {
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Local, sums: &mut Sums) -> Result<()> {
+        if let Some(cg) = self.cg() {
+            cg.step(unit.block, params, sums);
+            return Ok(());
+        }
         if local.progress.is_done() {
             return Ok(());
         }
@@ -276,7 +321,7 @@ impl Algorithm for Lasso {
             return if self.by_columns.is_some() { columns.take(clock) } else { rows.take(clock) };
         }
         let mut found = Vec::new();
-        single::advance(&self.config, self.isa, unit.block, held, progress, |at, solved| {
+        single::advance(&self.resolved_config(), self.isa, unit.block, held, progress, |at, solved| {
             found.push((at, solved))
         })?;
         self.write(params, progress, &found);
@@ -284,12 +329,15 @@ impl Algorithm for Lasso {
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
+        if let Some(cg) = self.cg() {
+            cg.end_clock(sums, params);
+        }
         self.by_columns.into_iter().for_each(|lanes| by_columns::end_clock(lanes, sums, params));
         Ok(())
     }
 
     fn scheduled(&self) -> Option<&dyn dunlin::schedule::Scheduled<Local>> {
-        (self.config.path == 1 && self.solver == Solver::WorkingSet).then_some(self)
+        (self.cg.is_none() && self.config.path == 1 && self.solver == Solver::WorkingSet).then_some(self)
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Local>, sums: &mut Sums) {
@@ -319,6 +367,9 @@ impl Algorithm for Lasso {
             ("nonzeros", nonzeros as f64),
             ("train_rmse", mean(train).sqrt()),
         ];
+        if let Some([lambda, rmse]) = self.selection(params) {
+            metrics.extend([("lambda", lambda), ("cv_rmse", rmse)]);
+        }
         metrics.extend(test.map(|test| ("test_rmse", mean(test).sqrt())));
         Measured { converged: is_near(&metrics, self.config.tolerance), metrics }
     }
@@ -334,8 +385,8 @@ impl Algorithm for Lasso {
     }
 
     /// `coefficients.tsv`: the intercept and every coefficient that is not zero; `path.tsv`, if there is a path.
-    fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        out("coefficients.tsv", self.coefficients_in_text(names, params));
+    fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
+        out("coefficients.tsv", self.coefficients_in_text(shape, names, params));
         if self.config.path > 1 {
             out("path.tsv", self.path_in_text(params));
         }

@@ -11,13 +11,14 @@ pub(super) const ABOUT: About = About {
     epochs: 1000,
     diverged_advice: "scale the features down",
     settings: &[
-        setting("lambda", "above 0, or null", "strength λ of the penalty; null: lambda_fraction decides").hint(
-            "λ is lambda_fraction (0.1 unless said) of the smallest λ that zeroes all coefficients: less keeps more of them, \
-             --set path=100 tries many, --set standardise=true is for columns of different units",
+        setting(
+            "lambda",
+            "0 or more, or null",
+            "strength λ of the penalty; 0 is least squares. Without lambda and lambda_fraction, 5-fold cross-validation chooses it",
         ),
         setting(
             "lambda_fraction",
-            "above 0 to 1",
+            "above 0 to 1, or null",
             "λ as a share of the smallest that zeroes all coefficients",
         ),
         setting(
@@ -25,19 +26,23 @@ pub(super) const ABOUT: About = About {
             "1 to 10000",
             "number of λs, in geometric steps from where all coefficients are zero",
         ),
-        setting("l1_ratio", "above 0 to 1", "share of the penalty on |w|; the rest is on ½ w² (elastic net)"),
+        setting("l1_ratio", "0 to 1", "share of the penalty on |w|, the rest being on ½ w²: 1 is lasso, 0 is ridge"),
         setting(
             "standardise",
-            "true or false",
-            "whether the penalty is for columns scaled to unit deviation",
+            "auto, true, false or numeric",
+            "whether the penalty applies to columns scaled to unit variance; numeric leaves 0/1 columns unscaled. auto is false with \
+             an explicit penalty, and otherwise cross-validates true and numeric",
         ),
         setting("intercept", "true or false", "whether there is an intercept, which has no penalty"),
+        setting("positive", "true or false", "whether the coefficients are constrained to be nonnegative"),
+        setting("shift_target", "true or false", "whether large targets, such as Unix times, are read relative to an origin to preserve their precision")
+            .before("false"),
         setting("tolerance", "1e-12 to 1", "relative duality gap to stop at"),
         setting(
             "solver",
-            "auto, workingset or proximal",
-            "coordinate descent and Newton steps on a growing working set, or proximal gradient, which takes more \
-             passes, and stale reads; auto takes it under bsp, ssp:S, essp:S, asp",
+            "auto, cg, workingset or proximal",
+            "conjugate gradients, coordinate descent and Newton steps on a working set, or proximal gradient. auto uses cg for \
+             cross-validation, ridge, least squares and positive; otherwise proximal under bsp, ssp, essp and asp, else workingset",
         ),
         setting(
             "screening",
@@ -62,7 +67,7 @@ pub(super) const ABOUT: About = About {
             "sums of values, of squares and of products with the targets (scheduled by columns: numbers of stored values too); \
              working memory, not saved",
         ),
-        table("lasso_state", "1 x 7", "likewise"),
+        table("lasso_state", "1 x 7 or 8", "likewise"),
         table(
             "correlations",
             "columns x 1",
@@ -79,6 +84,8 @@ pub(super) const ABOUT: About = About {
             "(rows + 2) x 1",
             "scheduled by columns: of every row, its shift, its sum; likewise",
         ),
+        table("grams", "fits (columns + 2) x (columns + 2)", "solver=cg with up to 512 columns: the Gram matrix of each fit; likewise"),
+        table("search", "1 x up to 25 columns", "solver=cg: the state of all fits; likewise"),
     ],
     metrics: &[
         metric(
@@ -88,18 +95,20 @@ pub(super) const ABOUT: About = About {
         metric(
             "relative_gap",
             "(objective − a proven lower bound) / objective, the greatest of a path and 1 until its end; the run ends at \
-             tolerance",
+             tolerance. solver=cg reports the relative gradient if that is smaller or there is no L1 penalty",
         ),
         metric("nonzeros", "coefficients that are not zero"),
         metric("train_rmse", "root of the mean squared error on training rows, in the target's unit"),
+        metric("lambda", "without an explicit penalty: the λ that cross-validation chose"),
+        metric("cv_rmse", "without an explicit penalty: the RMSE on the held-out folds at that λ"),
         test_metric("test_rmse", "train_rmse on test rows"),
     ],
     predicts: "one number: the target",
     predicted: Predicted::Named(&["target"]),
-    example: "dunlin train lasso --train 'synth:lasso?n=500&columns=2000' --test 'synth:lasso?n=500&columns=2000&part=test' --set standardise=true",
+    example: "dunlin train lasso --train 'synth:lasso?n=500&columns=200' --test 'synth:lasso?n=500&columns=200&part=test'",
     ..About::new(
         "lasso",
-        "sparse linear regression: Lasso and elastic net, one penalty or a path",
+        "linear regression: lasso, elastic net, ridge and least squares",
         Kind::Labelled,
         &[
         StrategyKind::AllReduce,

@@ -5,11 +5,11 @@ use super::problem::{self, Point, Scale};
 use super::single::Progress;
 use super::{
     COEFFICIENTS, CORRELATIONS, INTERCEPT, JUDGED, LAMBDA, Lasso, Local, PATH, RESIDUAL, SOLVED, STATE,
-    Solver, scheduled,
+    Solver, cg, scheduled,
 };
 use crate::penalty::Penalty;
 use dunlin::data::{Contents, Names};
-use dunlin::{Block, Params, Sums};
+use dunlin::{Block, Params, Shape, Sums};
 use std::ops::Range;
 
 /// What was found for a λ at the current coefficients.
@@ -72,8 +72,20 @@ impl Lasso {
         }
     }
 
+    /// Returns the λ that cross-validation chose and its RMSE, unless the penalty is explicit.
+    pub(super) fn selection(&self, params: &Params) -> Option<[f64; 2]> {
+        let state = params.table::<f64>(STATE).row(0);
+        match &self.cg {
+            Some(settings) => settings.selects_penalty().then(|| [state[LAMBDA], state[cg::CV_RMSE]]),
+            None => self.selected.get().copied(),
+        }
+    }
+
     /// Σ penalty of the coefficients.
     pub(super) fn penalty(&self, params: &Params) -> f64 {
+        if self.cg.is_some() {
+            return params.table::<f64>(STATE).row(0)[cg::PENALTY];
+        }
         let penalty = Penalty::new(params.table::<f64>(STATE).row(0)[LAMBDA], self.config.l1_ratio);
         let (coefficients, scales) = (params.table::<f64>(COEFFICIENTS), self.scales(params));
         let scaled = |(column, scale): (usize, &Scale)| {
@@ -143,7 +155,7 @@ impl Lasso {
         let state = params.table::<f64>(STATE).row(0);
         match self.solver {
             _ if train.get("gaps") > 0.0 => train.get("gap"),
-            Solver::Proximal if state[JUDGED] > 0.0 => {
+            Solver::Proximal if self.cg.is_none() && state[JUDGED] > 0.0 => {
                 let penalty = Penalty::new(state[LAMBDA], self.config.l1_ratio);
                 let squares = [state[RESIDUAL], state[RESIDUAL + 1]];
                 let products = params.table::<f64>(CORRELATIONS).flat();
@@ -154,12 +166,12 @@ impl Lasso {
     }
 
     /// The intercept and every coefficient that is not zero.
-    pub(super) fn coefficients_in_text(&self, names: &Names, params: &Params) -> String {
+    pub(super) fn coefficients_in_text(&self, shape: &Shape, names: &Names, params: &Params) -> String {
         let coefficients = params.table::<f64>(COEFFICIENTS);
         // For the numbers of the file, also where columns were read from an origin.
         let moved: f64 =
             names.origins.iter().zip(coefficients.flat()).map(|(origin, weight)| origin * weight).sum();
-        let intercept = params.table::<f64>(INTERCEPT).row(0)[0] - moved;
+        let intercept = params.table::<f64>(INTERCEPT).row(0)[0] + names.target_origin(shape) - moved;
         let mut text = format!("feature\tcoefficient\n(intercept)\t{intercept}\n");
         for (column, weight) in coefficients.flat().iter().enumerate() {
             if *weight != 0.0 {

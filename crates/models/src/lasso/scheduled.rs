@@ -108,7 +108,7 @@ fn common(left: &Column, right: &Column) -> f64 {
 impl Lasso {
     /// λ of the settings, or the share of the least that zeroes everything.
     pub(super) fn lambda(&self, params: &Params) -> f64 {
-        self.config.lambda.unwrap_or_else(|| {
+        self.resolved_config().lambda.unwrap_or_else(|| {
             let squares = params.table::<f64>(SQUARES);
             let pull = |column: usize| (squares.row(column)[2] * self.scale(params, column).factor).abs();
             let most = (0..self.width).map(pull).fold(0.0, f64::max) / self.rows.max(1) as f64;

@@ -67,7 +67,7 @@ impl<F: Form> Turn<F> {
         let mut round = self.form.round(&mut clock);
         let Clock { model, unit, held, .. } = clock;
         if clock.progress.lambdas.is_empty() {
-            clock.progress.start(&model.config, round.most);
+            clock.progress.start(&model.resolved_config(), round.most);
         }
         let screens = F::SCREENS && model.config.screening == Screening::GapSafe;
         let lengths = if screens { &held.lengths[..] } else { &[] };

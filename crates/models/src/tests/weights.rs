@@ -145,15 +145,18 @@ fn svm() {
 
 #[test]
 fn lasso() {
+    // Cross-validation would put the copies of a row into different folds.
+    const FRACTION: (&str, &str) = ("lambda_fraction", "0.1");
     let rows = Rows::new(150, 3);
-    let solvers: [Case; 7] = [
-        ("lasso", &[], "allreduce", 1),
+    let solvers: [Case; 8] = [
+        ("lasso", &[("lambda", "0.1"), ("l1_ratio", "0")], "allreduce", 2),
+        ("lasso", &[FRACTION], "allreduce", 1),
         ("lasso", &[("lambda_fraction", "0.05")], "scheduled", 2),
-        ("lasso", &[("standardise", "true"), ("l1_ratio", "0.5")], "allreduce", 1),
+        ("lasso", &[FRACTION, ("standardise", "true"), ("l1_ratio", "0.5")], "allreduce", 1),
         ("lasso", &[("intercept", "false"), ("lambda", "0.1")], "allreduce", 2),
-        ("lasso", &[("standardise", "true"), ("path", "5")], "allreduce", 2),
+        ("lasso", &[FRACTION, ("standardise", "true"), ("path", "5")], "allreduce", 2),
         ("lasso", &[("screening", "gap-safe"), ("lambda_fraction", "0.01")], "allreduce", 1),
-        ("lasso", &[("tolerance", "1e-5")], "bsp", 2),
+        ("lasso", &[FRACTION, ("tolerance", "1e-5")], "bsp", 2),
     ];
     solvers.iter().for_each(|case| same(case, &rows, 0.002));
 }

@@ -101,6 +101,7 @@ fn on_correlated_columns_unchecked_updates_diverge_where_checked_ones_descend() 
     let options = ReadOptions { targets: true, blocks: 2, ..ReadOptions::default() };
     let source = Source::new(read(data, &options, None).expect("made up"), None);
     let mut run = Run { lanes: 2, ..crate::run("lasso", data).expect("known") };
+    run.settings["lambda_fraction"] = json!(0.1);
     run.stop.epochs = 60;
     run.strategy = "scheduled:random,want=300".parse().expect("a strategy");
     let error = crate::train(&Cluster::Threads(1), &run, &source).expect_err("diverges").to_string();

@@ -1,0 +1,225 @@
+//! `solver=cg`: conjugate gradients for any penalty, with cross-validation if none is given.
+//!
+//! The solver needs only products ZᵀZ v, where a row of Z is (features, 1, target). With few columns, the lanes sum ZᵀZ once and
+//! every worker continues without communication. With many, each clock is one pass over the data that multiplies one vector for each
+//! fold. All state is in tables and is updated in `end_clock`, so checkpoints and lane migration need nothing else.
+//!
+//! `products` makes the passes over the data, `fit` solves one problem, and `search` chooses the penalty.
+
+mod fit;
+mod products;
+mod search;
+
+use super::kernel::mixed;
+use super::settings::LassoSettings;
+use super::{COEFFICIENTS, INTERCEPT, JUDGED, LAMBDA, Lasso, Local, PATH, SOLVED, SQUARES, STATE};
+use dunlin::algorithm::{LaneBlocks, Plan};
+use dunlin::table::{Replica, Type};
+use dunlin::{Algorithm, Axis, Block, Params, Result, Sums, TableSpec, Unit};
+use fit::Column;
+use products::Design;
+use search::{FOLDS, Problem, Search};
+use std::ops::ControlFlow;
+
+/// Clocks between evaluations. A single iteration makes too little progress to evaluate.
+pub(super) const CLOCKS_PER_EPOCH: usize = 50;
+/// The maximum number of columns for which Gram matrices are stored.
+const MAX_GRAM_COLUMNS: usize = 512;
+/// Iterations per clock on stored Gram matrices.
+const GRAM_ITERATIONS: usize = 100;
+
+/// The table in which lanes sum the Gram matrix of a fold, or one product for each fit.
+const PRODUCTS: usize = 5;
+/// The table with the Gram matrix of the training rows of each fit.
+const GRAMS: usize = 6;
+/// The table with the serialized [`Search`].
+const SEARCH: usize = 7;
+
+/// Fields of the state table, after those that all solvers share.
+const FOLDS_SUMMED: usize = 5;
+pub(super) const PENALTY: usize = 6;
+pub(super) const CV_RMSE: usize = 7;
+const FIELDS: usize = 8;
+
+/// The sum that distinguishes training clocks from those of `begin`.
+const STEPS: &str = "cg_steps";
+
+/// The solver, as a view of the model.
+pub(super) struct Cg<'a> {
+    pub(super) model: &'a Lasso,
+    pub(super) settings: &'a LassoSettings,
+}
+
+impl Cg<'_> {
+    /// Returns the number of parts that the rows are split into.
+    fn folds(&self) -> usize {
+        if self.settings.selects_penalty() { FOLDS } else { 1 }
+    }
+
+    /// Returns the number of simultaneous fits: fit 0 uses all rows, and fit k holds out fold k − 1.
+    fn fits(&self) -> usize {
+        if self.settings.selects_penalty() { FOLDS + 1 } else { 1 }
+    }
+
+    fn stores_grams(&self) -> bool {
+        self.model.width <= MAX_GRAM_COLUMNS
+    }
+
+    /// Returns the plan, keeping those of `tables` that all solvers share.
+    pub(super) fn plan(&self, mut tables: Vec<TableSpec>) -> Plan {
+        let table = |name, rows, width| {
+            TableSpec::new(name, rows, width).element(Type::F64).axis(Axis::Whole).working()
+        };
+        let size = self.model.width + 2;
+        let (products, grams) =
+            if self.stores_grams() { (size, [self.fits() * size, size]) } else { (self.fits(), [1, 1]) };
+        tables.truncate(STATE);
+        tables.extend([
+            table("lasso_state", 1, FIELDS),
+            table("products", products, size + 1),
+            table("grams", grams[0], grams[1]),
+            table("search", 1, Search::length(self.model.width, self.fits())),
+        ]);
+        Plan { rounds: 2, in_parts: true, ..Plan::new(tables) }
+    }
+
+    fn columns(&self, params: &Params) -> Vec<Column> {
+        let (squares, rows) = (params.table::<f64>(SQUARES), self.model.rows.max(1) as f64);
+        let column = |at: usize| {
+            let (scale, sums) = (self.model.scale(params, at), squares.row(at));
+            let variance = if scale.factor > 0.0 { sums[1] / rows } else { 0.0 };
+            let mean_square = variance + scale.centre * scale.centre;
+            Column {
+                deviation: variance.sqrt(),
+                magnitude: mean_square.sqrt(),
+                // Only a mostly nonzero column has a mean above its deviation, so sparse rows stay sparse.
+                shift: if mean_square > 2.0 * variance { scale.centre } else { 0.0 },
+                is_indicator: (mean_square - sums[0] / rows).abs() < 1e-9 * mean_square,
+            }
+        };
+        (0..self.model.width).map(column).collect()
+    }
+
+    fn load(&self, params: &Params) -> Search {
+        Search::load(self.model.width, self.fits(), params.table::<f64>(SEARCH).row(0))
+    }
+
+    /// Adds the block's part of the products that the next `end_clock` needs.
+    pub(super) fn step(&self, block: &Block, params: &mut Params, sums: &mut Sums) {
+        let state = params.table::<f64>(STATE).row(0);
+        let fold = state[FOLDS_SUMMED] as usize;
+        if state[SOLVED] > 0.0 {
+            return;
+        }
+        sums.add(STEPS, 1.0);
+        if fold == self.folds() {
+            return;
+        }
+        let design = Design {
+            block,
+            shifts: self.columns(params).iter().map(|column| column.shift).collect(),
+            target_shift: self.model.target_centre(params),
+            folds: self.folds(),
+        };
+        let products = match self.stores_grams() {
+            true => design.gram(self.model.isa, fold),
+            false => design.multiply(self.model.isa, &self.load(params).requests()),
+        };
+        let mut table = params.table_mut::<f64>(PRODUCTS);
+        for (row, product) in products.iter().enumerate().filter(|(_, product)| !product.is_empty()) {
+            table.row_mut(row).iter_mut().zip(product).for_each(|(sum, value)| *sum += value);
+        }
+    }
+
+    /// Advances the solver with the products of all lanes.
+    pub(super) fn end_clock(&self, sums: &Sums, params: &mut Params) {
+        if sums.get(STEPS) == 0.0 {
+            return;
+        }
+        let fold = params.table::<f64>(STATE).row(0)[FOLDS_SUMMED] as usize;
+        if self.stores_grams() && fold < self.folds() {
+            return self.store_gram(fold, params);
+        }
+        let problem =
+            Problem { settings: self.settings, columns: self.columns(params), rows: self.model.rows };
+        let mut search = self.load(params);
+        if self.stores_grams() {
+            for _ in 0..GRAM_ITERATIONS {
+                let products =
+                    products::multiply_grams(self.model.isa, params.table(GRAMS), &search.requests());
+                search.advance(&problem, &products);
+            }
+        } else {
+            let mut table = params.table_mut::<f64>(PRODUCTS);
+            let products: Vec<Vec<f64>> = (0..self.fits()).map(|fit| table.row(fit).to_vec()).collect();
+            table.flat_mut().fill(0.0);
+            search.advance(&problem, &products);
+        }
+        self.publish(&problem, &search, params);
+        search.store(params.table_mut::<f64>(SEARCH).row_mut(0));
+    }
+
+    /// Adds the Gram matrix of `fold` to every fit that trains on it.
+    fn store_gram(&self, fold: usize, params: &mut Params) {
+        let size = self.model.width + 2;
+        let [mut products, mut grams, mut state] = params.tables_mut::<f64, 3>([PRODUCTS, GRAMS, STATE]);
+        for fit in (0..self.fits()).filter(|fit| *fit != fold + 1) {
+            for i in 0..size {
+                for (j, sum) in grams.row_mut(fit * size + i).iter_mut().enumerate() {
+                    *sum += products.row(i.max(j))[i.min(j)];
+                }
+            }
+        }
+        products.flat_mut().fill(0.0);
+        state.row_mut(0)[FOLDS_SUMMED] += 1.0;
+    }
+
+    /// Writes the best model so far, so that a run that stops early saves a usable one.
+    fn publish(&self, problem: &Problem, search: &Search, params: &mut Params) {
+        let best = &search.best;
+        let centers: Vec<f64> = self.model.scales(params).iter().map(|scale| scale.centre).collect();
+        let intercept = self.model.target_centre(params) - mixed(&centers, &best.weights);
+        params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = intercept;
+        params.table_mut::<f64>(COEFFICIENTS).flat_mut()[..centers.len()].copy_from_slice(&best.weights);
+        let penalty = problem.objective(best.scaling, best.lambda).penalty_of(&best.weights);
+        let nonzeros = best.weights.iter().filter(|weight| **weight != 0.0).count() as f64;
+        let summary = [best.lambda, nonzeros, 0.5 * best.train_error + penalty, search.relative_gap()];
+        params.table_mut::<f64>(PATH).row_mut(0).copy_from_slice(&summary);
+        let mut state = params.table_mut::<f64>(STATE);
+        let state = state.row_mut(0);
+        (state[LAMBDA], state[PENALTY], state[CV_RMSE]) = (best.lambda, penalty, best.held_out_error.sqrt());
+        (state[JUDGED], state[SOLVED]) = (f64::from(search.has_penalty()), f64::from(search.is_finished()));
+    }
+}
+
+/// Runs the cross-validation of `selector` in this thread, for the solvers that cannot run it themselves. Returns λ and its RMSE.
+///
+/// # Errors
+/// If a block cannot be read or is invalid.
+pub(super) fn select_locally(selector: &Lasso, lanes: usize, blocks: &mut LaneBlocks) -> Result<[f64; 2]> {
+    let Plan { tables, rounds, .. } = selector.plan();
+    let replicas = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
+    let (mut params, mut clock, mut count) = (Params { replicas, lanes: 1 }, 0, 0);
+    while params.table::<f64>(STATE).row(0)[JUDGED] == 0.0 && (clock == 0 || count > 0) {
+        let (mut sums, mut result) = (Sums::default(), Ok(()));
+        for lane in 0..lanes {
+            blocks(lane, &mut |block| {
+                // Each block acts as a lane, however the run partitions the data.
+                count += usize::from(clock == 0);
+                let unit = Unit { epoch: clock, lanes: count, ..Unit::alone(block) };
+                if result.is_ok() {
+                    result = match clock < rounds {
+                        true => selector.begin(&unit, &mut params, None).map(drop),
+                        false => selector.step(&unit, &mut params, &mut Local::default(), &mut sums),
+                    };
+                }
+                ControlFlow::Continue(())
+            })?;
+        }
+        result?;
+        selector.end_clock(&sums, &mut params)?;
+        clock += 1;
+    }
+    let state = params.table::<f64>(STATE).row(0);
+    Ok([state[LAMBDA], state[CV_RMSE]])
+}

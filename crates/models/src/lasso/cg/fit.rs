@@ -1,0 +1,373 @@
+//! One penalized least-squares problem, solved by a state machine that requests one matrix product at a time.
+//!
+//! While no coefficient changes sign the objective is quadratic, and preconditioned conjugate gradients minimize it over the nonzero
+//! coefficients. A step that would change a sign stops at zero; a projected step then tries to zero several coefficients at once.
+//! Zero coefficients are released when they account for most of the gradient. Every step decreases the objective.
+
+use crate::lasso::problem::Point;
+use crate::penalty::{Penalty, soft};
+
+/// Projected steps that are tried, each a quarter as long as the previous one.
+const MAX_PROJECTIONS: usize = 3;
+/// Products per λ during cross-validation.
+const MAX_COARSE_PRODUCTS: usize = 300;
+/// Cross-validation stops at this gradient relative to that of the penalty, or at this correlation with the residual.
+const COARSE_GRADIENT: f64 = 0.01;
+const COARSE_CORRELATION: f64 = 1e-5;
+/// Standardized gradients and curvatures below this value are rounding errors.
+const ROUNDING: f64 = 1e-13;
+
+/// Statistics of a column over all rows.
+pub(super) struct Column {
+    /// The root mean square after centering; 0 for a column that cannot be used.
+    pub(super) deviation: f64,
+    /// The root mean square before centering.
+    pub(super) magnitude: f64,
+    pub(super) shift: f64,
+    /// Whether the column has the moments of a 0/1 indicator.
+    pub(super) is_indicator: bool,
+}
+
+/// The function to minimize: half the mean squared error plus the penalty of the scaled coefficients.
+pub(super) struct Objective<'a> {
+    pub(super) columns: &'a [Column],
+    pub(super) penalty: Penalty,
+    /// The factor of each coefficient inside the penalty.
+    pub(super) scales: Vec<f64>,
+    /// The diagonal that gradients are divided by.
+    pub(super) preconditioner: Vec<f64>,
+    pub(super) positive: bool,
+    pub(super) intercept: bool,
+    pub(super) rows: usize,
+}
+
+impl Objective<'_> {
+    pub(super) fn penalty_of(&self, weights: &[f64]) -> f64 {
+        weights.iter().zip(&self.scales).map(|(weight, scale)| self.penalty.of(weight * scale)).sum()
+    }
+
+    /// Returns the subgradient of least magnitude for one coefficient, given the gradient of the loss.
+    fn slope(&self, at: usize, weight: f64, gradient: f64) -> f64 {
+        let (Penalty { l1, l2 }, scale) = (self.penalty, self.scales[at]);
+        if weight != 0.0 {
+            gradient + scale * (l1 * weight.signum() + l2 * scale * weight)
+        } else if self.columns[at].deviation == 0.0 || (self.positive && gradient > 0.0) {
+            0.0
+        } else {
+            soft(gradient, l1 * scale)
+        }
+    }
+
+    /// Returns whether steps must stop where a coefficient reaches zero.
+    fn stops_at_zero(&self) -> bool {
+        self.positive || self.penalty.l1 > 0.0
+    }
+}
+
+/// A vector to multiply by ZᵀZ.
+pub(super) struct Request {
+    pub(super) vector: Vec<f64>,
+    /// Whether the squared error on the held-out rows is needed too.
+    pub(super) is_scored: bool,
+}
+
+/// The purpose of the pending product.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Phase {
+    #[default]
+    Means,
+    /// Computes the gradient and the errors from scratch.
+    Evaluate,
+    Step,
+    Project,
+    Idle,
+}
+
+/// The state of one fit. Coefficients are in the units of the data.
+#[derive(Clone, Default)]
+pub(super) struct Fit {
+    pub(super) weights: Vec<f64>,
+    /// The gradient of the loss, without the penalty.
+    gradient: Vec<f64>,
+    direction: Vec<f64>,
+    /// The mean of each column of Z over the training rows; zero without an intercept.
+    means: Vec<f64>,
+    phase: Phase,
+    products: usize,
+    projections: usize,
+    projection_length: f64,
+    /// The squared preconditioned gradient norm of the previous step; 0 restarts conjugate gradients.
+    previous_norm: f64,
+    pub(super) total_weight: f64,
+    pub(super) target_deviation: f64,
+    /// The mean squared error on the training rows.
+    pub(super) train_error: f64,
+    /// The weighted sum of squared errors on the held-out rows.
+    pub(super) held_out_squares: f64,
+    pub(super) relative_gap: f64,
+}
+
+fn dot(left: &[f64], right: &[f64]) -> f64 {
+    left.iter().zip(right).map(|(left, right)| left * right).sum()
+}
+
+impl Fit {
+    pub(super) fn new(width: usize) -> Fit {
+        let zeros = || vec![0.0; width];
+        Fit {
+            weights: zeros(),
+            gradient: zeros(),
+            direction: zeros(),
+            means: vec![0.0; width + 2],
+            ..Fit::default()
+        }
+    }
+
+    /// Passes the whole state to `visit`, which may read or overwrite it. The order is part of the checkpoint format.
+    pub(super) fn visit(&mut self, visit: &mut dyn FnMut(&mut [f64])) {
+        let mut counters = [self.phase as usize, self.products, self.projections].map(|count| count as f64);
+        visit(&mut counters);
+        let phases = [Phase::Means, Phase::Evaluate, Phase::Step, Phase::Project];
+        self.phase = phases.get(counters[0] as usize).copied().unwrap_or(Phase::Idle);
+        (self.products, self.projections) = (counters[1] as usize, counters[2] as usize);
+        for value in [
+            &mut self.projection_length,
+            &mut self.previous_norm,
+            &mut self.total_weight,
+            &mut self.target_deviation,
+            &mut self.train_error,
+            &mut self.held_out_squares,
+            &mut self.relative_gap,
+        ] {
+            visit(std::slice::from_mut(value));
+        }
+        for values in [&mut self.weights, &mut self.gradient, &mut self.direction, &mut self.means] {
+            visit(values);
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.phase == Phase::Idle
+    }
+
+    /// Replaces the coefficients and requests their gradient.
+    pub(super) fn reset(&mut self, weights: &[f64]) {
+        self.weights.copy_from_slice(weights);
+        self.phase = Phase::Evaluate;
+    }
+
+    /// Starts minimizing from the current coefficients, to the relative gap `tolerance` or else coarsely.
+    pub(super) fn start(&mut self, objective: &Objective, tolerance: Option<f64>) {
+        (self.products, self.previous_norm) = (0, 0.0);
+        self.choose_direction(objective, tolerance);
+    }
+
+    /// Returns the vector whose product [`Fit::advance`] expects.
+    pub(super) fn request(&self) -> Option<Request> {
+        let width = self.weights.len();
+        let (mut vector, tail) = match self.phase {
+            Phase::Idle => return None,
+            Phase::Means => (vec![0.0; width], [1.0, 0.0]),
+            Phase::Evaluate => (self.weights.clone(), [0.0, -1.0]),
+            Phase::Step => (self.direction.clone(), [0.0; 2]),
+            Phase::Project => (self.projected_step(), [0.0; 2]),
+        };
+        vector.extend(tail);
+        vector[width] -= dot(&vector, &self.means); // The optimal intercept.
+        Some(Request { vector, is_scored: self.phase == Phase::Evaluate })
+    }
+
+    /// Consumes the requested product.
+    pub(super) fn advance(&mut self, objective: &Objective, tolerance: Option<f64>, sums: &[f64]) {
+        let width = self.weights.len();
+        if self.phase == Phase::Means {
+            self.total_weight = sums[width].max(f64::MIN_POSITIVE);
+        }
+        let product: Vec<f64> = sums.iter().take(width + 2).map(|sum| sum / self.total_weight).collect();
+        self.products += 1;
+        match self.phase {
+            Phase::Means => {
+                if objective.intercept {
+                    self.means = product;
+                }
+                self.phase = Phase::Evaluate;
+            }
+            Phase::Evaluate => {
+                self.gradient.copy_from_slice(&product[..width]);
+                self.train_error = (dot(&self.weights, &product) - product[width + 1]).max(0.0);
+                self.target_deviation = self.target_deviation.max(self.train_error.sqrt());
+                self.held_out_squares = sums[width + 2].max(0.0);
+                self.phase = Phase::Idle;
+            }
+            Phase::Step => self.line_search(objective, tolerance, &product),
+            Phase::Project => self.try_projection(objective, tolerance, &product),
+            Phase::Idle => {}
+        }
+    }
+
+    fn slopes(&self, objective: &Objective) -> Vec<f64> {
+        (0..self.weights.len()).map(|at| objective.slope(at, self.weights[at], self.gradient[at])).collect()
+    }
+
+    /// Returns the first and second derivative of the objective along `step`.
+    fn derivatives(&self, objective: &Objective, step: &[f64], product: &[f64]) -> [f64; 2] {
+        let scaled: f64 =
+            step.iter().zip(&objective.scales).map(|(step, scale)| (step * scale).powi(2)).sum();
+        [dot(&self.slopes(objective), step), dot(step, product) + objective.penalty.l2 * scaled]
+    }
+
+    /// Adds `step` to the coefficients. Its product with the Gram matrix is `length` times `product`.
+    fn apply(&mut self, step: &[f64], product: &[f64], length: f64) {
+        let change = 2.0 * dot(&self.gradient, step) + length * dot(step, product);
+        self.train_error = (self.train_error + change).max(0.0);
+        self.weights.iter_mut().zip(step).for_each(|(weight, step)| *weight += step);
+        self.gradient.iter_mut().zip(product).for_each(|(gradient, product)| *gradient += length * product);
+    }
+
+    fn line_search(&mut self, objective: &Objective, tolerance: Option<f64>, product: &[f64]) {
+        let [slope, curvature] = self.derivatives(objective, &self.direction, product);
+        let to_zero = |at: usize| {
+            let length = -self.weights[at] / self.direction[at];
+            if objective.stops_at_zero() && length > 0.0 { length } else { f64::INFINITY }
+        };
+        let limit = (0..self.weights.len()).map(to_zero).fold(f64::INFINITY, f64::min);
+        let standardized = self
+            .direction
+            .iter()
+            .zip(objective.columns)
+            .map(|(step, column)| (step * column.deviation).powi(2));
+        let min_curvature = ROUNDING * standardized.sum::<f64>();
+        if curvature <= min_curvature && limit.is_infinite() {
+            // The columns are collinear along this direction, so following it would only fit their rounding errors.
+            self.relative_gap = 0.0;
+            self.phase = Phase::Evaluate;
+            return;
+        }
+        let optimum = (-slope / curvature.max(min_curvature)).max(0.0);
+        let length = optimum.min(limit);
+        let change =
+            |at: usize| if to_zero(at) <= length { -self.weights[at] } else { length * self.direction[at] };
+        let step: Vec<f64> = (0..self.weights.len()).map(change).collect();
+        self.apply(&step, product, length);
+        if optimum == 0.0 || optimum >= limit {
+            self.previous_norm = 0.0;
+        }
+        if optimum > limit {
+            (self.phase, self.projections, self.projection_length) = (Phase::Project, 0, optimum - limit);
+        } else {
+            self.choose_direction(objective, tolerance);
+        }
+    }
+
+    /// Returns the step along the direction in which coefficients that reach zero stay there.
+    fn projected_step(&self) -> Vec<f64> {
+        let project = |(weight, direction): (&f64, &f64)| {
+            let step = self.projection_length * direction;
+            if (weight + step) * weight > 0.0 { step } else { -weight }
+        };
+        self.weights.iter().zip(&self.direction).map(project).collect()
+    }
+
+    fn try_projection(&mut self, objective: &Objective, tolerance: Option<f64>, product: &[f64]) {
+        let step = self.projected_step();
+        let [slope, curvature] = self.derivatives(objective, &step, product);
+        let is_better = slope + 0.5 * curvature.abs() < 0.0;
+        if is_better {
+            self.apply(&step, product, 1.0);
+        }
+        self.projections += 1;
+        self.projection_length /= 4.0;
+        if is_better || self.projections == MAX_PROJECTIONS {
+            self.choose_direction(objective, tolerance);
+        }
+    }
+
+    /// Chooses the next search direction, or finishes if the fit has converged.
+    fn choose_direction(&mut self, objective: &Objective, tolerance: Option<f64>) {
+        let slopes = self.slopes(objective);
+        let (mut nonzero_norm, mut zero_norm, mut penalty_norm) = (0.0, 0.0, 0.0);
+        for (at, (slope, diagonal)) in slopes.iter().zip(&objective.preconditioner).enumerate() {
+            if self.weights[at] == 0.0 && objective.stops_at_zero() {
+                zero_norm += slope * slope / diagonal;
+            } else {
+                nonzero_norm += slope * slope / diagonal;
+                penalty_norm += objective.slope(at, self.weights[at], 0.0).powi(2) / diagonal;
+            }
+        }
+        let has_converged = match tolerance {
+            Some(tolerance) => {
+                self.relative_gap = self.gap(objective, &slopes);
+                self.relative_gap <= tolerance
+            }
+            None => {
+                nonzero_norm + zero_norm <= COARSE_GRADIENT.powi(2) * penalty_norm
+                    || self.max_correlation(objective, &slopes, |_| 1.0) <= COARSE_CORRELATION
+                    || self.products >= MAX_COARSE_PRODUCTS
+            }
+        };
+        if has_converged {
+            self.phase = if self.products == 0 { Phase::Idle } else { Phase::Evaluate };
+            return;
+        }
+        let releases = zero_norm > nonzero_norm;
+        let momentum =
+            if releases || self.previous_norm == 0.0 { 0.0 } else { nonzero_norm / self.previous_norm };
+        for (at, direction) in self.direction.iter_mut().enumerate() {
+            let is_free = releases || self.weights[at] != 0.0 || !objective.stops_at_zero();
+            *direction =
+                if is_free { momentum * *direction - slopes[at] / objective.preconditioner[at] } else { 0.0 };
+        }
+        self.previous_norm = nonzero_norm + if releases { zero_norm } else { 0.0 };
+        self.phase = Phase::Step;
+    }
+
+    /// Returns the largest slope as a correlation with the residual, each divided by the `unit` of its column.
+    fn max_correlation(&self, objective: &Objective, slopes: &[f64], unit: impl Fn(&Column) -> f64) -> f64 {
+        let residual = self.train_error.sqrt();
+        let pairs = slopes.iter().zip(objective.columns);
+        pairs
+            .filter(|(slope, column)| slope.abs() > ROUNDING * column.deviation * self.target_deviation)
+            .map(|(slope, column)| slope.abs() / (column.deviation * residual * unit(column)))
+            .fold(0.0, f64::max)
+    }
+
+    /// Returns the largest gradient of the smooth part of the objective with respect to a scaled coefficient. At zero coefficients
+    /// this is the smallest L1 penalty that keeps them zero.
+    pub(super) fn max_gradient(&self, objective: &Objective) -> f64 {
+        let magnitude = |at: usize| {
+            let scale = objective.scales[at];
+            let gradient = self.gradient[at] / scale + objective.penalty.l2 * scale * self.weights[at];
+            if objective.positive { -gradient } else { gradient.abs() }
+        };
+        (0..self.weights.len())
+            .filter(|at| objective.columns[*at].deviation > 0.0)
+            .map(magnitude)
+            .fold(0.0, f64::max)
+    }
+
+    /// Returns the smaller of the relative duality gap, which needs an L1 penalty, and the relative gradient.
+    fn gap(&self, objective: &Objective, slopes: &[f64]) -> f64 {
+        // In this unit, 1e-6 is about the correlation that rounding a column to single precision causes.
+        let unit = |column: &Column| {
+            0.1 * (column.magnitude / column.deviation).min(100.0) / (objective.rows as f64).sqrt()
+        };
+        let gradient = self.max_correlation(objective, slopes, unit).min(1.0);
+        if objective.penalty.l1 == 0.0 {
+            return gradient;
+        }
+        let point = Point {
+            rows: 1.0,
+            square: self.train_error,
+            with_target: self.train_error - dot(&self.weights, &self.gradient),
+            weights_square: self
+                .weights
+                .iter()
+                .zip(&objective.scales)
+                .map(|(weight, scale)| (weight * scale).powi(2))
+                .sum(),
+            penalty: objective.penalty_of(&self.weights),
+            greatest: self.max_gradient(objective),
+        };
+        gradient.min(point.relative_gap(objective.penalty))
+    }
+}

@@ -1,0 +1,208 @@
+//! The settings of the `lasso` registry entry: a superset of the released [`Config`].
+
+use super::{Config, Cut, Lasso, Screening, Solver};
+use dunlin::algorithm::{Build, Conditions, Plan, Settings, StrategyKind};
+use dunlin::data::ReadOptions;
+use dunlin::{Error, Result};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// All settings; `details.rs` documents them.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct LassoSettings {
+    pub(super) lambda: Option<f64>,
+    pub(super) lambda_fraction: Option<f64>,
+    path: usize,
+    pub(super) l1_ratio: f64,
+    pub(super) standardise: Scaling,
+    pub(super) intercept: bool,
+    pub(super) positive: bool,
+    shift_target: bool,
+    pub(super) tolerance: f64,
+    solver: SolverName,
+    screening: Screening,
+    cut: Cut,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum SolverName {
+    Auto,
+    WorkingSet,
+    Proximal,
+    Cg,
+}
+
+/// The columns whose coefficients are penalized in units of their standard deviation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Value", into = "Value")]
+pub(super) enum Scaling {
+    /// `None` with an explicit penalty; otherwise the better of `All` and `Numeric` on held-out rows.
+    Auto,
+    None,
+    All,
+    /// All columns except 0/1 indicators, so that rare categories are shrunk more than frequent ones.
+    Numeric,
+}
+
+impl From<Scaling> for Value {
+    fn from(scaling: Scaling) -> Value {
+        match scaling {
+            Scaling::Auto => "auto".into(),
+            Scaling::None => false.into(),
+            Scaling::All => true.into(),
+            Scaling::Numeric => "numeric".into(),
+        }
+    }
+}
+
+impl TryFrom<Value> for Scaling {
+    type Error = String;
+
+    fn try_from(value: Value) -> std::result::Result<Scaling, String> {
+        let all = [Scaling::Auto, Scaling::None, Scaling::All, Scaling::Numeric];
+        all.into_iter()
+            .find(|scaling| Value::from(*scaling) == value)
+            .ok_or_else(|| format!("invalid value {value}"))
+    }
+}
+
+impl Default for LassoSettings {
+    fn default() -> LassoSettings {
+        let Config { lambda, path, l1_ratio, intercept, tolerance, screening, cut, .. } = Config::default();
+        LassoSettings {
+            lambda,
+            lambda_fraction: None,
+            path,
+            l1_ratio,
+            standardise: Scaling::Auto,
+            intercept,
+            positive: false,
+            shift_target: true,
+            tolerance,
+            solver: SolverName::Auto,
+            screening,
+            cut,
+        }
+    }
+}
+
+impl Settings for LassoSettings {
+    fn reading(&self, options: &mut ReadOptions) {
+        self.config().reading(options);
+        if self.intercept && self.shift_target {
+            options.shift_targets();
+        }
+    }
+}
+
+impl LassoSettings {
+    /// Returns whether the penalty is chosen by cross-validation.
+    pub(super) fn selects_penalty(&self) -> bool {
+        self.lambda.is_none() && self.lambda_fraction.is_none()
+    }
+
+    /// Returns the subset that the working-set, scheduled and proximal solvers use.
+    fn config(&self) -> Config {
+        let &LassoSettings { lambda, path, l1_ratio, intercept, tolerance, screening, cut, .. } = self;
+        let lambda_fraction = self.lambda_fraction.unwrap_or(Config::default().lambda_fraction);
+        let standardise =
+            self.standardise == Scaling::All || (self.standardise == Scaling::Auto && self.selects_penalty());
+        let solver = match self.solver {
+            SolverName::WorkingSet => Solver::WorkingSet,
+            SolverName::Proximal => Solver::Proximal,
+            SolverName::Auto | SolverName::Cg => Solver::Auto,
+        };
+        Config {
+            lambda,
+            lambda_fraction,
+            path,
+            l1_ratio,
+            standardise,
+            intercept,
+            tolerance,
+            solver,
+            screening,
+            cut,
+        }
+    }
+
+    fn check(&self) -> Result<()> {
+        let reject = |text: String| Err(Error::Usage(format!("lasso: {text}")));
+        if let Some(lambda) = self.lambda.filter(|lambda| !(0.0..=1e30).contains(lambda)) {
+            return reject(format!("lambda = {lambda}; allowed: 0 (least squares) to 1e30"));
+        }
+        if !(0.0..=1.0).contains(&self.l1_ratio) {
+            return reject(format!("l1_ratio = {}; allowed: 0 (ridge) to 1 (lasso)", self.l1_ratio));
+        }
+        if self.l1_ratio == 0.0 && self.lambda.is_none() && self.lambda_fraction.is_some() {
+            return reject(
+                "lambda_fraction is undefined for l1_ratio = 0; set lambda, or omit both to cross-validate"
+                    .into(),
+            );
+        }
+        Config { lambda: None, l1_ratio: 1.0, ..self.config() }.check()
+    }
+
+    /// Returns a setting that only the conjugate gradient solver supports, if any.
+    fn requires_cg(&self) -> Option<&'static str> {
+        let reasons = [
+            (self.solver == SolverName::Cg, "solver = cg"),
+            (self.lambda == Some(0.0), "lambda = 0"),
+            (self.l1_ratio == 0.0, "l1_ratio = 0"),
+            (self.positive, "positive = true"),
+            (self.standardise == Scaling::Numeric, "standardise = numeric"),
+        ];
+        reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+    }
+
+    /// Returns an option that the conjugate gradient solver does not support, if any.
+    fn excludes_cg(&self, strategy: StrategyKind) -> Option<&'static str> {
+        let reasons = [
+            (self.solver == SolverName::WorkingSet, "solver = workingset"),
+            (self.solver == SolverName::Proximal, "solver = proximal"),
+            (self.path > 1, "path"),
+            (self.cut == Cut::Columns, "cut = columns"),
+            (self.screening != Screening::Off, "screening"),
+            (
+                !matches!(strategy, StrategyKind::AllReduce | StrategyKind::Bsp),
+                "a strategy other than allreduce or bsp",
+            ),
+        ];
+        reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+    }
+
+    fn build_cg(&self, at: &Conditions) -> Result<Lasso> {
+        let config = Config {
+            intercept: self.intercept,
+            tolerance: self.tolerance,
+            cut: Cut::Rows,
+            ..Config::default()
+        };
+        Ok(Lasso { cg: Some(self.clone()), ..Lasso::from_config(&config, at)? })
+    }
+}
+
+impl Build<Lasso> for LassoSettings {
+    fn build(&self, at: &Conditions) -> Result<(Lasso, Plan)> {
+        self.check()?;
+        let config = self.config();
+        let model = match (self.requires_cg(), self.excludes_cg(at.strategy)) {
+            (Some(first), Some(second)) => {
+                return Err(Error::Usage(format!(
+                    "lasso: {first} cannot be combined with {second}; remove one of them"
+                )));
+            }
+            (None, _) if !self.selects_penalty() => Lasso::from_config(&config, at)?,
+            (_, None) => self.build_cg(at)?,
+            (None, Some(_)) => {
+                let standardise = if config.standardise { Scaling::All } else { Scaling::None };
+                let selector = LassoSettings { standardise, ..self.clone() }.build_cg(at)?;
+                Lasso { selector: Some(Box::new(selector)), ..Lasso::from_config(&config, at)? }
+            }
+        };
+        let plan = model.plan();
+        Ok((model, plan))
+    }
+}

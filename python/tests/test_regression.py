@@ -1,0 +1,115 @@
+"""Regression with default settings, compared with scikit-learn and closed forms."""
+
+import subprocess
+
+import dunlin
+import numpy as np
+import pytest
+from sklearn.linear_model import Lasso, LassoCV, LinearRegression, Ridge, RidgeCV
+from sklearn.model_selection import LeaveOneOut, cross_val_predict
+from sklearn.preprocessing import StandardScaler
+
+NUMERIC = 4
+
+
+def rmse(predicted, expected):
+    return np.sqrt(np.mean((predicted - expected) ** 2))
+
+
+def houses(rows, categories):
+    """Returns prices with a parcel ID, features in mixed units, and one-hot columns with rare levels."""
+    random = np.random.default_rng(0)
+    numeric = random.normal([7e8, 1e4, 1970, 0.5], [2e8, 3e3, 30, 0.01], (rows, NUMERIC))
+    levels = [np.eye(10)[random.geometric(0.35, rows).clip(max=10) - 1] for _ in range(categories)]
+    effects = random.normal(0, 8e3, 10 * categories) * (random.random(10 * categories) < 0.3)
+    X = np.hstack([numeric, *levels])
+    return X, X @ np.r_[0, 10, 900, 2e6, effects] + random.normal(0, 1e4, rows)
+
+
+@pytest.mark.parametrize(("categories", "lanes"), [(0, 1), (20, 1), (20, 4), (55, 3)])
+@pytest.mark.parametrize("l1_ratio", [1, 0])
+def test_the_default_penalty_matches_a_cross_validated_pipeline(categories, lanes, l1_ratio):
+    X, y = houses(3000, categories)
+    model = dunlin.train("lasso", (X[:800], y[:800]), lanes=lanes, set={"l1_ratio": l1_ratio})
+    assert model.reason == "converged"
+    scaled = np.c_[StandardScaler().fit_transform(X[:, :NUMERIC]), X[:, NUMERIC:]]
+    reference = (LassoCV(tol=1e-3) if l1_ratio else RidgeCV(np.logspace(-3, 4, 30))).fit(scaled[:800], y[:800])
+    assert rmse(model.predict(X[800:]), y[800:]) < 1.03 * rmse(reference.predict(scaled[800:]), y[800:])
+
+
+@pytest.mark.parametrize("columns", [2, 600])
+def test_the_reported_error_is_that_of_held_out_rows(columns):
+    X = np.linspace(0, 9, 5)[:, None] + np.random.default_rng(0).normal(size=(5, columns))
+    y = np.array([1.0, 3, 2, 5, 6])
+    metrics = dunlin.train("lasso", (X, y), set={"l1_ratio": 0, "standardise": False}).metrics
+    held_out = cross_val_predict(Ridge(4 * metrics["lambda"]), X, y, cv=LeaveOneOut())  # Five folds of one row.
+    assert metrics["cv_rmse"] == pytest.approx(rmse(held_out, y), rel=0.01)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"strategy": "bsp"},
+        {"strategy": "scheduled"},
+        {"strategy": "ssp:1"},
+        {"set": {"path": 5}},
+        {"set": {"cut": "columns"}},
+    ],
+)
+def test_every_solver_refits_all_rows_with_the_selected_penalty(options):
+    X, y = houses(200, 0)
+    model = dunlin.train("lasso", (X, y), workers=2, **options)
+    scaled = StandardScaler().fit_transform(X)
+    assert rmse(model.predict(X), Lasso(model.metrics["lambda"], tol=1e-10).fit(scaled, y).predict(scaled)) < 20
+    assert model.metrics["train_rmse"] < 1.01 * rmse(LinearRegression().fit(scaled, y).predict(scaled), y)
+
+
+def test_an_explicit_penalty_does_not_standardize():
+    X, y = houses(200, 0)
+    model = dunlin.train("lasso", (X[:, 1:], y), set={"lambda": 1000})
+    np.testing.assert_allclose(model.table("coefficients")[:, 0], Lasso(1000).fit(X[:, 1:], y).coef_, rtol=1e-3)
+
+
+@pytest.mark.parametrize("rows", [1, 2, 30])
+@pytest.mark.parametrize("settings", [{}, {"l1_ratio": 0}, {"lambda": 0}, {"path": 3}])
+def test_constant_data_predict_the_mean(rows, settings):
+    varying = np.arange(rows, dtype=float)
+    for x, y in [(varying, np.full(rows, 2.5)), (np.full(rows, 0.1), varying)]:
+        model = dunlin.train("lasso", (x[:, None], y), set=settings)
+        assert model.reason == "converged"
+        np.testing.assert_allclose(model.predict(x[:, None]), y.mean())
+
+
+@pytest.mark.parametrize("source", ["array", "csv", "svm"])
+@pytest.mark.parametrize(("name", "settings", "tolerance"), [("lasso", {}, 1e-3), ("mlp", {"task": "regression"}, 2)])
+def test_unix_times_stay_exact(name, settings, tolerance, source, tmp_path):
+    X = np.random.default_rng(0).integers(1, 40, (300, 2)).astype(float)
+    y = 1_766_188_800.25 + X @ [3, -1]
+    path = tmp_path / f"times.{source}"
+    header, line = ("a,b,time\n", "{1},{2},{0}\n") if source == "csv" else ("", "{0} 1:{1} 2:{2}\n")
+    path.write_text(header + "".join(line.format(target, *row) for row, target in zip(X, y, strict=True)))
+    data = (X, y) if source == "array" else path
+    dunlin.train(name, data, validation=0.1, set=settings).save(tmp_path / "run")
+    model = dunlin.load(tmp_path / "run")
+    assert rmse(model.predict(X), y) < tolerance
+    assert model.evaluate(data)["test_rmse"] < tolerance
+    if source != "array":
+        printed = subprocess.check_output(["dunlin", "predict", tmp_path / "run", path], timeout=60)
+        assert rmse(np.array(printed.split(), dtype=float), y) < tolerance
+
+
+def test_mlp_learns_a_nonlinear_target_in_any_units():
+    random = np.random.default_rng(0)
+    Z, noise = random.uniform(-1, 1, (2000, 3)), 1e4
+    X = Z * [1e5, 1e-3, 30] + [3e5, 0, 1970]
+    y = 4e5 + 2e5 * Z[:, 0] * Z[:, 1] + 1e5 * np.abs(Z[:, 2]) + random.normal(0, noise, 2000)
+    model = dunlin.train("mlp", (X[:1000], y[:1000]), (X[1000:], y[1000:]), lanes=2, set={"task": "regression"})
+    assert model.metrics["test_rmse"] == pytest.approx(rmse(model.predict(X[1000:]), y[1000:]), rel=1e-4)
+    assert model.metrics["test_rmse"] < 1.15 * noise
+
+
+@pytest.mark.parametrize("y", [np.arange(40) * 997, np.arange(400) % 60 + 18, np.arange(40), np.arange(40) / 3])
+def test_mlp_does_not_turn_quantities_into_classes(y):
+    with pytest.raises(ValueError, match=r"task\W+regression"):
+        dunlin.train("mlp", (np.ones((len(y), 2)), y))
