@@ -9,13 +9,33 @@ import sklearn.cluster
 import sklearn.decomposition
 import sklearn.linear_model
 import sklearn.svm
-from dunlin.sklearn import NMF, ElasticNet, KMeans, Lasso, LatentDirichletAllocation, LinearSVC, LogisticRegression
+from dunlin.sklearn import (
+    NMF,
+    ElasticNet,
+    KMeans,
+    Lasso,
+    LatentDirichletAllocation,
+    LinearRegression,
+    LinearSVC,
+    LogisticRegression,
+    Ridge,
+)
 from sklearn import datasets
 from sklearn.exceptions import ConvergenceWarning
 from sklearn.preprocessing import StandardScaler
 from sklearn.utils.estimator_checks import parametrize_with_checks
 
-ALL = [LogisticRegression(), LinearSVC(), Lasso(), ElasticNet(), KMeans(), NMF(), LatentDirichletAllocation()]
+ALL = [
+    LogisticRegression(),
+    LinearSVC(),
+    Lasso(),
+    ElasticNet(),
+    Ridge(),
+    LinearRegression(),
+    KMeans(),
+    NMF(),
+    LatentDirichletAllocation(),
+]
 
 
 def beside_chance(estimator: Any) -> dict[str, str]:

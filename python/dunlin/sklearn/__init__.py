@@ -11,8 +11,18 @@ mean what they mean in scikit-learn, except `tol`, which every class explains.
 """
 
 from ._clusters import KMeans
-from ._linear import ElasticNet, Lasso, LinearSVC, LogisticRegression
+from ._linear import ElasticNet, Lasso, LinearRegression, LinearSVC, LogisticRegression, Ridge
 from ._parts import NMF
 from ._topics import LatentDirichletAllocation
 
-__all__ = ["NMF", "ElasticNet", "KMeans", "Lasso", "LatentDirichletAllocation", "LinearSVC", "LogisticRegression"]
+__all__ = [
+    "NMF",
+    "ElasticNet",
+    "KMeans",
+    "Lasso",
+    "LatentDirichletAllocation",
+    "LinearRegression",
+    "LinearSVC",
+    "LogisticRegression",
+    "Ridge",
+]

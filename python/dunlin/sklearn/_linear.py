@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import scipy.sparse
 from numpy.typing import NDArray
 from sklearn.base import ClassifierMixin, RegressorMixin
 from sklearn.utils import assert_all_finite
@@ -19,9 +21,8 @@ from ._base import Estimator
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-#: With more weights than this (features and intercept, for two classes and for more), the intercept has a penalty.
-_WIDEST = 2048
-_MOST = 65536
+#: The largest C that the solvers accept; it stands in for an unpenalized fit.
+_MAX_C = 1e9
 
 
 class _Linear(Estimator):
@@ -29,6 +30,30 @@ class _Linear(Estimator):
 
     coef_: NDArray[np.float64]
     intercept_: Any
+    fit_intercept: bool
+    tol: float
+
+    def _invalid(self, name: str, allowed: str) -> ValueError:
+        value = getattr(self, name)
+        return ValueError(f"The {name!r} parameter of {type(self).__name__} must be {allowed}. Got {value!r} instead.")
+
+    def _check_option(self, name: str, *options: object) -> None:
+        if getattr(self, name) not in options:
+            raise self._invalid(name, " or ".join(map(repr, options)))
+
+    def _check_flags(self, *names: str) -> None:
+        for name in names:
+            self._check_option(name, True, False)
+
+    def _check_range(self, name: str, maximum: float = np.inf, *, allow_zero: bool = True) -> None:
+        value = getattr(self, name)
+        if not (isinstance(value, Real) and 0 <= float(value) <= maximum and (allow_zero or float(value) > 0)):
+            raise self._invalid(name, f"a float in the range {'[' if allow_zero else '('}0, {maximum}]")
+
+    def _tolerance(self) -> float:
+        """Returns `tol`, limited to the range that the solvers accept."""
+        self._check_range("tol")
+        return min(max(float(self.tol), 1e-12), 0.999)
 
     def _scores(self, X: Any) -> NDArray[np.float64]:
         check_is_fitted(self)
@@ -41,7 +66,7 @@ def _weights(run: Model, table: str, features: int) -> tuple[NDArray[np.float64]
     rows = run.table(table).astype(np.float64)
     weights, intercepts = rows[:features].T, rows[features:].sum(axis=0)
     if origins := run._core.origins():
-        intercepts = intercepts - weights @ np.array(origins)
+        intercepts = intercepts - weights @ np.array(origins[:features])
     return weights, intercepts
 
 
@@ -50,6 +75,23 @@ class _Classifier(ClassifierMixin, _Linear):
 
     classes_: NDArray[Any]
     class_weight: Any
+    intercept_scaling: float
+
+    def _fit(self, model: str, rows: tuple[Any, Any, Any], settings: dict[str, Any], penalize_intercept: bool) -> None:
+        """Trains `model` and sets the coefficients."""
+        self._check_flags("fit_intercept")
+        X, labels, weights = rows
+        bias = ("true" if penalize_intercept else "free") if self.fit_intercept else "false"
+        scales_intercept = bias == "true" and self.intercept_scaling != 1
+        if scales_intercept:
+            self._check_range("intercept_scaling", allow_zero=False)
+            column = np.full((X.shape[0], 1), float(self.intercept_scaling))
+            X = scipy.sparse.hstack([X, column], format="csr") if scipy.sparse.issparse(X) else np.hstack([X, column])
+            bias = "false"
+        run = self._train(model, (X, labels, weights), {**settings, "tolerance": self._tolerance(), "bias": bias})
+        self.coef_, self.intercept_ = _weights(run, "weights", X.shape[1])
+        if scales_intercept:
+            self.coef_, self.intercept_ = self.coef_[:, :-1], self.coef_[:, -1] * self.intercept_scaling
 
     def _rows(self, X: Any, y: Any, sample_weight: Any) -> tuple[Any, NDArray[np.int64], NDArray[np.float64] | None]:
         """Rows, their classes by number, and how much each counts; what counts nothing has no class of its own."""
@@ -86,47 +128,76 @@ class _Classifier(ClassifierMixin, _Linear):
 
 
 class LogisticRegression(_Classifier):
-    """Logistic regression with an L2 penalty; multinomial for more than two classes.
+    """Logistic regression with an L2 penalty or, for two classes, an L1 penalty; multinomial for more than two classes.
 
-    The intercept has no penalty, unless there are more than 2,047 features or 65,536 weights: then it has one like a
-    weight.
-
-    `tol` is the relative duality gap at which training ends.
+    `tol` is the relative duality gap at which training ends. `solver="liblinear"` penalizes the intercept, as in
+    scikit-learn. Otherwise `solver`, `dual` and `warm_start` do not change the optimum and are ignored.
     """
 
     def __init__(
         self,
+        penalty: str | None = "deprecated",
         *,
         C: float = 1.0,
+        l1_ratio: float | None = 0.0,
+        dual: bool = False,
         tol: float = 1e-3,
         fit_intercept: bool = True,
+        intercept_scaling: float = 1,
         class_weight: Any = None,
+        solver: str = "lbfgs",
         max_iter: int = 1000,
+        warm_start: bool = False,
         n_jobs: int | None = None,
         random_state: Any = None,
         verbose: int = 0,
     ) -> None:
+        self.penalty = penalty
         self.C = C
+        self.l1_ratio = l1_ratio
+        self.dual = dual
         self.tol = tol
         self.fit_intercept = fit_intercept
+        self.intercept_scaling = intercept_scaling
         self.class_weight = class_weight
+        self.solver = solver
         self.max_iter = max_iter
+        self.warm_start = warm_start
         self.n_jobs = n_jobs
         self.random_state = random_state
         self.verbose = verbose
 
+    def _penalty(self) -> dict[str, Any]:
+        """Returns the settings for the penalty. As in scikit-learn, an explicit `penalty` overrides `l1_ratio`."""
+        self._check_option("penalty", "l1", "l2", "elasticnet", None, "deprecated")
+        self._check_range("C", allow_zero=False)
+        if self.l1_ratio is not None or self.penalty == "elasticnet":
+            self._check_range("l1_ratio", 1)
+        if self.penalty is None or self.C > _MAX_C:
+            return {"c": _MAX_C}
+        l1_ratio = {"l1": 1, "l2": 0}.get(self.penalty, self.l1_ratio)
+        if not l1_ratio:
+            return {"c": self.C}
+        if l1_ratio < 1:
+            raise self._invalid("l1_ratio", "0 or 1, because the 'elasticnet' penalty is not supported")
+        return {"c": self.C, "penalty": "l1"}
+
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Trains on rows X with labels y, each of which counts like `sample_weight` rows."""
+        self._check_option("solver", "lbfgs", "liblinear", "newton-cg", "newton-cholesky", "sag", "saga")
+        self._check_flags("dual", "warm_start")
+        settings = self._penalty()
         X, y = self._checked(X, y)
-        rows, features = self._rows(X, y, sample_weight), X.shape[1]
-        outputs = 1 if len(self.classes_) == 2 else len(self.classes_)
-        can_be_free = features < _WIDEST and (features + 1) * outputs <= _MOST
-        bias = ("free" if can_be_free else "true") if self.fit_intercept else "false"
-        settings = {"c": self.C, "tolerance": self.tol, "bias": bias, "solver": "newton" if can_be_free else "auto"}
-        model = "logistic" if outputs == 1 else "softmax"
-        run = self._train(model, rows, settings)
-        self.coef_, self.intercept_ = _weights(run, "weights", features)
-        if outputs > 1:
+        rows = self._rows(X, y, sample_weight)
+        is_multiclass, is_liblinear = len(self.classes_) > 2, self.solver == "liblinear"
+        if is_multiclass and (is_liblinear or "penalty" in settings):
+            what = "The 'liblinear' solver" if is_liblinear else "The 'l1' penalty (l1_ratio=1)"
+            raise ValueError(
+                f"{what} does not support multiclass classification (n_classes >= 3). "
+                "Wrap the estimator in a OneVsRestClassifier."
+            )
+        self._fit("softmax" if is_multiclass else "logistic", rows, settings, penalize_intercept=is_liblinear)
+        if is_multiclass:
             self.intercept_ -= self.intercept_.mean()  # what is common to all classes says nothing
         return self
 
@@ -143,28 +214,36 @@ class LogisticRegression(_Classifier):
 
 
 class LinearSVC(_Classifier):
-    """Linear support vector machine, one class against the rest; the intercept has a penalty like a weight.
+    """Linear support vector machine with an L2 penalty, one-vs-rest. The intercept is penalized, as in scikit-learn.
 
-    `tol` is the relative duality gap at which training ends.
+    `tol` is the relative duality gap at which training ends. `dual` does not change the optimum and is ignored.
     """
 
     def __init__(
         self,
-        *,
+        penalty: str = "l2",
         loss: str = "squared_hinge",
+        *,
+        dual: bool | str = "auto",
         tol: float = 1e-6,
         C: float = 1.0,
+        multi_class: str = "ovr",
         fit_intercept: bool = True,
+        intercept_scaling: float = 1,
         class_weight: Any = None,
         max_iter: int = 1000,
         n_jobs: int | None = None,
         random_state: Any = None,
         verbose: int = 0,
     ) -> None:
+        self.penalty = penalty
         self.loss = loss
+        self.dual = dual
         self.tol = tol
         self.C = C
+        self.multi_class = multi_class
         self.fit_intercept = fit_intercept
+        self.intercept_scaling = intercept_scaling
         self.class_weight = class_weight
         self.max_iter = max_iter
         self.n_jobs = n_jobs
@@ -173,17 +252,55 @@ class LinearSVC(_Classifier):
 
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
         """Trains on rows X with labels y, each of which counts like `sample_weight` rows."""
+        self._check_option("penalty", "l2")
+        self._check_option("loss", "hinge", "squared_hinge")
+        self._check_option("dual", "auto", True, False)
+        self._check_option("multi_class", "ovr")
+        self._check_range("C", allow_zero=False)
         X, y = self._checked(X, y)
-        settings = {"c": self.C, "loss": self.loss, "tolerance": self.tol, "bias": bool(self.fit_intercept)}
-        run = self._train("svm", self._rows(X, y, sample_weight), settings)
-        self.coef_, self.intercept_ = _weights(run, "weights", X.shape[1])
+        settings = {"c": min(self.C, _MAX_C), "loss": self.loss}
+        self._fit("svm", self._rows(X, y, sample_weight), settings, penalize_intercept=True)
         return self
 
 
-class ElasticNet(RegressorMixin, _Linear):
-    """Linear regression with a penalty on the sum of absolute coefficients, and on that of their squares.
+class _Regressor(RegressorMixin, _Linear):
+    """Base class of the estimators that train the `lasso` model."""
 
-    `tol` is the relative duality gap at which training ends.
+    positive: bool
+
+    def _penalty(self, total_weight: float) -> dict[str, Any]:
+        """Validates the estimator's own parameters and returns the settings for its penalty."""
+        raise NotImplementedError
+
+    def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
+        """Trains on rows X with targets y, each of which counts like `sample_weight` rows."""
+        self._check_flags("fit_intercept", "positive", "copy_X")
+        # Training looks at every value that counts, and one more look would take a tenth of its time.
+        X, y = self._checked(X, y, y_numeric=True, ensure_all_finite=sample_weight is not None)
+        y, weights = np.asarray(y, dtype=np.float64), self._weights(X, sample_weight)
+        settings = self._penalty(len(y) if weights is None else float(weights.sum()))
+        settings.update(intercept=bool(self.fit_intercept), positive=bool(self.positive), tolerance=self._tolerance())
+        try:
+            run = self._train("lasso", (X, y, weights), settings)
+        except ValueError:
+            assert_all_finite(X, estimator_name=type(self).__name__, input_name="X")  # in the words that users know
+            raise
+        coefficients, offsets = _weights(run, "coefficients", X.shape[1])
+        target_origin = sum(run._core.origins()[X.shape[1] :])
+        self.coef_ = coefficients[0]
+        self.intercept_ = float(target_origin + offsets[0] + run.table("intercept")[0, 0])
+        return self
+
+    def predict(self, X: Any) -> NDArray[np.float64]:
+        """Returns the predicted target of every row."""
+        return self._scores(X)
+
+
+class ElasticNet(_Regressor):
+    """Linear regression with L1 and L2 penalties.
+
+    `tol` is the relative duality gap at which training ends. `precompute`, `copy_X`, `warm_start` and `selection` do
+    not change the optimum and are ignored.
     """
 
     def __init__(
@@ -192,8 +309,13 @@ class ElasticNet(RegressorMixin, _Linear):
         *,
         l1_ratio: float = 0.5,
         fit_intercept: bool = True,
+        precompute: Any = False,
         max_iter: int = 1000,
+        copy_X: bool = True,
         tol: float = 1e-6,
+        warm_start: bool = False,
+        positive: bool = False,
+        selection: str = "cyclic",
         n_jobs: int | None = None,
         random_state: Any = None,
         verbose: int = 0,
@@ -201,50 +323,64 @@ class ElasticNet(RegressorMixin, _Linear):
         self.alpha = alpha
         self.l1_ratio = l1_ratio
         self.fit_intercept = fit_intercept
+        self.precompute = precompute
         self.max_iter = max_iter
+        self.copy_X = copy_X
         self.tol = tol
+        self.warm_start = warm_start
+        self.positive = positive
+        self.selection = selection
         self.n_jobs = n_jobs
         self.random_state = random_state
         self.verbose = verbose
 
-    def _share(self) -> float:
-        return self.l1_ratio
-
-    def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
-        """Trains on rows X with targets y, each of which counts like `sample_weight` rows."""
-        # Training looks at every value that counts, and one more look would take a tenth of its time.
-        X, y = self._checked(X, y, y_numeric=True, ensure_all_finite=sample_weight is not None)
-        settings = {
-            "lambda": self.alpha,
-            "l1_ratio": self._share(),
-            "intercept": bool(self.fit_intercept),
-            "tolerance": self.tol,
-        }
-        y, weights = np.asarray(y, dtype=np.float64), self._weights(X, sample_weight)
-        # Targets are kept in single precision, in which seconds since 1970 differ by minutes or not at all.
-        centre = float(np.average(y, weights=weights)) if self.fit_intercept else 0.0
-        rows = (X, y - centre, weights)
-        try:
-            run = self._train("lasso", rows, settings)
-        except ValueError:
-            assert_all_finite(X, estimator_name=type(self).__name__, input_name="X")  # in the words that users know
-            raise
-        coefficients, _ = _weights(run, "coefficients", X.shape[1])
-        self.coef_ = coefficients[0]
-        intercept = centre + float(run.table("intercept")[0, 0])
-        origins = run._core.origins()
-        self.intercept_ = intercept - float(self.coef_ @ np.array(origins)) if origins else intercept
-        return self
-
-    def predict(self, X: Any) -> NDArray[np.float64]:
-        """The number that belongs to every row."""
-        return self._scores(X)
+    def _penalty(self, total_weight: float) -> dict[str, Any]:
+        self._check_range("alpha")
+        self._check_range("l1_ratio", 1)
+        self._check_flags("warm_start")
+        self._check_option("selection", "cyclic", "random")
+        return {"lambda": self.alpha, "l1_ratio": self.l1_ratio}
 
 
 class Lasso(ElasticNet):
-    """Linear regression with a penalty on the sum of absolute coefficients, which leaves few that are not zero.
+    """Linear regression with an L1 penalty, which gives sparse coefficients: `ElasticNet` with `l1_ratio=1`."""
 
-    `tol` is the relative duality gap at which training ends.
+    l1_ratio = 1.0
+
+    def __init__(
+        self,
+        alpha: float = 1.0,
+        *,
+        fit_intercept: bool = True,
+        precompute: Any = False,
+        max_iter: int = 1000,
+        copy_X: bool = True,
+        tol: float = 1e-6,
+        warm_start: bool = False,
+        positive: bool = False,
+        selection: str = "cyclic",
+        n_jobs: int | None = None,
+        random_state: Any = None,
+        verbose: int = 0,
+    ) -> None:
+        self.alpha = alpha
+        self.fit_intercept = fit_intercept
+        self.precompute = precompute
+        self.max_iter = max_iter
+        self.copy_X = copy_X
+        self.tol = tol
+        self.warm_start = warm_start
+        self.positive = positive
+        self.selection = selection
+        self.n_jobs = n_jobs
+        self.random_state = random_state
+        self.verbose = verbose
+
+
+class Ridge(_Regressor):
+    """Linear regression with an L2 penalty: minimizes ‖y - Xw‖² + alpha ‖w‖².
+
+    `tol` is the relative gradient at which training ends. `solver` and `copy_X` are ignored.
     """
 
     def __init__(
@@ -252,19 +388,58 @@ class Lasso(ElasticNet):
         alpha: float = 1.0,
         *,
         fit_intercept: bool = True,
-        max_iter: int = 1000,
+        copy_X: bool = True,
+        max_iter: Any = None,
         tol: float = 1e-6,
+        solver: str = "auto",
+        positive: bool = False,
         n_jobs: int | None = None,
         random_state: Any = None,
         verbose: int = 0,
     ) -> None:
         self.alpha = alpha
         self.fit_intercept = fit_intercept
+        self.copy_X = copy_X
         self.max_iter = max_iter
         self.tol = tol
+        self.solver = solver
+        self.positive = positive
         self.n_jobs = n_jobs
         self.random_state = random_state
         self.verbose = verbose
 
-    def _share(self) -> float:
-        return 1.0
+    def _penalty(self, total_weight: float) -> dict[str, Any]:
+        self._check_range("alpha")
+        self._check_option("solver", "auto", "svd", "cholesky", "lsqr", "sparse_cg", "sag", "saga", "lbfgs")
+        return {"lambda": self.alpha / total_weight, "l1_ratio": 0}  # The model's loss is a mean, not a sum.
+
+
+class LinearRegression(_Regressor):
+    """Ordinary least squares.
+
+    `tol` is the relative gradient at which training ends. `copy_X` is ignored.
+    """
+
+    def __init__(
+        self,
+        *,
+        fit_intercept: bool = True,
+        copy_X: bool = True,
+        max_iter: int = 1000,
+        tol: float = 1e-6,
+        positive: bool = False,
+        n_jobs: int | None = None,
+        random_state: Any = None,
+        verbose: int = 0,
+    ) -> None:
+        self.fit_intercept = fit_intercept
+        self.copy_X = copy_X
+        self.max_iter = max_iter
+        self.tol = tol
+        self.positive = positive
+        self.n_jobs = n_jobs
+        self.random_state = random_state
+        self.verbose = verbose
+
+    def _penalty(self, total_weight: float) -> dict[str, Any]:
+        return {"lambda": 0}
