@@ -1,7 +1,7 @@
 //! Origins for regression targets that are far from zero, such as Unix times.
 //!
 //! Blocks store targets in single precision, which rounds a Unix time to a multiple of 128 seconds. Relative to the middle of their
-//! range, targets are accurate to 2⁻²⁶ of that range. The model trains on the differences, and prediction adds the origin back.
+//! range, targets are accurate to 2⁻²⁵ of that range. The model trains on the differences, and prediction adds the origin back.
 
 use crate::data::{Data, Names, ReadOptions, Shape};
 
