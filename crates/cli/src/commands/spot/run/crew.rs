@@ -365,7 +365,14 @@ impl Crew {
 pub(super) fn gpus() -> Vec<String> {
     let there = std::fs::read_dir("/proc/driver/nvidia/gpus").map_or(0, |gpus| gpus.flatten().count());
     match std::env::var("CUDA_VISIBLE_DEVICES") {
-        Ok(list) => list.split(',').map(|gpu| gpu.trim().to_string()).filter(|gpu| !gpu.is_empty()).collect(),
+        Ok(list) => visible_gpus(&list),
         Err(_) => (0..there).map(|gpu| gpu.to_string()).collect(),
     }
+}
+
+/// Parses `CUDA_VISIBLE_DEVICES`. As in CUDA, the list ends at the first invalid entry, such as `-1`.
+fn visible_gpus(list: &str) -> Vec<String> {
+    let is_valid =
+        |gpu: &&str| gpu.parse::<u32>().is_ok() || gpu.starts_with("GPU-") || gpu.starts_with("MIG-");
+    list.split(',').map(str::trim).take_while(is_valid).map(String::from).collect()
 }
