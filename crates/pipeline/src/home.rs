@@ -42,9 +42,17 @@ impl Home {
     pub(crate) fn hear(
         &mut self,
         network: &mut dyn Network,
-        (from, word, body): (&str, Word, Arc<Buffer>),
+        (from, word, mut body): (&str, Word, Arc<Buffer>),
         now: f64,
     ) -> Result<()> {
+        if let Word::Here { machine, fingerprint_bytes, .. } = &word {
+            let (fingerprint, settled) = body.bytes().split_at(body.len().min(*fingerprint_bytes));
+            if let Some(reason) = network.compare_fingerprint(fingerprint)? {
+                self.lead.reject(from, &machine.host, &reason);
+                return self.pass_on(network, now);
+            }
+            body = Arc::new(Buffer::from(settled));
+        }
         match word.is_for_lead() {
             true => self.lead.hear(from, word, body, now)?,
             false => self.keeper.hear(network, from, word, body)?,

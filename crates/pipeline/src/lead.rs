@@ -13,11 +13,12 @@ mod admission;
 mod roles;
 mod salvage;
 mod sounding;
+mod verdict;
 
 use crate::choose::{Choose, Present, Situation};
 use crate::ledger::{Event, HANDED_OVER};
 use crate::network::Course;
-use crate::word::{Letter, Machine, Role, Standing, Word};
+use crate::word::{Letter, Machine, Role, Standing, Verdict, Word};
 use dunlin_comm::{Buffer, Error, Result};
 use dunlin_spot::Layout;
 use salvage::Salvage;
@@ -77,6 +78,7 @@ enum Phase {
         awaits: BTreeSet<u64>,
         losses: Vec<(u32, f64)>,
         digest: u64,
+        verdict: Option<Verdict>,
         settled: Arc<Buffer>,
     },
     Over,
@@ -227,7 +229,7 @@ impl Lead {
         if self.is_over() {
             return Ok(());
         }
-        if let Word::Here { machine, standing } = word {
+        if let Word::Here { machine, standing, .. } = word {
             return self.admit(from, machine, standing, body, now);
         }
         let Some(id) = self.who(from) else { return Ok(()) };
@@ -246,17 +248,17 @@ impl Lead {
                 }
             }
             (
-                Word::Done { view, losses: own, digest: read, .. },
-                Phase::Training { awaits, losses, digest, settled, .. },
+                Word::Done { view, losses: own, digest: read, verdict: decided, .. },
+                Phase::Training { awaits, losses, digest, settled, verdict, .. },
             ) if view == self.view => {
                 losses.extend(own);
                 *digest = digest.wrapping_add(read);
                 if id == KEEPER {
-                    *settled = body;
+                    (*settled, *verdict) = (body, decided);
                 }
                 awaits.remove(&id);
                 if awaits.is_empty() {
-                    self.count(now)?;
+                    self.conclude(now)?;
                 }
             }
             (Word::Echo, _) => {
@@ -358,7 +360,7 @@ impl Lead {
         if self.members.contains_key(&KEEPER) && (there >= self.wanted.max(1) || is_late) {
             self.agree();
             // Somebody may still come who knows of the others.
-            if self.steps >= self.known || is_late {
+            if self.steps >= self.known || is_late || self.is_alone {
                 return self.lay_out(now);
             }
         }
@@ -491,17 +493,18 @@ impl Lead {
             awaits,
             losses: Vec::new(),
             digest: 0,
+            verdict: None,
             settled: Arc::default(),
         };
     }
 
     /// All have the gradient of the step at hand: it counts.
-    fn count(&mut self, now: f64) -> Result<()> {
+    fn count(&mut self, loss_scale: f64, now: f64) -> Result<()> {
         let Phase::Training { since, is_whole, losses, digest, settled, .. } = &mut self.phase else {
             return Ok(());
         };
         losses.sort_by_key(|(lane, _)| *lane);
-        let loss: f64 = losses.iter().map(|(_, loss)| loss).sum();
+        let loss = loss_scale * losses.iter().map(|(_, loss)| loss).sum::<f64>();
         let (samples, seconds) = (self.course.places(self.steps).len() as u32, now - *since);
         let event =
             Event::Step { step: self.steps, samples, digest: format!("{digest:016x}"), loss, seconds };

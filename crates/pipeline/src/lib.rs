@@ -27,7 +27,7 @@ mod word;
 mod worker;
 
 pub use choose::{Choose, Present, Situation, Stage};
-pub use network::{Course, Gradient, Network, Pass, Passed};
+pub use network::{Course, Gradient, Network, Pass, Passed, Review};
 pub use planner::{Adviser, Planner};
 pub use run::{Setup, Watch, Wish, lead, work};
 pub use saved::replace;

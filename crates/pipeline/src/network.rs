@@ -54,6 +54,16 @@ impl Gradient {
     }
 }
 
+/// The result of [`Network::review`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Review {
+    /// Commit the step, and multiply its reported loss by this factor.
+    Accept(f64),
+    /// Compute the step again, passing this non-empty correction to [`Network::begin_step`] on every worker.
+    Repeat(Buffer),
+}
+
 /// A network whose layers are numbered from 0. The same layers, state and pass give the same bits on every machine.
 pub trait Network {
     /// Sends `pass` through `layers`. `input` is what the layer before the first of them has made; none for the first of all, which takes the
@@ -110,6 +120,70 @@ pub trait Network {
 
     /// Only `layers` are needed from now on, and no pass that has begun.
     fn keep(&mut self, layers: Range<u32>);
+
+    /// Starts an attempt at a step. The correction is empty unless the attempt follows a [`Review::Repeat`].
+    ///
+    /// # Errors
+    /// As [`Network::forward`].
+    fn begin_step(&mut self, _correction: &Buffer) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns the results of the last backward pass that cannot be summed over lanes, such as loss denominators.
+    ///
+    /// # Errors
+    /// As [`Network::forward`].
+    fn lane_report(&mut self) -> Result<Buffer> {
+        Ok(Buffer::new())
+    }
+
+    /// Decides on the leader, before [`Network::settle`], whether to commit a step. Receives one report per lane and stage, in any order.
+    ///
+    /// # Errors
+    /// As [`Network::forward`].
+    fn review(&mut self, _reports: &[&[u8]]) -> Result<Review> {
+        Ok(Review::Accept(1.0))
+    }
+
+    /// Describes this process's program and data. A worker sends the description when it joins.
+    ///
+    /// # Errors
+    /// As [`Network::forward`].
+    fn fingerprint(&mut self) -> Result<Buffer> {
+        Ok(Buffer::new())
+    }
+
+    /// Returns the reason to reject a worker with this fingerprint, if any.
+    ///
+    /// # Errors
+    /// As [`Network::forward`].
+    fn compare_fingerprint(&mut self, _fingerprint: &[u8]) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// Summarizes the parameters of some layers. Workers send the summary with every step; an empty one is not compared.
+    ///
+    /// # Errors
+    /// As [`Network::forward`].
+    fn checksum(&mut self, _layers: Range<u32>) -> Result<Buffer> {
+        Ok(Buffer::new())
+    }
+
+    /// Describes how a worker with this checksum has diverged from this replica, if it has.
+    ///
+    /// # Errors
+    /// As [`Network::forward`].
+    fn compare_checksum(&mut self, _checksum: &[u8]) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// Describes any damage to a [`Network::state`] read from a checkpoint that has no checksums.
+    ///
+    /// # Errors
+    /// As [`Network::forward`].
+    fn find_damage(&mut self, _state: &[u8]) -> Result<Option<String>> {
+        Ok(None)
+    }
 }
 
 /// What is to be done in a run: the same on all machines.

@@ -1,6 +1,7 @@
 //! Whole runs in one thread, where letters, work, losses and newcomers come in any order that a seed makes.
 
 mod toy;
+mod validation;
 
 use crate::choose::{Choose, Situation, Stage};
 use crate::home::Home;
@@ -18,6 +19,8 @@ use std::sync::Arc;
 use toy::{LAYERS, Toy};
 
 const HOME: &str = "home";
+/// The [`Course::data`] of runs in which the model repeats every other step.
+const REPEATING: u64 = 1;
 
 /// The most machines in the deepest pipelines that fit, or what a seed says; and a machine that is shunned.
 struct Any(Stream, Option<u64>);
@@ -102,6 +105,7 @@ fn begin(
     born: u64,
 ) -> (Home, Toy) {
     let mut keeper = Toy::new();
+    keeper.repeats = course.data == REPEATING;
     for (layer, state) in saved.2.iter().enumerate() {
         keeper.restore(layer as u32, state).unwrap();
     }
@@ -135,10 +139,15 @@ impl World {
     }
 
     fn join(&mut self) {
+        self.join_with(Buffer::new());
+    }
+
+    fn join_with(&mut self, fingerprint: Buffer) {
         self.born += 1;
         let name = format!("w{}", self.born);
         let mut worker =
             Worker::new((name.clone(), HOME.into()), Machine::default(), 0..0, (0, Arc::default()));
+        worker.fingerprint = fingerprint;
         worker.call();
         self.workers.insert(name.clone(), (worker, Toy::new()));
         self.post(&name);
@@ -230,7 +239,11 @@ impl World {
                 }
             }
             self.post(&wire.1.clone());
-            if self.workers.get(&wire.1).is_some_and(|(worker, _)| worker.end == Some(End::Left)) {
+            if self
+                .workers
+                .get(&wire.1)
+                .is_some_and(|(worker, _)| matches!(worker.end, Some(End::Left | End::Rejected(_))))
+            {
                 self.kill(&wire.1.clone());
             }
             return;
@@ -284,7 +297,11 @@ fn course() -> Course {
 
 /// What a machine learns alone.
 fn alone() -> (Vec<u32>, World) {
-    let mut world = World::new(course(), 0, None);
+    alone_on(course())
+}
+
+fn alone_on(course: Course) -> (Vec<u32>, World) {
+    let mut world = World::new(course, 0, None);
     while !world.home.is_over() {
         world.turn(&mut stream(0, "alone", &[]));
     }
@@ -300,10 +317,21 @@ fn one_machine_trains_alone_and_learns() {
 
 #[test]
 fn whatever_happens_to_the_machines_the_bits_are_those_of_one() {
-    let (expected, one) = alone();
+    check_random_faults(&course());
+}
+
+#[test]
+fn repeated_steps_survive_random_faults() {
+    let repeating = Course { data: REPEATING, ..course() };
+    assert!(alone_on(repeating.clone()).0 != alone().0, "corrections change the result");
+    check_random_faults(&repeating);
+}
+
+fn check_random_faults(course: &Course) {
+    let (expected, one) = alone_on(course.clone());
     for seed in 0..cases(300, 20_000) as u64 {
         let mut stream = stream(seed, "faults", &[]);
-        let mut world = World::new(course(), seed, Some(3));
+        let mut world = World::new(course.clone(), seed, Some(3));
         (0..3).for_each(|_| world.join());
         let (mut turns, mut faults) = (0, 0);
         // When notices are taken back, which may be too late.
@@ -347,6 +375,7 @@ fn whatever_happens_to_the_machines_the_bits_are_those_of_one() {
             }
         }
         world.check();
+        assert_eq!(validation::rejections(&world), 0, "seed {seed}");
         assert!(world.keeper.bits() == expected, "seed {seed}: other bits");
         assert_eq!(world.losses(), one.losses(), "seed {seed}");
     }

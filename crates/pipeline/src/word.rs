@@ -35,6 +35,8 @@ pub(crate) struct Standing {
     pub(crate) layers: Vec<u32>,
     /// It has the gradient of the step after those.
     pub(crate) has_next: bool,
+    /// The view of the last [`Word::Discard`] it received. Gradients from earlier views may be invalid.
+    pub(crate) discarded: u64,
 }
 
 /// What a worker does from now on.
@@ -75,13 +77,22 @@ pub(crate) struct Kept {
     pub(crate) here: Vec<u32>,
 }
 
+/// The full-model replica's decision on a finished step.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Verdict {
+    Accept { loss_scale: f64 },
+    Repeat,
+    Diverged { worker: String, reason: String },
+}
+
 /// A word, said by whom to whom.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Word {
-    /// Worker to lead: it is there. Body: what it was told last of a whole gradient.
+    /// Worker to lead: it is there. Body: its fingerprint, then what it was told last of a whole gradient.
     Here {
         machine: Machine,
         standing: Standing,
+        fingerprint_bytes: usize,
     },
     /// Lead to worker: what is to be done.
     Welcome {
@@ -141,12 +152,13 @@ pub(crate) enum Word {
         of: u32,
     },
     /// Worker to lead: it has the gradient over all lanes. Who was in the last stage tells the losses, who was in the first which samples it has read.
-    /// Body, from the keeper: what is to be known of it.
+    /// Body, from the keeper: what is to be known of it, or the correction for a repeated step.
     Done {
         view: u64,
         step: u64,
         losses: Vec<(u32, f64)>,
         digest: u64,
+        verdict: Option<Verdict>,
     },
     /// Worker to lead: it cannot write to this one, or hears it no more.
     Missed {
@@ -167,6 +179,18 @@ pub(crate) enum Word {
     Failed {
         text: String,
         status: u8,
+    },
+    /// Worker to full-model replica, once per step. Body: its checksum and lane reports.
+    Report {
+        at: At,
+    },
+    /// Leader to active workers: drop all results of the current step and enter `view`. Body: the correction for the next attempt, if any.
+    Discard {
+        view: u64,
+    },
+    /// Leader to worker: exit with an error. The run continues.
+    Rejected {
+        reason: String,
     },
 }
 

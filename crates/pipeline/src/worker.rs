@@ -1,6 +1,7 @@
 //! A machine that trains a stage, or keeps the whole network: a state machine. Letters come in by [`Worker::hear`] and go out by
 //! [`Worker::letters`]; between them [`Worker::work`] does one piece of work at a time. It knows no sockets and no clock.
 
+mod review;
 mod step;
 mod tally;
 
@@ -19,6 +20,8 @@ pub(crate) struct Worker {
     /// Where whoever leads is written to.
     pub(crate) lead: String,
     machine: Machine,
+    /// See [`Network::fingerprint`].
+    pub(crate) fingerprint: Buffer,
     passes: Option<Passes>,
     /// Tells runs apart.
     run: u64,
@@ -38,6 +41,10 @@ pub(crate) struct Worker {
     leaving: Option<Option<f64>>,
     busy: Option<Busy>,
     tally: Tally,
+    /// See [`Standing::discarded`].
+    discarded: u64,
+    /// The correction for the next attempt at the current step.
+    correction: Arc<Buffer>,
     /// Words of a later layout than it knows.
     early: Vec<(String, Word, Arc<Buffer>)>,
     pub(crate) letters: Vec<Letter>,
@@ -53,6 +60,8 @@ pub(crate) enum End {
     Left,
     /// Something went wrong elsewhere, which was told there: the exit status.
     Failed(u8),
+    /// The leader rejected this worker for the given reason.
+    Rejected(String),
 }
 
 impl Worker {
@@ -67,6 +76,7 @@ impl Worker {
             name,
             lead,
             machine,
+            fingerprint: Buffer::new(),
             passes: None,
             run: 0,
             view: 0,
@@ -81,6 +91,8 @@ impl Worker {
             leaving: None,
             busy: None,
             tally: Tally::default(),
+            discarded: 0,
+            correction: Arc::default(),
             early: Vec::new(),
             letters: Vec::new(),
             end: None,
@@ -108,16 +120,19 @@ impl Worker {
         self.busy = None;
         self.role = None;
         self.tally = Tally::default();
+        self.correction = Arc::default();
         let standing = Standing {
             run: self.run,
             view: self.view,
             steps: self.steps,
             layers: self.layers.iter().copied().collect(),
             has_next: self.next.is_some(),
+            discarded: self.discarded,
         };
-        let word = Word::Here { machine: self.machine.clone(), standing };
-        let body = self.settled.clone();
-        self.tell_lead(word, body);
+        let word =
+            Word::Here { machine: self.machine.clone(), standing, fingerprint_bytes: self.fingerprint.len() };
+        let body = [self.fingerprint.bytes(), self.settled.bytes()].concat();
+        self.tell_lead(word, Arc::new(Buffer::from(&body[..])));
         if let Some(within) = self.leaving {
             self.leaves(within); // whoever leads now may not know
         }
@@ -201,6 +216,15 @@ impl Worker {
                 self.with(|busy| busy.totals.insert((stage, of), body));
                 self.finish(network)?;
             }
+            Word::Report { .. } => {
+                self.with(|busy| busy.reports.insert(from.into(), body));
+                self.finish(network)?;
+            }
+            Word::Discard { view } if view > self.view => {
+                (self.view, self.discarded, self.correction) = (view, view, body);
+                (self.busy, self.next, self.tally) = (None, None, Tally::default());
+            }
+            Word::Rejected { reason } => self.end = Some(End::Rejected(reason)),
             Word::Leave => self.end = Some(End::Left),
             Word::Over { steps } => {
                 self.settle(network, steps, &body)?;
@@ -286,7 +310,7 @@ fn at(word: &Word) -> Option<At> {
     match word {
         Word::Want { view, .. } | Word::State { view, .. } => Some(At { view: *view, step: 0 }),
         Word::Forth { at, .. } | Word::Back { at, .. } => Some(*at),
-        Word::Part { at, .. } | Word::Total { at, .. } => Some(*at),
+        Word::Part { at, .. } | Word::Total { at, .. } | Word::Report { at } => Some(*at),
         _ => None,
     }
 }

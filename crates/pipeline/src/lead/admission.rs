@@ -45,6 +45,13 @@ impl Lead {
         self.look(now)
     }
 
+    /// Makes the worker `name` on `host` exit with an error, and logs the reason.
+    pub(crate) fn reject(&mut self, name: &str, host: &str, reason: &str) {
+        self.events.push(Event::Remark { text: format!("rejected a worker on {host}: {reason}") });
+        let word = Word::Rejected { reason: reason.into() };
+        self.letters.push(Letter { to: name.into(), word, body: Arc::default() });
+    }
+
     /// Finds out how many steps count: the most that all layers are there of. A lead that was lost may have known more than the keeper of this
     /// one does; its workers know.
     pub(super) fn agree(&mut self) {
@@ -52,9 +59,11 @@ impl Lead {
         let mut counts: Vec<u64> = self.members.values().map(|member| member.standing.steps).collect();
         counts.sort_unstable();
         for steps in counts.into_iter().rev() {
+            let current = self.members.values().filter(|member| member.standing.steps == steps);
+            let discarded = current.map(|member| member.standing.discarded).max().unwrap_or(0);
             let has = |member: &Member| {
-                let Standing { steps: own, has_next, .. } = member.standing;
-                own == steps || (own + 1 == steps && has_next)
+                let Standing { steps: own, has_next, view, .. } = member.standing;
+                own == steps || (own + 1 == steps && has_next && view >= discarded)
             };
             let layers =
                 |member: &Member| -> BTreeSet<u32> { member.standing.layers.iter().copied().collect() };

@@ -33,7 +33,8 @@ pub fn work(
 ) -> Result<u8> {
     let mail = hosts.mail(false)?;
     let names = (mail.name().into(), hosts.addresses[0].clone());
-    let worker = Worker::new(names, machine, 0..0, (0, Arc::default()));
+    let mut worker = Worker::new(names, machine, 0..0, (0, Arc::default()));
+    worker.fingerprint = network.fingerprint()?;
     let mut hand =
         Hand { mail, worker, data, has_told: false, lead: Lead::Missed(Clock::start(), String::new()) };
     hand.worker.call();
@@ -41,10 +42,13 @@ pub fn work(
         hand.turn(network)?;
     }
     post(Some(&hand.mail), &mut hand.worker.letters);
-    Ok(match hand.worker.end {
-        Some(End::Failed(status)) => status,
-        Some(End::Over | End::Left) | None => 0,
-    })
+    match hand.worker.end {
+        Some(End::Rejected(reason)) => {
+            Err(Error::Failed { status: 2, text: format!("the leader rejected this worker: {reason}") })
+        }
+        Some(End::Failed(status)) => Ok(status),
+        Some(End::Over | End::Left) | None => Ok(0),
+    }
 }
 
 /// A worker with its mail.

@@ -1,8 +1,8 @@
 //! The smallest network that shows in its bits who did what in which order: every layer multiplies by its numbers.
 
-use crate::network::{Gradient, Network, Pass, Passed};
+use crate::network::{Gradient, Network, Pass, Passed, Review};
 use dunlin_comm::{Buffer, Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -16,6 +16,13 @@ pub(super) struct Toy {
     passes: BTreeMap<u32, Vec<Vec<f32>>>,
     /// How many lanes it has sent back.
     pub(super) done: usize,
+    /// Whether odd steps are repeated with a correction, which scales the gradient.
+    pub(super) repeats: bool,
+    correction: Option<f32>,
+    /// The step and lane of the last backward pass.
+    report: [u8; 2],
+    /// The step whose update this replica gets wrong.
+    pub(super) diverges_at: Option<u64>,
 }
 
 impl Toy {
@@ -24,7 +31,15 @@ impl Toy {
         let layer = |at: u32| {
             std::array::from_fn(|i| if i < WIDE { 0.7 + 0.01 * (at as f32 + i as f32) } else { 0.0 })
         };
-        Toy { layers: (0..LAYERS).map(layer).collect(), passes: BTreeMap::new(), done: 0 }
+        Toy {
+            layers: (0..LAYERS).map(layer).collect(),
+            passes: BTreeMap::new(),
+            done: 0,
+            repeats: false,
+            correction: None,
+            report: [0; 2],
+            diverges_at: None,
+        }
     }
 
     pub(super) fn bits(&self) -> Vec<u32> {
@@ -71,8 +86,9 @@ impl Network for Toy {
     ) -> Result<Option<Buffer>> {
         let mut inputs = self.passes.remove(&pass.lane).unwrap();
         self.done += 1;
+        self.report = [pass.step as u8, pass.lane as u8];
         let output = inputs.pop().unwrap();
-        let scale = 2.0 * pass.share as f32 / pass.samples.len() as f32;
+        let scale = self.correction.unwrap_or(2.0) * pass.share as f32 / pass.samples.len() as f32;
         let mut now: Vec<f32> = gradient
             .map_or_else(|| output.iter().map(|value| scale * (value - 1.0)).collect(), |one| numbers(&one));
         let mut own = Vec::new();
@@ -94,8 +110,8 @@ impl Network for Toy {
         Ok(Buffer::from(&[1.0 / norm.max(1.0)][..]))
     }
 
-    fn apply(&mut self, _: u64, layers: Range<u32>, gradient: &[f32], settled: &Buffer) -> Result<()> {
-        let scale = numbers(settled)[0];
+    fn apply(&mut self, step: u64, layers: Range<u32>, gradient: &[f32], settled: &Buffer) -> Result<()> {
+        let scale = if self.diverges_at == Some(step) { 9.0 } else { numbers(settled)[0] };
         for (layer, slopes) in layers.zip(gradient.chunks_exact(WIDE)) {
             let (weights, speeds) = self.layers[layer as usize].split_at_mut(WIDE);
             for ((weight, speed), slope) in weights.iter_mut().zip(speeds).zip(slopes) {
@@ -113,6 +129,36 @@ impl Network for Toy {
     fn restore(&mut self, layer: u32, state: &Buffer) -> Result<()> {
         self.layers[layer as usize].copy_from_slice(&numbers(state));
         Ok(())
+    }
+
+    fn begin_step(&mut self, correction: &Buffer) -> Result<()> {
+        self.correction = correction.bytes().first().map(|lanes| f32::from(*lanes) / 4.0);
+        Ok(())
+    }
+
+    fn lane_report(&mut self) -> Result<Buffer> {
+        Ok(Buffer::from(&self.report[..]))
+    }
+
+    fn review(&mut self, reports: &[&[u8]]) -> Result<Review> {
+        let lanes = BTreeSet::from_iter(reports).len();
+        assert_eq!(reports.len() % lanes, 0, "every stage reports every lane once");
+        Ok(match self.repeats && self.correction.is_none() && reports[0][0] % 2 == 1 {
+            true => Review::Repeat(Buffer::from(&[lanes as u8][..])),
+            false => Review::Accept(1.0),
+        })
+    }
+
+    fn compare_fingerprint(&mut self, fingerprint: &[u8]) -> Result<Option<String>> {
+        Ok((!fingerprint.is_empty()).then(|| "its script differs".into()))
+    }
+
+    fn checksum(&mut self, layers: Range<u32>) -> Result<Buffer> {
+        Ok(Buffer::from(&[&[layers.start as u8], self.state(layers.start)?.bytes()].concat()[..]))
+    }
+
+    fn compare_checksum(&mut self, checksum: &[u8]) -> Result<Option<String>> {
+        Ok((self.state(checksum[0].into())?.bytes() != &checksum[1..]).then(|| "it diverged".into()))
     }
 
     fn keep(&mut self, layers: Range<u32>) {

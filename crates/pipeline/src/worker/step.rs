@@ -1,5 +1,6 @@
 //! A step as a worker does it: lanes forth and back, then the sum over all pipelines, of which each replica adds up a part.
 
+use super::review::review;
 use super::tally::{Sums, fold};
 use super::{Worker, numbers};
 use crate::network::{Gradient, Network, Passed, part};
@@ -25,6 +26,8 @@ pub(super) struct Busy {
     pub(super) parts: BTreeMap<u32, (Vec<Node>, Arc<Buffer>)>,
     /// Parts of the gradient over all lanes, by stage and number.
     pub(super) totals: BTreeMap<(u32, u32), Arc<Buffer>>,
+    /// On the full-model replica, the step reports by worker name.
+    pub(super) reports: BTreeMap<String, Arc<Buffer>>,
 }
 
 impl Worker {
@@ -47,6 +50,9 @@ impl Worker {
             self.layers = role.layers.clone().collect();
             network.keep(role.layers.clone());
         }
+        let correction = std::mem::take(&mut self.correction);
+        self.tally.is_corrected = !correction.is_empty();
+        network.begin_step(&correction)?;
         let open: Vec<u32> = (0..passes.course.lanes_of(step))
             .filter(|lane| kept.everywhere.binary_search(lane).is_err())
             .collect();
@@ -103,7 +109,11 @@ impl Worker {
         let backward = |own: &mut Gradient| network.backward(&pass, role.layers.clone(), slope, own);
         let back = match busy.counted.binary_search(&lane) {
             Ok(_) => backward(&mut Gradient::default())?,
-            Err(_) => self.tally.add((&pass, passes.course.lanes_of(busy.step)), loss, backward)?,
+            Err(_) => {
+                let back = self.tally.add((&pass, passes.course.lanes_of(busy.step)), loss, backward)?;
+                self.tally.reports.push(network.lane_report()?);
+                back
+            }
         };
         if let (Some(back), Some(before)) = (back, role.before.clone()) {
             self.tell(network, &before, Word::Back { at: self.at(), lane }, Arc::new(back))?;
@@ -165,14 +175,15 @@ impl Worker {
         for other in others {
             self.tell(network, &other, word.clone(), total.clone())?;
         }
-        Ok(())
+        self.send_report(network)
     }
 
     /// Has the gradient over all lanes once all parts of it are there, and says so.
     pub(super) fn finish(&mut self, network: &mut dyn Network) -> Result<()> {
         let (Some(busy), Some(role)) = (&mut self.busy, &self.role) else { return Ok(()) };
         let stages = if role.pipeline.is_some() { 1 } else { role.stages };
-        if busy.totals.len() < (stages * role.pipelines) as usize {
+        let (senders, is_keeper) = ((stages * role.pipelines) as usize, role.keeper == self.name);
+        if busy.totals.len() < senders || (is_keeper && busy.reports.len() < senders) {
             return Ok(());
         }
         let mut totals: Vec<Arc<Buffer>> = std::mem::take(&mut busy.totals).into_values().collect();
@@ -180,14 +191,12 @@ impl Worker {
             1 => totals.remove(0),
             _ => joined(totals.iter().map(|total| numbers(total))),
         };
-        let settled = match role.keeper == self.name {
-            true => network.settle(busy.step, numbers(&gradient))?,
-            false => Buffer::new(),
-        };
+        let reviewed = is_keeper.then(|| review(network, busy.step, &gradient, &busy.reports));
+        let (verdict, body) = reviewed.transpose()?.unzip();
         let (losses, digest) = (self.tally.losses.clone(), self.tally.digest);
-        let word = Word::Done { view: self.view, step: busy.step, losses, digest };
+        let word = Word::Done { view: self.view, step: busy.step, losses, digest, verdict };
         self.next = Some(gradient);
-        self.tell_lead(word, Arc::new(settled));
+        self.tell_lead(word, Arc::new(body.unwrap_or_default()));
         Ok(())
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::network::{Gradient, Pass};
 use dunlin_comm::collective::{Folder, Node};
-use dunlin_comm::{Error, Result};
+use dunlin_comm::{Buffer, Error, Result};
 use std::ops::Range;
 
 /// Gradients of subtrees of the tree over lanes, by their first lanes.
@@ -16,12 +16,16 @@ pub(super) struct Tally {
     /// Of the same lanes: in the last stage their parts of the loss, in the first the digest of their samples.
     pub(super) losses: Vec<(u32, f64)>,
     pub(super) digest: u64,
+    /// One [`crate::Network::lane_report`] for each of the same lanes.
+    pub(super) reports: Vec<Buffer>,
+    /// The lanes belong to a repeated attempt. A new layout restarts from the first attempt, so it cannot reuse them.
+    pub(super) is_corrected: bool,
 }
 
 impl Tally {
     /// Forgets all, unless it is of this `step` and these `layers`.
     pub(super) fn turn_to(&mut self, step: u64, layers: Range<u32>) {
-        if (self.step, &self.layers) != (step, &layers) {
+        if self.is_corrected || (self.step, &self.layers) != (step, &layers) {
             *self = Tally { step, layers, ..Tally::default() };
         }
     }
