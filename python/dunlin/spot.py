@@ -16,13 +16,14 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ._core import spot_lead, spot_work
-from ._layers import Layers
+from ._paths import local_path
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -38,6 +39,9 @@ _LED: list[bool] = []
 
 #: Seconds from one line of progress to the next.
 _LINE = 2.0
+
+#: Prefixes of the remarks that are reported even if the run is not verbose.
+_WARNINGS = ("skipped damaged checkpoint", "rejected a worker", "the leader rejected", "what was learned is not saved")
 
 
 @dataclass
@@ -71,6 +75,7 @@ def train(
     save_every: float = 60,
     memory: float | None = None,
     verbose: bool | None = None,
+    strict: bool = True,
 ) -> Result:
     """Trains `layers`, one after the other, on all machines that are there; they have learned when this returns.
 
@@ -87,9 +92,10 @@ def train(
     layers
         Modules of which each takes what the one before gives.
     loss
-        Gives the mean over the samples for what the last layer gives and the targets.
+        Takes the last layer's output and the targets, and returns a mean over samples or tokens. Class weights,
+        ignored targets and masks are normalized over the global batch.
     dataset
-        Gives a pair of input and target for a number from 0 to its length. All machines have it.
+        A map-style dataset of (input, target) pairs, identical on all hosts. Either may be a tensor, tuple or dict.
     optimizer
         Makes one for a list of parameters: `AdamW`, `Adam` or `SGD` of this module, or a function of yours.
         ``AdamW(lr=3e-4)`` if left out.
@@ -119,7 +125,16 @@ def train(
         GiB that a machine can hold. What is there, if left out.
     verbose
         Whether to tell of progress. It does under ``dunlin spot run``.
+    strict
+        One step is compared with plain PyTorch at startup. A difference raises `ValueError`, or only a warning if this
+        is false.
     """
+    from ._spot.dataset_digest import checkpoint_digest
+    from ._spot.fingerprint import take_fingerprint
+    from ._spot.model import Model
+    from ._spot.replica import Replica
+    from ._spot.startup import prepare
+
     if global_batch < 1 or micro_batches < 1 or epochs < 1 or (stages is not None and stages < 1):
         raise ValueError("global_batch, micro_batches, stages and epochs are at least 1")
     if not hasattr(dataset, "__getitem__") or not hasattr(dataset, "__len__"):
@@ -131,9 +146,7 @@ def train(
     samples = len(dataset)
     if samples < 1:
         raise ValueError("the data set has no sample")
-    network = Layers(layers, loss, dataset, optimizer or AdamW(lr=3e-4), schedule=schedule, clip=clip, seed=seed)
-    if not len(network):
-        raise ValueError("there is no layer")
+    run_directory = None if out is None else Path(local_path(out, "out"))
     here = os.environ
     place = (
         (here["DUNLIN_SPOT"], here.get("DUNLIN_TOKEN", ""), "DUNLIN_INSECURE" in here)
@@ -151,16 +164,42 @@ def train(
             )
         _LED.append(True)
     watch = _Watch(works, "DUNLIN_SPOT" in here if verbose is None else verbose)
-    with watch:
+    batch = min(global_batch, samples)
+    micro_batch = -(-batch // micro_batches)
+    settings = {
+        "global_batch": global_batch,
+        "micro_batches": micro_batches,
+        "clip": clip,
+        "seed": seed,
+        "shuffle": shuffle,
+        "exact": exact,
+    }
+    with watch, ExitStack() as cleanup:
+        model = Model(layers, loss, dataset, optimizer or AdamW(lr=3e-4), seed)
+        cleanup.callback(model.ties.restore)
+        replica = partial(Replica, model, schedule=schedule, clip=clip, exact=exact)
         if works and place:
             machine = host, here.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in here
-            network.warm_up()
-            sys.exit(spot_work(network, watch, place, machine, network.data()))
+            worker = replica(identity=take_fingerprint(model, micro_batch, settings, is_worker=True))
+            sys.exit(spot_work(worker, watch, place, machine, checkpoint_digest(model)))
         workers = int(here.get("DUNLIN_SPOT_WORKERS", "1"))
-        each = min(samples, -(-min(global_batch, samples) // micro_batches))
-        measured, hidden = network.measure(each, exact, is_alone=place is None)
+        plan = prepare(
+            model,
+            layers,
+            micro_batch=micro_batch,
+            lanes=min(micro_batches, batch),
+            stages=stages,
+            exact=exact,
+            strict=strict,
+            is_distributed=place is not None,
+        )
+        identity = take_fingerprint(model, micro_batch, settings, is_worker=False) if place else None
+        if identity and (scanned := max(identity.digests)) < samples:
+            watch.log(
+                f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
+            )
         done, wanted = spot_lead(
-            network,
+            replica(normalize=plan.normalize, identity=identity),
             watch,
             place=place,
             host=host,
@@ -171,21 +210,20 @@ def train(
             epochs=epochs,
             steps=steps,
             seed=seed if shuffle else None,
-            data=network.data(),
-            layers=measured,
-            hidden=hidden,
+            data=checkpoint_digest(model),
+            layers=list(plan.profiles),
+            hidden=plan.width,
             memory_gib=memory or _memory(workers),
             name=Path(sys.argv[0]).stem or "network",
-            stages=stages,
+            stages=plan.stages,
             interval=interval,
             save_every=save_every,
-            out=None if out is None else Path(out),
+            out=run_directory,
             terms=here.get("DUNLIN_SPOT_TERMS", "{}"),
         )
     if done is None:
         print("dunlin: the run has ended meanwhile; the same again gives what it has learned", file=sys.stderr)
         sys.exit(0)
-    network.tie_again()
     if done < wanted:
         if watch.has_resigned:
             sys.exit(0)
@@ -292,7 +330,9 @@ class _Watch:
         if self._events is not None:
             with self._events.open("a") as file:
                 file.write(json.dumps({**event, "text": words}) + "\n")
-        return self._say(words)
+        if words.startswith(_WARNINGS) and not self._verbose:
+            warnings.warn(words, stacklevel=3)
+        return self.log(words)
 
     def _step(self, event: dict[str, Any]) -> None:
         """A line of progress now and then."""
@@ -303,10 +343,11 @@ class _Watch:
         now, done = time.monotonic(), event["step"] + 1
         if now - self._said >= _LINE or done == self._steps:
             rate = self._samples / max(now - self._said, 1e-9)
-            self._say(f"step {done} of {self._steps} · loss {event['loss']:.4f} · {rate:.0f} samples/s{self._layout}")
+            self.log(f"step {done} of {self._steps} · loss {event['loss']:.4f} · {rate:.0f} samples/s{self._layout}")
             self._said, self._samples = now, 0
 
-    def _say(self, text: str) -> None:
+    def log(self, text: str) -> None:
+        """Prints a line of progress, if the run is verbose."""
         if self._verbose:
             print(f"dunlin: {text}", file=sys.stderr, flush=True)
 

@@ -5,7 +5,9 @@ use dunlin::Error;
 use dunlin::comm::{self, Buffer, Hosts};
 use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::survey::{Survey, Timed};
-use dunlin_pipeline::{Course, Gradient, Machine, Network, Pass, Passed, Planner, Setup, Watch, Wish};
+use dunlin_pipeline::{
+    Course, Gradient, Machine, Network, Pass, Passed, Planner, Review, Setup, Watch, Wish,
+};
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::exceptions::{PySystemExit, PyValueError};
 use pyo3::prelude::*;
@@ -49,6 +51,11 @@ impl Python {
                 comm::Error::Failed { status: 1, text }
             })
         })
+    }
+
+    /// Calls a method that inspects `bytes` and returns a description of a problem, or `None`.
+    fn inspect(&mut self, method: &str, bytes: &[u8]) -> comm::Result<Option<String>> {
+        self.with(|py, object| object.call_method1(method, (PyArray1::from_slice(py, bytes),))?.extract())
     }
 }
 
@@ -127,6 +134,49 @@ impl Network for Python {
     fn keep(&mut self, layers: Range<u32>) {
         // What it raises is raised again when the layers are used.
         let _ = self.with(|_, object| object.call_method1("keep", (layers.start, layers.end)).map(|_| ()));
+    }
+
+    fn begin_step(&mut self, correction: &Buffer) -> comm::Result<()> {
+        self.with(|py, object| {
+            object.call_method1("begin_step", (PyArray1::from_slice(py, correction.bytes()),)).map(|_| ())
+        })
+    }
+
+    fn lane_report(&mut self) -> comm::Result<Buffer> {
+        self.with(|_, object| buffer(&object.call_method0("lane_report")?.extract::<Bytes>()?))
+    }
+
+    fn review(&mut self, reports: &[&[u8]]) -> comm::Result<Review> {
+        self.with(|py, object| {
+            let reports: Vec<_> = reports.iter().map(|report| PyArray1::from_slice(py, report)).collect();
+            let out = object.call_method1("review", (reports,))?;
+            match out.extract::<Bytes>() {
+                Ok(correction) => Ok(Review::Repeat(buffer(&correction)?)),
+                Err(_) => Ok(Review::Accept(out.extract()?)),
+            }
+        })
+    }
+
+    fn fingerprint(&mut self) -> comm::Result<Buffer> {
+        self.with(|_, object| buffer(&object.call_method0("fingerprint")?.extract::<Bytes>()?))
+    }
+
+    fn compare_fingerprint(&mut self, fingerprint: &[u8]) -> comm::Result<Option<String>> {
+        self.inspect("compare_fingerprint", fingerprint)
+    }
+
+    fn checksum(&mut self, layers: Range<u32>) -> comm::Result<Buffer> {
+        self.with(|_, object| {
+            buffer(&object.call_method1("checksum", (layers.start, layers.end))?.extract::<Bytes>()?)
+        })
+    }
+
+    fn compare_checksum(&mut self, checksum: &[u8]) -> comm::Result<Option<String>> {
+        self.inspect("compare_checksum", checksum)
+    }
+
+    fn find_damage(&mut self, state: &[u8]) -> comm::Result<Option<String>> {
+        self.inspect("find_damage", state)
     }
 }
 
@@ -268,6 +318,13 @@ pub(crate) fn spot_work(
         move |_: &str| pyo3::Python::attach(|py| asked.bind(py).call_method0("lead").ok()?.extract().ok());
     let hosts = Hosts { chair: Some(Arc::new(chair)), ..hosts(place) };
     run(py, (network, watch), move |network, watch| {
-        dunlin_pipeline::work(&hosts, (machine, data), network, watch)
+        match dunlin_pipeline::work(&hosts, (machine, data), network, watch) {
+            // A rejection is not an error in the script, so a traceback would not help.
+            Err(comm::Error::Failed { status: 2, text }) => {
+                watch.tell(&Event::Remark { text });
+                Ok(2)
+            }
+            outcome => outcome,
+        }
     })
 }

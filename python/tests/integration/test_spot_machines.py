@@ -7,14 +7,14 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from test_flock import PACKAGE, python
-from test_spot import PROGRAM, SCRIPT, run
+from spot_support import SCRIPT, fault_free_result
 
 
 class Machines:
@@ -27,12 +27,10 @@ class Machines:
 
     def start(self, name: str, *command: str | Path) -> None:
         """Any program."""
-        environment = {**os.environ, "PYTHONPATH": str(PACKAGE.parent)}
         with (self.folder / f"{name}.said").open("w") as said:
             self.all[name] = subprocess.Popen(
                 command,
                 cwd=self.folder,
-                env=environment,
                 stdout=subprocess.PIPE,
                 stderr=said,
                 text=True,
@@ -41,7 +39,9 @@ class Machines:
 
     def launch(self, name: str, *flags: str) -> None:
         """A machine with one worker."""
-        self.start(name, PROGRAM, "spot", "run", "-n", "1", "--name", name, *flags, "--", python(), SCRIPT, self.folder)
+        self.start(
+            name, "dunlin", "spot", "run", "-n", "1", "--name", name, *flags, "--", sys.executable, SCRIPT, self.folder
+        )
 
     def said(self, name: str) -> str:
         """So far."""
@@ -70,7 +70,7 @@ class Machines:
 
     def audit(self) -> subprocess.CompletedProcess[str]:
         """With every decision made again."""
-        command = [str(PROGRAM), "audit", "run", "--replay", "--json"]
+        command = ["dunlin", "audit", "run", "--replay", "--json"]
         return subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
 
 
@@ -85,8 +85,8 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 
 @pytest.fixture(scope="module")
-def bits(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
-    return run(tmp_path_factory.mktemp("alone"))[:3]
+def bits() -> list[str]:
+    return fault_free_result()[:3]
 
 
 def address() -> str:
@@ -151,8 +151,8 @@ def test_a_dear_machine_is_let_go_and_the_bill_has_its_price(machines: Machines,
 
 
 def test_a_machine_that_only_leads_waits_for_others(machines: Machines, bits: list[str]) -> None:
-    place, script = address(), ["--", python(), str(SCRIPT), str(machines.folder)]
-    machines.start("lead", PROGRAM, "spot", "run", "--workers", "0", "--listen", place, *script)
+    place, script = address(), ["--", sys.executable, str(SCRIPT), str(machines.folder)]
+    machines.start("lead", "dunlin", "spot", "run", "--workers", "0", "--listen", place, *script)
     machines.launch("first", "--join", place)
     machines.until("step", lambda: machines.events("step"))
     os.killpg(machines.all["first"].pid, signal.SIGKILL)

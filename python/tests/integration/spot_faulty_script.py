@@ -1,9 +1,13 @@
-"""A training program of somebody: `test_spot.py` starts it, alone and as several processes.
+"""A training script with injected faults, which the tests run alone and under `dunlin spot run`.
 
-usage: pipelines.py OUT [memory=BYTES] [FAULT=COUNT]...
+usage: spot_faulty_script.py OUT [memory=BYTES] [FAULT=COUNT]...
 
-FAULT is work-NAME, which kills the first worker that has read more than COUNT samples, work-notice, which tells it to
-leave, or lead-NAME, which kills whoever leads after so many steps. Each happens once.
+Each fault happens once, in the first process that reaches it:
+  work-NAME    kills a worker that has read more than COUNT samples during training
+  work-notice  sends it a preemption notice instead
+  lead-NAME    kills the leader after COUNT steps
+  relabel      changes the label of sample COUNT on a worker
+  diverge      gives a worker a wrong learning rate in step COUNT
 While there is a file OUT/slow, a step takes a second.
 """
 
@@ -20,6 +24,7 @@ from dunlin import spot
 from torch import nn
 
 SAMPLES, BATCH = 70, 16
+IS_WORKER = os.environ.get("DUNLIN_SPOT_ROLE") == "work"
 
 
 class Points:
@@ -30,29 +35,36 @@ class Points:
         self.points = torch.randn(SAMPLES, 6)
         self.classes = (self.points @ torch.randn(6, 4)).argmax(1)
         self.out, self.faults, self.seen = out, faults, 0
+        self.is_training = False
+        if IS_WORKER and "relabel" in faults and self.claim("relabel"):
+            self.classes[faults["relabel"]] ^= 1
 
     def __len__(self) -> int:
         return SAMPLES
 
     def __getitem__(self, at: int) -> Any:
-        self.seen += 1
+        self.seen += self.is_training
         self.meet("work", self.seen)
         return self.points[at], self.classes[at]
+
+    def claim(self, fault: str) -> bool:
+        """Returns whether this process is the first to reach a fault."""
+        try:
+            (self.out / f"{fault}.done").touch(exist_ok=False)
+        except FileExistsError:
+            return False
+        return True
 
     def meet(self, role: str, count: int) -> None:
         """Does what is to happen to a process of this role now."""
         if os.environ.get("DUNLIN_SPOT_ROLE") != role:
             return
         for fault, after in self.faults.items():
-            if fault.startswith(role) and count > after:
-                try:
-                    (self.out / f"{fault}.done").touch(exist_ok=False)
-                except FileExistsError:
-                    continue
+            if fault.startswith(role) and count > after and self.claim(fault):
                 os.kill(os.getpid(), signal.SIGTERM if "notice" in fault else signal.SIGKILL)
 
 
-class Head(nn.Module):  # type: ignore[misc]
+class Head(nn.Module):
     """Has its weights from another layer."""
 
     def __init__(self, other: nn.Linear) -> None:
@@ -69,7 +81,7 @@ def main() -> None:
     out = Path(sys.argv[1])
     faults = {word.split("=")[0]: int(word.split("=")[1]) for word in sys.argv[2:]}
     memory = faults.pop("memory", 0) / 2**30
-    if os.environ.get("DUNLIN_SPOT_ROLE") == "work":
+    if IS_WORKER:
         torch.manual_seed(os.getpid())  # nobody has to begin like the others
     else:
         torch.manual_seed(1)
@@ -83,7 +95,10 @@ def main() -> None:
     points = Points(out, faults)
 
     def rate(step: int) -> float:
+        points.is_training = True
         points.meet("lead", step)
+        if IS_WORKER and step == faults.get("diverge") and points.claim("diverge"):
+            return 2.0
         if (out / "slow").exists():
             time.sleep(1 / len(layers))
         return min(1.0, (step + 1) / 10)
@@ -111,4 +126,5 @@ def main() -> None:
     print(done.steps, losses[-1].hex(), digest, sum(losses[:4]) / sum(losses[-5:-1] or [1.0]))
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,5 @@
+"""The PyTorch side of `dunlin.spot.train`. Its modules import PyTorch, so import them lazily.
+
+`model` holds what the user passed, and `replica` trains it on behalf of `crates/pipeline`. Before training, the leader
+runs `dependencies`, `profiling` and `verification`, and all processes of a distributed run compute a `fingerprint`.
+"""

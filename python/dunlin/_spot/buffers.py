@@ -1,0 +1,103 @@
+"""Buffers that change in the forward pass, such as running means.
+
+Every micro-batch starts from the same values. After the step, a buffer becomes the mean of the micro-batches' results.
+"""
+
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
+
+from torch import Tensor, nn
+
+from .codec import flat_bytes
+
+#: Larger buffers are compared after every micro-batch only if they changed during profiling.
+_MAX_WATCHED_ELEMENTS = 1 << 16
+
+
+class Buffer(NamedTuple):
+    """A buffer and where it is registered."""
+
+    name: str
+    tensor: Tensor
+    module: nn.Module
+    attribute: str
+    is_persistent: bool
+
+
+def buffers_of(layer: nn.Module) -> Iterator[Buffer]:
+    """Yields the buffers of a layer."""
+    for prefix, module in layer.named_modules():
+        for attribute, tensor in module._buffers.items():
+            if tensor is not None:
+                is_persistent = attribute not in module._non_persistent_buffers_set
+                yield Buffer(f"{prefix}.{attribute}".removeprefix("."), tensor, module, attribute, is_persistent)
+
+
+def identical(one: Tensor, other: Tensor) -> bool:
+    """Returns whether two tensors are bitwise identical."""
+    # Not with NumPy: that would make the storage non-resizable, and quantization observers resize their buffers.
+    return one.shape == other.shape and flat_bytes(one).equal(flat_bytes(other).to(one.device))
+
+
+def overwrite(tensor: Tensor, value: Tensor) -> None:
+    """Sets the contents and shape of `tensor` without invalidating autograd graphs that use it."""
+    if (tensor.shape, tensor.dtype) == (value.shape, value.dtype):
+        tensor.data.copy_(value)
+    else:
+        tensor.data = value.to(tensor.device, copy=True)
+
+
+class Snapshot:
+    """The saved buffers of a layer: all of them, or the small persistent ones and those named in `mutable`."""
+
+    def __init__(self, layer: nn.Module, mutable: Collection[str] | None = None) -> None:
+        self._saved = [
+            (buffer, buffer.tensor.detach().clone())
+            for buffer in buffers_of(layer)
+            if mutable is None
+            or buffer.name in mutable
+            or (buffer.is_persistent and buffer.tensor.numel() <= _MAX_WATCHED_ELEMENTS)
+        ]
+        self._in_place: list[tuple[Tensor, Tensor]] = []
+
+    def rewind(self) -> dict[str, Tensor]:
+        """Restores the saved values, and returns the new values of the buffers that had changed."""
+        changed, self._in_place = {}, []
+        for buffer, saved in self._saved:
+            current = getattr(buffer.module, buffer.attribute)
+            if current is None or (not buffer.is_persistent and current.shape != saved.shape):
+                continue  # a cache, which other attributes of the module may describe
+            if not identical(current, saved):
+                changed[buffer.name] = current.detach().clone()
+                if current is buffer.tensor:
+                    self._in_place.append((current, changed[buffer.name]))
+                else:
+                    setattr(buffer.module, buffer.attribute, buffer.tensor)
+                overwrite(buffer.tensor, saved)
+        return changed
+
+    def replay(self) -> None:
+        """Reapplies the in-place changes that `rewind` undid, because the backward pass may read them."""
+        for tensor, value in self._in_place:
+            overwrite(tensor, value)
+
+
+def average(layer: nn.Module, lanes: list[tuple[float, dict[str, Tensor]]]) -> dict[str, Tensor]:
+    """Returns the new buffers of a layer, given each micro-batch's share of the samples and its changed buffers."""
+    averaged = {}
+    for name in sorted({name for _, changed in lanes for name in changed}):
+        current = layer.get_buffer(name).cpu()
+        values = [(share, changed.get(name, current)) for share, changed in lanes]
+        first = values[0][1]
+        if any(value.shape != first.shape for _, value in values):
+            raise ValueError(
+                f"the shape of buffer {name} of {type(layer).__name__} differs between micro-batches; "
+                "register it with persistent=False if it is a cache, or use micro_batches=1"
+            )
+        if all(identical(value, first) for _, value in values[1:]):
+            averaged[name] = first
+        else:
+            terms = [share * value.double() for share, value in values]
+            mean = sum(terms[1:], terms[0])
+            averaged[name] = (mean if first.is_floating_point() else mean.round()).to(first.dtype)
+    return averaged

@@ -1,0 +1,102 @@
+"""Serialization of nested tensors. Decoding never runs code that the sender chose."""
+
+import json
+import zipfile
+from collections.abc import Mapping
+from io import BytesIO
+from itertools import accumulate
+from math import prod
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from .nested import rebuild
+
+Bytes = NDArray[np.uint8]
+
+_ALIGNMENT = 64
+_LENGTH_BYTES = 8
+#: The container types that this process has encoded, by name. Every worker runs all layers once at startup.
+_CONTAINERS: dict[str, type] = {"builtins.tuple": tuple}
+
+
+def describe(value: Any, found: list[Tensor]) -> Any:
+    """Returns the structure of `value` as JSON data, and appends its tensors to `found`."""
+    if isinstance(value, Tensor):
+        found.append(value)
+        return ["tensor", [str(value.dtype).removeprefix("torch."), list(value.shape), value.requires_grad]]
+    if value is None or isinstance(value, int | float | str):
+        return value
+    if not isinstance(value, list | tuple | Mapping):
+        raise TypeError(f"a {type(value).__name__} cannot be sent to another process")
+    name = " ".join([f"{type(value).__module__}.{type(value).__qualname__}", *getattr(value, "_fields", ())])
+    _CONTAINERS[name] = type(value)
+    if isinstance(value, Mapping):
+        return [name, {"items": [[describe(key, found), describe(item, found)] for key, item in value.items()]}]
+    return [name, [describe(item, found) for item in value]]
+
+
+def pack(value: Any) -> Bytes:
+    """Encodes nested tensors as a header length, a JSON header and aligned tensor data."""
+    found: list[Tensor] = []
+    header = json.dumps(describe(value, found)).encode()
+    chunks = [np.frombuffer(len(header).to_bytes(_LENGTH_BYTES, "little") + header, np.uint8), *map(raw_bytes, found)]
+    starts = list(accumulate((aligned(len(chunk)) for chunk in chunks), initial=0))
+    packed = np.zeros(starts[-1], np.uint8)
+    for start, chunk in zip(starts, chunks, strict=False):
+        packed[start : start + len(chunk)] = chunk
+    return packed
+
+
+def unpack(packed: Bytes, device: torch.device | str = "cpu") -> Any:
+    """Decodes the result of `pack`. CPU tensors share memory with `packed`."""
+    header_end = _LENGTH_BYTES + int.from_bytes(packed[:_LENGTH_BYTES].tobytes(), "little")
+    start = aligned(header_end)
+
+    def build(node: Any) -> Any:
+        nonlocal start
+        if not isinstance(node, list):
+            return node
+        name, content = node
+        if isinstance(content, dict):
+            return rebuild(_CONTAINERS.get(name, dict), {build(key): build(item) for key, item in content["items"]})
+        if name != "tensor":
+            return rebuild(_CONTAINERS.get(name, list), [build(item) for item in content])
+        dtype, shape, requires_grad = content
+        tensor = torch.empty(0, dtype=getattr(torch, dtype))
+        if size := prod(shape) * tensor.element_size():
+            tensor = torch.from_numpy(packed[start : start + size]).view(tensor.dtype)
+        start += aligned(size)
+        return tensor.reshape(shape).to(device).requires_grad_(requires_grad)
+
+    return build(json.loads(packed[_LENGTH_BYTES:header_end].tobytes()))
+
+
+def aligned(size: int) -> int:
+    """Rounds `size` up to the alignment of tensor data."""
+    return -(-size // _ALIGNMENT) * _ALIGNMENT
+
+
+def flat_bytes(tensor: Tensor) -> Tensor:
+    """Returns the bytes of a tensor in row-major order, on its device."""
+    # A "contiguous" tensor with fewer than two elements can have any stride.
+    return tensor.detach().to_dense().contiguous().as_strided([tensor.numel()], [1]).view(torch.uint8)
+
+
+def raw_bytes(tensor: Tensor) -> Bytes:
+    """Returns `flat_bytes` as a NumPy array."""
+    return np.asarray(flat_bytes(tensor).cpu().numpy())
+
+
+def find_damage(state: Bytes) -> str | None:
+    """Verifies the CRCs that `torch.save` writes and `torch.load` ignores."""
+    try:
+        with zipfile.ZipFile(BytesIO(state.tobytes())) as archive:
+            has_crcs = any(entry.CRC for entry in archive.infolist())
+            damaged = archive.testzip() if has_crcs else None
+    except Exception as error:  # the type depends on which bytes are damaged
+        return f"not a valid PyTorch file ({error})"
+    return damaged and f"{damaged} does not match its checksum"

@@ -1,0 +1,76 @@
+"""Disables random noise and batch statistics, which legitimately differ between batch sizes and between devices."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+
+from .interception import Interceptor
+from .model import Model
+from .nested import tensors
+
+_EVAL_MODULES = (nn.modules.batchnorm._BatchNorm, nn.modules.dropout._DropoutNd, nn.MultiheadAttention, nn.RReLU)
+_NOISE = {"rand", "rand_like", "randn", "randn_like", "normal", "uniform", "bernoulli", "exponential"}
+#: Replaces all random values. It is within the usual range of the continuous distributions in `_NOISE`.
+_CONSTANT = 0.75
+
+
+class ComparisonMode(Interceptor):
+    """The replacement of functional dropout, noise and batch normalization by per-sample, deterministic operations."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        #: Whether any operation may have used fewer than 24 significant bits.
+        self.is_low_precision = torch.get_float32_matmul_precision() != "highest"
+        #: The arguments that a result may not reveal: those of replaced calls and of loss functions.
+        self.settings: list[str] = []
+
+    def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Returns the result of a call or of its replacement."""
+        is_attention = name == "scaled_dot_product_attention"
+        if "dropout" in name or "reduction" in kwargs or name == "bernoulli" or is_attention:
+            words = [str(each) for each in args if isinstance(each, float)]
+            words += [f"{key}={each}" for key, each in kwargs.items() if isinstance(each, int | float | str)]
+            if name in ("cross_entropy", "nll_loss") and kwargs.get("weight") is not None:
+                words.append("weight=" + " ".join(f"{each:.3g}" for each in kwargs["weight"].tolist()))
+            self.settings.append(f"{name}({', '.join(words)})")
+        if is_attention and len(args) > 4:
+            args = (*args[:4], 0.0, *args[5:])
+        elif is_attention:
+            kwargs = {**kwargs, "dropout_p": 0.0}
+        elif name == "batch_norm" and kwargs.get("training"):
+            ones = torch.ones(args[0].shape[1]).to(args[0] if kwargs["weight"] is None else kwargs["weight"])
+            args, kwargs = (args[0], torch.zeros_like(ones), ones), {**kwargs, "training": False}
+        elif ("dropout" in name or name == "multi_head_attention_forward") and "training" in kwargs:
+            kwargs = {**kwargs, "training": False}
+        result = function(*args, **kwargs)
+        if name in _NOISE:
+            result.data.fill_(1 if name == "bernoulli" else _CONSTANT)
+        for tensor in tensors(result):  # CUDA convolutions use TF32 by default
+            self.is_low_precision |= tensor.is_cuda or (tensor.is_floating_point() and tensor.element_size() < 4)
+        return result
+
+
+@contextmanager
+def comparison_mode(model: Model) -> Iterator[ComparisonMode]:
+    """Makes the standard layers of `model` deterministic and independent of the other samples in the batch."""
+    modules = [module for layer in model.layers for module in layer.modules()]
+    training = [
+        each for each in modules if each.training and isinstance(each, (*_EVAL_MODULES, torch.jit.ScriptModule))
+    ]
+    recurrent = {each: each.dropout for each in modules if isinstance(each, nn.RNNBase)}
+    mode = ComparisonMode()
+    try:
+        for module in training:
+            module.training = False
+        for rnn in recurrent:
+            rnn.dropout = 0.0  # cuDNN has no backward pass in evaluation mode
+        with mode.active():
+            yield mode
+    finally:
+        for module in training:
+            module.training = True
+        for rnn, dropout in recurrent.items():
+            rnn.dropout = dropout

@@ -1,0 +1,76 @@
+"""Digests that tell datasets apart."""
+
+import json
+import time
+from hashlib import blake2b
+from math import gcd
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import TensorDataset
+
+from .codec import aligned, raw_bytes
+from .model import DATA_STREAM, Model
+from .nested import leaves, map_tensors
+
+#: A scan ends after the minimum time if it cannot finish within the maximum.
+_MIN_SCAN_SECONDS, _MAX_SCAN_SECONDS = 3.0, 20.0
+#: Steps of this fraction of the dataset spread every prefix of a scan evenly.
+_GOLDEN_RATIO = 0.6180339887498949
+_CHUNK_ELEMENTS = 1 << 22
+
+
+def checkpoint_digest(model: Model) -> int:
+    """Hashes the length and nine samples. Checkpoints store the result, so the encoding must not change."""
+    count = len(model.dataset)
+    digest = blake2b(str(count).encode(), digest_size=7)
+    for index in sorted({count * part // 8 for part in range(8)} | {count - 1}):
+        inputs, target = model.load(0, 0, [index])
+        targets = target if isinstance(target, list | tuple) else [target]
+        for item in [*leaves(inputs), *targets]:
+            if not isinstance(item, Tensor):
+                digest.update(repr(map_tensors(Tensor.cpu, item)).encode())
+                continue
+            header = json.dumps([[str(item.dtype).removeprefix("torch."), list(item.shape)]])
+            for chunk in (f"{len(header):8}{header}".encode(), raw_bytes(item).tobytes()):
+                digest.update(chunk.ljust(aligned(len(chunk)), b"\0"))
+    return int.from_bytes(digest.digest(), "little")
+
+
+def scan(model: Model) -> dict[int, str]:
+    """Hashes as many samples as time allows. Returns cumulative digests by the number of samples that they cover.
+
+    Hosts of different speeds stop at different points, and compare the digests that both have.
+    """
+    dataset, count, digest = model.dataset, len(model.dataset), blake2b(digest_size=8)
+    if type(dataset) is TensorDataset:
+        for tensor in dataset.tensors:
+            for chunk in tensor.split(_CHUNK_ELEMENTS // max(tensor[0].numel(), 1) + 1):
+                digest.update(_encode(chunk))
+        return {count: digest.hexdigest()}
+    model.reseed(0, 0, DATA_STREAM)
+    stride = next(step for step in range(int(count * _GOLDEN_RATIO), count) if gcd(step, count) == 1)
+    digests, done, start = {}, 0, time.monotonic()
+    while done < count:
+        end = min(count, done + done // 16 + 1)
+        for index in (position * stride % count for position in range(done, end)):
+            try:
+                sample = dataset[index]
+            except Exception as error:
+                raise RuntimeError(f"loading sample {index} of the dataset failed: {error}") from error
+            for leaf in leaves(sample):
+                digest.update(_encode(leaf))
+        done, digests[end] = end, digest.hexdigest()
+        elapsed = time.monotonic() - start
+        if elapsed > _MIN_SCAN_SECONDS and elapsed * count / done > _MAX_SCAN_SECONDS:
+            break
+    return digests
+
+
+def _encode(leaf: Any) -> bytes:
+    if isinstance(leaf, Tensor):
+        return f"{leaf.dtype}{list(leaf.shape)}".encode() + raw_bytes(leaf).tobytes()
+    if isinstance(leaf, np.ndarray | np.generic):
+        return f"{leaf.dtype}{leaf.shape}".encode() + leaf.tobytes()
+    return f"{leaf!r},".encode()

@@ -1,0 +1,117 @@
+"""Finds what layers and the loss read or write besides their arguments and their own state."""
+
+import weakref
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from .buffers import Snapshot, identical
+from .interception import Interceptor
+from .model import Model
+from .nested import detached, differentiable, map_tensors, tensors
+
+
+@dataclass
+class Dependencies:
+    """A description of the first finding of each kind."""
+
+    #: A use of another layer's tensors, which works only within one stage.
+    cross_layer: str | None = None
+    #: A change to parameters in the forward pass, which works only in one process.
+    mutation: str | None = None
+    #: State outside the layers, which is neither trained nor saved.
+    external_state: str | None = None
+
+
+def find_dependencies(model: Model, samples: int) -> Dependencies:
+    """Runs the forward pass on a micro-batch and inspects it."""
+    found = Dependencies()
+    with model.trial() as saved:
+        loss_buffers = Snapshot(model.loss if isinstance(model.loss, nn.Module) else nn.Module())
+        # The first pass fills caches. A leaf tensor that appears in both passes is not a temporary.
+        first, second = _Tracker(model).run(samples), _Tracker(model).run(samples)
+        found.cross_layer = second.cross_layer
+        if changed := loss_buffers.rewind():
+            found.external_state = f"the loss updates its buffer {min(changed)}; move that state into the last layer"
+        for leaf, index in second.external_leaves.items():
+            if leaf in first.external_leaves:
+                found.external_state = (
+                    f"{model.label(index)} uses a parameter of shape {tuple(leaf.shape)} that belongs to no layer and "
+                    "would not be trained; register it in a layer, or freeze it with requires_grad_(False)"
+                )
+        for index, layer in enumerate(model.layers):
+            embeddings = (each for each in layer.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
+            if any(each.max_norm is not None for each in embeddings):
+                found.mutation = f"{model.label(index)} modifies its weights in the forward pass (Embedding max_norm)"
+            elif names := [name for name, each in layer.named_parameters() if not identical(each, saved[each])]:
+                found.mutation = f"{model.label(index)} modifies its parameter {names[0]} in the forward pass"
+    return found
+
+
+class _Tracker(Interceptor):
+    """A record of the layers to which each tensor belongs. The loss counts as part of the last layer."""
+
+    def __init__(self, model: Model) -> None:
+        super().__init__()
+        self.cross_layer: str | None = None
+        self.external_leaves: dict[Tensor, int] = {}
+        self._model, self._index = model, 0
+        self._owners: dict[int, tuple[weakref.ref[Tensor], set[int]]] = {}
+        for index, layer in enumerate(model.layers):
+            self._claim([*layer.parameters(), *layer.buffers()], index)
+
+    def run(self, samples: int) -> "_Tracker":
+        model = self._model
+        value, target = model.load(0, 0, list(range(samples)))
+        for index in range(len(model) + 1):
+            self._index, value = index, detached(value)
+            self._claim(tensors(value), index)
+            with self.active():
+                if index < len(model):
+                    value = model.run_layer(index, value)
+                else:
+                    value = model.run_loss(map_tensors(torch.clone, value), detached(target))
+            for leaf in _graph_leaves(value):
+                self._use(leaf)
+                if not self._owners_of(leaf):
+                    self.external_leaves[leaf] = index
+        return self
+
+    def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        result = function(*args, **kwargs)
+        operands = set(tensors([args, kwargs]))
+        if tensors(result) or name in ("item", "float", "tolist", "numpy"):
+            for operand in operands:
+                self._use(operand)
+        self._claim([each for each in tensors(result) if each not in operands], self._index)
+        return result
+
+    def _owners_of(self, tensor: Tensor) -> set[int]:
+        entry = self._owners.get(id(tensor))
+        return entry[1] if entry and entry[0]() is tensor else set()
+
+    def _claim(self, claimed: list[Tensor], index: int) -> None:
+        for tensor in claimed:
+            owners = self._owners_of(tensor) | {min(index, len(self._model) - 1)}
+            self._owners[id(tensor)] = weakref.ref(tensor), owners
+
+    def _use(self, tensor: Tensor) -> None:
+        owners = self._owners_of(tensor)
+        if owners and min(self._index, len(self._model) - 1) not in owners and self.cross_layer is None:
+            self.cross_layer = f"{self._model.label(self._index)} uses a tensor of layer {min(owners)} directly"
+
+
+def _graph_leaves(value: Any) -> Iterator[Tensor]:
+    """Yields the tensors in which a backward pass from `value` would accumulate gradients."""
+    pending: list[Any] = [tensor.grad_fn for tensor in differentiable(value)]
+    seen = set()
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in seen:
+            seen.add(node)
+            pending += [parent for parent, _ in node.next_functions]
+            if type(node).__name__ == "AccumulateGrad":
+                yield node.variable

@@ -1,0 +1,169 @@
+"""Detects workers that run a different script or have a different dataset.
+
+Scripts are compared by structure and behavior, so paths, logging and initial weights may differ. To compare behavior,
+each process evaluates its layers and loss on the same micro-batch with the same synthetic weights.
+"""
+
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import zip_longest
+from math import dist, hypot, prod
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from .codec import Bytes, unpack
+from .comparison_mode import comparison_mode
+from .dataset_digest import scan
+from .divergence import platform_of
+from .loss_terms import trace
+from .model import Model
+from .nested import detached, differentiable, leaves, map_tensors, tensors
+
+#: Attributes of standard modules whose effect the probe may miss.
+_ATTRIBUTES = ("training", "p", "dropout", "momentum", "eps", "padding_idx", "sparse")
+#: Optimizer options that only select an implementation, often according to the device.
+_IGNORED_OPTIONS = ("params", "initial_lr", "foreach", "fused", "capturable")
+#: The relative difference allowed between probes: on one platform, across platforms, and with low precision.
+_SAME_PLATFORM, _CROSS_PLATFORM, _LOW_PRECISION = 1e-5, 1e-2, 1e-1
+
+
+@dataclass
+class Fingerprint:
+    """A description of what a process would train."""
+
+    platform: str
+    #: The result of `dataset_digest.scan`.
+    digests: dict[int, str]
+    #: Properties that must be equal, by name.
+    facts: dict[str, str]
+    #: Summaries of computed tensors, which must be equal up to rounding.
+    probes: dict[str, list[float]] = field(default_factory=dict)
+    is_low_precision: bool = False
+
+    def compare(self, encoded: Bytes) -> str | None:
+        """Describes the first difference between a worker's fingerprint and this one."""
+        try:
+            difference = self._difference(Fingerprint(**unpack(encoded)))
+        except Exception as error:  # a malformed message must not end the run
+            return f"its fingerprint is unreadable ({error}); install the same Dunlin version on every host"
+        return difference and f"{difference}; use the same script and data on every host"
+
+    def _difference(self, worker: "Fingerprint") -> str | None:
+        for name in self.facts | worker.facts:
+            own, theirs = self.facts.get(name, "absent"), worker.facts.get(name, "absent")
+            if own != theirs:
+                start = max(0, [a == b for a, b in zip_longest(own, theirs)].index(False) - 60)
+                own, theirs = own[start : start + 120], theirs[start : start + 120]
+                return f"{name} is `{theirs}` on the worker but `{own}` on the leader"
+        common = self.digests.keys() & worker.digests.keys()
+        if not common or any(self.digests[count] != worker.digests[count] for count in common):
+            return "its dataset has different samples than the leader's (a random split needs a fixed seed)"
+        tolerance = _SAME_PLATFORM if self.platform == worker.platform else _CROSS_PLATFORM
+        if self.is_low_precision or worker.is_low_precision:
+            tolerance = _LOW_PRECISION
+        for name, expected in self.probes.items():
+            if not dist(expected, worker.probes.get(name, [0, 0])) <= tolerance * hypot(*expected):
+                return f"{name} differs from the leader's for the same input and weights"
+        return None
+
+
+def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], is_worker: bool) -> Fingerprint:
+    """Describes the model, the dataset and `settings`. Overwrites a worker's weights, which the leader will send."""
+    facts = {"the dataset length": len(model.dataset), "the number of layers": len(model), **settings}
+    for index, layer in enumerate(model.layers):
+        facts[f"layer {index}"] = " ".join(map(_describe_module, layer.modules()))
+        if model.parameters[index]:
+            facts[f"the optimizer of layer {index}"] = _describe_optimizer(model, index)
+    facts["the list of shared parameters"] = model.ties.groups
+    result = Fingerprint(platform_of(model.device), scan(model), {name: str(each) for name, each in facts.items()})
+    with nullcontext() if is_worker else model.trial(), torch.enable_grad():
+        # One pass with the real state comes first, so that no cache is filled from the synthetic one.
+        value, target = model.load(0, 0, list(range(samples)))
+        for index in range(len(model)):
+            value = model.run_layer(index, detached(value))
+        model.run_loss(value, target)
+        _fill_synthetic(model)
+        _probe(model, samples, result)
+    if not settings["exact"]:
+        result.probes.clear()
+    return result
+
+
+def _describe_module(module: nn.Module) -> str:
+    words = [
+        f"{name}: {each.dtype}{list(each.shape)}{'' if each.requires_grad else ' frozen'}"
+        for name, each in module.named_parameters(recurse=False)
+    ]
+    words += module._buffers.keys()
+    words += [f"{name}={value}" for name in _ATTRIBUTES if isinstance(value := vars(module).get(name), int | float)]
+    return f"{type(module).__name__}({', '.join(words)})"
+
+
+def _describe_optimizer(model: Model, index: int) -> str:
+    optimizer, words = model.optimizer_factory(list(model.parameters[index])), []
+    for group in optimizer.param_groups:
+        for name, value in group.items():
+            if name not in _IGNORED_OPTIONS and all(isinstance(leaf, int | float | str) for leaf in leaves(value)):
+                words.append(f"{name}={value}")
+        words.append(f"{len(group['params'])} tensors")
+    return f"{type(optimizer).__name__}({', '.join(words)})"
+
+
+def _pattern(like: Tensor, seed: int = 0) -> Tensor:
+    """Returns values in [-1, 1) that are the same on every platform."""
+    values = np.random.default_rng(seed).random(like.numel(), np.float32) * 2 - 1
+    return torch.from_numpy(values).reshape(like.shape).to(like.device, like.dtype)
+
+
+def _fill_synthetic(model: Model) -> None:
+    for layer in model.layers:
+        for seed, (name, tensor) in enumerate([*layer.named_parameters(), *layer.named_buffers()], 1):
+            if tensor.layout != torch.strided:
+                continue
+            if not tensor.is_floating_point():
+                tensor.data.zero_()
+            elif 0 in tensor.stride():  # an expanded tensor cannot hold distinct values
+                tensor.data.fill_(1)
+            elif tensor.ndim > 1:
+                tensor.data.copy_(_pattern(tensor, seed) * (3 / max(prod(tensor.shape[1:]), 1)) ** 0.5)
+            else:  # scales and variances must be positive
+                tensor.data.copy_(_pattern(tensor, seed) / 4 + (0 if "bias" in name or "mean" in name else 1))
+
+
+def _probe(model: Model, samples: int, result: Fingerprint) -> None:
+    value, target = model.load(0, 0, list(range(samples)))
+    for index in range(len(model) + 1):
+        name, inputs = f"layer {index}" if index < len(model) else "the loss", detached(value)
+        try:
+            with comparison_mode(model) as mode:
+                if index < len(model):
+                    value = model.run_layer(index, inputs)
+                else:
+                    value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
+                    mode.settings += [term.site for term, _ in terms]
+                if roots := differentiable(value):
+                    torch.autograd.backward(roots, [_pattern(each) for each in roots], retain_graph=True)
+        except Exception as error:  # the synthetic state may be invalid for this layer, but then it is on every host
+            result.facts[f"the result of {name}"] = type(error).__name__
+            model.zero_grad()
+            return
+        sources = [*tensors(inputs), *(model.parameters[index] if index < len(model) else [])]
+        result.facts[f"the configuration of {name}"] = ", ".join(dict.fromkeys(mode.settings))
+        result.probes[f"the output of {name}"] = _summarize(value)
+        result.probes[f"the gradient of {name}"] = _summarize([each.grad for each in sources])
+        result.is_low_precision |= mode.is_low_precision
+        model.zero_grad()
+
+
+def _summarize(value: Any) -> list[float]:
+    """Returns the norm and a fixed projection of the finite values."""
+    squares = projection = 0.0
+    for tensor in tensors(value):
+        finite = tensor.detach().to_dense().real.cpu().double().nan_to_num(0, 0, 0)
+        squares += float(finite.square().sum())
+        projection += float((finite * _pattern(finite)).sum())
+    return [squares**0.5, projection]

@@ -1,0 +1,212 @@
+"""Finds the terms of a loss function and their denominators by observing one call.
+
+A term is a reduction to a scalar: a PyTorch loss function, `mean()` or `sum()`. Its denominator depends on the data if
+it uses class weights or `ignore_index`, averages over a selection such as `x[mask]`, or is divided by a count such as
+`mask.sum()`. A zero denominator is replaced by 1, because other micro-batches may have samples for that term.
+"""
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from traceback import walk_stack
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .interception import Interceptor
+from .nested import leaves, tensors
+
+_MEANS = {"mean", "nanmean"}
+_SUMS = {"sum", "nansum", "count_nonzero", "dot"}
+_DIVISIONS = {"div", "divide", "true_divide", "truediv", "itruediv", "idiv"}
+_PRODUCTS = {"mul", "multiply", "rmul", "imul"}
+_CLASS_LOSSES = {"cross_entropy", "nll_loss", "linear_cross_entropy"}
+#: The largest constant that is recognized as protection against division by zero.
+_MAX_EPSILON = 1e-3
+
+
+@dataclass
+class Term:
+    """A reduction within the loss of one micro-batch."""
+
+    #: Where the loss computes it. This identifies the term across micro-batches.
+    site: str
+    #: The denominator of the reduction itself: 1 for a sum, and 1 in place of 0.
+    size: float
+    #: What `size` would be without weights and ignored targets, if that is known.
+    full_size: float | None
+    #: Whether `size` can depend on the data.
+    is_weighted: bool
+    #: Whether the micro-batch adds nothing to the global denominator.
+    is_empty: bool
+    #: Whether the loss multiplies or divides the reduction by a count.
+    is_scaled: bool = False
+    #: The derivative of the loss with respect to the reduction.
+    coefficient: float = 0.0
+    value: float = 0.0
+
+
+@dataclass(frozen=True)
+class _Origin:
+    """What a tensor was computed from."""
+
+    terms: frozenset[int] = frozenset()
+    #: The largest count or selection size among its sources.
+    count: float | None = None
+    #: The count by which it was divided before any reduction, as in `weights / weights.sum()`.
+    divisor: float | None = None
+
+
+def trace(loss: Callable[[], Tensor], samples: int) -> tuple[Tensor, list[tuple[Term, Tensor]]]:
+    """Evaluates the loss of a micro-batch. Returns it and the terms that contribute to it, each with its tensor."""
+    tracer = _Tracer(samples)
+    with tracer.active():
+        value = loss()
+    if not tracer.terms or not value.requires_grad:
+        return value, []
+    coefficients = torch.autograd.grad(value, tracer.outputs, retain_graph=True, allow_unused=True)
+    found = []
+    for index, (term, output) in enumerate(zip(tracer.terms, tracer.outputs, strict=True)):
+        coefficient: Tensor | None = coefficients[index]
+        if coefficient is None:
+            continue
+        term.coefficient, term.value = float(coefficient), float(output.detach())
+        if term.coefficient != 0:
+            found.append((term, output))
+        elif term.is_weighted and term.is_empty and term.is_scaled:
+            raise ValueError("the loss multiplies a mean over no samples by their count; use reduction='sum' instead")
+    return value, found
+
+
+class _Tracer(Interceptor):
+    def __init__(self, samples: int) -> None:
+        super().__init__()
+        self.terms: list[Term] = []
+        self.outputs: list[Tensor] = []
+        self._samples = samples
+        self._origins: dict[Tensor, _Origin] = {}
+        #: Counts that were converted to Python numbers, where they cannot be followed.
+        self._python_counts: set[float] = set()
+        self._has_read_zero = False
+
+    def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        origin = self._merge(tensors([args, kwargs]))
+        if len(args) == 2 and name in _DIVISIONS:
+            args, origin = self._divide(args[0], args[1], origin)
+        elif len(args) == 2 and name in _PRODUCTS:
+            self._scale(args[0], args[1])
+            self._scale(args[1], args[0])
+        result = function(*args, **kwargs)
+        outputs = tensors(result)
+        if not outputs:
+            self._note_conversion(name, result, origin)
+        elif _selects(name, args, kwargs):
+            origin = _Origin(origin.terms, outputs[0].numel(), origin.divisor)
+        elif isinstance(result, Tensor) and result.ndim == 0 and not origin.terms:
+            reduces = name in _MEANS or name in _SUMS
+            if result.requires_grad and (reduces or "reduction" in kwargs):
+                return self._add_term(name, function, args or (kwargs["input"],), kwargs, result, origin)
+            if not result.requires_grad and (reduces or (name in ("sub", "rsub") and origin.count is not None)):
+                origin = _Origin(count=float(result.abs()))
+        if origin != _Origin():
+            self._origins.update(dict.fromkeys(outputs, origin))
+        return result
+
+    def _merge(self, operands: list[Tensor]) -> _Origin:
+        origins = [self._origins[each] for each in operands if each in self._origins]
+        if terms := frozenset(index for each in origins for index in each.terms):
+            return _Origin(terms)
+        count = max((each.count for each in origins if each.count is not None), default=None)
+        return _Origin(terms, count, next((each.divisor for each in origins if each.divisor is not None), None))
+
+    def _note_conversion(self, name: str, result: Any, origin: _Origin) -> None:
+        if origin.count is not None and isinstance(result, int | float | torch.Size):
+            self._has_read_zero |= origin.count == 0
+            if not isinstance(result, bool):
+                self._python_counts.update(leaves(result))
+        elif name in ("tolist", "numpy") and not origin.terms:
+            self._python_counts.add(self._samples)  # any number may now be a count
+
+    def _scale(self, scaled: Any, factor: Any, divides: bool = False) -> None:
+        """Marks the terms in `scaled` if `factor` is a count."""
+        for term in (self.terms[index] for index in self._merge(tensors(scaled)).terms):
+            if isinstance(factor, Tensor):
+                count = self._merge([factor]).count
+                is_count = count is not None and not factor.requires_grad
+                is_zero = is_count and count == 0
+            else:
+                is_guard = factor == 1 or abs(factor) <= _MAX_EPSILON  # max(count, 1), or count + epsilon
+                is_zero = divides and self._has_read_zero and is_guard and not term.is_weighted
+                is_count = factor in self._python_counts or (bool(self._python_counts) and factor != self._samples)
+            term.is_scaled |= is_count or is_zero
+            term.is_empty |= is_zero
+
+    def _divide(self, dividend: Any, divisor: Any, origin: _Origin) -> tuple[tuple[Any, ...], _Origin]:
+        self._scale(dividend, divisor, divides=True)
+        if not isinstance(divisor, Tensor):
+            return (dividend, 1 if origin.terms and self._has_read_zero and divisor == 0 else divisor), origin
+        count = self._merge([divisor]).count
+        if count is None or divisor.ndim > 0 or divisor.requires_grad:
+            return (dividend, divisor), origin
+        if not origin.terms:
+            origin = _Origin(count=origin.count, divisor=float(divisor) if count else 0.0)
+        return (dividend, torch.ones_like(divisor) if divisor == 0 else divisor), origin
+
+    def _add_term(
+        self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], result: Tensor, origin: _Origin
+    ) -> Tensor:
+        is_loss = "reduction" in kwargs
+        is_mean = (
+            kwargs["reduction"] != "sum" and kwargs.get("size_average") is not False if is_loss else name in _MEANS
+        )
+        size, full_size = _denominator(name, args, kwargs) if is_mean else (1.0, 1.0)
+        if size == 0 and is_loss:
+            legacy = {key: None for key in ("size_average", "reduce") if key in kwargs}
+            result = function(*args, **{**kwargs, **legacy, "reduction": "sum"})
+        elif size == 0:
+            result = args[0].nansum()
+        is_weighted = is_mean and (is_loss or name == "nanmean" or origin.count is not None)
+        term = Term(
+            site=_call_site(name),
+            size=(size or 1.0) * (origin.divisor or 1.0),
+            full_size=full_size if is_mean and origin.count is None else None,
+            is_weighted=is_weighted or origin.divisor is not None,
+            is_empty=size == 0 or origin.divisor == 0,
+        )
+        copy = result.clone()  # the loss may modify it in place
+        self._origins[copy] = _Origin(frozenset([len(self.terms)]))
+        self.terms.append(term)
+        self.outputs.append(result)
+        return copy
+
+
+def _selects(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    """Returns whether the size of a call's result depends on the data."""
+    if name == "getitem":
+        return any(index.dtype == torch.bool for index in tensors(args[1]))
+    is_nonzero = name == "where" and len(args) + len(kwargs) == 1
+    return is_nonzero or name in ("masked_select", "nonzero", "argwhere", "pack_padded_sequence")
+
+
+def _denominator(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[float, float]:
+    """Returns the denominator of a mean, up to a constant factor, with and without weights and ignored targets."""
+    weight, elements = kwargs.get("weight"), args[0].numel()
+    if name in _CLASS_LOSSES and not (target := args[-1]).is_floating_point():
+        ignored = kwargs.get("ignore_index")
+        valid = target[target.long() != (-100 if ignored is None else ignored)].long()
+        return valid.numel() if weight is None else float(weight[valid].cpu().double().sum()), target.numel()
+    if name in ("mse_loss", "l1_loss") and weight is not None:
+        return float(weight.detach().cpu().double().sum()), elements
+    return elements - int(args[0].isnan().sum()) if name == "nanmean" else elements, elements
+
+
+def _call_site(name: str) -> str:
+    """Identifies the current call by the user's stack frames. File names and absolute lines may differ across hosts."""
+    parts = [name]
+    for frame, line in walk_stack(sys._getframe()):
+        if frame.f_code is trace.__code__:
+            break
+        if not frame.f_globals.get("__name__", "").startswith(("torch.", "dunlin.")):
+            parts.append(f"{frame.f_code.co_name}+{line - frame.f_code.co_firstlineno}")
+    return " in ".join(parts)

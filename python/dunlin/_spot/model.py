@@ -1,0 +1,170 @@
+"""The layers, loss, dataset and optimizer factory of a run, evaluated identically in every process."""
+
+import random
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from hashlib import blake2b
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import TensorDataset, default_collate
+
+from .buffers import Snapshot, overwrite
+from .codec import describe
+from .nested import call, differentiable, map_tensors, tensors
+from .ties import Ties, trainable
+
+#: Stands for data loading in the layer position of a random stream's key.
+DATA_STREAM = -1
+#: Stands for the optimizer in the lane position of a random stream's key.
+OPTIMIZER_STREAM = -1
+
+
+class Model:
+    """A sequence of layers and what is needed to train it. Call `ties.restore()` after training."""
+
+    def __init__(
+        self,
+        layers: Iterable[nn.Module],
+        loss: Callable[..., Tensor],
+        dataset: Any,
+        optimizer: Callable[[list[Any]], Optimizer],
+        seed: int,
+    ) -> None:
+        self.layers = list(layers)
+        if not self.layers:
+            raise ValueError("there is no layer")
+        for index, layer in enumerate(self.layers):
+            if not isinstance(layer, nn.Module):
+                raise TypeError(f"{self.label(index)} is not a torch.nn.Module; wrap it in one")
+            if any(map(nn.parameter.is_lazy, layer.parameters())):
+                raise ValueError(f"{self.label(index)} has uninitialized parameters; run one forward pass first")
+            if wide := {str(each.dtype) for each in layer.parameters() if each.element_size() > 4}:
+                raise ValueError(f"{self.label(index)} has parameters of {wide.pop()}; 32 bits at most are supported")
+        self.loss, self.dataset, self.optimizer_factory, self.seed = loss, dataset, optimizer, seed
+        devices = [each.device for layer in self.layers for each in layer.parameters()]
+        self.device = devices[0] if devices else torch.device("cpu")
+        self._has_gpu = any(each.type != "cpu" for each in devices) or torch.cuda.device_count() > 0
+        self.ties = Ties(self.layers)
+        #: The trainable parameters of each layer.
+        self.parameters = [trainable(layer) for layer in self.layers]
+        #: The names of each layer's buffers that changed during profiling.
+        self.mutable_buffers: list[list[str]] = [[] for _ in self.layers]
+        #: Whether each micro-batch has its own random streams.
+        self.seeds_lanes = True
+        #: Whether the last layer has returned a scalar, and so computes part of the loss. The startup passes set this.
+        self.last_layer_reduces = False
+        self.zero_grad()
+
+    def __len__(self) -> int:
+        return len(self.layers)
+
+    def label(self, index: int) -> str:
+        """Names a layer as the subject of a message. The loss follows the last layer."""
+        return f"layer {index}, {type(self.layers[index]).__name__}," if index < len(self) else "the loss"
+
+    def reseed(self, step: int, lane: int, layer: int) -> None:
+        """Seeds the global generators of PyTorch, NumPy and Python."""
+        key = f"{self.seed} {step} {lane if self.seeds_lanes else 0} {layer}".encode()
+        seed = int.from_bytes(blake2b(key, digest_size=7).digest(), "little")
+        if self._has_gpu:
+            torch.manual_seed(seed)
+        else:
+            # `torch.manual_seed` records a stack trace for each absent device type, which is slow.
+            torch.default_generator.manual_seed(seed)
+        random.seed(seed)
+        np.random.seed(seed % 2**32)
+
+    def load(self, step: int, lane: int, indices: list[int]) -> tuple[Any, Any]:
+        """Returns the collated inputs and targets of some samples, on the model's device."""
+        self.reseed(step, lane, DATA_STREAM)
+        if type(self.dataset) is TensorDataset:  # a subclass may transform single samples
+            batch = self.dataset[indices]
+        else:
+            batch = default_collate([self.dataset[index] for index in indices])
+        if not isinstance(batch, list | tuple) or len(batch) != 2:
+            raise ValueError("each sample must be a pair (input, target); either may be a tensor, a tuple or a dict")
+        inputs, target = map_tensors(lambda tensor: tensor.to(self.device), batch)
+        return inputs, target
+
+    def run_layer(self, index: int, inputs: Any, step: int = 0, lane: int = 0, recompute: bool = False) -> Any:
+        """Returns the output of a layer, which does not depend on where the stage boundaries are."""
+
+        def run(*flat: Tensor) -> Any:
+            self.reseed(step, lane, index)
+            # The layer may modify its input in place.
+            copies = (each.clone() if recompute or each.is_leaf else each for each in flat)
+            return call(self.layers[index], map_tensors(lambda _: next(copies), inputs))
+
+        try:  # outside `run`, because PyTorch ends a recomputation early by raising an exception in it
+            output = checkpoint(run, *tensors(inputs), use_reentrant=False) if recompute else run(*tensors(inputs))
+        except Exception as error:
+            given = ", ".join("x".join(map(str, each.shape)) for each in tensors(inputs))
+            raise RuntimeError(f"{self.label(index)} given {given}: {error}") from error
+        try:
+            describe(output, [])
+        except TypeError as error:
+            raise TypeError(f"{self.label(index)} must return tensors, or tuples or dicts of them: {error}") from None
+        # Tensors from another process are contiguous, and rounding depends on strides.
+        output = map_tensors(lambda tensor: tensor.contiguous(), output)
+        for tensor in differentiable(output):
+            self.last_layer_reduces |= tensor.ndim == 0 and index + 1 == len(self)
+            if not tensor.is_leaf:
+                tensor.register_hook(lambda gradient: None if gradient is None else gradient.contiguous())
+        return output
+
+    def run_loss(self, output: Any, target: Any) -> Tensor:
+        """Returns the loss for the output of the last layer."""
+        value = call(self.loss, output, target)
+        if not isinstance(value, Tensor) or value.numel() != 1:
+            found = f"shape {tuple(value.shape)}" if isinstance(value, Tensor) else f"a {type(value).__name__}"
+            raise ValueError(f"the loss must return a scalar tensor, the mean over the batch; it returned {found}")
+        return value
+
+    def make_optimizer(self, index: int) -> Optimizer:
+        """Creates the optimizer of a layer."""
+        optimizer = self.optimizer_factory(list(self.parameters[index]))
+        own = set(self.parameters[index])
+        for group in optimizer.param_groups:
+            if any(each.requires_grad and each not in own for each in group["params"]):
+                raise ValueError(
+                    f"the optimizer created for {self.label(index)} also updates other parameters. `optimizer` is "
+                    "called once per layer and must use its argument: lambda params: torch.optim.SGD(params, lr=0.1)"
+                )
+            group.setdefault("initial_lr", group["lr"])
+        return optimizer
+
+    def zero_grad(self) -> None:
+        """Sets all gradients to `None`."""
+        for parameters in self.parameters:
+            for parameter in parameters:
+                parameter.grad = None
+
+    @contextmanager
+    def trial(self) -> Iterator[dict[nn.Parameter, Tensor]]:
+        """Restores parameters, buffers and flags such as `initialized` on exit. Yields the saved parameters."""
+        saved = {each: each.detach().to("cpu", copy=True) for layer in self.layers for each in layer.parameters()}
+        snapshots = [Snapshot(module) for module in [*self.layers, self.loss] if isinstance(module, nn.Module)]
+        flags = {
+            (module, name): value
+            for layer in self.layers
+            for module in layer.modules()
+            for name, value in (vars(type(module)) | vars(module)).items()
+            if isinstance(value, bool)
+        }
+        try:
+            with torch.enable_grad():
+                yield saved
+        finally:
+            self.zero_grad()
+            for parameter, value in saved.items():
+                overwrite(parameter, value)
+            for (module, name), flag in flags.items():
+                if name in vars(module):
+                    vars(module)[name] = flag
+            for snapshot in snapshots:
+                snapshot.rewind()

@@ -1,0 +1,77 @@
+"""Tensors nested in tuples, named tuples, lists and mappings."""
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+
+def leaves(value: Any) -> Iterator[Any]:
+    """Yields everything in `value` that is not a container."""
+    if isinstance(value, Tensor) or not isinstance(value, list | tuple | Mapping):
+        yield value
+    else:
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from leaves(item)
+
+
+def tensors(value: Any) -> list[Tensor]:
+    """Returns the tensors in `value`."""
+    return [leaf for leaf in leaves(value) if isinstance(leaf, Tensor)]
+
+
+def differentiable(value: Any) -> list[Tensor]:
+    """Returns the tensors in `value` that require a gradient."""
+    return [tensor for tensor in tensors(value) if tensor.requires_grad]
+
+
+def rebuild(kind: Any, items: list[Any] | dict[Any, Any]) -> Any:
+    """Creates a container of type `kind`, or returns `items` if that type has an unusual constructor."""
+    try:
+        return kind(*items) if hasattr(kind, "_fields") else kind(items)
+    except TypeError:
+        return items
+
+
+def map_tensors(function: Callable[[Any], Any], value: Any) -> Any:
+    """Returns a copy of `value` with `function` applied to each tensor."""
+    if isinstance(value, Tensor):
+        return function(value)
+    if isinstance(value, Mapping):
+        return rebuild(type(value), {key: map_tensors(function, item) for key, item in value.items()})
+    if isinstance(value, list | tuple):
+        return rebuild(type(value), [map_tensors(function, item) for item in value])
+    return value
+
+
+def detached(value: Any) -> Any:
+    """Cuts `value` from its autograd graph, as a stage boundary does."""
+    return map_tensors(lambda tensor: tensor.detach().requires_grad_(tensor.requires_grad), value)
+
+
+def call(function: Callable[..., Any], value: Any, *extra: Any) -> Any:
+    """Calls a layer or loss on `value`, which is unpacked into arguments if the signature asks for that."""
+    if isinstance(value, Tensor):
+        return function(value, *extra)
+    is_sequence = isinstance(value, list | tuple)
+    try:
+        signature = inspect.signature(function.forward if isinstance(function, nn.Module) else function)
+    except ValueError:  # built-in and TorchScript functions
+        return function(*value, *extra) if is_sequence else function(value, *extra)
+    if is_sequence and _binds(signature, *value, *extra):
+        return function(*value, *extra)
+    names = list(signature.parameters)
+    if isinstance(value, Mapping) and not extra:
+        names_first_argument = len(names) > 1 and names[0] in value
+        if names_first_argument or not _binds(signature, value):
+            return function(**value)
+    return function(value, *extra)
+
+
+def _binds(signature: inspect.Signature, *arguments: Any) -> bool:
+    try:
+        signature.bind(*arguments)
+    except TypeError:
+        return False
+    return True

@@ -1,0 +1,119 @@
+"""Normalizes the loss over the global batch.
+
+Averaging micro-batch losses by sample count is wrong for a term whose denominator depends on the data. A micro-batch
+with denominator `d` needs the factor `d / (D * share)`, but the global denominator `D` is known only after the step.
+
+Each micro-batch therefore weights its loss in proportion to `d`, and the leader rescales the summed gradient. If the
+terms need different factors, no single scale is right, and the step is computed again with the exact factors.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import isclose
+from typing import Any
+
+from torch import Tensor
+
+from .loss_terms import Term, trace
+
+#: Factors that differ by less than this are equal up to float32 rounding.
+_TOLERANCE = 1e-6
+
+
+class UnalignedTerms(ValueError):
+    """The terms of one micro-batch cannot be matched with those of another."""
+
+    def __init__(self, site: str) -> None:
+        super().__init__(
+            f"the loss cannot be normalized over the global batch: its calls of {site} differ between micro-batches. "
+            "Compute every term for every batch (a term without samples counts as 0), or use micro_batches=1"
+        )
+
+
+@dataclass
+class LaneLoss:
+    """The composition of one micro-batch's loss."""
+
+    #: The micro-batch's share of the samples.
+    share: float
+    #: The factor that was applied to the whole loss.
+    weight: float
+    #: Whether the loss contains anything besides its terms.
+    has_remainder: bool
+    terms: list[Term]
+
+    def encode(self) -> list[Any]:
+        """Returns the fields as plain data."""
+        return [self.share, self.weight, self.has_remainder, [list(vars(term).values()) for term in self.terms]]
+
+    @staticmethod
+    def decode(fields: list[Any]) -> "LaneLoss":
+        """Reverses `encode`."""
+        share, weight, has_remainder, terms = fields
+        return LaneLoss(share, weight, has_remainder, [Term(*term) for term in terms])
+
+
+def first_attempt(loss: Callable[[], Tensor], samples: int, share: float) -> tuple[Tensor, LaneLoss]:
+    """Evaluates a micro-batch's loss and chooses its weight, without knowing the global denominators."""
+    value, traced = trace(loss, samples)
+    terms = [term for term, _ in traced]
+    explained = sum(term.coefficient * term.value for term in terms)
+    has_remainder = not isclose(float(value.detach()), explained, rel_tol=_TOLERANCE)
+    lead = next((term for term in terms if not term.is_empty), None)
+    weight = 1.0
+    if lead is not None and (lead.is_weighted or lead.is_scaled) and not has_remainder and share < 1:
+        # Exactly 1 for an ordinary mean.
+        weight = _denominator(lead, lead.is_scaled) / (lead.full_size or samples)
+    return value, LaneLoss(share, weight, has_remainder, terms)
+
+
+def second_attempt(loss: Callable[[], Tensor], samples: int, factors: list[float]) -> Tensor:
+    """Evaluates a micro-batch's loss with each term multiplied by its factor."""
+    value, traced = trace(loss, samples)
+    if len(traced) != len(factors):
+        raise ValueError("the loss computed different terms for the same input and seed; make it deterministic")
+    for (term, output), factor in zip(traced, factors, strict=True):
+        value = value + (factor - 1) * term.coefficient * output.float()
+    return value
+
+
+def resolve(lanes: list[LaneLoss], normalize: bool) -> float | list[list[float]]:
+    """Returns the scale that corrects the first attempt or, if there is none, each lane's factors for a second."""
+    factors = _factors(lanes) if normalize and len(lanes) > 1 else {}
+    by_lane = [[factors.get(id(term), 1.0) for term in lane.terms] for lane in lanes]
+    scales = [1 / lane.weight for lane in lanes if lane.has_remainder]
+    for lane, own in zip(lanes, by_lane, strict=True):
+        pairs = zip(lane.terms, own, strict=True)
+        scales += [factor / lane.weight for term, factor in pairs if term.value != 0 or not term.is_empty]
+    for candidate in [1.0, *scales[:1]]:
+        if all(isclose(scale, candidate, rel_tol=_TOLERANCE) for scale in scales):
+            return candidate
+    return by_lane
+
+
+def _factors(lanes: list[LaneLoss]) -> dict[int, float]:
+    """Returns the factors of the terms with data-dependent denominators, by the `id` of the term."""
+    candidates = [term for lane in lanes for term in lane.terms if term.is_weighted or term.is_scaled]
+    sites = sorted({term.site for term in candidates})
+    if not any({term.site for term in lane.terms}.issuperset(sites) for lane in lanes):
+        # The sites may be alternative branches that compute the same term.
+        if all(term.size == term.full_size and not (term.is_scaled or term.is_empty) for term in candidates):
+            return {}
+        raise UnalignedTerms(" and ".join(sites))
+    factors = {}
+    for site in sites:
+        calls = [[(lane.share, term) for term in lane.terms if term.site == site] for lane in lanes]
+        calls = [each for each in calls if each]  # the loss may skip a term that has no samples
+        if len(set(map(len, calls))) > 1:
+            raise UnalignedTerms(site)
+        for instances in zip(*calls, strict=True):
+            is_scaled = any(term.is_scaled for _, term in instances)
+            if is_scaled or any(term.is_weighted for _, term in instances):
+                total = sum(_denominator(term, is_scaled) for _, term in instances if not term.is_empty)
+                for share, term in instances:
+                    factors[id(term)] = (_denominator(term, is_scaled) / total if total else 1.0) / share
+    return factors
+
+
+def _denominator(term: Term, is_scaled: bool) -> float:
+    return term.size / abs(term.coefficient) if is_scaled else term.size

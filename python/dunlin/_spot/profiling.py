@@ -1,0 +1,111 @@
+"""Measures each layer for the planner, and checks that it is deterministic."""
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from .buffers import Snapshot, identical
+from .model import Model
+from .nested import detached, differentiable, map_tensors, tensors
+
+_MAX_ROUNDS, _MAX_SECONDS = 8, 2.0
+
+
+class LayerProfile(NamedTuple):
+    """The cost of a layer for one micro-batch."""
+
+    name: str
+    forward_ms: float
+    backward_ms: float
+    activation_mib: float
+    parameters: float
+    #: Includes the optimizer state.
+    state_bytes: float
+
+
+def profile(model: Model, samples: int, exact: bool, is_distributed: bool) -> tuple[list[LayerProfile], int]:
+    """Returns the cost of each layer, and the maximum number of values per sample that pass between layers.
+
+    With `exact`, raises `ValueError` if a layer does not give bitwise identical results twice.
+    """
+    with model.trial():
+        best, width = _round(model, samples, exact)
+        deadline = time.monotonic() + _MAX_SECONDS
+        # Workers are starting on the same cores, and one slow measurement would unbalance the stages for good.
+        for _ in range(_MAX_ROUNDS - 1 if is_distributed else 0):
+            if time.monotonic() < deadline:
+                best = [
+                    old._replace(
+                        forward_ms=min(old.forward_ms, new.forward_ms),
+                        backward_ms=min(old.backward_ms, new.backward_ms),
+                    )
+                    for old, new in zip(best, _round(model, samples, False)[0], strict=True)
+                ]
+    return best, width
+
+
+def _round(model: Model, samples: int, exact: bool) -> tuple[list[LayerProfile], int]:
+    value, target = model.load(0, 0, list(range(samples)))
+    profiles, width = [], 1
+    for index, layer in enumerate(model.layers):
+        with _count_saved_bytes() as saved:
+            outputs, results, forward_ms, backward_ms = zip(
+                *(_run(model, index, value, target) for _ in range(2)), strict=True
+            )
+        if exact and not all(identical(*pair) for pair in zip(*results, strict=True)):
+            raise ValueError(
+                f"{model.label(index)} gives other numbers for the same input and seed"
+                f"{' (or the loss does)' if index + 1 == len(model) else ''}, so a repeated step would differ; "
+                "make it deterministic, or pass exact=False"
+            )
+        value = outputs[-1]
+        if index + 1 < len(model):
+            width = max(width, sum(each.numel() for each in tensors(value) if each.is_floating_point()) // samples)
+        parameters = sum(each.numel() for each in layer.parameters())
+        size = 4 * parameters + 8 * sum(each.numel() for each in model.parameters[index])
+        name = f"{index} {type(layer).__name__}"
+        profiles.append(LayerProfile(name, min(forward_ms), min(backward_ms), sum(saved) / 2 / 2**20, parameters, size))
+    return profiles, width
+
+
+def _run(model: Model, index: int, inputs: Any, target: Any) -> tuple[Any, list[Tensor], float, float]:
+    """Runs a layer once. Returns its output, all tensors that must be reproducible, and the time of both passes."""
+    inputs, snapshot = detached(inputs), Snapshot(model.layers[index])
+    start = _milliseconds()
+    output = model.run_layer(index, inputs)
+    if index + 1 == len(model):
+        output = model.run_loss(output, map_tensors(torch.clone, target))
+    middle = _milliseconds()
+    if roots := differentiable(output):
+        # A later layer or the loss may use a tensor that this layer has stored.
+        torch.autograd.backward(roots, [torch.ones_like(each) for each in roots], retain_graph=True)
+    end = _milliseconds()
+    gradients = [each.grad for each in [*tensors(inputs), *model.parameters[index]]]
+    model.zero_grad()
+    model.mutable_buffers[index] = list(snapshot.rewind())
+    output = detached(output)
+    return output, tensors([output, gradients]), middle - start, end - middle
+
+
+def _milliseconds() -> float:
+    if torch.cuda.is_initialized():
+        torch.cuda.synchronize()
+    return 1e3 * time.perf_counter()
+
+
+@contextmanager
+def _count_saved_bytes() -> Iterator[list[int]]:
+    """Collects the sizes of the activations that autograd saves."""
+    sizes = []
+
+    def save(tensor: Tensor) -> Tensor:
+        if not tensor.is_leaf:
+            sizes.append(tensor.numel() * tensor.element_size())
+        return tensor.detach()
+
+    with torch.autograd.graph.saved_tensors_hooks(save, lambda tensor: tensor):
+        yield sizes

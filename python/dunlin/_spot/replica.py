@@ -1,0 +1,245 @@
+"""One process's copy of the model. It implements the `Network` trait of `crates/pipeline`."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.optim import Optimizer
+
+from .. import _torch_state
+from . import buffers, codec, normalization
+from .codec import Bytes, pack, unpack
+from .divergence import Checksums
+from .fingerprint import Fingerprint
+from .gradients import Floats, GradientLayout
+from .model import OPTIMIZER_STREAM, Model
+from .nested import differentiable
+
+#: Step, lane, sample indices, and the lane's share of the step's samples.
+MicroBatch = tuple[int, int, NDArray[np.uint32], float]
+
+
+@dataclass
+class _InFlight:
+    """A micro-batch between its forward and backward passes."""
+
+    inputs: Any
+    recomputed: set[int] = field(default_factory=set)
+    output: Any = None
+    snapshots: list[buffers.Snapshot] = field(default_factory=list)
+    changed_buffers: dict[int, dict[str, Tensor]] = field(default_factory=dict)
+    loss: normalization.LaneLoss | None = None
+
+    @property
+    def weight(self) -> float:
+        return 1.0 if self.loss is None else self.loss.weight
+
+
+class Replica:
+    """The training state of the layers that this process holds."""
+
+    def __init__(
+        self,
+        model: Model,
+        *,
+        schedule: Callable[[int], float] | None = None,
+        clip: float | None = None,
+        exact: bool = True,
+        normalize: bool = True,
+        identity: Fingerprint | None = None,
+    ) -> None:
+        self._model, self._schedule, self._clip, self._normalize = model, schedule, clip, normalize
+        self._identity = identity
+        self._layout, self._checksums = GradientLayout(model), Checksums(model, exact)
+        # Recorded now, because `keep` empties parameters.
+        self._shapes = [{name: tuple(each.shape) for name, each in layer.named_parameters()} for layer in model.layers]
+        self._optimizers: dict[int, Optimizer] = {}
+        self._in_flight: dict[int, _InFlight] = {}
+        #: In the second attempt at a step, the factors of each lane's loss terms.
+        self._factors: list[list[float]] | None = None
+        self._report: list[Any] = []
+        # The results of `review`, for `settle`.
+        self._scale = 1.0
+        self._new_buffers: dict[int, dict[str, Tensor]] = {}
+
+    def begin_step(self, correction: Bytes) -> None:
+        """Starts an attempt at a step."""
+        self._factors = unpack(correction) if len(correction) else None
+        self._checksums.invalidate()
+
+    def forward(self, batch: MicroBatch, first: int, last: int, received: Bytes | None, lean: bool) -> Bytes | float:
+        """Runs a micro-batch through a range of layers. Returns their output, or the loss in the last stage."""
+        model, (step, lane, samples, share) = self._model, batch
+        value, target = model.load(step, lane, samples.tolist()) if first == 0 or last == len(model) else (None, None)
+        if received is not None:
+            value = unpack(received, model.device)
+        flight = self._in_flight[lane] = _InFlight(value)
+        flight.snapshots = [buffers.Snapshot(model.layers[at], model.mutable_buffers[at]) for at in range(first, last)]
+        # A last layer that computes the loss is traced with it, and is never recomputed.
+        is_traced = last == len(model) and model.last_layer_reduces
+
+        def loss() -> Tensor:
+            return model.run_loss(model.run_layer(last - 1, value, step, lane) if is_traced else value, target)
+
+        with torch.enable_grad():
+            for index in range(first, last - is_traced):
+                value = model.run_layer(index, value, step, lane, lean)
+                if lean:
+                    flight.recomputed.add(index)
+            if last == len(model):
+                if self._factors is None:
+                    value, flight.loss = normalization.first_attempt(loss, len(samples), share)
+                else:
+                    value = normalization.second_attempt(loss, len(samples), self._factors[lane])
+        flight.output = value
+        result = float(value.detach()) * flight.weight if last == len(model) else pack(value)
+        for index, snapshot in enumerate(flight.snapshots, first):
+            if changed := snapshot.rewind():
+                flight.changed_buffers[index] = changed
+        return result
+
+    def backward(
+        self, batch: tuple[int, int, float], first: int, last: int, received: Bytes | None
+    ) -> tuple[Bytes | None, list[Floats]]:
+        """Returns the gradients of the stage's input and of its parameters."""
+        _, lane, share = batch
+        flight = self._in_flight.pop(lane)
+        outputs = differentiable(flight.output)
+        if received is None:
+            gradients = [torch.full_like(loss, share * flight.weight) for loss in outputs]
+        else:
+            gradients = unpack(received)
+        pairs = [(out, each.to(out.device)) for out, each in zip(outputs, gradients, strict=True) if each is not None]
+        for index in flight.changed_buffers.keys() - flight.recomputed:  # recomputation repeats the changes itself
+            flight.snapshots[index - first].replay()
+        if pairs:
+            torch.autograd.backward([out for out, _ in pairs], [gradient for _, gradient in pairs])
+        for index in flight.changed_buffers:
+            flight.snapshots[index - first].rewind()
+        self._report = [lane, share, flight.changed_buffers, flight.loss and flight.loss.encode()]
+        upstream = pack([each.grad for each in differentiable(flight.inputs)]) if first > 0 else None
+        return upstream, self._layout.take(first, last)
+
+    def lane_report(self) -> Bytes:
+        """Returns the changed buffers and the loss terms of the last micro-batch."""
+        return pack(self._report)
+
+    def review(self, reports: list[Bytes]) -> Bytes | float:
+        """Returns the scale that normalizes the step's loss, or the correction with which to repeat the step."""
+        lanes: dict[int, tuple[float, dict[int, dict[str, Tensor]]]] = {}
+        losses = []
+        for lane, share, changed, loss in sorted(map(unpack, reports), key=lambda report: report[0]):
+            lanes.setdefault(lane, (share, {}))[1].update(changed)
+            if loss is not None:
+                losses.append(normalization.LaneLoss.decode(loss))
+        outcome = normalization.resolve(losses, self._normalize) if self._factors is None else 1.0
+        if isinstance(outcome, list):
+            return pack(outcome)
+        self._scale, self._new_buffers = outcome, {}
+        for index in sorted({index for _, changed in lanes.values() for index in changed}):
+            results = [(share, changed.get(index, {})) for share, changed in lanes.values()]
+            self._new_buffers[index] = buffers.average(self._model.layers[index], results)
+        return outcome
+
+    def settle(self, _step: int, gradient: Floats) -> Bytes:
+        """Returns what every stage needs for its update: the gradient's scale, tied gradients and new buffers."""
+        tied, scale = self._layout.merge_tied(gradient), self._scale
+        if self._clip is not None:
+            scale *= min(1.0, self._clip / (scale * self._layout.norm(gradient) + 1e-6))
+        return pack([float(scale), tied, self._new_buffers])
+
+    def assign(self, first: int, last: int, gradient: Floats, settled: Bytes) -> None:
+        """Leaves gradients and buffers as a forward and backward pass over the global batch would."""
+        scale, tied, new_buffers = unpack(settled)
+        self._layout.assign(first, last, gradient, tied, scale)
+        for index in range(first, last):
+            for name, value in new_buffers.get(index, {}).items():
+                buffers.overwrite(self._model.layers[index].get_buffer(name), value)
+
+    def apply(self, step: int, first: int, last: int, gradient: Floats, settled: Bytes) -> None:
+        """Updates a range of layers with their part of the gradient."""
+        self.assign(first, last, gradient, settled)
+        for index in range(first, last):
+            if self._model.parameters[index]:
+                optimizer = self._optimizer(index)
+                self._model.reseed(step, OPTIMIZER_STREAM, index)
+                if self._schedule is not None:
+                    for group in optimizer.param_groups:
+                        group["lr"] = group["initial_lr"] * self._schedule(step)
+                optimizer.step()
+        self._model.zero_grad()
+
+    def state(self, index: int) -> Bytes:
+        """Returns the parameters, buffers and optimizer state of a layer."""
+        layer = self._model.layers[index]
+        state = {
+            "parameters": {name: each.data for name, each in layer.named_parameters()},
+            "buffers": {name: each.data for name, each in layer.named_buffers()},
+            "running": self._model.mutable_buffers[index],
+            "optimizer": self._optimizer(index).state_dict() if self._model.parameters[index] else None,
+        }
+        return np.frombuffer(_torch_state.dumps(state), np.uint8)
+
+    def restore(self, index: int, encoded: Bytes) -> None:
+        """Loads the result of `state`."""
+        layer = self._model.layers[index]
+        own = dict([*layer.named_parameters(), *layer.named_buffers()])
+        device = next((each.device for each in own.values()), self._model.device)
+        state = _torch_state.loads(encoded.tobytes(), str(device))
+        # Loaded tensors are not resizable, but buffers must be.
+        saved = state["parameters"] | {name: each.clone() for name, each in state["buffers"].items()}
+        shapes = {name: tuple(each.shape) for name, each in state["parameters"].items()}
+        for expected, found in [(sorted(own), sorted(saved)), (self._shapes[index], shapes)]:
+            if expected != found:
+                raise ValueError(
+                    f"{self._model.label(index)} has {expected}, but its saved state has {found}; "
+                    "resume with the same model, or choose another `out`"
+                )
+        for name, tensor in own.items():
+            tensor.data = saved[name]
+        self._model.mutable_buffers[index] = state["running"]
+        self._optimizers.pop(index, None)
+        if state["optimizer"] is not None:
+            optimizer = self._optimizer(index)
+            # A resumed run uses the hyperparameters of the current script.
+            settings = [{name: group[name] for name in group if name != "params"} for group in optimizer.param_groups]
+            optimizer.load_state_dict(state["optimizer"])
+            for group, current in zip(optimizer.param_groups, settings, strict=True):
+                group.update(current)
+
+    def keep(self, first: int, last: int) -> None:
+        """Frees the memory of all layers outside a range."""
+        self._in_flight.clear()
+        needed = {each for layer in self._model.layers[first:last] for each in layer.parameters()}
+        for index, layer in enumerate(self._model.layers):
+            if not first <= index < last:
+                self._optimizers.pop(index, None)
+                for parameter in set(layer.parameters()) - needed:
+                    parameter.data = parameter.data.new_empty(0)
+
+    def fingerprint(self) -> Bytes:
+        """Returns the description of this process's script and dataset."""
+        return pack(vars(self._identity))
+
+    def compare_fingerprint(self, encoded: Bytes) -> str | None:
+        """Returns the reason to reject a worker, if any."""
+        return None if self._identity is None else self._identity.compare(encoded)
+
+    def checksum(self, first: int, last: int) -> Bytes:
+        """Returns the checksums of a range of layers."""
+        return self._checksums.encode(first, last)
+
+    def compare_checksum(self, encoded: Bytes) -> str | None:
+        """Describes how a worker has diverged, if it has."""
+        return self._checksums.compare(encoded)
+
+    find_damage = staticmethod(codec.find_damage)
+
+    def _optimizer(self, index: int) -> Optimizer:
+        if index not in self._optimizers:
+            self._optimizers[index] = self._model.make_optimizer(index)
+        return self._optimizers[index]

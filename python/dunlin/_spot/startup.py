@@ -1,0 +1,74 @@
+"""The leader's checks before training: which findings are errors, and which only restrict the run."""
+
+import inspect
+import warnings
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from torch import nn
+
+from .dependencies import find_dependencies
+from .model import Model
+from .profiling import LayerProfile, profile
+from .verification import verify
+
+
+class Plan(NamedTuple):
+    """What the checks determined about a model."""
+
+    profiles: list[LayerProfile]
+    #: The maximum number of values per sample that pass between layers.
+    width: int
+    stages: int | None
+    #: See `verification.Findings.normalize`.
+    normalize: bool
+
+
+def prepare(
+    model: Model,
+    container: Iterable[nn.Module],
+    *,
+    micro_batch: int,
+    lanes: int,
+    stages: int | None,
+    exact: bool,
+    strict: bool,
+    is_distributed: bool,
+) -> Plan:
+    """Profiles the model. Raises `ValueError` if it would not train as it does in plain PyTorch."""
+    _check_optimizers(model)
+    dependencies = find_dependencies(model, micro_batch)
+    if dependencies.mutation and is_distributed:
+        raise ValueError(f"{dependencies.mutation}, so workers would diverge; constrain the layer's output instead")
+    if dependencies.cross_layer and is_distributed:
+        if stages not in (None, 1):
+            raise ValueError(
+                f"{dependencies.cross_layer}, which is impossible with stages={stages}. Use stages=1, or pass the "
+                "tensor through the layers' outputs; for a weight penalty, use the optimizer's weight_decay"
+            )
+        if stages is None:
+            warnings.warn(f"{dependencies.cross_layer}, so every worker holds all layers (stages=1)", stacklevel=3)
+        stages = 1
+    if dependencies.external_state:
+        _report(dependencies.external_state, strict)
+    profiles, width = profile(model, micro_batch, exact, is_distributed)
+    findings = verify(model, container, micro_batch, lanes, sum(each.activation_mib for each in profiles))
+    for difference in findings.differences:
+        _report(difference, strict)
+    if findings.obstacles:
+        warnings.warn(f"could not compare a training step with plain PyTorch: {findings.obstacles[0]}", stacklevel=3)
+    return Plan(profiles, width, stages, findings.normalize)
+
+
+def _check_optimizers(model: Model) -> None:
+    for optimizer in (model.make_optimizer(index) for index in range(len(model)) if model.parameters[index]):
+        closure = inspect.signature(optimizer.step).parameters.get("closure")
+        if closure is not None and closure.default is closure.empty:
+            raise ValueError(f"the optimizer {type(optimizer).__name__} needs a closure, which is not supported")
+
+
+def _report(difference: str, strict: bool) -> None:
+    text = f"training would differ from plain PyTorch: {difference}"
+    if strict:
+        raise ValueError(f"{text}. Pass strict=False to train anyway")
+    warnings.warn(text, stacklevel=4)

@@ -1,0 +1,68 @@
+"""Parameters and submodules that several layers share. Each layer trains a copy, and their gradients are summed."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from functools import partial
+from typing import Any
+
+from torch import nn
+
+
+def trainable(module: nn.Module) -> list[nn.Parameter]:
+    """Returns the parameters of `module` that require a gradient."""
+    return [parameter for parameter in module.parameters() if parameter.requires_grad]
+
+
+class Ties:
+    """The reversible replacement of everything that `layers` share by copies."""
+
+    def __init__(self, layers: list[nn.Module]) -> None:
+        #: A setter, the shared object and its copy.
+        self._edits: list[tuple[Callable[[Any], None], Any, Any]] = []
+        seen: set[nn.Module] = set()
+        for index, layer in enumerate(layers):
+            self._copy_shared_modules(layer, partial(layers.__setitem__, index), seen)
+            seen.update(layers[index].modules())
+        uses: dict[nn.Parameter, list[tuple[int, int]]] = {}
+        for index, layer in enumerate(layers):
+            for position, parameter in enumerate(trainable(layer)):
+                if parameter in uses:
+                    self._copy_parameter(layer, parameter)
+                uses.setdefault(parameter, []).append((index, position))
+        #: For each shared parameter, the layers that use it and its position among their trainable parameters.
+        self.groups = [group for group in uses.values() if len(group) > 1]
+
+    def restore(self) -> None:
+        """Makes the layers share the original objects again."""
+        for assign, shared, _ in reversed(self._edits):
+            assign(shared)
+
+    @contextmanager
+    def restored(self) -> Iterator[None]:
+        """Restores the sharing temporarily."""
+        self.restore()
+        try:
+            yield
+        finally:
+            for assign, _, copy in self._edits:
+                assign(copy)
+
+    def _copy_shared_modules(self, module: nn.Module, assign: Callable[[Any], None], seen: set[nn.Module]) -> None:
+        if module in seen:
+            self._replace(assign, module, deepcopy(module, {id(each): each for each in module.parameters()}))
+            return
+        for name, child in module._modules.items():
+            if child is not None:
+                self._copy_shared_modules(child, partial(setattr, module, name), seen)
+
+    def _copy_parameter(self, layer: nn.Module, shared: nn.Parameter) -> None:
+        copy = deepcopy(shared)
+        for module in layer.modules():
+            for name, parameter in list(module._parameters.items()):
+                if parameter is shared:
+                    self._replace(partial(setattr, module, name), shared, copy)  # also updates an RNN's weight list
+
+    def _replace(self, assign: Callable[[Any], None], shared: Any, copy: Any) -> None:
+        assign(copy)
+        self._edits.append((assign, shared, copy))

@@ -1,0 +1,92 @@
+"""Shared by the tests of `dunlin.spot.train`: the plain PyTorch reference, and process launching."""
+
+import json
+import os
+import subprocess
+import sys
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+from dunlin import spot
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+SCRIPT = Path(__file__).with_name("spot_faulty_script.py")
+
+
+@dataclass
+class Program:
+    """A training problem that runs either in plain PyTorch or in `spot.train`."""
+
+    model: nn.Sequential
+    loss: Any
+    data: Any
+    optimizer: Any = field(default_factory=lambda: spot.SGD(lr=0.1))
+    global_batch: int = 12
+    micro_batches: int = 5
+    clip: float | None = None
+    schedule: Any = None
+
+    def plain(self):
+        """Trains for one epoch without Dunlin, and returns the losses."""
+        optimizer, losses = self.optimizer(list(self.model.parameters())), []
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, self.schedule or (lambda _: 1))
+        for inputs, target in DataLoader(self.data, self.global_batch):
+            optimizer.zero_grad()
+            loss = self.loss(self.model(inputs), target)
+            loss.backward()
+            if self.clip:
+                nn.utils.clip_grad_norm_(self.model.parameters(), self.clip)
+            optimizer.step()
+            scheduler.step()
+            losses.append(loss.item())
+        return losses
+
+    def train(self, **options):
+        """Trains with `spot.train`, and returns the losses."""
+        settings = {**vars(self), "shuffle": False, **options}
+        return spot.train(settings.pop("model"), settings.pop("loss"), settings.pop("data"), **settings).losses
+
+
+def classifier(*middle, loss=nn.functional.cross_entropy, **settings):
+    """Returns a small seeded problem, with the `middle` layers applied to 8 features."""
+    torch.manual_seed(0)
+    data = TensorDataset(torch.randn(43, 6), torch.randint(4, (43,)))
+    return Program(nn.Sequential(nn.Linear(6, 8), *middle, nn.Tanh(), nn.Linear(8, 4)), loss, data, **settings)
+
+
+def assert_matches_plain(make):
+    """Trains the program that `make` returns both ways, and compares the losses and the final state."""
+    torch.manual_seed(0)
+    expected = make()
+    torch.manual_seed(0)
+    found = make()
+    torch.testing.assert_close(found.train(), expected.plain(), rtol=1e-5, atol=1e-5)
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict(), rtol=1e-5, atol=1e-5)
+
+
+def launch(script, *arguments, workers=0, status=0):
+    """Runs a script alone, or under `dunlin spot run`."""
+    launcher = ["dunlin", "spot", "run", "--workers", workers, "--"] if workers else []
+    command = [str(word) for word in [*launcher, sys.executable, script, *arguments]]
+    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == status, done.stderr
+    return done
+
+
+def ledger(run, kind):
+    """Returns the events of one kind in a run directory."""
+    events = map(json.loads, (run / "ledger.jsonl").read_text().splitlines())
+    return [event for event in events if event["event"] == kind]
+
+
+@cache
+def fault_free_result():
+    """Returns the output of `SCRIPT` in one process: steps, last loss, model digest and loss reduction."""
+    with TemporaryDirectory() as directory:
+        return launch(SCRIPT, directory).stdout.split()

@@ -1,0 +1,60 @@
+"""`spot.train` on workers that fail, leave and join."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+import torch
+from spot_support import SCRIPT, fault_free_result, launch
+
+
+@pytest.fixture
+def alone() -> list[str]:
+    return fault_free_result()
+
+
+def test_one_process_learns(alone: list[str]) -> None:
+    assert alone[0] == "40"
+    assert float(alone[3]) > 1.5
+
+
+@pytest.mark.parametrize("faults", [("lead-1=15",), ("work-1=60", "work-2=150", "work-notice=200")])
+def test_machines_come_and_go_and_the_bits_stay(tmp_path: Path, alone: list[str], faults: tuple[str, ...]) -> None:
+    found = launch(SCRIPT, tmp_path, *faults, workers=3).stdout.split()
+    # Whoever leads after another has not seen all losses.
+    assert found[:3] == alone[:3]
+    assert all((tmp_path / f"{fault.split('=')[0]}.done").exists() for fault in faults)
+    audit = subprocess.run(
+        ["dunlin", "audit", tmp_path / "run", "--json", "--replay"], capture_output=True, text=True, check=False
+    )
+    assert audit.returncode == 0, audit.stderr
+    assert "every sample" in audit.stdout or "holds" in audit.stdout
+    events = [json.loads(line) for line in (tmp_path / "run" / "ledger.jsonl").read_text().splitlines()]
+    kinds = [event["event"] for event in events]
+    assert kinds.count("gone") + kinds.count("begun") > len(faults)
+    if "work-notice=200" in faults:
+        assert [event for event in events if event["event"] == "gone" and event["handed_over"]]
+
+
+def test_a_network_that_no_machine_can_hold_learns_in_stages(tmp_path: Path, alone: list[str]) -> None:
+    assert launch(SCRIPT, tmp_path, "memory=24000", "work-1=60", workers=3).stdout.split()[:3] == alone[:3]
+    events = [json.loads(line) for line in (tmp_path / "run" / "ledger.jsonl").read_text().splitlines()]
+    assert min(event["stages"] for event in events if event["event"] == "layout" and event["workers"]) > 1
+
+
+def test_the_example_of_the_manual_runs(tmp_path, monkeypatch):
+    page = (Path(__file__).parents[3] / "docs" / "preemptible.md").read_text()
+    dataset = torch.utils.data.TensorDataset(torch.randint(65, (600, 8)), torch.randint(65, (600,)))
+    monkeypatch.chdir(tmp_path)
+    exec(page.split("```python\n")[1].split("```")[0], {"dataset": dataset})
+    assert (tmp_path / "model.pt").exists()
+
+
+@pytest.mark.parametrize(
+    ("devices", "expected"), [("-1", "for each processor"), ("0, GPU-8f6c,-1,2", "2 workers, one for each GPU")]
+)
+def test_the_list_of_visible_gpus_ends_at_an_invalid_entry(devices, expected):
+    command, environment = ["dunlin", "spot", "run", "--", "true"], {**os.environ, "CUDA_VISIBLE_DEVICES": devices}
+    assert expected in subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60).stderr

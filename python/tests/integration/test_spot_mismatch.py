@@ -1,0 +1,80 @@
+"""Workers with a different script, dataset or parameters are rejected, and the run is unaffected."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+from dunlin import spot
+from dunlin._spot import divergence
+from dunlin._spot.fingerprint import take_fingerprint
+from dunlin._spot.model import Model
+from dunlin._spot.replica import Replica
+from spot_support import SCRIPT, classifier, fault_free_result, launch, ledger
+from torch import nn
+
+
+def replica(program):
+    model = Model(program.model, program.loss, program.data, program.optimizer, 0)
+    return Replica(model, identity=take_fingerprint(model, 3, {"exact": True}, is_worker=False))
+
+
+def rejection(leader, worker):
+    return replica(leader).compare_fingerprint(replica(worker).fingerprint())
+
+
+VARIANTS = {
+    "the optimizer of layer 0 is `SGD(lr=0.2": lambda value: classifier(optimizer=spot.SGD(lr=value)),
+    "layer 1 is `GELU": lambda value: classifier(nn.ReLU() if value == 0.1 else nn.GELU()),
+    "p=0.2": lambda value: classifier(nn.Dropout(value)),
+    "the output of layer 1": lambda value: classifier(nn.LeakyReLU(value)),
+    "label_smoothing=0.2": lambda value: classifier(loss=nn.CrossEntropyLoss(label_smoothing=value)),
+    "the output of the loss": lambda value: classifier(loss=lambda x, y: value * nn.functional.cross_entropy(x, y)),
+}
+
+
+@pytest.mark.parametrize("message", VARIANTS)
+def test_a_different_script_is_described(message):
+    make = VARIANTS[message]
+    assert rejection(make(0.1), make(0.1)) is None
+    assert message in rejection(make(0.1), make(0.2))
+
+
+@pytest.mark.parametrize("convert", [list, lambda data: data])
+def test_any_single_changed_label_is_detected(convert):
+    leader = replica(replace(classifier(), data=convert(classifier().data)))
+    for index in range(len(classifier().data)):
+        worker = classifier()
+        worker.data.tensors[1][index] ^= 1
+        worker.data = convert(worker.data)
+        assert "different samples" in leader.compare_fingerprint(replica(worker).fingerprint())
+
+
+def test_initial_weights_and_buffers_may_differ():
+    layers = [nn.utils.parametrizations.spectral_norm(nn.Linear(8, 8)) for _ in range(2)]
+    assert rejection(*map(classifier, layers)) is None
+
+
+def test_a_malformed_fingerprint_is_rejected():
+    leader = replica(classifier())
+    assert "unreadable" in leader.compare_fingerprint(leader.fingerprint()[:50])
+
+
+@pytest.mark.parametrize(
+    ("same_platform", "error", "diverged"), [(True, 1e-7, True), (False, 1e-7, False), (False, 1e-2, True)]
+)
+def test_rounding_is_tolerated_only_across_platforms(same_platform, error, diverged, monkeypatch):
+    leader, worker = replica(classifier()), classifier()
+    if not same_platform:
+        monkeypatch.setattr(divergence, "platform_of", lambda _: "another")
+    with torch.no_grad():
+        worker.model[2].bias[1] += error
+    assert ("layer 2" in str(leader.compare_checksum(replica(worker).checksum(1, 3)))) == diverged
+
+
+def test_the_run_is_unaffected_by_rejected_workers(tmp_path):
+    done = launch(SCRIPT, tmp_path, "relabel=1", "diverge=20", workers=3)
+    assert done.stdout.split() == fault_free_result()
+    remarks = " ".join(event["text"] for event in ledger(tmp_path / "run", "remark"))
+    assert "different samples" in remarks
+    assert "has diverged" in remarks
+    assert done.stderr.count("the leader rejected this worker") == 2

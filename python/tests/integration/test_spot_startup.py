@@ -1,0 +1,162 @@
+"""The startup checks reject what would train differently from plain PyTorch, and nothing else."""
+
+import itertools
+import random
+from dataclasses import replace
+
+import pytest
+import torch
+from dunlin._spot.model import Model
+from dunlin._spot.startup import prepare
+from spot_support import classifier
+from torch import nn
+from torch.ao.quantization import FakeQuantize
+from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
+
+
+class Apply(nn.Module):
+    """A function of the input and of some submodules."""
+
+    def __init__(self, function, *modules):
+        super().__init__()
+        self.function, self.parts = function, nn.ModuleList(modules)
+
+    def forward(self, x):
+        """Calls the function."""
+        return self.function(x, *self.parts)
+
+
+def whole_model_optimizer():
+    program = classifier()
+    return replace(program, optimizer=lambda _: torch.optim.SGD(program.model.parameters(), lr=0.1))
+
+
+def clipping_optimizer(parameters):
+    def clip(*_):
+        nn.utils.clip_grad_norm_(parameters, 0.01)
+
+    optimizer = torch.optim.SGD(parameters, lr=0.1)
+    optimizer.register_step_pre_hook(clip)
+    return optimizer
+
+
+def custom_forward():
+    class Doubled(nn.Sequential):
+        def forward(self, x):
+            return 2 * super().forward(x)
+
+    return replace(classifier(), model=Doubled(*classifier().model))
+
+
+STRAY = nn.Parameter(torch.ones(()))
+REJECTED = {
+    "reduction='sum'": lambda: classifier(nn.Dropout(), nn.BatchNorm1d(8), loss=nn.CrossEntropyLoss(reduction="sum")),
+    "functions of the whole batch": lambda: classifier(loss=lambda x, y: F.mse_loss(x[:, 0], y.float()).sqrt()),
+    "the loss is": lambda: classifier(loss=lambda x, _: F.cross_entropy(x @ x.T, torch.arange(len(x)))),
+    "the loss uses a parameter": lambda: classifier(loss=lambda x, y: F.cross_entropy(x * STRAY, y)),
+    "the loss must return a scalar": lambda: classifier(loss=nn.CrossEntropyLoss(reduction="none")),
+    "layer 1, Apply, uses a parameter": lambda: classifier(Apply(lambda x: x * STRAY)),
+    "layer 2, Apply, combines the samples": lambda: classifier(nn.Dropout(), Apply(lambda x: x - x.mean(0))),
+    "layer 1, FakeQuantize": lambda: classifier(FakeQuantize()),
+    "buffer running_mean": lambda: classifier(*[nn.BatchNorm1d(8)] * 2),
+    "optimizer created for layer 0": whole_model_optimizer,
+    "the optimizer updates layer 0": lambda: classifier(optimizer=clipping_optimizer),
+    "LBFGS needs a closure": lambda: classifier(optimizer=torch.optim.LBFGS),
+    "Doubled whose own forward": custom_forward,
+}
+
+
+@pytest.mark.parametrize("message", REJECTED)
+def test_rejected_programs_leave_the_model_unchanged(message):
+    program = REJECTED[message]()
+    with pytest.raises(ValueError, match=message):
+        program.train()
+    torch.testing.assert_close(program.model.state_dict(), REJECTED[message]().model.state_dict(), rtol=0, atol=0)
+
+
+def autocast(x, layer):
+    with torch.autocast("cpu", torch.bfloat16):
+        return layer(x).float()
+
+
+def on_sequence(layer):
+    return nn.Sequential(nn.Unflatten(1, (2, 4)), layer, nn.Flatten())
+
+
+def noisy_block():
+    return nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.ReLU(inplace=True), nn.Dropout())
+
+
+ACCEPTED = {
+    "dropout and batch norm": noisy_block,
+    "batch norm without running statistics": lambda: nn.BatchNorm1d(8, track_running_stats=False),
+    "instance norm": lambda: on_sequence(nn.InstanceNorm1d(2, track_running_stats=True)),
+    "functional dropout": lambda: Apply(F.dropout),
+    "reparameterization": lambda: Apply(lambda x: x + x.exp() * torch.randn_like(x)),
+    "stochastic depth": lambda: Apply(lambda x: x + x * x.new_empty(len(x), 1).bernoulli_(0.5)),
+    "layer drop": lambda: Apply(lambda x, layer: layer(x) if random.random() < 0.5 else x, nn.Linear(8, 8)),
+    "transformer": lambda: on_sequence(nn.TransformerEncoderLayer(4, 2, 8, batch_first=True)),
+    "attention": lambda: on_sequence(Apply(lambda x: F.scaled_dot_product_attention(x, x, x, dropout_p=0.2))),
+    "lstm": lambda: on_sequence(Apply(lambda x, rnn: rnn(x)[0], nn.LSTM(4, 4, 2, dropout=0.3, batch_first=True))),
+    "checkpointing": lambda: Apply(lambda x, block: checkpoint(block, x, use_reentrant=True), noisy_block()),
+    "autocast": lambda: Apply(autocast, nn.Linear(8, 8)),
+}
+
+
+@pytest.mark.filterwarnings("error:could not compare")
+@pytest.mark.parametrize("name", ACCEPTED)
+def test_correct_programs_are_accepted(name):
+    torch.manual_seed(0)
+    program = classifier(ACCEPTED[name]())
+    assert len(program.train()) == 4
+    assert all(module.training for module in program.model.modules())
+
+
+@pytest.mark.parametrize("function", [lambda x: x.view(3, 8), F.gumbel_softmax])
+def test_an_impossible_comparison_is_a_warning(function):
+    with pytest.warns(UserWarning, match="could not compare"):
+        classifier(Apply(function), micro_batches=4).train(steps=2)
+
+
+def test_a_difference_is_a_warning_without_strict():
+    with pytest.warns(UserWarning, match="would differ from plain PyTorch"):
+        assert len(REJECTED["the loss is"]().train(strict=False)) == 4
+
+
+def test_a_nondeterministic_layer_needs_exact_false():
+    calls = itertools.count()
+    program = classifier(Apply(lambda x: x + next(calls) / 20))
+    with pytest.raises(ValueError, match="layer 1, Apply, gives other numbers"):
+        program.train()
+    with pytest.warns(UserWarning, match="could not compare"):
+        program.train(exact=False)
+
+
+def prepare_distributed(program, stages):
+    model = Model(program.model, program.loss, program.data, program.optimizer, 0)
+    return prepare(model, [], micro_batch=3, lanes=4, stages=stages, exact=True, strict=True, is_distributed=True)
+
+
+@pytest.mark.parametrize(
+    "read", [lambda layer: layer.weight, lambda layer: layer.weight.data, lambda layer: layer.last]
+)
+def test_using_another_layers_tensors_needs_one_stage(read):
+    program = classifier()
+    program.model[0].register_forward_hook(lambda layer, _, output: setattr(layer, "last", output))
+    program.loss = lambda x, y: F.cross_entropy(x, y) + read(program.model[0]).square().mean()
+    with pytest.raises(ValueError, match="the loss uses a tensor of layer 0"):
+        prepare_distributed(program, 2)
+    with pytest.warns(UserWarning, match="stages=1"):
+        assert prepare_distributed(program, None).stages == 1
+
+
+def test_modifying_parameters_in_the_forward_pass_needs_one_process():
+    def clamped(x, layer):
+        layer.weight.data.clamp_(-0.1, 0.1)
+        return layer(x)
+
+    renormalized = Apply(lambda x, table: table(x.argmax(1)), nn.Embedding(8, 8, max_norm=100.0))
+    for layer in [Apply(clamped, nn.Linear(8, 8)), renormalized]:
+        with pytest.raises(ValueError, match="layer 1, Apply, modifies its"):
+            prepare_distributed(classifier(layer), None)
