@@ -83,9 +83,9 @@ pub fn lead(
     if books.is_over {
         return Ok(None);
     }
-    let known = match &setup.out {
+    let (known, skipped) = match &setup.out {
         Some(out) => saved::restore(out, course, network)?,
-        None => None,
+        None => Default::default(),
     };
     let mail = setup.hosts.as_ref().map(|hosts| hosts.mail(true)).transpose()?;
     let name = mail.as_ref().map_or("alone".into(), |mail| mail.name().to_string());
@@ -95,7 +95,6 @@ pub fn lead(
     drop(lines); // there is one for every step
     let wanted = mail.as_ref().map(|_| setup.wanted);
     let lead = Lead::new((course.clone(), books.run), choose, wanted, books.before, now());
-    let known = known.unwrap_or_default();
     books.write(
         watch,
         Event::Begun {
@@ -110,6 +109,10 @@ pub fn lead(
             run: books.run,
         },
     )?;
+    for damage in skipped {
+        let text = format!("skipped damaged checkpoint {damage}; resuming after step {}", known.0);
+        books.write(watch, Event::Remark { text })?;
+    }
     let keeper = Worker::new((name.clone(), name.clone()), Machine::default(), 0..course.layers, known);
     let mut home = Home::new(name, lead, keeper, network, now())?;
     let mut saver = setup.out.as_ref().map(|out| Saver::new(out, setup.save_every, now()));

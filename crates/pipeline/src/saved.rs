@@ -1,13 +1,16 @@
 //! What is on disk of a run: every layer as it was after some step, so that a run goes on though nobody is left who knows of it.
 //!
 //! `saved/STEPS/` in the run folder has `layer-0`, `layer-1`, ... as the network writes them, `settled`, and `course.json`. It gets its name once it is
-//! complete; the last two stay.
+//! complete; the last two stay. A damaged checkpoint is skipped and renamed to `damaged-STEPS`.
+
+mod manifest;
 
 use crate::network::{Course, Network};
 use dunlin_comm::time::{Clock, unix_time};
 use dunlin_comm::{Buffer, Error, Result};
+use manifest::Manifest;
 use std::fs::File;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -22,25 +25,107 @@ fn steps_in(folder: &Path) -> Vec<u64> {
     steps
 }
 
-/// Has `network` be as it was saved last in `folder`; nothing if nothing was.
+/// The verified contents of a checkpoint.
+struct Checkpoint {
+    course: Course,
+    layers: Vec<Buffer>,
+    settled: Buffer,
+}
+
+enum ReadError {
+    /// An older checkpoint may be used instead.
+    Damaged(String),
+    Fatal(Error),
+}
+
+/// Loads the newest intact checkpoint in `folder` into `network`. Returns its progress (zero steps if there is no checkpoint) and a description
+/// of each damaged checkpoint that was skipped.
 ///
 /// # Errors
-/// What cannot be read, or is of another course: a run goes on as it was begun, but may have more steps.
-pub(crate) fn restore(folder: &Path, course: &Course, network: &mut dyn Network) -> Result<Option<Known>> {
-    let Some(steps) = steps_in(folder).pop() else { return Ok(None) };
-    let place = folder.join("saved").join(steps.to_string());
-    let read = |name: &str| {
+/// Fails if all checkpoints are damaged, or if one is unreadable, has a newer format or belongs to another run.
+pub(crate) fn restore(
+    folder: &Path,
+    course: &Course,
+    network: &mut dyn Network,
+) -> Result<(Known, Vec<String>)> {
+    let (saved, mut skipped) = (folder.join("saved"), Vec::new());
+    for steps in steps_in(folder).into_iter().rev() {
+        let place = saved.join(steps.to_string());
+        match read(&place, steps, network) {
+            Ok(checkpoint) => {
+                check_same_run(folder, &checkpoint.course, course, steps)?;
+                (0..).zip(&checkpoint.layers).try_for_each(|(layer, state)| network.restore(layer, state))?;
+                set_aside_newer(folder, steps)?;
+                return Ok(((steps, Arc::new(checkpoint.settled)), skipped));
+            }
+            Err(ReadError::Damaged(reason)) => skipped.push(format!("{}: {reason}", place.display())),
+            Err(ReadError::Fatal(error)) => return Err(error),
+        }
+    }
+    if skipped.is_empty() {
+        return Ok(Default::default());
+    }
+    let text = format!(
+        "every checkpoint is damaged ({}); restore a backup, or delete {} to train from scratch",
+        skipped.join("; "),
+        saved.display()
+    );
+    Err(Error::Failed { status: 2, text })
+}
+
+fn read(place: &Path, steps: u64, network: &mut dyn Network) -> std::result::Result<Checkpoint, ReadError> {
+    let file = |name: &str| {
         let path = place.join(name);
-        std::fs::read(&path).map_err(Error::io(format!("reading {}", path.display())))
+        std::fs::read(&path).map_err(|error| match error.kind() {
+            ErrorKind::NotFound => ReadError::Damaged(format!("{name} is missing")),
+            _ => ReadError::Fatal(Error::io(format!("reading {}", path.display()))(error)),
+        })
     };
-    let damaged = |text: String| Error::Body(format!("{}: {text}", place.join("course.json").display()));
-    let then: Course =
-        serde_json::from_slice(&read("course.json")?).map_err(|error| damaged(error.to_string()))?;
+    let bytes = file(manifest::FILE)?;
+    if let Some(format) = Manifest::format_of(&bytes).filter(|format| *format > manifest::FORMAT) {
+        let text = format!(
+            "{}: checkpoint format {format} is newer than the supported format {}; upgrade Dunlin",
+            place.display(),
+            manifest::FORMAT
+        );
+        return Err(ReadError::Fatal(Error::Failed { status: 2, text }));
+    }
+    let manifest = Manifest::parse(&bytes, steps).map_err(ReadError::Damaged)?;
+    let verified = |name: &str| {
+        let bytes = file(name)?;
+        manifest.verify(name, &bytes).map(|()| Buffer::from(&bytes[..])).map_err(ReadError::Damaged)
+    };
+    let mut layers = Vec::new();
+    for name in (0..manifest.course.layers).map(|layer| format!("layer-{layer}")) {
+        let state = verified(&name)?;
+        if !manifest.has_checksums()
+            && let Some(damage) = network.find_damage(state.bytes()).map_err(ReadError::Fatal)?
+        {
+            return Err(ReadError::Damaged(format!("{name}: {damage}")));
+        }
+        layers.push(state);
+    }
+    Ok(Checkpoint { settled: verified("settled")?, layers, course: manifest.course })
+}
+
+/// Renames the damaged checkpoints after step `intact`, so that pruning does not keep them in place of intact ones.
+fn set_aside_newer(folder: &Path, intact: u64) -> Result<()> {
+    for steps in steps_in(folder).into_iter().filter(|steps| *steps > intact) {
+        let from = folder.join("saved").join(steps.to_string());
+        let to = from.with_file_name(format!("damaged-{steps}"));
+        let _ = std::fs::remove_dir_all(&to); // usually absent
+        std::fs::rename(&from, to).map_err(Error::io(format!("renaming {}", from.display())))?;
+    }
+    Ok(())
+}
+
+/// Checks that `course` continues the stored run. Only the total number of steps may change.
+fn check_same_run(folder: &Path, then: &Course, course: &Course, steps: u64) -> Result<()> {
     if (Course { steps: course.steps, ..then.clone() }) != *course {
         let text = format!(
             "{}: another run is in this folder, with {}; this one has {}. Go on with the same, or name another folder",
             folder.display(),
-            words(&then),
+            words(then),
             words(course)
         );
         return Err(Error::Failed { status: 2, text });
@@ -53,10 +138,7 @@ pub(crate) fn restore(folder: &Path, course: &Course, network: &mut dyn Network)
         );
         return Err(Error::Failed { status: 2, text });
     }
-    for layer in 0..course.layers {
-        network.restore(layer, &Buffer::from(&read(&format!("layer-{layer}"))?[..]))?;
-    }
-    Ok(Some((steps, Arc::new(Buffer::from(&read("settled")?[..])))))
+    Ok(())
 }
 
 fn words(course: &Course) -> String {
@@ -160,11 +242,13 @@ fn fill(
             File::create(&path).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()));
         written.map_err(wrong(&path))
     };
-    for (layer, state) in states.iter().enumerate() {
-        put(&format!("layer-{layer}"), state.bytes())?;
+    let mut manifest = Manifest::new(course, *steps);
+    let layers = states.iter().enumerate().map(|(layer, state)| (format!("layer-{layer}"), state));
+    for (name, contents) in layers.chain([("settled".to_string(), &**settled)]) {
+        manifest.add(&name, contents.bytes());
+        put(&name, contents.bytes())?;
     }
-    put("settled", settled.bytes())?;
-    put("course.json", &serde_json::to_vec_pretty(course).unwrap_or_default())?;
+    put(manifest::FILE, &serde_json::to_vec_pretty(&manifest).unwrap_or_default())?;
     let place = saved.join(steps.to_string());
     let _ = std::fs::remove_dir_all(&place); // the same steps, saved before a lead was lost
     std::fs::rename(fresh, &place).map_err(wrong(&place))?;

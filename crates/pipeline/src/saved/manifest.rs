@@ -1,0 +1,67 @@
+//! The `course.json` file of a checkpoint: run settings, format version and checksums.
+//!
+//! Format 0 has only the settings. Format 1 adds `format` and `checksums`.
+
+use crate::network::Course;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use twox_hash::XxHash3_64;
+
+pub(super) const FILE: &str = "course.json";
+/// The format that this version writes, and the newest that it reads.
+pub(super) const FORMAT: u64 = 1;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Manifest {
+    #[serde(default)]
+    format: u64,
+    #[serde(flatten)]
+    pub(super) course: Course,
+    /// XXH3 hashes by file name. The entry for this file covers the settings and the step count.
+    #[serde(default)]
+    checksums: BTreeMap<String, String>,
+}
+
+impl Manifest {
+    /// Creates the manifest of a checkpoint taken after `steps` steps.
+    pub(super) fn new(course: &Course, steps: u64) -> Manifest {
+        let mut manifest = Manifest { format: FORMAT, course: course.clone(), checksums: BTreeMap::new() };
+        manifest.add(FILE, &manifest.settings(steps));
+        manifest
+    }
+
+    /// Returns the format version of a manifest, even if its other fields are unknown.
+    pub(super) fn format_of(bytes: &[u8]) -> Option<u64> {
+        serde_json::from_slice::<serde_json::Value>(bytes).ok()?.get("format")?.as_u64()
+    }
+
+    /// Parses and verifies the manifest of the checkpoint after `steps` steps.
+    pub(super) fn parse(bytes: &[u8], steps: u64) -> Result<Manifest, String> {
+        let manifest: Manifest = serde_json::from_slice(bytes).map_err(|error| format!("{FILE}: {error}"))?;
+        manifest.verify(FILE, &manifest.settings(steps))?;
+        Ok(manifest)
+    }
+
+    pub(super) fn has_checksums(&self) -> bool {
+        self.format > 0 || !self.checksums.is_empty()
+    }
+
+    pub(super) fn add(&mut self, name: &str, bytes: &[u8]) {
+        self.checksums.insert(name.into(), checksum(bytes));
+    }
+
+    pub(super) fn verify(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
+        if self.has_checksums() && self.checksums.get(name) != Some(&checksum(bytes)) {
+            return Err(format!("{name} does not match its checksum"));
+        }
+        Ok(())
+    }
+
+    fn settings(&self, steps: u64) -> Vec<u8> {
+        postcard::to_stdvec(&(&self.course, steps)).unwrap_or_default()
+    }
+}
+
+fn checksum(bytes: &[u8]) -> String {
+    format!("{:016x}", XxHash3_64::oneshot(bytes))
+}
