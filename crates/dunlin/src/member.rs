@@ -9,6 +9,7 @@
 
 mod early;
 mod meeting;
+mod transaction;
 
 use crate::ahead::Sums;
 use crate::hosting::Hosting;
@@ -22,6 +23,7 @@ use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Lost, Message};
 use early::Early;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use transaction::Transactions;
 
 /// Who is there from a step on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,8 +34,8 @@ pub struct View {
     pub members: Vec<usize>,
 }
 
-/// How long a rank may work on without a look at the others, while these begin again after a loss: as for an evaluation.
-const RETURN: Duration = Duration::from_secs(120);
+/// How long the ranks wait for a busy rank, in a collective or during recovery.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long one waits that came in the middle of something, until it comes again.
 const AGAIN: Duration = Duration::from_millis(300);
@@ -75,6 +77,9 @@ pub struct Member {
     /// The step of the rank that was furthest at the last loss.
     furthest: u64,
     views: Vec<View>,
+    transactions: Transactions,
+    /// Whether joining workers may be admitted now.
+    admits: bool,
 }
 
 /// Where in a step the ranks agree.
@@ -135,7 +140,21 @@ impl Member {
     /// # Errors
     /// [`Error::Usage`] for another strategy, or one that this format does not suit; what [`Hosts::open`] says.
     pub fn join(hosts: Hosts, strategy: &StrategySpec, format: Format, seed: u64) -> Result<Member> {
-        let hosts = Hosts { goes_on: true, return_within: RETURN, ..hosts };
+        Member::join_with_timeout(hosts, strategy, format, seed, DEFAULT_TIMEOUT)
+    }
+
+    /// Joins like [`Member::join`]. `timeout` limits every later wait for a rank that is alive but busy, for example with an evaluation.
+    ///
+    /// # Errors
+    /// As [`Member::join`].
+    pub fn join_with_timeout(
+        hosts: Hosts,
+        strategy: &StrategySpec,
+        format: Format,
+        seed: u64,
+        timeout: Duration,
+    ) -> Result<Member> {
+        let hosts = Hosts { goes_on: true, return_within: timeout, ..hosts };
         let agree = agree(strategy)?;
         if !strategy.suits(format) {
             return Err(Error::Usage(format!("{strategy}: its numbers cannot travel in this format")));
@@ -164,6 +183,8 @@ impl Member {
             step: 0,
             furthest: 0,
             views: Vec::new(),
+            transactions: Transactions::default(),
+            admits: true,
         };
         loop {
             let begun = member.begins();
@@ -195,6 +216,31 @@ impl Member {
     #[must_use]
     pub fn at_least(self, least: usize) -> Member {
         Member { least, ..self }
+    }
+
+    /// Makes joining workers wait for [`Member::admit`] instead of the next call of [`Member::gradients`].
+    #[must_use]
+    pub fn with_manual_admission(self) -> Member {
+        Member { admits: false, ..self }
+    }
+
+    /// Returns true on rank 0 if a worker is waiting to join and there is room for it.
+    pub fn has_pending_join(&self) -> bool {
+        self.hosts.is_called()
+    }
+
+    /// Admits the workers that are waiting to join. Call it between two steps; it has an effect only on rank 0.
+    ///
+    /// # Blocking
+    /// If a worker is waiting, until every rank next communicates.
+    ///
+    /// # Errors
+    /// As [`Member::gradients`].
+    pub fn admit(&mut self) -> Result<()> {
+        let before = std::mem::replace(&mut self.admits, true);
+        let outcome = self.let_in(&mut []);
+        self.admits = before;
+        outcome
     }
 
     /// The rank that this one had at the start.

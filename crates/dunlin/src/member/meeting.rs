@@ -16,6 +16,8 @@ struct Told {
     id: Option<usize>,
     sums: u64,
     step: u64,
+    /// The number of transactions that it has committed.
+    committed: u64,
     /// Whether it is about to agree on gradients: between two steps.
     is_between: bool,
     changes: bool,
@@ -31,6 +33,7 @@ impl Member {
             return Ok(false);
         }
         (self.sums, self.step) = (first.sums, first.step);
+        self.transactions.committed = first.committed;
         let comm = self.comm()?;
         let [told, kept] = [(); 2].map(|()| comm.recv(MOVE, Some(0), "what rank 0 tells of the training"));
         let (told, kept) = (told?, kept?);
@@ -42,7 +45,7 @@ impl Member {
 
     /// Rank 0, between two steps: has those take part that wait.
     pub(super) fn let_in(&mut self, parameters: &mut [f32]) -> Result<()> {
-        if self.hosts.is_called() {
+        if self.admits && self.has_pending_join() {
             let change = match changed(self.comm().map(drop))? {
                 Ok(()) => {
                     self.comm.take().into_iter().for_each(Comm::let_in);
@@ -82,12 +85,14 @@ impl Member {
     /// Opens the cluster, and finds out who is there.
     fn meet(&mut self, point: Point) -> Result<Vec<Told>> {
         let mut comm = self.hosts.open()?;
+        comm.waits.stall_timeout = self.hosts.return_within;
         let (rank, size) = (comm.rank(), comm.size());
         let told = Told {
             id: (!self.views.is_empty()).then_some(self.id),
             sums: self.sums,
             step: self.step,
-            is_between: point == Point::Gradients,
+            committed: self.transactions.committed,
+            is_between: self.admits && point == Point::Gradients,
             changes: self.changes,
             views: self.views.clone(),
         };
@@ -112,6 +117,7 @@ impl Member {
         let members: Vec<usize> = all.iter().filter_map(|told| told.id.or_else(|| next.next())).collect();
         self.id = members[rank];
         self.furthest = all.iter().map(|told| told.step).max().unwrap_or(0);
+        self.transactions.committed_anywhere = all.iter().map(|told| told.committed).max().unwrap_or(0);
         self.changes = all.iter().any(|told| told.changes);
         let from = if self.views.is_empty() { 0 } else { self.furthest + 1 };
         self.views.push(View { from, members });
