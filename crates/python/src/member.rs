@@ -5,17 +5,50 @@ use dunlin::comm::Hosts;
 use dunlin::member::Member as Replica;
 use dunlin::transfer::Transfer;
 use dunlin::{Error, Result};
-use numpy::{PyArray1, PyReadonlyArray1, PyReadwriteArray1};
+use numpy::{PyArray1, PyReadwriteArray1};
 use pyo3::prelude::*;
+use pyo3::types::PyBytes;
 use std::borrow::Cow;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long ranks have to come: some load more than others before.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Workers get at least this long to start, however short the timeout for collectives is.
+const MIN_RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The cluster of this process's latest join. The next join reuses its listener and member list: other ranks may connect before rank 0 has
+/// finished leaving, and forked data loader workers keep the port open.
+static LATEST: Mutex<Option<Hosts>> = Mutex::new(None);
 
 /// Who is there since which step, by their ranks at the start.
 type View = (u64, Vec<usize>);
+
+/// Returns the rendezvous address: the launcher's host, at `DUNLIN_PORT` if that is set. `MASTER_PORT` is left to `torch.distributed`.
+fn rendezvous_address(launcher: &str) -> Result<String> {
+    let Some((host, port)) = launcher.rsplit_once(':') else { return Ok(launcher.into()) };
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let (name, value, offset) = match (variable("DUNLIN_PORT"), variable("MASTER_PORT")) {
+        (Some(value), _) => ("DUNLIN_PORT", value, 0),
+        (None, Some(value)) if value.trim() == port => ("MASTER_PORT", value, 1),
+        _ => return Ok(launcher.into()),
+    };
+    let max = u16::MAX - offset;
+    match value.trim().parse::<u16>() {
+        Ok(port) if (1..=max).contains(&port) => Ok(format!("{host}:{}", port + offset)),
+        _ => Err(Error::Usage(format!("{name}={value}: expected a port from 1 to {max}"))),
+    }
+}
+
+/// Gives `hosts` the listener and member list of the latest join if that was in the same job.
+fn reuse_listener(mut hosts: Hosts) -> Hosts {
+    let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(latest) =
+        latest.take().filter(|latest| latest.addresses == hosts.addresses && latest.meets == hosts.meets)
+    {
+        hosts.kept = latest.kept;
+    }
+    *latest = Some(hosts.clone());
+    hosts
+}
 
 /// One of several processes of a program, until it has left.
 #[pyclass(frozen)]
@@ -42,17 +75,27 @@ impl Member {
         transfer: &str,
         seed: u64,
         least: usize,
+        timeout: Duration,
         tell: Py<PyAny>,
     ) -> PyResult<Option<Member>> {
         let join = || {
             let (strategy, format) = (strategy.parse()?, transfer.parse::<Transfer>()?.format);
             let Some(hosts) = Hosts::started()? else { return Ok(None) };
             let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
-            let hosts = Hosts { patience: PATIENCE, token, knocked: Some(|| {}), ..hosts };
-            let member = Replica::join(hosts, &strategy, format, seed)?;
-            Ok(Some(member.at_least(least).telling(move || {
+            let hosts = Hosts {
+                addresses: vec![rendezvous_address(&hosts.addresses[0])?],
+                patience: timeout.max(MIN_RENDEZVOUS_TIMEOUT),
+                token,
+                knocked: Some(|| {}),
+                waits: |_| Python::attach(|py| py.check_signals().is_err()),
+                ..hosts
+            };
+            let member = Replica::join_with_timeout(reuse_listener(hosts), &strategy, format, seed, timeout)?;
+            Ok(Some(member.at_least(least).with_manual_admission().telling(move || {
                 let state = Python::attach(|py| tell.call0(py)?.extract(py));
-                state.map_err(|error: PyErr| Error::Usage(format!("saying where training is: {error}")))
+                state.map_err(|error: PyErr| {
+                    Error::Usage(format!("saving the state for a joining worker: {error}"))
+                })
             })))
         };
         let member = py.detach(join).map_err(raise)?;
@@ -77,10 +120,14 @@ impl Member {
         self.with(py, |member| Ok(member.told().map(Cow::Owned)))
     }
 
-    /// Gives all the numbers of rank 0.
-    fn begin(&self, py: Python, mut numbers: PyReadwriteArray1<f32>) -> PyResult<()> {
-        let numbers = numbers.as_slice_mut()?;
-        self.with(py, |member| member.begin(numbers))
+    /// Returns true on rank 0 if a worker is waiting to join.
+    fn has_pending_join(&self, py: Python) -> PyResult<bool> {
+        self.with(py, |member| Ok(member.has_pending_join()))
+    }
+
+    /// Admits the workers that are waiting to join.
+    fn admit(&self, py: Python) -> PyResult<()> {
+        self.with(py, Replica::admit)
     }
 
     /// True if gradients of so many numbers may go ahead.
@@ -88,10 +135,38 @@ impl Member {
         self.with(py, |member| Ok(member.goes_ahead(numbers)))
     }
 
-    /// `gradient` is final from number `start` on.
-    fn ahead(&self, py: Python, gradient: PyReadonlyArray1<f32>, start: usize, samples: f32) -> PyResult<()> {
-        let gradient = gradient.as_slice()?;
-        self.with(py, |member| member.ahead(gradient, start, samples))
+    /// Returns every rank's `bytes`, or `None` if the transaction was interrupted.
+    fn all_gather<'py>(&self, py: Python<'py>, bytes: &[u8]) -> PyResult<Option<Vec<Bound<'py, PyBytes>>>> {
+        let all = self.with(py, |member| member.try_all_gather(bytes))?;
+        Ok(all.map(|all| all.into_iter().map(|bytes| PyBytes::new(py, &bytes)).collect()))
+    }
+
+    /// Sums `values` over all ranks. Returns false if the transaction was interrupted.
+    fn sum_f32(&self, py: Python, mut values: PyReadwriteArray1<f32>) -> PyResult<bool> {
+        let values = values.as_slice_mut()?;
+        self.with(py, |member| member.try_sum(values))
+    }
+
+    /// Sums like `sum_f32`, in double precision.
+    fn sum_f64(&self, py: Python, mut values: PyReadwriteArray1<f64>) -> PyResult<bool> {
+        let values = values.as_slice_mut()?;
+        self.with(py, |member| member.try_sum(values))
+    }
+
+    /// Sums like `sum_f32`, in the transfer format and with error feedback.
+    fn sum_quantized(
+        &self,
+        py: Python,
+        mut values: PyReadwriteArray1<f32>,
+        mut residuals: PyReadwriteArray1<f32>,
+    ) -> PyResult<bool> {
+        let (values, residuals) = (values.as_slice_mut()?, residuals.as_slice_mut()?);
+        self.with(py, |member| member.try_sum_quantized(values, residuals))
+    }
+
+    /// Ends the transaction. Returns false if all ranks must repeat it.
+    fn commit(&self, py: Python) -> PyResult<bool> {
+        self.with(py, Replica::commit)
     }
 
     /// Has `gradient` be the mean over the samples of all; gives how many there are.
@@ -122,10 +197,9 @@ impl Member {
         Ok(PyArray1::from_vec(py, self.with(py, |member| member.mean(parameters))?))
     }
 
-    /// The mean over all of numbers that are no parameters.
-    fn average(&self, py: Python, mut numbers: PyReadwriteArray1<f32>) -> PyResult<()> {
-        let numbers = numbers.as_slice_mut()?;
-        self.with(py, |member| member.average(numbers))
+    /// Disconnects without waiting. The other ranks treat this as a failure.
+    fn abort(&self, py: Python) {
+        py.detach(|| drop(self.0.lock().unwrap_or_else(PoisonError::into_inner).take()));
     }
 
     /// Ends it in good order.

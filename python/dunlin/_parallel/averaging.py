@@ -1,0 +1,164 @@
+"""Strategies in which each worker steps on its own gradients and the parameters are averaged from time to time."""
+
+from __future__ import annotations
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from .._torch_state import dumps, loads
+from . import consistency, state
+from .group import Group, Options
+from .hooks import Closure
+from .replica import Replica, Slot
+from .sampler import Epoch, Sampler
+from .strategy import Strategy
+
+
+def check_supported(model: nn.Module, strategy: str) -> None:
+    """Reject trainable parameters that are not float32."""
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and parameter.dtype != torch.float32:
+            raise ValueError(
+                f"join: parameter {name} is {parameter.dtype}, but strategy {strategy!r} needs torch.float32; "
+                "use strategy='allreduce', or float32 parameters with torch.autocast"
+            )
+
+
+class Averaging(Strategy):
+    """Passes a flat host copy of the parameters to the engine after every optimizer step."""
+
+    def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
+        super().__init__(group, replica, sampler, options)
+        self._views: dict[Slot, Tensor] = {}
+        self._flat = np.empty(0, np.float32)
+        #: Parameters that have been trainable. Averaging the others would only add rounding errors.
+        self._trained: set[Slot] = set()
+        self._has_stepped = False
+        self._is_between_steps = False
+        #: On a late joiner: the epochs and learning rates of each optimizer's latest step.
+        self._rates: dict[str, tuple[list[Epoch], list[float | None]]] = {}
+
+    def models_changed(self) -> None:
+        optimized = {slot for each in self.replica.optimizers.values() for slot in self.replica.slots_of(each)}
+        slots = [slot for slot in self.replica.slots if slot.parameter.requires_grad or slot in optimized]
+        self._flat = np.zeros(sum(slot.parameter.numel() for slot in slots), np.float32)
+        self._views = _split(torch.from_numpy(self._flat), slots)
+
+    def broadcast_initial_state(self) -> None:
+        def broadcast() -> bytes | None:
+            setup = [*self._setup(), f"{self._flat.size} trainable values"]
+            consistency.check(self.group, self.group.gather_headers(operation="join()", steps=0, setup=setup))
+            return self.group.broadcast(0, lambda: dumps(state.model_state(self.replica)))
+
+        if (data := self.group.transaction(broadcast)) is not None:
+            state.load_model_state(self.replica, loads(data))
+
+    def before_batch(self, epoch: Epoch) -> None:
+        if epoch in self.sampler.current and self._is_between_steps:
+            self._is_between_steps = False
+            self.group.member.admit()
+            self.group.refresh()
+
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        if closure is None:
+            self._prepare(optimizer)
+            return None
+        calls = 0
+
+        def prepared_closure() -> object:
+            nonlocal calls
+            calls += 1
+            if calls > 1:
+                self.group.fail("an optimizer that calls its closure several times per step needs strategy='allreduce'")
+            loss = closure()
+            self._prepare(optimizer)
+            return loss
+
+        return prepared_closure
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        self._read_parameters()
+        self.group.member.stepped(self._flat)
+        self._write_parameters()
+        self.steps += 1
+        self._has_stepped = self._is_between_steps = True
+        self.group.refresh()
+        members = self.group.members_at_step if self.options.splits_batches else self.group.members
+        self.sampler.commit(members)
+        if not self.sampler.current:
+            self._can_admit()  # Warns, since no loader will admit the worker.
+
+    def equalize(self, *, is_leaving: bool) -> None:
+        self._read_parameters()
+        self._flat[:] = self.group.member.mean(self._flat)
+        self._write_parameters()
+        self.group.refresh()
+        buffers = self.replica.buffers()
+        state.load_tensors(buffers, self.group.transaction(lambda: self._average_buffers(buffers)))
+
+    def _average_buffers(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Return the means of the floating-point buffers, and rank 0's values of the others."""
+        floats = [name for name, each in buffers.items() if each.is_floating_point() and each.layout == torch.strided]
+        others = {name: each.detach() for name, each in buffers.items() if name not in floats}
+        data = self.group.broadcast(0, lambda: dumps(others))
+        result: dict[str, Tensor] = {} if data is None else loads(data)
+        for name in floats:
+            values = buffers[name].detach().cpu().double().numpy().flatten()
+            self.group.sum(values)
+            result[name] = torch.from_numpy(values / len(self.group.members)).view_as(buffers[name]).to(buffers[name])
+        return result
+
+    def _prepare(self, optimizer: Optimizer) -> None:
+        """Start the engine's step, once the gradients are complete."""
+        self.sampler.begin_backward(accumulates=True)
+        self._check_step(optimizer)
+        # Only `auto` reads gradients. The others read the parameters here only to initialize their state.
+        reads_gradients = self.options.strategy == "auto"
+        if reads_gradients or not self._has_stepped:
+            self._read_parameters()
+        flat = np.zeros(self._flat.size if reads_gradients else 0, np.float32)
+        views = _split(torch.from_numpy(flat), list(self._views) if reads_gradients else [])
+        for slot, view in views.items():
+            if slot.parameter.grad is not None:
+                view.copy_(slot.parameter.grad.detach().to_dense())
+        # The engine expects a count of samples, which is at least 1 for a batch that is not padding.
+        self.group.member.gradients(self._flat, flat, self.sampler.weight * len(self.sampler.members))
+        for slot, view in views.items():
+            parameter = slot.parameter
+            if parameter.grad is not None and parameter.grad.is_sparse:
+                self.group.fail(f"strategy 'auto' does not support the sparse gradient of {slot.name}; use 'allreduce'")
+            if parameter.grad is not None or view.any():
+                parameter.grad = torch.empty_like(parameter).copy_(view)
+
+    def _check_step(self, optimizer: Optimizer) -> None:
+        for slot in self.replica.slots_of(optimizer):
+            if slot.parameter.grad is not None and (slot not in self._views or slot.parameter.dtype != torch.float32):
+                self.group.fail(
+                    f"parameter {slot.name} was added, unfrozen or converted after join(), which strategy "
+                    f"{self.options.strategy!r} does not support; give it to the optimizer before join(), as "
+                    "float32, or use strategy='allreduce'"
+                )
+        if self.group.rank in self.group.late_joiners:
+            key = self.replica.optimizer_key(optimizer)
+            rates = [group.get("lr") for group in state.hyperparameters(optimizer)]
+            epochs, earlier = self._rates.get(key, ([], rates))
+            if epochs == self.sampler.current and earlier != rates:
+                self.group.fail("a process that joins late supports per-batch schedulers only under 'allreduce'")
+            self._rates[key] = (self.sampler.current, rates)
+
+    def _read_parameters(self) -> None:
+        for slot, view in self._views.items():
+            view.copy_(slot.parameter.detach())
+            if slot.parameter.requires_grad:
+                self._trained.add(slot)
+
+    def _write_parameters(self) -> None:
+        for slot in self._trained:
+            slot.parameter.data.copy_(self._views[slot])
+
+
+def _split(flat: Tensor, slots: list[Slot]) -> dict[Slot, Tensor]:
+    parts = flat.split_with_sizes([slot.parameter.numel() for slot in slots])
+    return {slot: part.view(slot.parameter.shape) for slot, part in zip(slots, parts, strict=True)}

@@ -1,0 +1,68 @@
+"""Detects workers that are out of step or whose replicas have diverged."""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+
+from .group import Group, Header, Interrupted, Mismatch
+
+
+def check(group: Group, headers: list[Header]) -> None:
+    """Compare `headers`. A late joiner that disagrees fails alone; any other disagreement fails all workers."""
+    reference = min(headers, key=lambda header: header["rank"])
+    reasons = {header["rank"]: reason for header in headers if (reason := _difference(reference, header))}
+    for rank, reason in reasons.items():
+        if rank not in group.late_joiners:
+            raise Mismatch(reason)
+    if reasons:
+        evict(group, reasons)
+
+
+def evict(group: Group, reasons: dict[int, str]) -> None:
+    """Fail the late joiners in `reasons`. The other workers repeat the transaction without them."""
+    if group.rank in reasons:
+        group.fail(
+            f"this process joined late and cannot follow the others: {reasons[group.rank]}. A late joiner does not "
+            "receive the script's own variables, such as step counters"
+        )
+    raise Interrupted
+
+
+def _difference(first: Header, second: Header) -> str | None:
+    def contrast(verb: str, one: object, other: object) -> str:
+        return f"rank {first['rank']} {verb} {one}, but rank {second['rank']} {verb} {other}"
+
+    if any(first.get(key) != second.get(key) for key in ("operation", "steps")):
+        places = [f"{header['operation']} after {header.get('steps', 0)} optimizer steps" for header in (first, second)]
+        return (
+            f"{contrast('is in', *places)}. All processes must make the same calls to backward(), step() and mean(); "
+            "put a backward pass that only some of them run inside flock.no_sync()"
+        )
+    for one, other in zip_longest(first.get("setup", []), second.get("setup", []), fillvalue="no further parameter"):
+        if one != other:
+            return f"{contrast('has', one, other)}. All processes must join the same model with the same arguments"
+    if first.get("layout") != second.get("layout"):
+        return (
+            f"ranks {first['rank']} and {second['rank']} have parameters of different names, shapes or types. "
+            "Change the model in the same way in all processes"
+        )
+    batches = [header.get("batches", []) for header in (first, second)]
+    is_weighted_alike = first.get("is_weighted") == second.get("is_weighted")
+    if not is_weighted_alike or (all(batches) and set(batches[0]).isdisjoint(batches[1])):
+        places = [" and ".join(each) or "no batch of flock.loader" for each in batches]
+        return (
+            f"{contrast('is at', *places)}. flock.loader needs the same dataset, arguments and iterations in all "
+            "processes; iterate under torch.no_grad() where only some of them do, and use a DataLoader for "
+            "data that is already sharded"
+        )
+    checksums = second.get("checksums", {})
+    for name, checksum in first.get("checksums", {}).items():
+        if checksums.get(name, checksum) != checksum:
+            return (
+                f"the replicas have diverged: parameter {name} differs between ranks {first['rank']} and "
+                f"{second['rank']} after {first['steps']} optimizer steps. Changing parameters, gradients or learning "
+                "rates differently in each process is unsupported. Common causes are a scheduler driven by a local "
+                "loss, Embedding(max_norm=), and loading or initializing weights after join(). If the processes "
+                "only round differently because their hardware differs, pass check_every=0"
+            )
+    return None

@@ -1,0 +1,142 @@
+"""Averages gradients of any type and layout over the workers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import nullcontext
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from .._torch_state import dumps, loads
+from .group import Group, Header
+from .replica import Slot
+
+#: A bucket is closed once it has this many values (1 MiB of float32).
+BUCKET_VALUES = 256 << 10
+
+
+class Bucket:
+    """A flat host copy of several gradients. 16-bit gradients are summed in float32."""
+
+    def __init__(self, slots: list[Slot], *, contributes: bool = True) -> None:
+        self.slots = slots
+        self._cuts = np.cumsum([_value_count(slot) for slot in slots])
+        self.values: NDArray[Any] = np.empty(self._cuts[-1], _wire_type(slots[0]))
+        for slot, view in self.views().items():
+            gradient = slot.parameter.grad
+            if gradient is None or not contributes:
+                view.zero_()
+            else:
+                view.copy_(gradient.detach().to_dense())
+
+    def split(self, values: NDArray[Any]) -> dict[Slot, NDArray[Any]]:
+        """Return each slot's part of an array that is laid out like this bucket."""
+        return dict(zip(self.slots, np.split(values, self._cuts[:-1]), strict=True))
+
+    def views(self) -> dict[Slot, Tensor]:
+        """Return each slot's values in the shape of its parameter."""
+        views = {}
+        for slot, part in self.split(self.values).items():
+            typed = part.view(np.result_type(part.dtype, np.complex64)) if slot.parameter.is_complex() else part
+            views[slot] = torch.from_numpy(typed).view(slot.parameter.shape)
+        return views
+
+
+def partition(slots: list[Slot]) -> Iterator[list[Slot]]:
+    """Split `slots` into consecutive buckets of one wire type each."""
+    bucket: list[Slot] = []
+    count = 0
+    for slot in slots:
+        if bucket and (count >= BUCKET_VALUES or _wire_type(slot) != _wire_type(bucket[0])):
+            yield bucket
+            bucket, count = [], 0
+        bucket.append(slot)
+        count += _value_count(slot)
+    if bucket:
+        yield bucket
+
+
+def describe(slots: list[Slot], pending: list[Slot], *, quantizes: bool) -> Header:
+    """Return the header fields that `Reduction` needs from this worker."""
+    wanted = set(pending)
+    gradients = {index: slot.parameter.grad for index, slot in enumerate(slots) if slot.parameter.grad is not None}
+    dense = {index: gradient for index, gradient in gradients.items() if not gradient.is_sparse}
+    return {
+        "pending": [index for index in gradients if slots[index] in wanted],
+        "dense": list(dense),
+        # Quantization would hide an overflow from GradScaler.
+        "quantizes": quantizes and all(bool(gradient.isfinite().all()) for gradient in dense.values()),
+    }
+
+
+class Reduction:
+    """The sums of the gradients that are pending on any worker. Other gradients, including ``None``, are left alone."""
+
+    def __init__(self, group: Group, slots: list[Slot], headers: list[Header], summed: dict[Slot, Tensor]) -> None:
+        """Sum the gradients of the workers in `headers`, except those that are already `summed`."""
+        self._group, self._workers = group, len(headers)
+        self._contributes = any(header["rank"] == group.rank for header in headers)
+        pending = {index for header in headers for index in header["pending"]}
+        dense = pending & {index for header in headers for index in header["dense"]}
+        self._sums = {slots[index]: summed[slots[index]] for index in dense if slots[index] in summed}
+        self._residuals: dict[Slot, NDArray[Any]] = {}
+        remaining = [slots[index] for index in sorted(dense) if slots[index] not in summed]
+        quantizes = all(header["quantizes"] for header in headers)
+        for bucket in partition(remaining):
+            self._sum_dense(Bucket(bucket, contributes=self._contributes), quantizes)
+        if pending - dense:
+            self._sum_sparse([slots[index] for index in sorted(pending - dense)])
+
+    def apply(self) -> None:
+        """Replace the local gradients with the means."""
+        for slot, total in self._sums.items():
+            parameter, mean = slot.parameter, total.div_(self._workers)
+            if mean.is_sparse:
+                parameter.grad = mean.to(parameter.device, parameter.dtype)
+            elif parameter.grad is None or parameter.grad.is_sparse:
+                parameter.grad = torch.empty_like(parameter).copy_(mean)
+            else:
+                parameter.grad.data.copy_(mean)
+            slot.local_version, slot.is_averaged = None, True
+            slot.residual = self._residuals.get(slot, slot.residual)
+
+    def _sum_dense(self, bucket: Bucket, quantizes: bool) -> None:
+        if quantizes and bucket.values.dtype == np.float32:
+            residuals = np.zeros_like(bucket.values)
+            for slot, part in bucket.split(residuals).items():
+                if slot.residual is not None:
+                    part[:] = slot.residual
+            self._group.sum(bucket.values, residuals)
+            self._residuals |= bucket.split(np.nan_to_num(residuals, copy=False, posinf=0, neginf=0))
+        else:
+            self._group.sum(bucket.values)
+        self._sums |= bucket.views()
+
+    def _sum_sparse(self, slots: list[Slot]) -> None:
+        own = {}
+        for slot in slots:
+            if self._contributes and slot.parameter.grad is not None:
+                gradient = slot.parameter.grad.detach().coalesce()
+                own[slot.name] = [gradient.indices(), gradient.values()]
+        gathered = [loads(data) for data in self._group.gather(dumps(own))]
+        for slot in slots:
+            parts = [worker[slot.name] for worker in gathered if slot.name in worker]
+            parts = [part for part in parts if part[1].numel()] or parts[:1]
+            indices, values = torch.cat([part[0] for part in parts], 1), torch.cat([part[1] for part in parts])
+            values = values.to(torch.promote_types(values.dtype, torch.float32))
+            # PyTorch 1.13 always checks the indices; later versions do so only on request.
+            with getattr(torch.sparse, "check_sparse_tensor_invariants", nullcontext)():
+                total = torch.sparse_coo_tensor(indices, values, slot.parameter.shape, device="cpu")
+            self._sums[slot] = total.coalesce()
+
+
+def _wire_type(slot: Slot) -> type:
+    return np.float64 if slot.parameter.dtype in (torch.float64, torch.complex128) else np.float32
+
+
+def _value_count(slot: Slot) -> int:
+    return int(slot.parameter.numel()) * (2 if slot.parameter.is_complex() else 1)

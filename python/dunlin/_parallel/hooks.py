@@ -1,0 +1,172 @@
+"""Observes backward passes and optimizer steps. The hooks are not copied or pickled with the model."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from functools import wraps
+from importlib import import_module
+from types import MethodType
+from typing import Any, Protocol
+
+import torch
+from torch.optim import Optimizer
+
+from .replica import Slot
+
+Closure = Callable[[], Any]
+
+
+class BackwardListener(Protocol):
+    """The receiver of the events of a backward pass."""
+
+    def begin_backward(self) -> float:
+        """Return the factor for the gradients of the pass that is starting."""
+
+    def gradient_ready(self, slot: Slot) -> None:
+        """Handle a gradient that has just been accumulated."""
+
+    def end_backward(self) -> None:
+        """Finish the pass, just before ``backward()`` returns."""
+
+
+class BackwardHooks:
+    """Hooks on the gradient accumulators of parameters, including frozen ones."""
+
+    def __init__(self, listener: BackwardListener) -> None:
+        self._listener = listener
+        self._installed: dict[Slot, tuple[Any, Any, list[Any]]] = {}
+        self._factor = 1.0
+        # Only the autograd engine holds the final callback, so the reference also dies if backward() raises.
+        self._callback: Callable[[], object] = lambda: None
+
+    @property
+    def in_backward(self) -> bool:
+        """Whether a backward pass is running."""
+        return self._callback() is not None
+
+    def update(self, slots: list[Slot]) -> list[Slot]:
+        """Hook exactly `slots`, and return those that had no hooks before."""
+        new = []
+        for slot in self._installed.keys() - set(slots):
+            self._remove(slot)
+        for slot in slots:
+            parameter = slot.parameter
+            # PyTorch replaces the accumulator when the type or device changes.
+            kind = (parameter.dtype, parameter.device, parameter.shape)
+            if slot in self._installed:
+                if self._installed[slot][0] != kind:
+                    self._remove(slot)
+                    self._install(slot, kind)
+            elif parameter.is_leaf and (parameter.is_floating_point() or parameter.is_complex()):
+                self._install(slot, kind)
+                new.append(slot)
+        return new
+
+    def _install(self, slot: Slot, kind: Any) -> None:
+        def ready(*_: Any) -> None:
+            self._begin()
+            self._listener.gradient_ready(slot)
+
+        parameter: Any = slot.parameter
+        requires_grad = parameter.requires_grad
+        with torch.inference_mode(False), torch.enable_grad():
+            accumulator = parameter.requires_grad_().expand_as(parameter).grad_fn.next_functions[0][0]
+        # The tensor's hook (PyTorch 2.1) also outlives a replaced accumulator.
+        register = getattr(parameter, "register_post_accumulate_grad_hook", accumulator.register_hook)
+        handles = [accumulator.register_prehook(_eager(self._scale)), register(_eager(ready))]
+        parameter.requires_grad_(requires_grad)
+        self._installed[slot] = (kind, accumulator, handles)
+
+    def _remove(self, slot: Slot) -> None:
+        for handle in self._installed.pop(slot)[2]:
+            handle.remove()
+
+    def _scale(self, gradients: tuple[Any, ...]) -> tuple[Any, ...] | None:
+        self._begin()
+        return None if self._factor == 1 or gradients[0] is None else (scaled(gradients[0], self._factor),)
+
+    def _begin(self) -> None:
+        if not self.in_backward:
+            self._factor = self._listener.begin_backward()
+            self._queue_end()
+
+    def _queue_end(self) -> None:
+        def callback() -> None:
+            self._end()
+
+        self._callback = weakref.ref(callback)
+        torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+    def _end(self) -> None:
+        # Reentrant activation checkpointing runs a nested pass inside a node. Wait for the end of the outer pass.
+        outer = getattr(torch._C, "_current_autograd_node", lambda: None)()
+        following = [node for node, _ in outer.next_functions if node is not None] if outer is not None else []
+        if not following:
+            self._callback = lambda: None
+            self._listener.end_backward()
+            return
+
+        def requeue(_: Any) -> None:
+            handle.remove()
+            self._queue_end()
+
+        handle = following[0].register_prehook(requeue)
+        self._callback = weakref.ref(requeue)
+
+
+class StepHooks:
+    """Hooks around the steps of all optimizers. `before` may replace the step's closure."""
+
+    def __init__(
+        self, before: Callable[[Optimizer, Closure | None], Closure | None], after: Callable[[Optimizer], None]
+    ) -> None:
+        self._before, self._after = before, after
+        self._handles = []
+        self._is_removed = False
+        module = import_module("torch.optim.optimizer")
+        if hasattr(module, "register_optimizer_step_pre_hook"):
+            self._handles = [
+                module.register_optimizer_step_pre_hook(_eager(self._pre_hook)),
+                module.register_optimizer_step_post_hook(_eager(lambda optimizer, *_: after(optimizer))),
+            ]
+
+    def cover(self, optimizer: Any) -> None:
+        """Wrap ``step`` where the global hooks do not apply: in PyTorch 1.13, and for duck-typed optimizers."""
+        if self._handles and isinstance(optimizer, Optimizer):
+            return
+        original = optimizer.step
+
+        @wraps(original)
+        def step(*args: Any, **kwargs: Any) -> Any:
+            if self._is_removed:
+                return original(*args[1:], **kwargs)
+            args, kwargs = self._pre_hook(optimizer, args, kwargs)
+            result = original(*args[1:], **kwargs)
+            self._after(optimizer)
+            return result
+
+        optimizer.step = MethodType(step, optimizer)  # Schedulers expect a bound method.
+
+    def remove(self) -> None:
+        """Remove the hooks."""
+        self._is_removed = True
+        for handle in self._handles:
+            handle.remove()
+
+    def _pre_hook(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        if len(args) > 1 and callable(args[1]):  # args[0] is the optimizer.
+            return (args[0], self._before(optimizer, args[1]), *args[2:]), kwargs
+        closure = self._before(optimizer, kwargs.get("closure"))
+        return args, kwargs if closure is None else {**kwargs, "closure": closure}
+
+
+def scaled(gradient: torch.Tensor, factor: float) -> torch.Tensor:
+    """Return `gradient` times `factor`. A factor of zero also discards non-finite values."""
+    return gradient * factor if factor else torch.zeros_like(gradient)
+
+
+def _eager(hook: Callable[..., Any]) -> Any:
+    """Keep ``torch.compile`` from tracing into `hook`."""
+    compiler = getattr(torch, "compiler", None)
+    return hook if compiler is None else compiler.disable(hook)

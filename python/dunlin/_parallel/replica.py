@@ -1,0 +1,156 @@
+"""The joined models of this process, with their parameters and optimizers."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+
+@dataclass(eq=False)
+class Slot:
+    """A parameter and the synchronization state of its gradient."""
+
+    parameter: Tensor
+    name: str = ""
+    models: set[int] = field(default_factory=set)
+    #: The gradient's version counter after a backward pass, until the gradient is averaged.
+    local_version: int | None = None
+    #: Whether the gradient has been averaged since the parameter's last optimizer step.
+    is_averaged: bool = False
+    #: The quantization error that is added to the next gradient.
+    residual: Any = None
+
+
+class Replica:
+    """This process's copy of everything that is trained."""
+
+    def __init__(self) -> None:
+        self.models: dict[int, nn.Module] = {}
+        self.slots: list[Slot] = []
+        #: The most recently used optimizer for each `optimizer_key`.
+        self.optimizers = WeakValueDictionary[str, Optimizer]()
+        self._by_id: dict[int, Slot] = {}
+        #: For each model, the parameters that its optimizers train in addition, such as those of a loss.
+        self._extras: dict[int, list[Tensor]] = {}
+        self._next_model_id = 0
+        self._paused: list[int] = []
+
+    def add(self, model: nn.Module, optimizer: Optimizer) -> int:
+        """Track `model` and the parameters of `optimizer`, and return the model's ID."""
+        model_id, self._next_model_id = self._next_model_id, self._next_model_id + 1
+        self.models[model_id], self._extras[model_id] = model, []
+        self.track(optimizer, model_id)
+        return model_id
+
+    def remove(self, model_id: int) -> None:
+        """Stop tracking a model."""
+        del self.models[model_id], self._extras[model_id]
+        self.refresh()
+
+    def track(self, optimizer: Optimizer, model_id: int | None = None) -> bool:
+        """Track all parameters of `optimizer` if it trains a joined model, and return whether it does."""
+        self.refresh()
+        if model_id is None:
+            if not (slots := self.slots_of(optimizer)):
+                return False
+            model_id = min(slots[0].models)
+        if extras := [parameter for parameter in _parameters(optimizer) if id(parameter) not in self._by_id]:
+            self._extras[model_id] += extras
+            self.refresh()
+        self.optimizers[self.optimizer_key(optimizer)] = optimizer
+        return True
+
+    def refresh(self) -> None:
+        """Find the current parameters, since a script may add or replace some. Tied parameters share a slot."""
+        found: dict[int, Slot] = {}
+        for model_id, model in self.models.items():
+            extras = [(f"optimizer parameter {index}", each) for index, each in enumerate(self._extras[model_id])]
+            for name, parameter in [*model.named_parameters(), *extras]:
+                if id(parameter) not in found:
+                    slot = found[id(parameter)] = self._by_id.get(id(parameter)) or Slot(parameter)
+                    slot.name, slot.models = _qualified(model_id, name), set()
+                found[id(parameter)].models.add(model_id)
+        self._by_id, self.slots = found, list(found.values())
+
+    def slots_of(self, optimizer: Optimizer) -> list[Slot]:
+        """Return the tracked parameters that `optimizer` updates."""
+        return [self._by_id[id(each)] for each in _parameters(optimizer) if id(each) in self._by_id]
+
+    def optimizer_key(self, optimizer: Optimizer) -> str:
+        """Return a name for `optimizer` that is the same in all processes."""
+        return f"{type(optimizer).__name__} {digest([slot.name for slot in self.slots_of(optimizer)])}"
+
+    def parameters(self) -> dict[str, Tensor]:
+        """Return all parameters by name."""
+        return {slot.name: slot.parameter for slot in self.slots}
+
+    def buffers(self) -> dict[str, Tensor]:
+        """Return all buffers by name."""
+        models = self.models.items()
+        return {_qualified(key, name): buffer for key, model in models for name, buffer in model.named_buffers()}
+
+    def modules(self) -> dict[str, nn.Module]:
+        """Return all modules by name."""
+        models = self.models.items()
+        return {_qualified(key, name): module for key, model in models for name, module in model.named_modules()}
+
+    def layout(self) -> list[str]:
+        """Describe each parameter's name, shape and type."""
+        return [f"{slot.name} {list(slot.parameter.shape)} {slot.parameter.dtype}" for slot in self.slots]
+
+    @contextmanager
+    def no_sync(self, model_id: int) -> Iterator[None]:
+        """Pause the synchronization of a model's gradients."""
+        self._paused.append(model_id)
+        try:
+            yield
+        finally:
+            self._paused.remove(model_id)
+
+    def is_paused(self, slot: Slot) -> bool:
+        """Return whether `slot` belongs to a model that is inside `no_sync`."""
+        return not slot.models.isdisjoint(self._paused)
+
+
+def check_supported(model: nn.Module) -> None:
+    """Reject a model whose parameters cannot be replicated."""
+    for name, parameter in model.named_parameters():
+        if isinstance(parameter, nn.UninitializedParameter) or parameter.is_meta:
+            raise ValueError(
+                f"join: parameter {name} is lazy or on the meta device; initialize it first, "
+                "for example with one forward pass"
+            )
+        if parameter.layout != torch.strided or hasattr(parameter, "device_mesh"):
+            raise ValueError(f"join: parameter {name} is sparse or sharded; only dense, whole parameters are supported")
+
+
+def checksum(tensor: Tensor) -> int:
+    """Return a checksum of the values of `tensor`, independent of its device and memory format."""
+    values = tensor.detach().cpu()
+    if values.is_quantized:
+        values = values.dequantize()
+    elif values.layout != torch.strided:
+        values = values.to_sparse().coalesce().values()
+    flat = values.resolve_conj().contiguous().as_strided([values.numel()], [1])
+    return zlib.crc32(flat.view(torch.uint8).numpy().data)
+
+
+def digest(lines: list[str]) -> int:
+    """Return a checksum of `lines`."""
+    return zlib.crc32("\n".join(lines).encode())
+
+
+def _parameters(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in getattr(optimizer, "param_groups", []) for parameter in group["params"]]
+
+
+def _qualified(model_id: int, name: str) -> str:
+    return f"{name} of model {model_id + 1}" if model_id else name

@@ -1,0 +1,160 @@
+"""Assigns samples to workers. Every worker computes the whole assignment, so this needs no communication."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from typing import Any
+from weakref import WeakValueDictionary
+
+#: A global batch: for each rank, positions in the epoch's sample order.
+Assignment = dict[int, list[int]]
+
+#: The end of the name of a stream whose epochs all have the same order.
+UNSHUFFLED = "in order"
+
+
+@dataclass
+class Cursor:
+    """A position in an epoch."""
+
+    length: int
+    batch: int
+    drop_last: bool
+    #: Whether a last batch with fewer than two samples per worker is merged into the previous one.
+    merges_tail: bool
+    #: The cursor covers every `stride`-th sample of the epoch.
+    stride: int
+    position: int = 0
+    #: Samples of failed workers, which come next.
+    requeued: list[int] = field(default_factory=list)
+
+    def copy(self) -> Cursor:
+        """Return an independent cursor at the same position."""
+        return replace(self, requeued=list(self.requeued))
+
+    @property
+    def remaining(self) -> int:
+        """The number of unassigned samples."""
+        return max(self.length - self.position, 0) + len(self.requeued)
+
+    def batches_left(self, workers: int) -> int:
+        """Return the number of remaining global batches."""
+        full, tail = divmod(self.remaining, self.batch * workers)
+        is_merged = self.merges_tail and full > 0 and tail < 2 * workers
+        return full + int(tail > 0 and not self.drop_last and not is_merged)
+
+    def take(self, members: list[int]) -> Assignment:
+        """Split the next global batch among `members`."""
+        takes_all = self.batches_left(len(members)) == 1 and not self.drop_last
+        count = self.remaining if takes_all else self.batch * len(members)
+        taken, self.requeued = self.requeued[:count], self.requeued[count:]
+        start, self.position = self.position, self.position + count - len(taken)
+        taken += range(start, self.position)
+        busy = min(len(members), max(count // min(self.batch, 2), 1) if self.merges_tail else count)
+        cuts = [index * count // busy for index in range(len(members) + 1)]
+        return {rank: taken[start:end] for rank, (start, end) in zip(members, pairwise(cuts), strict=True)}
+
+
+@dataclass(eq=False)
+class Epoch:
+    """One iteration over a loader."""
+
+    #: Describes the dataset and its order. Loaders that are created anew for each epoch share a stream.
+    stream: str
+    #: The number of the loader's first epoch, which distinguishes loaders of the same stream.
+    origin: int
+    number: int
+    cursor: Cursor
+    #: Global batches whose gradients have not been synchronized yet.
+    in_flight: list[Assignment] = field(default_factory=list)
+    #: Each rank's part of the latest global batch, relative to an even split.
+    weights: dict[int, float] = field(default_factory=dict)
+    #: The number of batches fetched since the last backward pass.
+    fetched: int = 0
+    is_finished: bool = False
+
+    @property
+    def key(self) -> str:
+        """The identity of this epoch, the same in all processes."""
+        return f"{self.stream}/{self.origin}/{self.number}"
+
+    def record(self, assignment: Assignment) -> None:
+        """Note that a global batch was fetched with gradients enabled."""
+        total = sum(map(len, assignment.values()))
+        self.weights = {rank: len(part) * len(assignment) / total for rank, part in assignment.items()}
+        self.in_flight.append(assignment)
+        self.fetched += 1
+
+
+class Sampler:
+    """The state that all loaders of a process share."""
+
+    def __init__(self, rank: int, members: list[int]) -> None:
+        self.rank = rank
+        #: The workers that receive samples.
+        self.members = members
+        #: For each stream, the epoch at which a new loader starts.
+        self.next_epoch: dict[str, int] = {}
+        #: The keys of the epochs that have supplied a backward pass.
+        self.trained: set[str] = set()
+        #: The epochs that supplied the latest backward pass.
+        self.current: list[Epoch] = []
+        #: The factor for the gradients of the latest backward pass, and whether it differs between workers.
+        self.weight, self.is_uneven = 1.0, False
+        self._open = WeakValueDictionary[int, Epoch]()
+        #: For each stream, how many batches the script fetches ahead of its backward passes.
+        self._lookahead: dict[str, int] = {}
+
+    def open(self, epoch: Epoch) -> None:
+        """Start tracking `epoch`."""
+        self._open[id(epoch)] = epoch
+
+    def close(self, epoch: Epoch) -> None:
+        """Stop tracking `epoch`."""
+        self._open.pop(id(epoch), None)
+        self.current = [other for other in self.current if other is not epoch]
+
+    def begin_backward(self, *, accumulates: bool = False) -> None:
+        """Attribute a backward pass to the batches fetched since the previous one, and set `weight`.
+
+        If the attribution is ambiguous, all workers count equally, as under DistributedDataParallel.
+        A caller that sees only optimizer steps sets `accumulates`: several batches then do not indicate prefetching.
+        """
+        self.current = [epoch for epoch in self._open.values() if epoch.fetched] or self.current
+        for epoch in self.current:
+            self._lookahead.setdefault(epoch.stream, 0 if accumulates else epoch.fetched - 1)
+            self.trained.add(epoch.key)
+            epoch.fetched = 0
+        self.weight, self.is_uneven = 1.0, False
+        if self.is_position_known and all(epoch.weights == self.current[0].weights for epoch in self.current):
+            self.weight = self.current[0].weights.get(self.rank, 0.0)
+            self.is_uneven = any(weight != 1 for weight in self.current[0].weights.values())
+
+    @property
+    def is_position_known(self) -> bool:
+        """Whether the latest backward pass used the latest batch of a `Flock.loader`."""
+        return bool(self.current) and not any(self._lookahead[epoch.stream] for epoch in self.current)
+
+    def describe_batches(self) -> list[str]:
+        """Describe the global batches of the latest backward pass."""
+        return [
+            f"position {epoch.cursor.position} of {epoch.stream} (batch={epoch.cursor.batch})"
+            + ("" if epoch.stream.endswith(UNSHUFFLED) else f" in epoch {epoch.number}")
+            for epoch in self.current
+        ]
+
+    def commit(self, contributors: list[int]) -> None:
+        """Note that the gradients of `contributors` were synchronized, and requeue the samples of other workers."""
+        self.members = contributors
+        for epoch in self._open.values():
+            for assignment in epoch.in_flight:
+                for rank in sorted(assignment.keys() - set(contributors)):
+                    epoch.cursor.requeued += assignment.pop(rank)
+            lookahead = self._lookahead.get(epoch.stream, 0)
+            epoch.in_flight = epoch.in_flight[-lookahead:] if lookahead else []
+
+    def progress(self) -> dict[str, Any]:
+        """Return the epochs that a late joiner must skip, and the cursors at which it must resume."""
+        cursors = {epoch.key: vars(epoch.cursor) for epoch in self._open.values() if epoch.key in self.trained}
+        return {"skip": sorted(self.trained - cursors.keys()), "cursors": cursors}

@@ -1,0 +1,173 @@
+"""The life cycle of a process in a job: joining, joining late, and leaving.
+
+A late joiner runs the script from its start. Its loaders skip the epochs that the others have finished, and it loads
+rank 0's snapshot when it reaches the epoch that they are in.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from torch import nn
+from torch.optim import Optimizer
+
+from .._torch_state import dumps, loads
+from . import averaging, replica, state
+from .allreduce import AllReduce
+from .group import Group, Options
+from .hooks import Closure, StepHooks
+from .sampler import Cursor, Epoch, Sampler
+from .strategy import Strategy
+
+_POSITION_NOT_FOUND = (
+    "this process joined late and did not reach the epoch that the others are in; "
+    "it must iterate over flock.loader in the same sequence as they did"
+)
+
+
+class Session:
+    """The state that all joined models of a process share. It has no strategy while the process is alone."""
+
+    _connected: ClassVar[Session | None] = None
+
+    def __init__(self, options: Options) -> None:
+        self.options = options
+        self.replica = replica.Replica()
+        self._strategy: Strategy | None = None
+        # On a late joiner: rank 0's state, the epochs to skip, and the epochs to resume.
+        self._snapshot: state.State = {}
+        self._skipped: set[str] = set()
+        self._cursors: dict[str, state.State] = {}
+        group = Group.connect(options, self._take_snapshot)
+        if group is None:
+            self.sampler = Sampler(0, [0])
+            return
+        self.sampler = Sampler(group.rank, group.members_at_step if options.splits_batches else group.members)
+        kind = AllReduce if options.strategy == "allreduce" else averaging.Averaging
+        self._strategy = kind(group, self.replica, self.sampler, options)
+        if (data := group.member.told()) is not None:
+            self._snapshot = loads(data)
+            if self._snapshot["ordinal"] != group.ordinal:
+                group.fail("joining late is unsupported once the other processes have left and joined again")
+            self._skipped, self._cursors = set(self._snapshot["skip"]), self._snapshot["cursors"]
+            self._strategy.catch_up(self._snapshot["steps"])
+        self._step_hooks = StepHooks(self._before_step, self._after_step)
+        Session._connected = self
+
+    @classmethod
+    def join(cls, model: nn.Module, optimizer: Optimizer, options: Options) -> tuple[Session, int]:
+        """Add `model` to this process's session, connecting if necessary. Return the session and the model's ID."""
+        replica.check_supported(model)
+        if options.strategy != "allreduce":
+            averaging.check_supported(model, options.strategy)
+        if cls._connected is not None and cls._connected._has_failed:
+            cls._connected._close()
+        if cls._connected is not None:
+            cls._connected._check_shareable(options)
+        session = cls._connected or cls(options)
+        return session, session._add(model, optimizer)
+
+    @property
+    def size(self) -> int:
+        """The number of connected workers."""
+        return 1 if self._strategy is None else len(self._strategy.group.members)
+
+    def begin_epoch(self, epoch: Epoch) -> None:
+        """On a late joiner, move `epoch` to the position of the other workers."""
+        if epoch.key in self._cursors and self.options.splits_batches:
+            epoch.cursor = Cursor(**self._cursors[epoch.key]).copy()
+        elif epoch.key in self._cursors or epoch.key in self._skipped:
+            epoch.cursor.position, epoch.cursor.requeued = epoch.cursor.length, []
+        if epoch.key in self._cursors and self._strategy is not None and self._strategy.is_catching_up:
+            self.replica.refresh()
+            try:
+                state.load_training_state(self.replica, self._snapshot)
+            except ValueError as error:
+                self._strategy.group.fail(str(error))
+            self._snapshot, self._strategy.is_catching_up = {}, False
+
+    def before_batch(self, epoch: Epoch) -> None:
+        """Prepare for the next training batch of `epoch`."""
+        if self._strategy is None:
+            epoch.in_flight.clear()
+        elif not self._strategy.is_catching_up:
+            self._strategy.before_batch(epoch)
+
+    def mean(self, model_id: int) -> None:
+        """Make the replicas identical."""
+        if self._strategy is not None and model_id in self.replica.models and not self._strategy.is_catching_up:
+            self._strategy.equalize(is_leaving=False)
+
+    def leave(self, model_id: int) -> None:
+        """Remove a model, and disconnect if it was the last one."""
+        strategy = self._strategy
+        if strategy is None or model_id not in self.replica.models:
+            return
+        is_last = len(self.replica.models) == 1
+        try:
+            if not strategy.is_catching_up:
+                strategy.equalize(is_leaving=True)
+            elif is_last:
+                strategy.group.fail(_POSITION_NOT_FOUND)
+            if is_last:
+                strategy.group.member.leave()
+        finally:
+            self.replica.remove(model_id)
+            strategy.models_changed()
+            if is_last:
+                self._close()
+
+    @property
+    def _has_failed(self) -> bool:
+        return self._strategy is not None and self._strategy.group.error is not None
+
+    def _check_shareable(self, options: Options) -> None:
+        if {options.strategy, self.options.strategy} != {"allreduce"}:
+            raise ValueError(
+                "join: several joined models need strategy='allreduce'; "
+                "call leave() first, or join one nn.ModuleList that holds all models"
+            )
+        for name in ("transfer", "min_workers", "timeout", "check_every"):
+            first, second = getattr(self.options, name), getattr(options, name)
+            if first != second:
+                raise ValueError(f"join: {name}={second!r}, but an earlier join() has {first!r}; pass the same value")
+
+    def _add(self, model: nn.Module, optimizer: Optimizer) -> int:
+        model_id = self.replica.add(model, optimizer)
+        if self._strategy is not None:
+            self._step_hooks.cover(optimizer)
+            self._strategy.models_changed()
+            if self._strategy.is_catching_up:
+                state.load_model_state(self.replica, self._snapshot)
+            else:
+                self._strategy.broadcast_initial_state()
+        return model_id
+
+    def _close(self) -> None:
+        assert self._strategy is not None
+        for model_id in list(self.replica.models):
+            self.replica.remove(model_id)
+        self._strategy.models_changed()
+        self._strategy.group.member.abort()
+        self._step_hooks.remove()
+        self.sampler.members = [self.sampler.rank]
+        self._strategy = Session._connected = None
+
+    def _before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        if self._strategy is None or not self.replica.track(optimizer):
+            return closure
+        if not self._strategy.is_catching_up:
+            return self._strategy.before_step(optimizer, closure)
+        self.sampler.begin_backward()
+        if self.sampler.current:
+            self._strategy.group.fail(_POSITION_NOT_FOUND)
+        return closure
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        if self._strategy is not None and not self._strategy.is_catching_up and self.replica.slots_of(optimizer):
+            self._strategy.after_step(optimizer)
+
+    def _take_snapshot(self) -> bytes:
+        assert self._strategy is not None
+        counters = {"steps": self._strategy.steps, "ordinal": self._strategy.group.ordinal}
+        return dumps(state.training_state(self.replica) | self.sampler.progress() | counters)

@@ -1,0 +1,138 @@
+"""Copies a replica's state to another process."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from .replica import Replica
+
+State = dict[str, Any]
+
+
+def model_state(replica: Replica) -> State:
+    """Return the parameters, buffers and extra state of all models."""
+    extra = {
+        name: module.get_extra_state()
+        for name, module in replica.modules().items()
+        if type(module).set_extra_state is not nn.Module.set_extra_state
+    }
+    tensors = replica.parameters() | replica.buffers()
+    return {"tensors": {name: tensor.detach() for name, tensor in tensors.items()}, "extra": _portable(extra)}
+
+
+def load_model_state(replica: Replica, state: State) -> None:
+    """Load the result of `model_state` into the models that have been joined so far."""
+    load_tensors(replica.parameters() | replica.buffers(), state["tensors"])
+    for name, module in replica.modules().items():
+        if name in state["extra"]:
+            module.set_extra_state(state["extra"][name])
+
+
+def load_tensors(targets: dict[str, Tensor], values: dict[str, Tensor]) -> None:
+    """Overwrite `targets` without invalidating a retained autograd graph."""
+    for name in targets.keys() & values.keys():
+        target, value = targets[name], values[name]
+        if target.layout == torch.strided and target.shape == value.shape and 0 not in target.stride():
+            target.data.copy_(value)
+        elif not isinstance(target, nn.Parameter):  # Buffers may be resized, expanded or sparse.
+            target.data = value.to(target.device)
+
+
+def optimizer_states(replica: Replica) -> State:
+    """Return the state of every known optimizer."""
+    return {
+        key: _portable({"state": optimizer.state_dict().get("state"), "groups": hyperparameters(optimizer)})
+        for key, optimizer in replica.optimizers.items()
+    }
+
+
+def load_optimizer_states(replica: Replica, states: State, optimizers: Iterable[Optimizer]) -> None:
+    """Load the result of `optimizer_states` into the matching `optimizers`."""
+    for optimizer in optimizers:
+        state = states.get(replica.optimizer_key(optimizer))
+        if state is not None and len(state["groups"]) == len(optimizer.param_groups):
+            if state.get("state"):
+                optimizer.load_state_dict({**optimizer.state_dict(), "state": state["state"]})
+            load_hyperparameters(optimizer, state["groups"])
+
+
+def hyperparameters(optimizer: Optimizer) -> list[State]:
+    """Return the numeric settings of each parameter group, in a form that JSON can represent."""
+
+    def plain(value: Any) -> Any:
+        if isinstance(value, tuple):
+            items = [plain(item) for item in value]
+            return None if None in items else items
+        if isinstance(value, Tensor | np.generic) and value.ndim == 0:
+            return value.item()
+        return value if isinstance(value, int | float) else None
+
+    return [
+        {key: number for key, value in group.items() if (number := plain(value)) is not None}
+        for group in optimizer.param_groups
+    ]
+
+
+def load_hyperparameters(optimizer: Optimizer, groups: list[State]) -> None:
+    """Load the result of `hyperparameters`."""
+    for group, values in zip(optimizer.param_groups, groups, strict=True):
+        for key, value in values.items():
+            if isinstance(group.get(key), Tensor):
+                group[key].fill_(value)
+            else:
+                group[key] = tuple(value) if isinstance(value, list) else value
+
+
+def training_state(replica: Replica) -> State:
+    """Return everything that a late joiner needs in order to take the same next step."""
+    return {
+        **model_state(replica),
+        "optimizers": optimizer_states(replica),
+        "gradients": {name: each.grad.detach() for name, each in replica.parameters().items() if each.grad is not None},
+        "scalers": [scaler.state_dict() for scaler in _grad_scalers()],
+    }
+
+
+def load_training_state(replica: Replica, state: State) -> None:
+    """Load the result of `training_state`."""
+    optimizers = [optimizer for optimizer in _instances(Optimizer) if replica.slots_of(optimizer)]
+    load_model_state(replica, state)
+    load_optimizer_states(replica, state["optimizers"], optimizers)
+    for name, parameter in replica.parameters().items():
+        gradient = state["gradients"].get(name)
+        parameter.grad = None if gradient is None else gradient.to(parameter.device)
+    if any(other != state["scalers"][0] for other in state["scalers"]):
+        raise ValueError("a late joiner does not support several GradScalers with different states; use one")
+    for scaler in _grad_scalers() if state["scalers"] else []:
+        scaler.load_state_dict(state["scalers"][0])
+
+
+def _grad_scalers() -> list[Any]:
+    kind = getattr(torch.amp, "GradScaler", torch.cuda.amp.GradScaler)
+    return [scaler for scaler in _instances(kind) if scaler.is_enabled()]
+
+
+def _instances(kind: type) -> list[Any]:
+    """Find objects that the script never passes to `join`. This scan runs only when a worker joins late."""
+    gc.collect()
+    return [each for each in gc.get_objects() if issubclass(type(each), kind)]
+
+
+def _portable(state: State) -> State:
+    """Drop the entries that could be loaded only by unpickling arbitrary objects."""
+
+    def is_portable(value: Any) -> bool:
+        if isinstance(value, dict):
+            return all(map(is_portable, value.items()))
+        if type(value) in (list, tuple):
+            return all(map(is_portable, value))
+        return isinstance(value, Tensor | float) or type(value) in (int, bool, str, type(None))
+
+    return {key: value for key, value in state.items() if is_portable(value)}

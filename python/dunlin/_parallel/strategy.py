@@ -1,0 +1,70 @@
+"""The interface between a session and its synchronization strategy."""
+
+from __future__ import annotations
+
+import warnings
+from abc import ABC, abstractmethod
+
+from torch.optim import Optimizer
+
+from .group import Group, Options
+from .hooks import Closure
+from .replica import Replica
+from .sampler import Epoch, Sampler
+
+
+class Strategy(ABC):
+    """Decides when and what the workers synchronize."""
+
+    def __init__(self, group: Group, replica: Replica, sampler: Sampler, options: Options) -> None:
+        self.group, self.replica, self.sampler, self.options = group, replica, sampler, options
+        #: The number of optimizer steps so far.
+        self.steps = 0
+        #: Whether this is a late joiner whose script has not yet reached the position of the others.
+        self.is_catching_up = False
+
+    def catch_up(self, steps: int) -> None:
+        """Start as a late joiner that was admitted after `steps` optimizer steps."""
+        self.steps, self.is_catching_up = steps, True
+
+    @abstractmethod
+    def models_changed(self) -> None:
+        """Adapt to a model that was added to the replica or removed from it."""
+
+    @abstractmethod
+    def broadcast_initial_state(self) -> None:
+        """Check that all workers have joined the same model, and copy rank 0's state."""
+
+    @abstractmethod
+    def before_batch(self, epoch: Epoch) -> None:
+        """Prepare for the next batch of `epoch`, or for its end. Late joiners are admitted here."""
+
+    @abstractmethod
+    def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
+        """Prepare an optimizer step, and return the closure that it must use."""
+
+    @abstractmethod
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Finish an optimizer step."""
+
+    @abstractmethod
+    def equalize(self, *, is_leaving: bool) -> None:
+        """Make the replicas identical."""
+
+    def _setup(self) -> list[str]:
+        """Describe everything that must be the same in all workers at the start."""
+        arguments = [f"{name}={getattr(self.options, name)!r}" for name in ("strategy", "transfer", "check_every")]
+        return [f"left {self.group.ordinal} times before", *arguments, *self.replica.layout()]
+
+    def _can_admit(self) -> bool:
+        """Return whether a worker is waiting to join and could find its position in the script."""
+        if not self.group.member.has_pending_join():
+            return False
+        if not self.sampler.is_position_known:
+            warnings.warn(
+                "dunlin.join: a process is waiting to join, but can be admitted only while the training loop takes "
+                "one batch at a time from flock.loader",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        return self.sampler.is_position_known

@@ -1,0 +1,142 @@
+"""Runs functions as the ranks of a job. Processes are forked from a server that imports PyTorch once."""
+
+import multiprocessing
+import os
+import signal
+import socket
+import tempfile
+import time
+import traceback
+from contextlib import nullcontext
+from multiprocessing.connection import wait
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+
+TIMEOUT = 600
+#: A rank 0 that listens here appears to be on another host, because the others connect from 127.0.0.1.
+REMOTE = "127.0.0.2"
+
+CONTEXT = multiprocessing.get_context("forkserver")
+CONTEXT.set_forkserver_preload(["torch", "torch._dynamo", "dunlin", "pytest"])
+
+
+class Failure(str):
+    """The traceback of a rank that raised."""
+
+
+def launch(function, *args, ranks=2, address="127.0.0.1", replace=False, may_fail=False):
+    """Return the result of `function(*args)` on each rank. `replace` restarts killed ranks; others give ``None``."""
+    with socket.create_server((address, 0)) as first, socket.create_server((address, 0)) as second:
+        ports = sorted(each.getsockname()[1] for each in (first, second))
+    environment = {
+        "MASTER_ADDR": address,
+        "MASTER_PORT": str(ports[0]),
+        "DUNLIN_PORT": str(ports[1]),
+        "WORLD_SIZE": str(ranks),
+        "DUNLIN_TOKEN": "a token of 16 characters",
+        "GLOO_SOCKET_IFNAME": "lo",
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        paths = [Path(directory, str(rank)) for rank in range(ranks)]
+        running = {}
+
+        def start(rank):
+            own = {**environment, "RANK": str(rank)}
+            process = CONTEXT.Process(target=_run_rank, args=(function, args, own, paths[rank]))
+            process.start()
+            running[process.sentinel] = (rank, process)
+
+        try:
+            for rank in range(ranks):
+                start(rank)
+            while running:
+                ended = wait(list(running), TIMEOUT)
+                assert ended, f"timed out; finished ranks: {[_result(path) for path in paths]}"
+                rank, process = running.pop(ended[0])
+                process.join()
+                result = _result(paths[rank])
+                assert may_fail or not isinstance(result, Failure), f"rank {rank}: {result}"
+                assert process.exitcode in (0, -signal.SIGKILL)
+                if replace and process.exitcode:
+                    start(rank)
+        finally:
+            for _, process in running.values():
+                process.kill()
+        return [_result(path) for path in paths]
+
+
+def _result(path):
+    return torch.load(path, weights_only=False) if path.exists() else None
+
+
+def _run_rank(function, args, environment, path):
+    os.environ.update(environment)
+    multiprocessing.set_start_method("fork", force=True)  # For DataLoader workers, as in a script.
+    torch.set_num_threads(1)
+    try:
+        result = function(*args)
+    except Exception:
+        result = Failure(traceback.format_exc())
+    torch.save(result, path)
+
+
+def launcher_rank():
+    return int(os.environ.get("RANK", 0))
+
+
+def die():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def await_joiner(flock, size):
+    """Block rank 0 until a replacement is waiting, so that no test depends on how fast a process starts."""
+    if flock.rank == 0 and flock.size < size and not hasattr(flock, "has_waited"):
+        flock.has_waited = True
+        while not flock._session._strategy.group.member.has_pending_join():
+            time.sleep(0.01)
+
+
+class SingleProcess:
+    """The reference for `dunlin.join`: plain PyTorch on the global batches."""
+
+    rank, size = 0, 1
+    loader = DataLoader
+    no_sync = nullcontext
+
+    def __init__(self, *args, **kwargs):
+        pass
+
+    def leave(self):
+        """Do nothing."""
+
+
+def classification(count=96):
+    generator = torch.Generator().manual_seed(3)
+    points = torch.randn(count, 6, generator=generator)
+    return TensorDataset(points, (points @ torch.randn(6, 3, generator=generator)).argmax(1), torch.arange(count))
+
+
+def mlp(*middle, width=16):
+    """Return a model whose initial values differ on each rank."""
+    torch.manual_seed(launcher_rank())
+    return nn.Sequential(nn.Linear(6, width), *middle, nn.Tanh(), nn.Linear(width, 3))
+
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+
+
+def train(model, optimizer, batches):
+    for points, labels, _ in batches:
+        optimizer.zero_grad()
+        cross_entropy(model(points), labels).backward()
+        optimizer.step()
+
+
+def assert_identical(states):
+    for state in states[1:]:
+        torch.testing.assert_close(state, states[0], rtol=0, atol=0)

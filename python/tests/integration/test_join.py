@@ -1,0 +1,363 @@
+"""Individual features of `dunlin.join` against plain PyTorch, and the errors for unsupported scripts."""
+
+import re
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import dunlin
+import pytest
+import torch
+from join_support import REMOTE, SingleProcess, assert_identical, classification, launch, launcher_rank, mlp, sgd, train
+from safetensors.torch import load_file, save_model
+from torch import nn
+from torch.nn.functional import cross_entropy, softplus
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import DataLoader
+
+
+def lbfgs(flock, model, _, batches):
+    optimizer = torch.optim.LBFGS(model.double().parameters(), max_iter=2, line_search_fn="strong_wolfe")
+    for points, labels, _ in batches:
+
+        def closure(points=points, labels=labels):
+            optimizer.zero_grad()
+            loss = cross_entropy(model(points.double()), labels)
+            loss.backward()
+            return loss
+
+        optimizer.step(closure)
+
+
+def assigned_gradients(flock, model, optimizer, batches):
+    for points, labels, _ in batches:
+        gradients = torch.autograd.grad(cross_entropy(model(points), labels), list(model.parameters()))
+        for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+            parameter.grad = gradient
+        optimizer.step()
+
+
+def manual_updates(flock, model, _, batches):
+    for points, labels, _ in batches:
+        model.zero_grad()
+        cross_entropy(model(points), labels).backward()
+        for parameter in model.parameters():
+            parameter.data -= 0.1 * parameter.grad
+
+
+def always_no_sync(flock, model, optimizer, batches):
+    with flock.no_sync():
+        train(model, optimizer, batches)
+
+
+def compiled(flock, model, optimizer, batches):
+    train(torch.compile(model, backend="aot_eager"), optimizer, batches)
+
+
+def replaced_head(flock, model, optimizer, batches):
+    train(model, optimizer, batches)
+    torch.manual_seed(7)
+    model[-1] = nn.Linear(16, 3)
+    train(model, sgd(model), batches)
+
+
+def complex_parameter(flock, model, _, batches):
+    model.phase = nn.Parameter(torch.full((3,), 1 + 1j))
+    train(lambda points: (model(points) * model.phase.square()).imag, sgd(model), batches)
+
+
+def gan_with_gradient_penalty(flock, generator, optimizer, batches):
+    critic = nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 1))
+    critic_optimizer = sgd(critic)
+    other = (dunlin.join if flock.size > 1 else SingleProcess)(critic, critic_optimizer)
+    for points, _, _ in batches:
+        real, fake = points[:, :3].clone().requires_grad_(), generator(points)
+        critic.zero_grad()
+        (slope,) = torch.autograd.grad(critic(real).sum(), real, create_graph=True)
+        (softplus(-critic(real)).mean() + slope.square().mean()).backward()
+        softplus(critic(fake.detach())).mean().backward()
+        critic_optimizer.step()
+        generator.zero_grad()
+        softplus(-critic(fake)).mean().backward()
+        optimizer.step()
+    other.leave()
+
+
+def checkpointed_on_one_rank(flock, model, optimizer, batches):
+    def forward(points):
+        return checkpoint(model[1:], model[0](points), use_reentrant=True) if flock.rank else model(points)
+
+    train(forward, optimizer, batches)
+
+
+def backward_that_raises(flock, model, optimizer, batches):
+    hidden = model[0](torch.ones(6))
+    hidden.register_hook(lambda _: 1 / 0)
+    with suppress(ZeroDivisionError):
+        model[1:](hidden).sum().backward()
+    train(model, optimizer, batches)
+
+
+def saliency_on_one_rank(flock, model, optimizer, batches):
+    for batch in batches:
+        train(model, optimizer, [batch])
+        if flock.rank == 0:
+            with flock.no_sync():
+                model(batch[0]).sum().backward()
+
+
+def zipped_loaders(flock, model, optimizer, batches):
+    other = flock.loader(classification(55), 12 // flock.size, shuffle=False)
+    pairs = zip(batches, other, strict=True)
+    train(model, optimizer, ([torch.cat(parts) for parts in zip(*pair, strict=True)] for pair in pairs))
+
+
+def run_loop(loop, join=dunlin.join, options=None):
+    model = mlp()
+    optimizer = sgd(model)
+    flock = join(model, optimizer, **options or {})
+    loop(flock, model, optimizer, flock.loader(classification(55), 12 // flock.size, shuffle=False))
+    flock.leave()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize(
+    "loop",
+    [
+        lbfgs,
+        assigned_gradients,
+        manual_updates,
+        always_no_sync,
+        compiled,
+        replaced_head,
+        complex_parameter,
+        gan_with_gradient_penalty,
+        checkpointed_on_one_rank,
+        backward_that_raises,
+        saliency_on_one_rank,
+        zipped_loaders,
+    ],
+)
+def test_loop_matches_a_single_process(loop):
+    replicas = launch(run_loop, loop)
+    assert_identical(replicas)
+    torch.testing.assert_close(replicas[0], run_loop(loop, SingleProcess))
+
+
+def ten_epochs(flock, model, optimizer, batches):
+    for _ in range(10):
+        train(model, optimizer, batches)
+
+
+@pytest.mark.parametrize("transfer", ["bf16", "int8"])
+def test_quantized_gradients_stay_close(transfer):
+    replicas = launch(run_loop, ten_epochs, dunlin.join, {"transfer": transfer})
+    assert_identical(replicas)
+    assert 1e-6 < (replicas[0]["0.weight"] - run_loop(ten_epochs, SingleProcess)["0.weight"]).abs().max() < 2e-3
+
+
+def averaged_gradient(dtype, values, transfer="f32"):
+    model = nn.Linear(1, 1, bias=False).to(dtype)
+    flock = dunlin.join(model, sgd(model), transfer=transfer)
+    (model.weight * values[flock.rank]).sum().backward()
+    flock.leave()
+    return model.weight.grad.item()
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_16_bit_gradients_are_summed_without_overflow(dtype):
+    assert launch(averaged_gradient, dtype, [32768, 49152]) == [40960] * 2
+
+
+def test_an_overflow_survives_quantization():
+    assert launch(averaged_gradient, torch.float32, [1, torch.inf], "int8") == [torch.inf] * 2
+
+
+def uneven_shards(lengths):
+    model = mlp()
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer)
+    train(model, optimizer, list(DataLoader(classification(), 4))[flock.rank :: 3][: lengths[flock.rank]])
+    flock.leave()
+    return model.state_dict()
+
+
+def test_uneven_shards_match_a_single_process():
+    lengths, model, data = [1, 5, 3], mlp(), classification()
+    steps = [[12 * step + index for index in range(12) if step < lengths[index // 4]] for step in range(5)]
+    train(model, sgd(model), [data[indices] for indices in steps])
+    replicas = launch(uneven_shards, lengths, ranks=3)
+    assert_identical(replicas)
+    torch.testing.assert_close(replicas[0], model.state_dict())
+
+
+def prefetching(flock, model, optimizer, batches):
+    iterator = iter(batches)
+    batch = next(iterator)
+    while batch is not None:
+        following = next(iterator, None)
+        train(model, optimizer, [batch])
+        batch = following
+
+
+def listed(flock, model, optimizer, batches):
+    train(model, optimizer, list(batches))
+
+
+def test_prefetching_does_not_apply_the_weights_of_another_batch():
+    assert_identical([launch(run_loop, loop)[0] for loop in (prefetching, listed)])
+
+
+def wide_model(is_irregular):
+    from dunlin._parallel.gradients import Reduction
+
+    overlapped, original = [], Reduction.__init__
+    Reduction.__init__ = lambda *args: overlapped.append(bool(args[-1])) or original(*args)
+    model = mlp(nn.Linear(600, 600), nn.Tanh(), nn.Linear(600, 600), width=600)
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer)
+    for step, (points, labels, _) in enumerate(flock.loader(classification(95), 6)):
+        hidden = model[0](points)
+        if is_irregular and (flock.rank, step) == (1, 6):
+            break
+        for _ in range({(0, 1): 2, (1, 4): 0}.get((flock.rank, step), 1) if is_irregular else 1):
+            hidden = checkpoint(model[1:-1], hidden, use_reentrant=True)
+        optimizer.zero_grad()
+        cross_entropy(model[-1](hidden), labels).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        optimizer.step()
+    flock.leave()
+    return model.state_dict(), overlapped
+
+
+@pytest.mark.parametrize("is_irregular", [False, True])
+def test_overlap_between_hosts_changes_no_bit(is_irregular):
+    local, remote = launch(wide_model, is_irregular), launch(wide_model, is_irregular, address=REMOTE)
+    assert_identical([state for state, _ in local + remote])
+    assert not any(local[0][1])
+    assert any(remote[0][1])
+    assert all(remote[0][1][1:]) != is_irregular
+
+
+def convolution(directory):
+    torch.manual_seed(launcher_rank())
+    model = nn.Conv2d(2, 2, 2)
+    model.register_buffer("ids", torch.tensor([2**60 + 1 + launcher_rank()]))
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer, "allreduce:every=2")
+    save_model(model, f"{directory}/{flock.rank}")
+    model.to(memory_format=torch.channels_last)
+    for _ in range(3):
+        model(torch.randn(1, 2, 2, 2)).sum().backward()
+        optimizer.step()
+    flock.leave()
+    assert model.weight.is_contiguous(memory_format=torch.channels_last)
+    return model.state_dict()
+
+
+def test_parameters_can_be_saved_and_moved(tmp_path):
+    assert_identical(launch(convolution, tmp_path))
+    saved = [load_file(tmp_path / rank) for rank in "01"]
+    assert_identical(saved)
+    assert saved[1]["ids"].item() == 2**60 + 1
+
+
+def drift_while_training(flock, model, optimizer, batches):
+    train(model, optimizer, batches)
+    optimizer.param_groups[0]["lr"] += 0.01 * flock.rank
+    train(model, optimizer, batches)
+    raise AssertionError("not detected before leave()")
+
+
+def drift_at_the_end(flock, model, optimizer, batches):
+    model[2].bias.data += flock.rank
+
+
+def extra_backward(flock, model, optimizer, batches):
+    if flock.rank == 0:
+        model(torch.ones(6)).sum().backward()
+    train(model, optimizer, batches)
+
+
+def swallowed_error(*arguments):
+    with suppress(RuntimeError):
+        extra_backward(*arguments)
+
+
+def different_datasets(flock, model, optimizer, _):
+    train(model, optimizer, flock.loader(classification(50 + flock.rank), 6))
+
+
+def different_models(flock, *_):
+    model = mlp(width=4 + flock.rank)
+    dunlin.join(model, sgd(model), check_every=2)
+
+
+def clipped_inside_no_sync(flock, model, optimizer, _):
+    with flock.no_sync():
+        model(torch.ones(6)).sum().backward()
+    nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+    optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("loop", "message"),
+    [
+        (drift_while_training, "diverged: parameter 0.weight"),
+        (drift_at_the_end, "diverged: parameter 2.bias"),
+        (extra_backward, "must make the same calls"),
+        (swallowed_error, "must make the same calls"),
+        (different_datasets, "needs the same dataset"),
+        (different_models, "rank 1 has 0.weight of model 2 [5, 6]"),
+        (clipped_inside_no_sync, "modified before it was averaged"),
+    ],
+)
+def test_unsupported_loop_fails_on_every_rank(loop, message):
+    for failure in launch(run_loop, loop, dunlin.join, {"check_every": 2}, may_fail=True):
+        assert message in failure
+
+
+def test_without_checks_leave_copies_rank_0():
+    assert_identical([mlp().state_dict(), *launch(run_loop, drift_at_the_end, dunlin.join, {"check_every": 0})])
+
+
+def stalled(marker):
+    model = mlp()
+    flock = dunlin.join(model, sgd(model), timeout=3)
+    while flock.rank == 1 and not marker.exists():
+        time.sleep(0.05)
+    try:
+        flock.leave()
+    finally:
+        marker.touch()
+
+
+def test_timeout_names_the_stalled_rank(tmp_path):
+    assert "for rank 1" in launch(stalled, tmp_path / "marker", may_fail=True)[0]
+
+
+@pytest.mark.parametrize(
+    ("model", "options", "message"),
+    [
+        (nn.LazyLinear(2), {}, "weight is lazy"),
+        (nn.Linear(2, 2).half(), {"strategy": "gossip"}, "weight is torch.float16"),
+        (nn.Linear(2, 2), {"timeout": 0}, "timeout=0"),
+        (nn.Linear(2, 2), {"check_every": -1}, "check_every=-1"),
+    ],
+)
+def test_bad_arguments(model, options, message):
+    with pytest.raises(ValueError, match=message):
+        dunlin.join(model, sgd(model), **options)
+
+
+def run_manual():
+    page = Path(__file__).parents[3] / "docs/pytorch.md"
+    names = {}
+    for example in re.findall(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL):
+        exec(example, names)
+    return names["model"].state_dict()
+
+
+def test_the_examples_of_the_manual_run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert_identical(launch(run_manual))

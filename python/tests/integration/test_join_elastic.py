@@ -1,0 +1,185 @@
+"""The strategies of `dunlin.join`, with workers that fail and workers that join late."""
+
+import random
+import threading
+from collections import defaultdict
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import dunlin
+import pytest
+import torch
+from join_support import REMOTE, assert_identical, await_joiner, classification, die, launch, mlp, sgd, train
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+SAMPLES, EPOCHS = 403, 6
+
+
+def classify(strategy, log=None, fatal_step=None, is_replaced=False):
+    """Train a classifier. Rank 2 dies at `fatal_step` of the second epoch."""
+    model = mlp(nn.BatchNorm1d(16))
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    flock = dunlin.join(model, optimizer, strategy, seed=5)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.98)
+    seen = [[] for _ in range(EPOCHS)]
+    for epoch in range(EPOCHS):
+        loader = flock.loader(classification(SAMPLES), batch=8)
+        for step, batch in enumerate(loader):
+            if (flock.rank, epoch, step) == (2, 1, fatal_step):
+                torch.save(seen, log)
+                die()
+            if is_replaced:
+                await_joiner(flock, 3)
+            train(model, optimizer, [batch])
+            seen[epoch] += [] if loader.is_padding else batch[2].tolist()
+        scheduler.step()
+        if is_replaced:
+            flock.mean()  # Keeps asynchronous workers from finishing before the failure.
+    size = flock.size
+    flock.leave()
+    points, labels, _ = classification(SAMPLES).tensors
+    assert (model.eval()(points).argmax(1) == labels).float().mean() > 0.85
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.01 * 0.98**EPOCHS)
+    return SimpleNamespace(state=model.state_dict(), seen=seen, size=size, rank=flock.rank)
+
+
+def assert_each_sample_once(logs):
+    for epoch in zip(*logs, strict=True):
+        assert sorted(sample for log in epoch for sample in log) == list(range(SAMPLES))
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "allreduce:every=4", "easgd:2", "gossip:pairs", "auto"])
+def test_workers_train_one_model(strategy):
+    ranks = launch(classify, strategy, ranks=3)
+    assert_identical([rank.state for rank in ranks])
+    assert_each_sample_once([rank.seen for rank in ranks])
+
+
+@pytest.mark.parametrize("step", [7, 15, 16])
+def test_every_sample_counts_once_despite_a_failure(tmp_path, step):
+    *ranks, killed = launch(classify, "allreduce", tmp_path / "log", step, ranks=3)
+    assert killed is None
+    assert_identical([rank.state for rank in ranks])
+    assert_each_sample_once([torch.load(tmp_path / "log"), *(rank.seen for rank in ranks)])
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "allreduce:every=4", "easgd:2"])
+def test_a_replacement_takes_part(tmp_path, strategy):
+    ranks = launch(classify, strategy, tmp_path / "log", 7, True, ranks=3, replace=True)
+    assert_identical([rank.state for rank in ranks])
+    assert [rank.size for rank in ranks] == [3, 3, 3]
+    assert ranks[2].rank >= 3
+    assert ranks[2].seen[0] == []
+    assert ranks[2].seen[-1]
+    if strategy == "allreduce":
+        assert_each_sample_once([torch.load(tmp_path / "log"), *(rank.seen for rank in ranks)])
+
+
+def scheduled_training(model):
+    """Return two optimizers, and a step function with a per-batch scheduler and a GradScaler."""
+    optimizers = [torch.optim.Adam(model[0].parameters()), sgd(model[2])]
+    scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizers[0], 0.02, total_steps=60)
+    scaler = torch.amp.GradScaler("cpu", init_scale=2, growth_interval=3)
+
+    def step(points, labels):
+        model.zero_grad()
+        scaler.scale(cross_entropy(model(points), labels)).backward()
+        for optimizer in optimizers:
+            scaler.step(optimizer)
+        scaler.update()
+        scheduler.step()
+
+    return optimizers, step
+
+
+def with_scheduler(log, strategy="allreduce"):
+    model = mlp()
+    optimizers, step = scheduled_training(model)
+    flock = dunlin.join(model, optimizers[0], strategy)
+    loader = flock.loader(classification(), 12 // flock.size)
+    next(iter(loader))  # As in scripts that plot a first batch.
+    seen = {}
+    for epoch in range(3):
+        for points, labels, samples in loader:
+            if flock.rank == 1 and len(seen) == 10:
+                torch.save(seen, log)
+                die()
+            await_joiner(flock, 2)
+            step(points, labels)
+            seen[epoch, int(optimizers[0].state[model[0].bias]["step"])] = samples.tolist()
+    flock.leave()
+    return model.state_dict(), seen
+
+
+def test_a_late_joiner_with_a_per_batch_scheduler_matches_a_single_process(tmp_path):
+    states, logs = zip(*launch(with_scheduler, tmp_path / "log", replace=True), strict=True)
+    assert_identical(states)
+    assert len(logs[1]) > 8
+    batches = defaultdict(list)
+    for log in [*logs, torch.load(tmp_path / "log")]:
+        for key, samples in log.items():
+            batches[key] += samples
+    model = mlp()
+    _, step = scheduled_training(model)
+    for samples in batches.values():
+        step(*classification()[samples][:2])
+    torch.testing.assert_close(states[0], model.state_dict())
+
+
+def test_other_strategies_reject_a_per_batch_scheduler_on_a_late_joiner(tmp_path):
+    first, late = launch(with_scheduler, tmp_path / "log", "allreduce:every=2", replace=True, may_fail=True)
+    assert isinstance(first, tuple)
+    assert "per-batch schedulers" in late
+
+
+def with_step_counter():
+    model = mlp()
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer)
+    for step, batch in zip(range(12), flock.loader(classification(), 2), strict=False):
+        if (flock.rank, step) == (1, 3):
+            die()
+        await_joiner(flock, 2)
+        train(model, optimizer, [batch])
+    flock.leave()
+    return step
+
+
+def test_a_late_joiner_that_cannot_follow_fails_alone():
+    first, late = launch(with_step_counter, replace=True, may_fail=True)
+    assert first == 11
+    assert "joined late and cannot follow" in late
+
+
+def count_samples(seed, width, workers):
+    """Accumulate one mark per sample, while ranks 2 and 3 are killed at arbitrary moments."""
+    marks = nn.Embedding(960, width)
+    optimizer = torch.optim.SGD(marks.parameters(), lr=0)
+    flock = dunlin.join(marks, optimizer)
+    counts = torch.zeros(960)
+
+    def step():
+        optimizer.step()
+        counts.add_(marks.weight.grad[:, 0] != 0)
+        optimizer.zero_grad(set_to_none=False)
+
+    for count, samples in enumerate(flock.loader(range(960), 4, num_workers=workers), 1):
+        if flock.rank >= 2 and count == 5 * flock.rank:
+            threading.Timer(random.Random(seed + flock.rank).random() / 100, die).start()
+        if flock.rank >= 2 and count == 50:
+            die()
+        with flock.no_sync() if count % 3 else nullcontext():
+            marks(samples).mean().backward()
+        if count % 3 == 0:
+            step()
+    step()
+    flock.leave()
+    return counts
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_failures_at_any_moment_lose_no_accumulated_sample(seed):
+    width, address = (300, REMOTE) if seed % 2 else (1, "127.0.0.1")
+    counts = launch(count_samples, seed, width, int(seed == 0), ranks=4, address=address)
+    assert_identical([torch.ones(960), *counts[:2]])
