@@ -5,8 +5,5 @@ from pathlib import Path
 
 import dunlin
 
-# A program that a test starts, for a Python that has PyTorch.
-collect_ignore = ["ahead.py", "pipelines.py", "together.py"]
-
 # The program as `cargo test` has built it, which a wheel brings.
 os.environ["PATH"] = os.pathsep.join([str(Path(dunlin.__file__).parents[2] / "debug"), os.environ["PATH"]])
