@@ -1,18 +1,21 @@
 """Dunlin trains machine-learning models on one machine or on many.
 
 `train` trains any model, on any number of machines, `Recommender` is made for ratings, `dunlin.sklearn` has estimators,
-and with `join` several processes train a PyTorch model. Nothing is printed unless `verbose` is set.
+and with `join` several processes train a PyTorch model. Only warnings are printed unless `verbose` is set.
 """
 
 from ._callbacks import EarlyStopping, TensorBoard
 from ._cluster import Cluster, from_env, processes, ray, slurm, ssh
 from ._core import VERSION as __version__
 from ._flock import Flock, join
+from ._messages import ConvergenceWarning, DataWarning
 from ._recommender import Recommender
 from ._train import Model, load, models, train
 
 __all__ = [
     "Cluster",
+    "ConvergenceWarning",
+    "DataWarning",
     "EarlyStopping",
     "Flock",
     "Model",

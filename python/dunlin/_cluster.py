@@ -9,11 +9,12 @@ from os import PathLike
 from typing import TYPE_CHECKING
 
 from . import _core
+from ._paths import local_path
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from ._core import Labelled
+    from ._core import Labelled, TestData
 #: Is told of every evaluation, as JSON; true ends the run.
 Watch = Callable[[str], bool]
 
@@ -37,7 +38,7 @@ class Cluster:
         if resume and out is None:
             raise ValueError("resume: name by `out` the folder of the run to go on with")
         self.workers = workers
-        self.out = None if out is None else os.fspath(out)
+        self.out = None if out is None else local_path(out, "out")
         self.resume = resume
 
     def __repr__(self) -> str:
@@ -53,7 +54,7 @@ class Cluster:
         return self
 
     def fit(
-        self, options: _core.Options, train: Labelled, test: Labelled | None, watch: Watch | None, verbose: bool
+        self, options: _core.Options, train: Labelled, test: TestData | None, watch: Watch | None, verbose: bool
     ) -> _core.Trained:
         """`_core.train` there."""
         from . import _program  # which takes long to import, and is for few
@@ -192,7 +193,7 @@ class _Env(Cluster):
         return _Processes(self.workers, None, False)  # the others have ended theirs
 
     def fit(
-        self, options: _core.Options, train: Labelled, test: Labelled | None, watch: Watch | None, verbose: bool
+        self, options: _core.Options, train: Labelled, test: TestData | None, watch: Watch | None, verbose: bool
     ) -> _core.Trained:
         if self._rank == 0:
             try:

@@ -1,21 +1,20 @@
-"""Arrays of the types that the compiled module takes, from whatever holds numbers, and numbers for ids."""
+"""Conversion of user data into the inputs of the extension module."""
 
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
-from . import _core
+from . import _core, _tables
+from ._ids import UNKNOWN, Ids, as_ids  # Pickles of earlier releases refer to `dunlin._data.Ids`.
+from ._messages import Code, literal, warn
+from ._tables import Column, column_names, to_text
 
-if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
-#: Stands for a user or an item that was not there in training.
-UNKNOWN = np.uint32(0xFFFFFFFF)
+#: Options that make the table reader necessary even for a numeric array.
+_COLUMN_OPTIONS = {"label", "weight", "ignore", "categorical", "numeric", "missing", "columns"}
 
 
 def files_of(data: object) -> str | None:
@@ -27,27 +26,14 @@ def files_of(data: object) -> str | None:
     return None
 
 
-def as_table(data: Any) -> Any:
-    """A table of Arrow of what can give nothing but that, such as the result of a query."""
-    if hasattr(data, "__arrow_c_stream__") and not hasattr(data, "__array__"):
-        import pyarrow
-
-        return pyarrow.table(data)
-    return data
-
-
-def features(data: Any) -> _core.Input:
-    """Rows of features: an array, a sparse matrix of SciPy, or a table of pandas, polars or Arrow."""
-    if hasattr(data, "tocsr"):
-        return sparse(data)
-    if hasattr(data, "column_names"):
-        data = np.column_stack([np.asarray(column) for column in data.columns])
-    array = np.asarray(data)
-    if array.ndim != 2:
-        raise ValueError(f"a table has rows and columns; this has the shape {array.shape}")
-    # Single precision holds these as they are.
-    is_narrow = array.dtype in (np.float32, np.float16, np.bool_, np.int8, np.uint8, np.int16, np.uint16)
-    return np.ascontiguousarray(array, dtype=np.float32 if is_narrow else np.float64)
+def describe(data: Any, prefix: str = "") -> Any:
+    """Returns the stand-in for `data` in a suggested call."""
+    if files_of(data) is not None:
+        return data
+    if isinstance(data, tuple):
+        names = ["None" if part is None else prefix + name for part, name in zip(data, "Xyw", strict=False)]
+        return Code(f"({', '.join(names)})")
+    return Code(prefix + ("df" if column_names(data) else "X"))
 
 
 def sparse(data: Any) -> _core.Sparse:
@@ -58,12 +44,6 @@ def sparse(data: Any) -> _core.Sparse:
         rows.sum_duplicates()
     values = rows.data if rows.data.dtype == np.float32 else rows.data.astype(np.float64)
     return rows.indptr.astype(np.int64), rows.indices.astype(np.int32), values, rows.shape[1]
-
-
-def column_names(data: Any) -> list[str]:
-    """What the columns of a table are called, if it says so."""
-    names = getattr(data, "column_names", getattr(data, "columns", None))
-    return [] if names is None else [str(name) for name in names]
 
 
 def counts(data: Any) -> _core.Sparse:
@@ -78,141 +58,249 @@ def counts(data: Any) -> _core.Sparse:
     return offsets, words.astype(np.int32), array[rows, words], array.shape[1]
 
 
-class Ids:
-    """Ids of any kind and their numbers, which follow their order."""
-
-    def __init__(self, known: NDArray[Any]) -> None:
-        """Of ids that are all different."""
-        self.known = known
-        self._numbers: dict[Any, int] | None = None
-        self._is_sorted = known.dtype.kind in "iuM" and bool((known[:-1] < known[1:]).all())
-
-    @staticmethod
-    def of(values: Any) -> tuple[Ids, NDArray[np.uint32]]:
-        """The ids among `values`, and the number of each value."""
-        array = as_ids(values)
-        pandas = sys.modules.get("pandas")
-        if pandas is not None:  # it is faster, with the same result
-            numbers, known = pandas.factorize(array, sort=True)
-            if (numbers < 0).any():
-                raise ValueError("some ids are missing")
-        else:
-            known, numbers = np.unique(array, return_inverse=True)
-        return Ids(np.asarray(known)), numbers.astype(np.uint32)
-
-    def names(self) -> list[str]:
-        """The ids as text."""
-        return [str(name) for name in self.known.tolist()]
-
-    def numbers(self, values: Any) -> NDArray[np.uint32]:
-        """The number of each value; `UNKNOWN` for new ones."""
-        array = as_ids(values)
-        if self._is_sorted and array.dtype.kind == self.known.dtype.kind:
-            places = np.searchsorted(self.known, array).clip(max=len(self.known) - 1)
-            return np.where(self.known[places] == array, places, UNKNOWN).astype(np.uint32)
-        if self._numbers is None:
-            self._numbers = {name: number for number, name in enumerate(self.known.tolist())}
-        find = self._numbers.get
-        return np.array([find(value, UNKNOWN) for value in array.tolist()], dtype=np.uint32)
-
-
-def as_ids(values: Any) -> NDArray[Any]:
-    """A flat array of ids."""
-    array = np.asarray(values)
-    if array.ndim > 1:
-        raise ValueError(f"ids are a list; these have the shape {array.shape}")
-    return np.atleast_1d(array)
-
-
 class Reader:
-    """Makes the same of later data as of those that a model was trained on."""
+    """A converter that treats new data like a model's training data.
+
+    Files and tables go to the Rust table reader. Numeric arrays need no parsing and are passed directly.
+    """
+
+    # These defaults also serve pickles of earlier releases.
+    #: The feature columns of the in-memory table that the model was trained on; they name the columns of an array.
+    table_columns: tuple[str, ...] = ()
+    #: The distinct labels of that table, with their Python types.
+    label_values: tuple[Any, ...] = ()
+    #: The name of the series that held the training labels, if it had one.
+    label_name: str | None = None
 
     def __init__(self, kind: str, ids: tuple[Ids, Ids] | None = None, classes: list[str] | None = None) -> None:
-        """For data of this kind; without ids and classes, what is read first has them."""
+        """Creates a reader for this kind of data. IDs and classes default to those of the training data."""
         self.kind = kind
         self.ids = ids
         self.classes = classes
-        #: Of the features, if they have names.
+        #: The names of the features, if they have any.
         self.columns: list[str] = []
 
-    def labelled(self, data: Any) -> _core.Labelled:
-        """Files, or arrays with their labels and weights, or ratings."""
+    def use_names(self, rows: list[str], columns: list[str], classes: list[str]) -> None:
+        """Adopts the names that the Rust reader found in the training data."""
+        self.ids = (Ids.parse(rows), Ids.parse(columns)) if self.kind == "ratings" else None
+        self.columns, self.classes = columns, classes
+
+    def training_data(self, data: Any, flags: _core.Flags, needs_labels: bool) -> tuple[_core.Labelled, _core.Flags]:
+        """Converts training data. Also returns `flags` with the defaults for in-memory tables added."""
+        if (direct := self._direct(data, flags, needs_labels)) is not None:
+            if self.kind != "ratings":
+                rows, labels, _ = _split(data)
+                self.columns = column_names(rows)
+                self.label_name = name if isinstance(name := getattr(labels, "name", None), str) else None
+            if self.kind == "features" and self.columns:
+                flags = {**flags, "missing": ["mean"]}  # For gaps in later tables.
+            return direct, flags
+        columns, roles = self._columns(data, flags)
+        flags = {**flags, **roles}
+        if self.kind == "features":
+            flags = self._table_defaults(columns, flags)
+        return (_table("train", columns, {}), None, None), flags
+
+    def test_data(self, data: Any, flags: _core.Flags, needs_labels: bool, name: str) -> _core.Labelled:
+        """Converts data to evaluate on, which messages call `name`."""
+        if (direct := self._direct(data, flags, needs_labels)) is not None:
+            return direct
+        columns, roles = self._columns(data, flags)
+        if "label" not in flags and self.label_name in column_names(data):
+            roles["label"] = [str(self.label_name)]
+        for label_name in {**flags, **roles}.get("label", []):
+            label = _tables.find(columns, label_name)
+            # Boolean labels in an array were trained as the classes 0 and 1.
+            if label is not None and label.distinct and not self.classes:
+                label.distinct = [int(value) if isinstance(value, bool) else value for value in label.distinct]
+        return _table(name, columns, roles), None, None
+
+    def prediction_data(self, data: Any, flags: _core.Flags) -> _core.Input:
+        """Converts data to predict on."""
+        if files_of(data) is None and not column_names(data):
+            if self.kind != "ratings":
+                data = (data, None)
+            elif len(data) == 2:
+                data = (*data, np.zeros(len(as_ids(data[0]))))
+            else:
+                raise ValueError("a recommender predicts on (users, items), a table or a file")
+        return self.test_data(data, flags, False, "data")[0]
+
+    def _direct(self, data: Any, flags: _core.Flags, needs_labels: bool) -> _core.Labelled | None:
+        """Converts files and numeric data; returns `None` for a table that needs the table reader."""
         if (files := files_of(data)) is not None:
             return files, None, None
+        if file_only := sorted(flags.keys() - _COLUMN_OPTIONS - {"blocks", "decimal"}):
+            raise ValueError(f"`{file_only[0]}` applies only to files; remove it for data in memory")
+        options = sorted(flags.keys() & _COLUMN_OPTIONS)
         if self.kind == "ratings":
+            if column_names(data):
+                return None
             if not isinstance(data, tuple | list) or len(data) != 3:
-                raise ValueError("ratings are three lists: (users, items, ratings)")
-            return self.ratings(*data), None, None
-        if not isinstance(data, tuple):
-            return self.rows(data), None, None
-        if len(data) not in (2, 3):
-            raise ValueError("rows and their labels are (X, y), with weights (X, y, weights)")
-        rows, labels, weights = (*data, None)[:3]
+                raise ValueError("ratings are a table or three lists: (users, items, ratings)")
+            return None if options else (self.ratings(*data), None, None)
+        rows, labels, weights = _split(data)
+        features: _core.Input | None
+        if self.kind == "documents" or hasattr(type(rows), "tocsr"):
+            if options:
+                raise ValueError(f"`{options[0]}` applies to tables, not to sparse matrices or word counts")
+            features = counts(self._word_columns(rows))
+        else:
+            contains_labels = needs_labels and labels is None and column_names(rows)
+            needs_reader = options or self.table_columns or contains_labels
+            features = None if needs_reader else _tables.numeric_matrix(rows, self.columns)
+        if features is None:
+            return None
         weights = None if weights is None else np.ascontiguousarray(weights, dtype=np.float64).ravel()
-        return self.rows(rows), None if labels is None else self.labels(labels), weights
+        return features, None if labels is None else self.labels(labels), weights
 
-    def rows(self, data: Any) -> _core.Input:
-        """Files, or rows without labels."""
-        if (files := files_of(data)) is not None:
-            return files
-        if self.kind == "documents":
-            self.columns = self.columns or column_names(data)
-            return counts(data)
-        data = as_table(data)
-        names, rows = column_names(data), features(data)
-        if not self.columns:
-            self.columns = names
-        elif names and names != self.columns:
-            missing = [name for name in self.columns if name not in names]
-            if missing:
-                raise ValueError(
-                    f"no column {missing[0]!r}, which the training data have (there is {', '.join(names)})"
-                )
-            assert isinstance(rows, np.ndarray), "tables are dense"
-            return np.ascontiguousarray(rows[:, [names.index(name) for name in self.columns]])
-        return rows
+    def _word_columns(self, rows: Any) -> Any:
+        """Puts the columns of a table of word counts in the order of the training data."""
+        if not column_names(rows):
+            return rows
+        if (matrix := _tables.numeric_matrix(rows, self.columns)) is None:
+            raise ValueError("a table of word counts needs a column for every word of the model, with numbers only")
+        return matrix
+
+    def _columns(self, data: Any, flags: _core.Flags) -> tuple[list[Column], _core.Flags]:
+        """Returns the columns of a table, including separate labels and weights, and the options that name these."""
+        if self.kind == "ratings" and not column_names(data):
+            names = ["user", "item", "rating"]
+            return list(map(Column.convert, names, data)), {"columns": [f"{name}={name}" for name in names]}
+        rows, labels, weights = _split(data)
+        columns, roles = _tables.columns(rows, list(self.table_columns) or self.columns), {}
+        if isinstance(data, tuple) and "label" not in flags:
+            roles["label"] = ["none"]
+        for role, values in (("label", labels), ("weight", weights)):
+            if values is None:
+                continue
+            if role in flags:
+                raise ValueError(f"`{role}` names a column, but the tuple also contains {role}s; pass only one of them")
+            name = getattr(values, "name", None)
+            name = name.strip() if isinstance(name, str) and name.strip() else role
+            while any(column.name.strip().lower() == name.lower() for column in columns):
+                name += "_"
+            columns.append(Column.convert(name, values))
+            roles[role] = [name]
+        return columns, roles
+
+    def _table_defaults(self, columns: list[Column], flags: _core.Flags) -> _core.Flags:
+        """Adds the defaults for an in-memory table: text columns are categorical, and missing values are imputed."""
+
+        def named(*options: str) -> list[Column]:
+            found = (_tables.find(columns, name) for option in options for name in flags.get(option, []))
+            return [column for column in found if column is not None]
+
+        def without(*options: str) -> list[Column]:
+            excluded = {column.name for column in named(*options)}
+            return [column for column in columns if column.name not in excluded]
+
+        self.table_columns = tuple(column.name for column in without("label", "weight"))
+        for label in named("label"):
+            self.label_values = tuple(label.distinct or ())
+            if "missing" not in flags:
+                _check_labels(label)
+        for column in without("ignore", "numeric", "categorical"):
+            # The reader would take `inf` for a category.
+            if len(rows := np.flatnonzero(np.isinf(column.values))):
+                name = literal(column.name)
+                raise ValueError(f"row {rows[0]}: column {name} is infinite; numeric=[{name}] treats this as missing")
+        # Without `label`, the last column must remain available as the label.
+        declared = [
+            column.name
+            for column in without("label", "weight", "ignore", "numeric", "categorical")
+            if column.is_categorical and ("label" in flags or column is not columns[-1])
+        ]
+        gaps = [column.name for column in without("ignore") if len(column.missing_rows())]
+        if gaps and "missing" not in flags:
+            more = f" and {len(gaps) - 10} more" if len(gaps) > 10 else ""
+            warn(
+                f"train: missing values in {', '.join(map(literal, gaps[:10]))}{more} are imputed; "
+                'missing="mean" confirms this, and missing="drop" skips such rows'
+            )
+        categorical = list(dict.fromkeys(["auto", *flags.get("categorical", []), *declared]))
+        return {"missing": ["mean"], **flags, "categorical": categorical}
 
     def labels(self, data: Any) -> _core.Labels:
-        """Labels as numbers: words by their place among the classes, -1 for new ones."""
-        array = np.asarray(data).ravel()
-        if array.dtype.kind in "biu":
-            return np.ascontiguousarray(array, dtype=np.int64)
-        if array.dtype.kind == "f":
-            return np.ascontiguousarray(array, dtype=np.float64)
-        words = [str(word) for word in array.tolist()]
+        """Converts labels to numbers. A text label becomes the index of its class, or -1 if it is unknown."""
+        column = Column.convert("label", np.array(data, dtype=object) if isinstance(data, list | tuple) else data)
+        _check_labels(column)
+        # Work on the distinct labels, and expand them at the end.
+        values = column.values if column.distinct is None else np.array(column.distinct)
         if self.classes is None:
-            self.classes = sorted(set(words))
-        numbers = {word: number for number, word in enumerate(self.classes)}
-        return np.array([numbers.get(word, -1) for word in words], dtype=np.int64)
+            self.classes = [] if values.dtype.kind in "biuf" else sorted(set(map(str, column.distinct or ())))
+        if self.classes:
+            texts = values if column.distinct is None else list(map(str, column.distinct))
+            numbers = Ids(np.array(self.classes)).numbers(texts).astype(np.int64)
+            # Numbers that name no class are class indices.
+            if values.dtype.kind not in "biuf" or (numbers != UNKNOWN).any():
+                values = np.where(numbers == UNKNOWN, -1, numbers)
+        try:
+            values = values.astype(np.int64 if values.dtype.kind in "biu" else np.float64)
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"the training labels are numbers, but these labels are not: {error}") from None
+        return values if column.distinct is None else values[column.values]
 
     def ratings(self, users: Any, items: Any, values: Any) -> _core.Ratings:
-        """Ratings by number."""
+        """Converts ratings, replacing IDs by their indices."""
         scores = np.ascontiguousarray(values, dtype=np.float32).ravel()
         if self.ids is not None:
             rows, columns = self.ids
-            return rows.numbers(users), columns.numbers(items), scores, [], []
-        (rows, user), (columns, item) = Ids.of(users), Ids.of(items)
+            return rows.numbers_or_warn(users, "user"), columns.numbers_or_warn(items, "item"), scores, [], []
+        (rows, user), (columns, item) = Ids.of(users, "user"), Ids.of(items, "item")
         self.ids = rows, columns
         return user, item, scores, rows.names(), columns.names()
 
+    def typed_classes(self, classes: list[Any]) -> list[Any]:
+        """Returns the classes of a model with the values and types that they had in the training table."""
+        values = {to_text(value).strip(): value for value in self.label_values}
+        return [values.get(str(name), name) for name in classes]
 
-def class_weight(weights: Any, classes: list[str] | None) -> Any:
-    """The setting of this name, with the numbers that the module has for `classes`, if these are words."""
-    if isinstance(weights, str) and all("=" in part for part in weights.split(",")):
-        weights = dict(part.rsplit("=", 1) for part in weights.split(","))
-    if not isinstance(weights, Mapping):
-        return "none" if weights is None else weights
-    # True and 1.0 are the classes 1, as in the labels.
-    whole = (bool, np.bool_, float, np.floating)
-    weights = {int(k) if isinstance(k, whole) and k == int(k) else k: weight for k, weight in weights.items()}
-    numbers = {word: number for number, word in enumerate(classes or [])}
-    for name in weights:
-        if classes and str(name) not in numbers:
-            raise ValueError(f"class_weight: there is no class {name} (there is {', '.join(classes)})")
-    return ",".join(f"{numbers.get(str(name), name)}={weight}" for name, weight in weights.items())
+    def class_weight(self, weights: Any) -> Any:
+        """Converts the setting `class_weight`, naming the classes as the extension module knows them."""
+        if isinstance(weights, str) and all("=" in part for part in weights.split(",")):
+            weights = dict(part.rsplit("=", 1) for part in weights.split(","))
+        if not isinstance(weights, Mapping):
+            return "none" if weights is None else weights
+        # True and 1.0 are the class 1, as in the labels.
+        whole = (bool, np.bool_, float, np.floating)
+        weights = {int(k) if isinstance(k, whole) and k == int(k) else k: weight for k, weight in weights.items()}
+        texts = {value: to_text(value) for value in self.label_values}
+        numbers = {word: number for number, word in enumerate(self.classes or [])}
+        for name in weights:
+            if numbers and str(name) not in numbers:
+                raise ValueError(f"class_weight: there is no class {name} (there is {', '.join(numbers)})")
+        return ",".join(f"{numbers.get(str(name), texts.get(name, name))}={weight}" for name, weight in weights.items())
 
 
-def settings(pairs: dict[str, Any]) -> list[tuple[str, str]]:
+def column_means(rows: _core.Input, flags: _core.Flags) -> list[float]:
+    """Returns the values to impute for a numeric table that bypasses the table reader."""
+    return list(rows.mean(axis=0, dtype=np.float64)) if isinstance(rows, np.ndarray) and "missing" in flags else []
+
+
+def _split(data: Any) -> tuple[Any, Any, Any]:
+    """Returns the rows, labels and weights of `X`, `(X, y)` or `(X, y, weights)`."""
+    if not isinstance(data, tuple):
+        return data, None, None
+    if len(data) not in (2, 3):
+        raise ValueError("rows and their labels are (X, y), with weights (X, y, weights)")
+    return data[0], data[1], data[2] if len(data) == 3 else None
+
+
+def _table(name: str, columns: list[Column], flags: _core.Flags) -> _core.Table:
+    return {"name": name, "columns": [column.to_core() for column in columns], "flags": flags}
+
+
+def _check_labels(labels: Column) -> None:
+    """Rejects missing labels, in the reader's form of an error with a suggested fix."""
+    if len(rows := labels.missing_rows()):
+        raise ValueError(
+            f"row {rows[0]}: the label is missing ({len(rows):,} of {len(labels.values):,} rows have none); "
+            "remove these rows, or let `missing` skip them; add --missing mean"
+        )
+
+
+def settings(pairs: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Settings as the program has them: words, numbers, `true`, `false` and `null`."""
     words = {True: "true", False: "false", None: "null"}
     return [

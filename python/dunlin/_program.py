@@ -20,26 +20,33 @@ from . import _core
 
 if TYPE_CHECKING:
     from ._cluster import Cluster, Watch
-    from ._core import Labelled
+    from ._core import Labelled, TestData
 
 #: Exit code of a run that was asked to stop.
 INTERRUPTED = 3
+
+#: The command that the CLI suggests. The options of the fix come last and, unlike those from `_flags`, have no `=`.
+_CORRECTED_COMMAND = re.compile(r"; run: .*?((?: --\w+ (?:'[^']*'|[^\s'-]\S*))+)$")
 
 
 def fit(
     cluster: Cluster,
     options: _core.Options,
     train: Labelled,
-    test: Labelled | None,
+    test: TestData | None,
     watch: Watch | None,
     verbose: bool,
 ) -> _core.Trained:
     """`_core.train` on `cluster`."""
     with tempfile.TemporaryDirectory(prefix="dunlin-", dir=cluster.scratch) as folder:
         words = _flags(options)
-        if isinstance(train[0], str) and (test is None or isinstance(test[0], str)):
-            words += [f"--train={name}" for name in train[0].split("\n")]
-            words += [f"--test={name}" for name in (str(test[0]).split("\n") if test else [])]
+        test_files = test[0] if isinstance(test, tuple) and isinstance(test[0], str) else None
+        # The CLI splits lists at commas, so a column name with a comma cannot be passed to it.
+        has_commas = any("," in value for values in options["flags"].values() for value in values)
+        files = train[0] if isinstance(train[0], str) and (test is None or test_files) and not has_commas else None
+        if files is not None:
+            words += [f"--train={name}" for name in files.split("\n")]
+            words += [f"--test={name}" for name in (test_files.split("\n") if test_files else [])]
         else:
             data = Path(folder, "data")
             _core.pack(options, train, test, data)
@@ -62,6 +69,9 @@ def fit(
             last.record["outcome"]["reason"] = "interrupted"
         if last.code != 0 and not (last.is_stopped and last.record["outcome"]):
             raise last.error()
+        if files is not None:
+            for message in first.data_warnings(files, test_files):
+                options["warn"](message)
         return _core.Trained.load(out, json.dumps(last.record))
 
 
@@ -89,6 +99,8 @@ def _flags(options: _core.Options) -> list[str]:
         "patience": options["patience"],
         "keep": options["keep"],
     }
+    for name, values in options["flags"].items():
+        words += ["--zero-based"] if name == "zero_based" else [f"--{name}={value}" for value in values]
     return words + [f"--{name}={value}" for name, value in given.items() if value is not None]
 
 
@@ -116,12 +128,12 @@ class Run:
             env={**os.environ, **variables},
             start_new_session=True,
         )
-        self._said: deque[str] = deque(maxlen=20)
+        self._said: deque[str] = deque(maxlen=200)
         self._failed: BaseException | None = None
         #: A callback wanted the end.
         self.is_stopped = False
         #: As `Trained.record`.
-        self.record: dict[str, Any] = {"outcome": {}, "history": history}
+        self.record: dict[str, Any] = {"outcome": {}, "history": history, "warnings": []}
         self.code = 0
         self._listener = Thread(target=self._listen, args=(self._program.stderr, verbose), daemon=True)
         self._listener.start()
@@ -132,6 +144,7 @@ class Run:
             self._said.append(text)
             if verbose:
                 print(text, file=sys.stderr)
+        said.close()
 
     def follow(self, watch: Watch | None) -> None:
         """Tells `watch` of evaluations until the program has ended.
@@ -168,15 +181,24 @@ class Run:
             if watch is not None and not self.is_stopped and watch(json.dumps(history[-1])):
                 self.is_stopped = True
                 self._program.terminate()
+        elif event["event"] == "warning":
+            self.record["warnings"].append(event["text"])
         elif event["event"] == "ended":
             self.record["outcome"] = event["outcome"]
+
+    def data_warnings(self, train: str, test: str | None) -> list[str]:
+        """Returns the warnings of the CLI about the training and test files, whose names are one per line."""
+        train, test = (files.replace("\n", ", ") for files in (train, test or ""))
+        messages = [f"{train}: {remark}" for remark in self.record["outcome"].get("data", {}).get("remarks", [])]
+        messages += [line.removeprefix("dunlin: ") for line in self._said if line.startswith(f"dunlin: {test}: ")]
+        return list(dict.fromkeys(messages))
 
     def error(self) -> BaseException:
         """What the program ended with, as the module raises it."""
         own = [line for line in self._said if line.startswith("dunlin: ")]
         text = own[-1].removeprefix("dunlin: ") if own else "\n".join(self._said) or f"exit code {self.code}"
         if self.code == 2:
-            return ValueError(text)
+            return ValueError(_CORRECTED_COMMAND.sub(r"; add\1", text))
         if self.code == INTERRUPTED:
             return KeyboardInterrupt(text)
         return OSError(text) if re.search(r"\(os error \d+\)", text) else RuntimeError(text)

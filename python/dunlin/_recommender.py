@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from . import _core, _data
-from ._train import Model, fit_ratings
+from ._ids import UNKNOWN, Ids, as_ids
+from ._messages import translate
+from ._paths import local_path
+from ._train import Model, fit_ratings, load
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
     from typing_extensions import Self
-
-#: How many numbers of a table of users and items are made at a time.
-_AT_ONCE = 1 << 24
 
 #: What `save` adds to the files of a model.
 _FILE = "recommender.npz"
@@ -40,6 +40,9 @@ class Recommender:
     >>> titles.tolist()
     ['Big']
     """
+
+    #: The reason why a loaded run does not know which items its users have seen, if it does not.
+    _seen_error: str | None = None
 
     def __init__(
         self,
@@ -74,7 +77,7 @@ class Recommender:
         if ratings is None:
             if not self.implicit:
                 raise ValueError("there are no ratings; Recommender(implicit=True) learns from users and items alone")
-            ratings = np.ones(len(_data.as_ids(users)))
+            ratings = np.ones(len(as_ids(users)))
         reader = _data.Reader("ratings")
         numbered = reader.ratings(users, items, ratings)
         settings: dict[str, Any] = {"rank": self.factors}
@@ -95,10 +98,7 @@ class Recommender:
             seed=self.random_state,
             eval_every=1 if self.verbose else max(1, self.epochs),
         )
-        user, item, _, names, _ = numbered
-        order = np.argsort(user, kind="stable")
-        self._starts = np.searchsorted(user[order], np.arange(len(names) + 1))
-        self._seen = item[order]
+        self._set_seen(numbered[0], numbered[1])
         return self
 
     def recommend(
@@ -112,8 +112,8 @@ class Recommender:
         """
         known, items = self._ids()
         rows = known.numbers(user)
-        if (rows == _data.UNKNOWN).any():
-            missing = _data.as_ids(user)[rows == _data.UNKNOWN][:1].tolist()[0]
+        if (rows == UNKNOWN).any():
+            missing = as_ids(user)[rows == UNKNOWN][:1].tolist()[0]
             raise KeyError(f"user {missing!r} was not there in training; recommend_for is for new ones")
         best, scores = self._best(rows, n, exclude_seen)
         if np.ndim(user) > 0:
@@ -129,19 +129,17 @@ class Recommender:
         _, ids = self._ids()
         if ratings is None and not self.implicit:
             raise ValueError("ratings are wanted, one for each item")
-        numbers = ids.numbers(items)
+        numbers = ids.numbers_or_warn(items, "item")
         values = np.ones(len(numbers)) if ratings is None else np.ravel(ratings)
         if len(values) != len(numbers):
             raise ValueError(f"{len(numbers)} items and {len(values)} ratings; there must be as many of each")
-        there = numbers != _data.UNKNOWN
+        there = numbers != UNKNOWN
         if len(numbers) > 0 and not there.any():
-            raise KeyError(f"none of these items was there in training: {_data.as_ids(items)[:10].tolist()}")
-        row = self._model._core.row_of(numbers[there], values[there].astype(np.float32))
-        scores = self._scores(row[None])
-        scores[0, numbers[there]] = -np.inf
-        best, scores = _largest(scores, min(n, len(ids.known)))
-        left = scores[0] > -np.inf
-        return ids.known[best[0, left]], scores[0, left]
+            raise KeyError(f"none of these items was there in training: {as_ids(items)[:10].tolist()}")
+        pairs = list(zip(numbers[there].tolist(), values[there].astype(np.float32).tolist(), strict=True))
+        # As in `dunlin recommend --new`, counts add up and the last of several ratings counts.
+        best, scores = self._model._core.recommend_for(pairs if self.implicit else list(dict(pairs).items()), _count(n))
+        return ids.known[best], scores
 
     def evaluate(self, users: Any, items: Any, k: int = 10) -> dict[str, float]:
         """How good the `k` best items are for users who then liked or took these items: lists of equal length.
@@ -153,10 +151,11 @@ class Recommender:
             raise ValueError(f"k = {k}; it must be 1 or more")
         known, ids = self._ids()
         count = len(ids.known)
-        rows, columns = known.numbers(users), ids.numbers(items)
-        there = (rows != _data.UNKNOWN) & (columns != _data.UNKNOWN)
+        rows, columns = known.numbers_or_warn(users, "user"), ids.numbers_or_warn(items, "item")
+        there = (rows != UNKNOWN) & (columns != UNKNOWN)
         pairs = np.unique(rows[there].astype(np.int64) * count + columns[there])
-        had = np.repeat(np.arange(len(known.known)), np.diff(self._starts)) * count + self._seen
+        starts, seen = self._seen_items()
+        had = np.repeat(np.arange(len(known.known)), np.diff(starts)) * count + seen
         pairs = pairs[~np.isin(pairs, had)]
         if len(pairs) == 0:
             raise ValueError("no user of these has an item that is new to it and was there in training")
@@ -177,78 +176,108 @@ class Recommender:
         """The `n` items most like this one, and how alike they are: 1 at most."""
         _, items = self._ids()
         number = int(items.numbers(item)[0])
-        if number == _data.UNKNOWN:
+        if number == UNKNOWN:
             raise KeyError(f"item {item!r} was not there in training")
-        factors = self._model.table("items")[:, : self.factors]
-        lengths = np.maximum(np.linalg.norm(factors, axis=1), 1e-30)
-        alike = factors @ factors[number] / (lengths * lengths[number])
-        alike[number] = -np.inf
-        best, scores = _largest(alike[None], min(n, len(items.known) - 1))
-        return items.known[best[0]], scores[0]
+        best, scores = self._model._core.similar(number, _count(n))
+        return items.known[best], scores
 
     def predict(self, users: Any, items: Any) -> NDArray[np.float32]:
         """The rating to expect of each pair, also for users and items that nothing is known of."""
-        return self._model.predict((users, items))
+        return self._model.predict((users, items)).astype(np.float32, copy=False)
 
     def save(self, path: str | PathLike[str]) -> None:
         """Writes everything into a folder, for `load`; the program `dunlin` reads the model in it."""
+        path = local_path(path, "path")
+        (users, items), (starts, seen) = self._ids(), self._seen_items()
         self._model.save(path)
-        users, items = self._ids()
         known = {"users": np.array(users.known.tolist()), "items": np.array(items.known.tolist())}
-        np.savez(os.path.join(path, _FILE), allow_pickle=False, starts=self._starts, seen=self._seen, **known)
+        np.savez(os.path.join(path, _FILE), allow_pickle=False, starts=starts, seen=seen, **known)
         settings = {name: getattr(self, name) for name in _SETTINGS}
         with open(os.path.join(path, _SETTINGS_FILE), "w") as file:
             json.dump(settings, file)
 
     @classmethod
-    def load(cls, path: str | PathLike[str]) -> Self:
-        """What `save` has written."""
+    def load(cls, path: str | PathLike[str], *, seen: Any = None) -> Self:
+        """Loads a directory written by `save`, or the run directory of an `mf` or `implicit` model.
+
+        `seen` holds the items that `recommend` excludes: files, or `(users, items)`. The default is the training data,
+        which for a run directory are read again from their files, as `dunlin recommend` does. The IDs of a run
+        directory are integers if all of them look like integers, and strings otherwise.
+        """
+        is_saved = os.path.exists(os.path.join(path, _SETTINGS_FILE))
+        loaded = cls._load_saved(path) if is_saved else cls._load_run(path)
+        if (files := _data.files_of(seen)) is not None:
+            loaded._set_seen(*loaded._model._core.seen_pairs(path, files))
+        elif seen is not None:
+            if not isinstance(seen, tuple) or len(seen) not in (2, 3) or len(seen[0]) != len(seen[1]):
+                raise ValueError("seen must be a file, a list of files, or (users, items) of equal length")
+            users, items = loaded._ids()
+            loaded._set_seen(users.numbers_or_warn(seen[0], "user"), items.numbers_or_warn(seen[1], "item"))
+        elif not is_saved:
+            try:
+                loaded._set_seen(*loaded._model._core.seen_pairs(path, None))
+            except (OSError, ValueError) as error:  # Only some methods need the training data.
+                loaded._seen_error = translate(str(error))
+        return loaded
+
+    @classmethod
+    def _load_run(cls, path: str | PathLike[str]) -> Self:
+        model = load(path)
+        if model.name not in ("mf", "implicit"):
+            raise ValueError(f"{path} contains a {model.name} model, not mf or implicit; open it with dunlin.load")
+        is_implicit, penalty = model.name == "implicit", model.settings["regularisation"]
+        loaded = cls(
+            model.settings["rank"],
+            implicit=is_implicit,
+            alpha=model.settings.get("alpha", 1.0),
+            regularization=None if is_implicit and penalty == 0 else penalty,
+        )
+        loaded._model = model
+        return loaded
+
+    @classmethod
+    def _load_saved(cls, path: str | PathLike[str]) -> Self:
         with open(os.path.join(path, _SETTINGS_FILE)) as settings:
             loaded = cls(**json.load(settings))
         with np.load(os.path.join(path, _FILE), allow_pickle=False) as file:
             loaded._starts, loaded._seen = file["starts"], file["seen"]
-            ids = _data.Ids(file["users"]), _data.Ids(file["items"])
+            ids = Ids(file["users"]), Ids(file["items"])
         loaded._model = Model(_core.Trained.load(path), _data.Reader("ratings", ids))
         return loaded
 
-    def _ids(self) -> tuple[_data.Ids, _data.Ids]:
+    def _ids(self) -> tuple[Ids, Ids]:
         if not hasattr(self, "_model"):
             raise RuntimeError("there is nothing to recommend yet; call fit(users, items, ratings) first")
         ids = self._model._reader.ids
         assert ids is not None, "a recommender knows its ids"
         return ids
 
+    def _set_seen(self, users: NDArray[np.uint32], items: NDArray[np.uint32]) -> None:
+        """Stores the seen items grouped by user: user `u` has `_seen[_starts[u] : _starts[u + 1]]`."""
+        if not (is_known := (users != UNKNOWN) & (items != UNKNOWN)).all():
+            users, items = users[is_known], items[is_known]
+        if (users[:-1] > users[1:]).any():
+            order = np.argsort(users, kind="stable")
+            users, items = users[order], items[order]
+        self._starts = np.searchsorted(users, np.arange(len(self._ids()[0].known) + 1, dtype=np.uint32))
+        self._seen, self._seen_error = items, None
+
+    def _seen_items(self) -> tuple[NDArray[np.int64], NDArray[np.uint32]]:
+        if self._seen_error is not None:
+            raise ValueError(
+                f"{self._seen_error}; pass the training data as Recommender.load(path, seen=FILE) or "
+                "seen=(users, items), or call recommend(..., exclude_seen=False)"
+            )
+        return self._starts, self._seen
+
     def _best(self, users: NDArray[np.uint32], n: int, exclude_seen: bool) -> tuple[NDArray[Any], NDArray[np.float32]]:
-        """Numbers and scores of the `n` best items for each of `users`, the best first."""
-        items = len(self._ids()[1].known)
-        factors, count = self._model.table("users"), min(n, items)
-        best = np.empty((len(users), count), dtype=np.int64)
-        scores = np.empty((len(users), count), dtype=np.float32)
-        step = max(1, _AT_ONCE // items)
-        for start in range(0, len(users), step):
-            part = slice(start, start + step)
-            table = self._scores(factors[users[part]])
-            if exclude_seen:
-                for row, number in enumerate(users[part]):
-                    table[row, self._seen[self._starts[number] : self._starts[number + 1]]] = -np.inf
-            best[part], scores[part] = _largest(table, count)
-        return best, scores
-
-    def _scores(self, rows: NDArray[np.float32]) -> NDArray[np.float32]:
-        """Ratings to expect, a row a user and a column an item, from the factors of users.
-
-        The last number of a row of factors is its bias; there are none for what users did.
-        """
-        columns = self._model.table("items")
-        if self.implicit:
-            return np.asarray(rows @ columns.T, dtype=np.float32)
-        biases = self._model._core.mean() + rows[:, -1:] + columns[:, -1]
-        return np.asarray(rows[:, :-1] @ columns[:, :-1].T + biases, dtype=np.float32)
+        """Returns the indices and scores of the `n` best items for each user, best first."""
+        shape = len(users), min(_count(n), len(self._ids()[1].known))
+        best, scores = self._model._core.recommend(users, shape[1], self._seen_items() if exclude_seen else None)
+        return best.reshape(shape), scores.reshape(shape)
 
 
-def _largest(table: NDArray[np.float32], count: int) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
-    """Places and values of the largest numbers of each row, the largest first."""
-    places = np.argpartition(-table, max(0, count - 1), axis=1)[:, :count]
-    values = np.take_along_axis(table, places, axis=1)
-    order = np.argsort(-values, axis=1, kind="stable")
-    return np.take_along_axis(places, order, axis=1), np.take_along_axis(values, order, axis=1)
+def _count(n: int) -> int:
+    if n < 0:
+        raise ValueError(f"n={n}; the number of items cannot be negative")
+    return n

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from os import PathLike
@@ -10,12 +11,16 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from . import _core, _data
+from . import _core, _data, _tables
 from ._callbacks import patience_of
 from ._cluster import Cluster
+from ._messages import Code, ConvergenceWarning, python_errors, warn
+from ._options import ReadOptions, to_flags
+from ._paths import local_path
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
+    from typing_extensions import Unpack
 
 #: Is told of every evaluation; something true ends the run.
 Callback = Callable[[dict[str, Any]], object]
@@ -74,7 +79,7 @@ class Model:
     @property
     def classes(self) -> NDArray[Any]:
         """The labels, in the order of the columns that `predict` gives."""
-        return np.array(self._core.class_names() or self._core.labels())
+        return np.array(self._reader.typed_classes(self._core.class_names() or self._core.labels()))
 
     @property
     def tables(self) -> list[str]:
@@ -85,40 +90,37 @@ class Model:
         """What was learned, as an array; `dunlin models NAME` says what its rows and columns are."""
         return self._core.table(name)
 
-    def predict(self, data: Any) -> NDArray[np.float32]:
-        """A row of numbers for every row of `data`, or one number each where the model has no more to say.
+    def predict(self, data: Any, **options: Unpack[ReadOptions]) -> NDArray[np.floating[Any]]:
+        """Returns one prediction for each row of `data`: a row of numbers, or a single number.
 
-        Data are as for `train`, without labels; for a recommender, a pair of users and items.
+        `data` is as for `train` and needs no labels; a recommender also takes `(users, items)`. Columns are matched by
+        name and read like those of the training data. `options` override the reading options of `train`.
         """
-        if self._reader.kind == "ratings" and _data.files_of(data) is None:
-            users, items = data
-            rows = self._reader.ratings(users, items, np.zeros(len(_data.as_ids(users))))
-            said = self._core.predict(rows)
-        else:
-            said = self._core.predict(self._reader.rows(data))
-        return said[:, 0] if said.shape[1] == 1 else said
+        data = _tables.materialize(data)
+        flags = to_flags(options, _tables.column_names(data))
+        with python_errors("model.predict", [_data.describe(data)], options):
+            predictions = self._core.predict(self._reader.prediction_data(data, flags), flags, warn)
+        return predictions[:, 0] if predictions.shape[1] == 1 else predictions
 
-    def evaluate(self, data: Any) -> dict[str, float]:
-        """The test metrics on other data, which are as for `train`."""
-        return self._core.evaluate(self._reader.labelled(data))
+    def evaluate(self, data: Any, **options: Unpack[ReadOptions]) -> dict[str, float]:
+        """Returns the test metrics on `data`. Data and reading options are as for `train`."""
+        data = _tables.materialize(data)
+        flags = to_flags(options, _tables.column_names(data))
+        with python_errors("model.evaluate", [_data.describe(data)], options):
+            rows = self._reader.test_data(data, flags, self._core.reads_labels_or_weights(), "data")
+            return self._core.evaluate(rows, flags, warn)
 
     def save(self, path: str | PathLike[str]) -> None:
-        """Writes the model into a folder, from which `load` and the program `dunlin` read it."""
-        self._core.save(path)
+        """Writes the model to a local directory that `load` and the CLI can read."""
+        self._core.save(local_path(path, "path"))
 
 
 def load(path: str | PathLike[str]) -> Model:
-    """The model in a folder that `Model.save` or the program wrote. Ids of users and items are text then."""
-    core = _core.Trained.load(path)
-    return Model(core, _reader_of(core))
-
-
-def _reader_of(core: _core.Trained) -> _data.Reader:
-    """For data like those in the files that a model was trained on."""
-    ids = [_data.Ids(np.array(names)) for names in (core.row_names(), core.column_names())]
-    reader = _data.Reader(_kind(core.model), (ids[0], ids[1]), core.class_names())
-    reader.columns = core.column_names()
-    return reader
+    """Loads the model in a directory written by `Model.save` or `dunlin train --out`."""
+    core = _core.Trained.load(path if os.path.isdir(path) else local_path(path, "path"))
+    reader = _data.Reader(_kind(core.model))
+    reader.use_names(core.row_names(), core.column_names(), core.class_names())
+    return Model(core, reader)
 
 
 def train(
@@ -141,15 +143,22 @@ def train(
     callbacks: Iterable[Callback] = (),
     verbose: bool = False,
     cluster: Cluster | None = None,
+    **options: Unpack[ReadOptions],
 ) -> Model:
     """Trains a model on data in memory or in files.
 
     Data are a file or a list of files in any format that the program reads, or
 
+    - a pandas, Polars or Arrow table, whose label column is named by `label`;
     - rows with labels, `(X, y)`, or `X` alone for models that need none; or with weights, how much each row counts:
       `(X, y, weights)`, `(X, None, weights)`;
     - ratings, `(users, items, ratings)`, with ids of any kind;
     - counts of words, a document a row.
+
+    `options` are the CLI's reading options: `label`, `weight`, `ignore`, `categorical`, `numeric`, `missing`,
+    `columns`, `header`, `decimal`, `encoding`, `format`, `zero_based`, `vocabulary` and `blocks`. In a table in memory,
+    text columns are one-hot encoded and missing values are imputed by default. A `DataWarning` reports what was
+    skipped or imputed, and a `ConvergenceWarning` that the solver needs more `epochs`.
 
     `set` has the model's settings, `class_weight` also as a dict; the other arguments mean what the flags of `dunlin
     train` mean. `callbacks` are told of every evaluation, as in `Model.history`, and end the run by returning something
@@ -166,38 +175,99 @@ def train(
     >>> run.reason, run.metrics["test_accuracy"] > 0.9
     ('converged', True)
     """
-    callbacks = list(callbacks)
-    reader = _data.Reader(_kind(model))
-    rows = reader.labelled(train)
-    given = dict(set or {})
-    if "class_weight" in given:
-        given["class_weight"] = _data.class_weight(given["class_weight"], reader.classes)
-    is_table = reader.kind != "ratings" and _data.files_of(train) is None
+    train, test, callbacks = _tables.materialize(train), _tables.materialize(test), list(callbacks)
+    flags = to_flags(options, _tables.column_names(train))
+    arguments: dict[str, Any] = {
+        "validation": validation,
+        "strategy": strategy,
+        "workers": workers,
+        "lanes": lanes,
+        "epochs": epochs,
+        "seed": seed,
+        "until": until,
+        "seconds": seconds,
+        "eval_every": eval_every,
+        "patience": patience,
+        "keep": keep,
+    }
+    defaults = _options(model)
+    call = {
+        "test": None if test is None else _data.describe(test, "test_"),
+        **{name: value for name, value in arguments.items() if value != defaults.get(name)},
+        "set": set,
+        "callbacks": Code("callbacks") if callbacks else None,
+        "verbose": verbose or None,
+        "cluster": cluster and Code("cluster"),
+        **options,
+    }
+    with python_errors("dunlin.train", [model, _data.describe(train)], call):
+        trained = fit(model, train, test, flags, set or {}, callbacks, verbose, cluster, **arguments)
+    _warn_about_result(trained)
+    return trained
+
+
+def _warn_about_result(trained: Model) -> None:
+    """Warns if training did not converge, or if a numeric target may have been mistaken for classes."""
+    model, labels = trained.name, [] if trained._core.class_names() else trained._core.labels()
+    if trained.settings.get("task") == "auto" and len(labels) > 2 and labels != list(range(min(len(labels), 10))):
+        warn(
+            f'the {len(labels)} numeric labels were treated as classes; pass set={{"task": "regression"}} to predict a '
+            'number, or set={"task": "classification"} to confirm'
+        )
+    if trained.reason == "epochs_used_up":
+        gap = f" (relative_gap {trained.metrics['relative_gap']:.2g})" if "relative_gap" in trained.metrics else ""
+        warn(f"{model} did not converge with epochs={trained.epochs}{gap}; increase `epochs`", ConvergenceWarning)
+    elif "objective_of_zero_weights" in trained.metrics:
+        advice = "lower the setting `rate`, scale the features, or use another solver"
+        warn(f"{model} ended with a worse objective than all-zero weights; {advice}", ConvergenceWarning)
+
+
+def fit(
+    model: str,
+    train: Any,
+    test: Any,
+    flags: _core.Flags,
+    settings: Mapping[str, Any],
+    callbacks: list[Callback],
+    verbose: bool,
+    cluster: Cluster | None = None,
+    **arguments: Any,
+) -> Model:
+    """Converts the data and trains. The caller reports errors and non-convergence in terms of its own arguments."""
+    reader, needs_labels = _data.Reader(_kind(model)), _core.needs_labels(model)
+    rows, flags = reader.training_data(train, flags, needs_labels)
+    if "class_weight" in settings:
+        settings = {**settings, "class_weight": reader.class_weight(settings["class_weight"])}
+    arguments["patience"] = patience_of(arguments.get("patience"), callbacks)
     options = _options(
         model,
-        settings=_data.settings(given),
-        workers=workers,
-        lanes=lanes,
-        strategy=strategy,
-        epochs=epochs,
-        seed=seed,
-        until=until,
-        seconds=seconds,
-        eval_every=eval_every,
-        validation=validation,
-        patience=patience_of(patience, callbacks),
-        keep=keep,
-        columns=reader.columns if is_table else [],
+        settings=_data.settings(settings),
+        columns=reader.columns,
         classes=reader.classes or [],
+        means=_data.column_means(rows[0], flags),
+        flags=flags,
+        **arguments,
     )
-    tested = None if test is None else reader.labelled(test)
-    watch = _watch([*callbacks, _tell] if verbose else list(callbacks))
+    is_parsed = isinstance(rows[0], str | dict)
+
+    def convert_test(row_names: list[str], columns: list[str], classes: list[str]) -> _core.Labelled:
+        if is_parsed:
+            reader.use_names(row_names, columns, classes)
+        return reader.test_data(test, {}, needs_labels or "weight" in flags, "test")
+
+    tested: _core.TestData | None = None
+    if test is not None:
+        tested = convert_test if (files := _data.files_of(test)) is None else (files, None, None)
+    watch = _watch([*callbacks, _tell] if verbose else callbacks)
     if cluster is None:
         core = _core.train(options, rows, tested, watch)
     else:
         core = cluster.fit(options, rows, tested, watch, verbose)
-    is_own = _data.files_of(train) is None and (cluster is None or _fits(reader, core))
-    return Model(core, reader if is_own else _reader_of(core))
+    if is_parsed or (cluster is not None and not _fits(reader, core)):
+        reader.use_names(core.row_names(), core.column_names(), core.class_names())
+    for message in json.loads(core.record).get("warnings", []):
+        warn(message, RuntimeWarning)
+    return Model(core, reader)
 
 
 def _fits(reader: _data.Reader, core: _core.Trained) -> bool:
@@ -230,6 +300,9 @@ def _options(model: str, **given: Any) -> _core.Options:
         "keep": None,
         "columns": [],
         "classes": [],
+        "means": [],
+        "flags": {},
+        "warn": warn,
     }
     options.update(given)  # type: ignore[typeddict-item]
     return options

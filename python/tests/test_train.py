@@ -41,7 +41,7 @@ def test_a_row_of_weight_three_is_three_rows(rows: Any) -> None:
     words = np.array(["knot", "dunlin"])[y]
     cases: list[tuple[str, Any, dict[str, Any]]] = [
         ("softmax", words, {"class_weight": {"knot": 2}}),
-        ("lasso", X[:, 0] + y, {}),
+        ("lasso", X[:, 0] + y, {"lambda": 0.1}),
         ("kmeans", None, {"clusters": 1}),
     ]
     for model, labels, given in cases:
@@ -178,9 +178,9 @@ def test_labels_are_compared_with_labels_alone(rows: Any, tmp_path: Path) -> Non
     for train, unlabelled in [((X, y), X), (str(tmp_path / "birds.csv"), str(tmp_path / "new.csv"))]:
         run = dunlin.train("softmax", train)
         assert run.predict(unlabelled).shape[1] == 2
-        with pytest.raises(ValueError, match="no labels to compare with"):
+        with pytest.raises(ValueError, match=r"(no labels|without a label) to compare with"):
             run.evaluate(unlabelled)
-        with pytest.raises(ValueError, match="no labels to compare with"):
+        with pytest.raises(ValueError, match=r"(no labels|without a label) to compare with"):
             dunlin.train("softmax", train, test=unlabelled)
     assert "test_objective" in dunlin.train("kmeans", X).evaluate(X)
 
@@ -226,5 +226,5 @@ def test_columns_of_a_table_are_found_by_name(library: str) -> None:
     wanted = run.predict(np.column_stack(list(columns.values())))
     np.testing.assert_array_equal(run.predict(make(columns)), wanted)
     np.testing.assert_array_equal(run.predict(make(dict(reversed(columns.items())))), wanted)
-    with pytest.raises(ValueError, match="no column 'b'"):
+    with pytest.raises(ValueError, match='no column "b"'):
         run.predict(make({"d": columns["b"], "a": columns["a"], "c": columns["c"]}))

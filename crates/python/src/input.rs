@@ -1,7 +1,11 @@
 //! Data as Python hands them over, and the blocks that are made of them.
 
 use crate::errors::raise;
-use dunlin::data::{Csr, Data, Kind, Labels, Names, Ratings, ReadOptions, Weighted, read_noting};
+use crate::options::with_flags;
+use crate::table::Table;
+use dunlin::data::{
+    Block, Csr, Data, Kind, Labels, Names, Ratings, ReadOptions, Reader, Schema, Weighted, pair,
+};
 use dunlin::{Error, Result};
 use numpy::{PyReadonlyArray1, PyReadonlyArray2};
 use pyo3::prelude::*;
@@ -11,6 +15,15 @@ use pyo3::prelude::*;
 pub(crate) enum Input<'py> {
     /// Files, one a line, or a word that stands for data.
     Files(String),
+    /// Numbers that need no parsing.
+    Arrays(Arrays<'py>),
+    /// Named columns of any type.
+    Table(Table<'py>),
+}
+
+/// Numeric data in memory.
+#[derive(FromPyObject)]
+pub(crate) enum Arrays<'py> {
     /// Rows of features.
     Narrow(PyReadonlyArray2<'py, f32>),
     /// The same.
@@ -41,29 +54,123 @@ pub(crate) enum Marks<'py> {
 /// Data with their labels and the weights of their rows, if they have any.
 pub(crate) type Labelled<'py> = (Input<'py>, Option<Marks<'py>>, Option<PyReadonlyArray1<'py, f64>>);
 
-/// Reads data whose labels are to be compared with what a model says.
-pub(crate) fn test_data(py: Python, input: &Labelled, options: &ReadOptions, like: &Data) -> PyResult<Data> {
-    let is_unlabelled = match &input.0 {
-        Input::Files(files) => {
-            let (data, notes) = py.detach(|| read_noting(files, options, Some(like))).map_err(raise)?;
-            if notes.unlabelled == 0 || options.any_labels {
-                return Ok(data);
-            }
-            true
+/// What data are read for. New data are read like the training data, using their schema.
+#[derive(Clone, Copy)]
+pub(crate) enum Purpose<'a> {
+    Training,
+    Evaluation(&'a Data, &'a Schema),
+    Prediction(&'a Data, &'a Schema),
+}
+
+impl<'a> Purpose<'a> {
+    fn reader(self, options: &'a ReadOptions) -> Reader<'a> {
+        match self {
+            Purpose::Training => Reader::new(options),
+            Purpose::Evaluation(like, schema) => Reader::new(options).for_evaluation(like, schema),
+            Purpose::Prediction(like, schema) => Reader::new(options).for_prediction(like, schema),
         }
-        Input::Ratings(..) => false,
-        _ => input.1.is_none() && options.kind == Some(Kind::Labelled) && !options.any_labels,
-    };
-    match is_unlabelled {
-        true => Err(raise(Error::Data("there are no labels to compare with".into()))),
-        false => data(py, input, options, Some(like)),
     }
 }
 
-/// Reads `input` as a model of these `options` wants it. Other threads of Python may run meanwhile.
-pub(crate) fn data(
+/// Data that have been read.
+pub(crate) struct Dataset {
+    pub(crate) data: Data,
+    pub(crate) schema: Schema,
+    warnings: Vec<String>,
+}
+
+impl Dataset {
+    /// Passes each warning of the reader to the Python function `warn`.
+    pub(crate) fn report(self, warn: &Bound<PyAny>) -> PyResult<Dataset> {
+        for message in &self.warnings {
+            warn.call1((message,))?;
+        }
+        Ok(self)
+    }
+}
+
+/// Reads data of any kind. Other Python threads can run in the meantime.
+pub(crate) fn read(
     py: Python,
-    (input, marks, weights): &Labelled,
+    input: &Labelled,
+    options: &ReadOptions,
+    purpose: Purpose,
+) -> PyResult<Dataset> {
+    match &input.0 {
+        Input::Files(files) => {
+            let loaded = py.detach(|| purpose.reader(options).read(files)).map_err(raise)?;
+            let name = files.replace('\n', ", ");
+            let warnings = loaded.notes.warnings().iter().map(|text| format!("{name}: {text}")).collect();
+            Ok(Dataset { data: loaded.data, schema: loaded.schema, warnings })
+        }
+        Input::Table(table) => read_table(py, table, options, purpose),
+        Input::Arrays(arrays) => {
+            let needs_labels = options.kind == Some(Kind::Labelled) && !options.any_labels;
+            let like = match purpose {
+                Purpose::Training => None,
+                Purpose::Evaluation(..) if needs_labels && input.1.is_none() => {
+                    return Err(raise(Error::Data(
+                        "there are no labels to compare with; pass (X, y)".into(),
+                    )));
+                }
+                Purpose::Evaluation(like, _) | Purpose::Prediction(like, _) => Some(like),
+            };
+            let rows = from_arrays(py, arrays, input, options, like)?;
+            let data = py.detach(|| pair(rows, "X", &options.pairing, options.blocks, like.is_some()));
+            Ok(Dataset { data: data.map_err(raise)?, schema: Schema::default(), warnings: Vec::new() })
+        }
+    }
+}
+
+/// Passes an in-memory table through the reader for files.
+fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose) -> PyResult<Dataset> {
+    let (name, mut options) = (&table.name, with_flags(options.clone(), &table.flags).map_err(raise)?);
+    let (training_label, training_comma) = match purpose {
+        Purpose::Training => (None, None),
+        Purpose::Evaluation(like, schema) | Purpose::Prediction(like, schema) => {
+            (like.names.label.as_ref(), schema.decimal_comma())
+        }
+    };
+    // The reader may infer the decimal separator of text, but not that of the numbers written here.
+    if table.has_fractions() {
+        options.decimal_comma = options.decimal_comma.or(training_comma).or(Some(false));
+    }
+    let (csv, lines) = table.to_csv(py, options.decimal_comma == Some(true))?;
+    let loaded =
+        py.detach(|| purpose.reader(&options).read_frame(name, csv)).map_err(|error| match error {
+            Error::Data(message) | Error::Usage(message) => raise(Error::Data(lines.rewrite(&message))),
+            other => raise(other),
+        })?;
+    let mut warnings = loaded.notes.warnings();
+    let is_guess =
+        options.label.is_none() && training_label.is_none() && options.kind == Some(Kind::Labelled);
+    match (purpose, &loaded.data.names.label) {
+        (Purpose::Training, Some(label)) if is_guess && label != "label" => {
+            warnings.push(format!("column {label:?} is used as the label; label={label:?} confirms this"));
+        }
+        (Purpose::Evaluation(..), _) if is_guess && !options.any_labels => {
+            warnings.push("the label column was guessed; name it with `label`, or pass (X, y)".into());
+        }
+        (Purpose::Prediction(..), _) => {
+            let rows: usize = loaded.data.blocks.iter().map(Block::samples).sum();
+            if rows + loaded.notes.left_out.len() != lines.rows() {
+                return Err(raise(Error::Data(format!(
+                    "{name}: only {rows} of {} rows can be predicted; remove the empty rows",
+                    lines.rows()
+                ))));
+            }
+        }
+        _ => {}
+    }
+    let warnings = warnings.iter().map(|text| format!("{name}: {}", lines.rewrite(text))).collect();
+    Ok(Dataset { data: loaded.data, schema: loaded.schema, warnings })
+}
+
+/// Partitions numeric arrays into blocks.
+fn from_arrays(
+    py: Python,
+    arrays: &Arrays,
+    (_, marks, weights): &Labelled,
     options: &ReadOptions,
     like: Option<&Data>,
 ) -> PyResult<Data> {
@@ -94,25 +201,24 @@ pub(crate) fn data(
             return Err(raise(Error::Data(text.into())));
         }
     };
-    let made = match input {
-        Input::Files(files) => py.detach(|| read_noting(files, options, like)).map(|(data, _)| data),
-        Input::Narrow(rows) => {
+    let made = match arrays {
+        Arrays::Narrow(rows) => {
             let (values, columns) = (rows.as_slice()?, rows.as_array().ncols());
             py.detach(|| Data::from_dense(values, columns, labels, options, like))
         }
-        Input::Wide(rows) => {
+        Arrays::Wide(rows) => {
             let (values, columns) = (rows.as_slice()?, rows.as_array().ncols());
             py.detach(|| Data::from_dense(values, columns, labels, options, like))
         }
-        Input::Sparse(offsets, columns, values, width) => {
+        Arrays::Sparse(offsets, columns, values, width) => {
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
             py.detach(|| sparse(parts, *width, labels, options, like))
         }
-        Input::WideSparse(offsets, columns, values, width) => {
+        Arrays::WideSparse(offsets, columns, values, width) => {
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
             py.detach(|| sparse(parts, *width, labels, options, like))
         }
-        Input::Ratings(users, items, ratings, rows, columns) => {
+        Arrays::Ratings(users, items, ratings, rows, columns) => {
             let (users, items) = (users.as_slice()?.to_vec(), items.as_slice()?.to_vec());
             let ratings = Ratings { users, items, ratings: ratings.as_slice()?.to_vec() };
             let names = Names { rows: rows.clone(), columns: columns.clone(), ..Names::default() };

@@ -4,9 +4,12 @@
 mod errors;
 mod input;
 mod member;
+mod options;
+mod recommend;
 mod run;
 mod share;
 mod spot;
+mod table;
 mod trained;
 mod watch;
 
@@ -18,7 +21,11 @@ mod _core {
     #[pymodule_export]
     use crate::member::Member;
     #[pymodule_export]
-    use crate::run::{models, pack, train};
+    use crate::options::split_fix;
+    #[pymodule_export]
+    use crate::recommend::find_ids;
+    #[pymodule_export]
+    use crate::run::{models, needs_labels, pack, train};
     #[pymodule_export]
     use crate::share::{share, started};
     #[pymodule_export]

@@ -1,12 +1,13 @@
 //! Training.
 
 use crate::errors::raise;
-use crate::input::{Labelled, data, test_data};
+use crate::input::{Dataset, Labelled, Purpose, read};
+use crate::options::{Flags, with_flags};
 use crate::trained::Trained;
 use crate::watch::while_listening;
 use dunlin::algorithm::StrategyKind;
 use dunlin::comm::Cluster;
-use dunlin::data::{Data, Kind, hold_out};
+use dunlin::data::{Data, Kind, ReadOptions, Schema, hold_out};
 use dunlin::event::Event;
 use dunlin::model::{Model, default_eval_every, lanes_for};
 use dunlin::run::{Run, Stop};
@@ -36,6 +37,12 @@ pub(crate) struct Options {
     /// What columns and classes are called.
     columns: Vec<String>,
     classes: Vec<String>,
+    /// The column means of an array, if missing values in later data are to be imputed.
+    means: Vec<f64>,
+    /// Reading options.
+    flags: Flags,
+    /// The function that issues warnings about the data.
+    warn: Py<PyAny>,
 }
 
 impl Options {
@@ -53,8 +60,14 @@ impl Options {
         };
         model.check_strategy(strategy.kind())?;
         let lanes = lanes_for(&strategy, workers, self.lanes)?;
-        let mut read = model.reading(&settings, Default::default())?;
-        read.blocks = model.default_blocks(lanes, &strategy);
+        let read = ReadOptions { blocks: model.default_blocks(lanes, &strategy), ..ReadOptions::default() };
+        let read = model.reading(&settings, with_flags(read, &self.flags)?)?;
+        if let (true, Some(label)) = (read.targets, self.classes.first()) {
+            let name = model.name;
+            return Err(Error::Data(format!(
+                "{name} predicts numbers, but y contains text, such as {label:?}"
+            )));
+        }
         let until = self.until.as_deref().map(str::parse).transpose()?;
         let run = Run {
             model: model.name.into(),
@@ -86,42 +99,58 @@ impl Options {
 /// What a run trains on and is measured on.
 struct Prepared {
     train: Data,
+    schema: Schema,
     test: Option<Data>,
     validation: Option<Data>,
 }
 
 /// The run and its data; `is_open` if it may have one worker instead.
+///
+/// `test` is data, or a function that makes them from the row, column and class names of the training data.
 fn prepare(
     py: Python,
     (model, options, is_open): (&Model, &Options, bool),
     train: &Labelled,
-    test: Option<&Labelled>,
+    test: Option<Bound<PyAny>>,
 ) -> PyResult<(Run, Prepared)> {
     let mut run = options.run(model, options.workers).map_err(raise)?;
     if is_open && !model.gains_from_workers(&run.settings, None).map_err(raise)? {
         run = options.run(model, 1).map_err(raise)?;
     }
-    let mut train_data = data(py, train, &run.read, None)?;
+    let mut dataset = read(py, train, &run.read, Purpose::Training)?;
     if is_open
         && run.workers > 1
-        && !model.gains_from_workers(&run.settings, Some(&train_data.shape)).map_err(raise)?
+        && !model.gains_from_workers(&run.settings, Some(&dataset.data.shape)).map_err(raise)?
     {
         run = options.run(model, 1).map_err(raise)?;
-        train_data = data(py, train, &run.read, None)?; // it is cut into other blocks
+        dataset = read(py, train, &run.read, Purpose::Training)?; // it is cut into other blocks
     }
+    let warn = options.warn.bind(py);
+    let Dataset { data: mut train_data, schema, .. } = dataset.report(warn)?;
     if !options.columns.is_empty() {
         train_data.names.columns = options.columns.clone();
     }
     if !options.classes.is_empty() {
         train_data.names.classes = options.classes.clone();
     }
+    let names = &mut train_data.names;
+    let origins = names.origins.iter().chain(std::iter::repeat(&0.0));
+    names.means.extend(options.means.iter().zip(origins).map(|(mean, origin)| (mean - origin) as f32));
     let mut validation = None;
     if let Some(how) = run.held_out() {
         let (rest, held) = py.detach(|| hold_out(train_data, how, &run.read)).map_err(raise)?;
         (train_data, validation) = (rest, Some(held));
     }
-    let test = test.map(|test| test_data(py, test, &run.read, &train_data)).transpose()?;
-    Ok((run, Prepared { train: train_data, test, validation }))
+    let read_test = |mut test: Bound<PyAny>| -> PyResult<Data> {
+        if test.is_callable() {
+            let names = &train_data.names;
+            test = test.call1((&names.rows, &names.columns, &names.classes))?;
+        }
+        let purpose = Purpose::Evaluation(&train_data, &schema);
+        Ok(read(py, &test.extract()?, &run.read, purpose)?.report(warn)?.data)
+    };
+    let test = test.map(read_test).transpose()?;
+    Ok((run, Prepared { train: train_data, schema, test, validation }))
 }
 
 /// Trains a model; `watch` is given every evaluation as JSON, and ends the run by returning something true.
@@ -131,19 +160,24 @@ pub(crate) fn train(
     py: Python,
     options: Options,
     train: Labelled,
-    test: Option<Labelled>,
+    test: Option<Bound<PyAny>>,
     watch: Option<Py<PyAny>>,
 ) -> PyResult<Trained> {
     let model = dunlin_models::find(&options.model).map_err(raise)?;
-    let (run, data) = prepare(py, (model, &options, options.is_open()), &train, test.as_ref())?;
+    let (run, data) = prepare(py, (model, &options, options.is_open()), &train, test)?;
     let beside = model.details.measures_beside.then(|| data.train.clone());
     let (stop, mut failed, mut history) = (StopToken::default(), None, Vec::new());
-    let source = py.detach(|| Source::in_passing(data.train, data.test)).stopped_by(&stop);
+    let source =
+        py.detach(|| Source::in_passing(data.train, data.test)).with_schema(data.schema).stopped_by(&stop);
     let source = match data.validation {
         Some(held) => source.validated_on(held).map_err(raise)?,
         None => source,
     };
+    let mut warnings = Vec::new();
     let mut told = |event: &Event| {
+        if let Event::Warning { text } = event {
+            warnings.push(text.clone());
+        }
         let Event::Evaluated { seconds, epochs, metrics, .. } = event else { return };
         let entry = json!({ "epochs": epochs, "seconds": seconds, "metrics": metrics });
         if let Some(watch) = watch.as_ref().filter(|_| failed.is_none()) {
@@ -164,8 +198,9 @@ pub(crate) fn train(
         return Err(error);
     }
     let (outcome, saved) = fitted.map_err(raise)?;
-    let record =
-        json!({ "outcome": outcome, "history": history, "workers": run.workers, "lanes": run.lanes });
+    let record = json!({
+        "outcome": outcome, "history": history, "workers": run.workers, "lanes": run.lanes, "warnings": warnings,
+    });
     Ok(Trained::new(saved, record.to_string()).beside(beside))
 }
 
@@ -176,12 +211,13 @@ pub(crate) fn pack(
     py: Python,
     options: Options,
     train: Labelled,
-    test: Option<Labelled>,
+    test: Option<Bound<PyAny>>,
     path: PathBuf,
 ) -> PyResult<()> {
     let model = dunlin_models::find(&options.model).map_err(raise)?;
-    let (_, data) = prepare(py, (model, &options, false), &train, test.as_ref())?;
-    py.detach(|| Source::pack(data.train, [data.test, data.validation], &path)).map_err(raise)
+    let (_, data) = prepare(py, (model, &options, false), &train, test)?;
+    py.detach(|| Source::pack_with_schema(data.train, [data.test, data.validation], &data.schema, &path))
+        .map_err(raise)
 }
 
 /// Name, description and kind of data of every model.
@@ -193,4 +229,12 @@ pub(crate) fn models() -> Vec<(&'static str, &'static str, &'static str)> {
         Kind::Documents => "documents",
     };
     dunlin_models::MODELS.iter().map(|model| (model.name, model.about, kind(model))).collect()
+}
+
+/// Returns whether a model learns from the labels of rows.
+#[pyfunction]
+pub(crate) fn needs_labels(model: &str) -> PyResult<bool> {
+    let model = dunlin_models::find(model).map_err(raise)?;
+    let options = model.reading(&(model.defaults)(), ReadOptions::default()).map_err(raise)?;
+    Ok(model.data == Kind::Labelled && !options.any_labels)
 }

@@ -1,13 +1,16 @@
 //! A trained model.
 
 use crate::errors::raise;
-use crate::input::{Input, Labelled, data, test_data};
-use dunlin::data::{Data, ReadOptions};
+use crate::input::{Input, Labelled, Purpose, read};
+use crate::options::{Flags, with_flags};
+use crate::recommend::{Indices, Ranking, best_items, check_indices, to_arrays};
+use dunlin::data::{Contents, Data, ReadOptions};
 use dunlin::model::SavedModel;
 use dunlin::table::Storage;
 use dunlin::{Error, Result};
 use dunlin_models::MODELS;
-use dunlin_models::recommend::Recommender;
+use dunlin_models::ranking::Factors;
+use dunlin_models::recommend::{Recommender, fitted_ratings, training_ratings};
 use numpy::{PyArray1, PyArray2, PyArrayMethods, PyReadonlyArray1};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -26,13 +29,15 @@ pub(crate) struct Trained {
     record: String,
     /// The training data, for models that are measured beside them; a loaded model has none.
     beside: Option<Data>,
+    /// The run directory that the model was loaded from, which names its training files.
+    directory: Option<PathBuf>,
     /// Made when it is first asked for.
     recommender: OnceLock<Recommender>,
 }
 
 impl Trained {
     pub(crate) fn new(saved: SavedModel, record: String) -> Trained {
-        Trained { saved, record, beside: None, recommender: OnceLock::new() }
+        Trained { saved, record, beside: None, directory: None, recommender: OnceLock::new() }
     }
 
     /// The same, measured beside its training data.
@@ -46,12 +51,32 @@ impl Trained {
         Ok((files.into_iter().map(|(name, bytes)| (name.into(), bytes)).collect(), self.record.clone()))
     }
 
-    /// How data for this model are read, and what they are like.
-    fn reading(&self, input: &Input) -> (ReadOptions, Data) {
-        let read = self.saved.card.run.read.clone();
-        let blocks = if matches!(input, Input::Files(_)) { read.blocks } else { 1 };
-        (ReadOptions { blocks, ..read }, self.saved.like())
+    /// Reads the pairs that a loaded model was trained on, as `dunlin eval` does.
+    fn read_fitted(&self, py: Python) -> PyResult<Data> {
+        let fitted = match &self.directory {
+            Some(directory) => py.detach(|| fitted_ratings(directory, &self.saved)),
+            None => Err(Error::Usage("a pickled model does not contain them".into())),
+        };
+        fitted.map_err(|error| {
+            PyValueError::new_err(format!(
+                "evaluation needs the training pairs: {error}; use Recommender.evaluate instead"
+            ))
+        })
     }
+
+    fn recommender(&self) -> PyResult<&Recommender> {
+        if let Some(model) = self.recommender.get() {
+            return Ok(model);
+        }
+        let model = Recommender::new(&self.saved).map_err(raise)?;
+        Ok(self.recommender.get_or_init(|| model))
+    }
+}
+
+/// Returns a model's `stored` reading options, adapted to `input` and overridden by `flags`.
+fn read_options(stored: ReadOptions, input: &Input, flags: &Flags) -> PyResult<ReadOptions> {
+    let blocks = if matches!(input, Input::Arrays(_)) { 1 } else { stored.blocks };
+    with_flags(ReadOptions { blocks, ..stored }, flags).map_err(raise)
 }
 
 #[pymethods]
@@ -61,7 +86,7 @@ impl Trained {
     #[pyo3(signature = (path, record="{}"))]
     fn load(py: Python, path: PathBuf, record: &str) -> PyResult<Trained> {
         let saved = py.detach(|| SavedModel::load(&path, MODELS)).map_err(raise)?;
-        Ok(Trained::new(saved, record.into()))
+        Ok(Trained { directory: Some(path), ..Trained::new(saved, record.into()) })
     }
 
     fn save(&self, py: Python, path: PathBuf) -> PyResult<()> {
@@ -117,9 +142,10 @@ impl Trained {
         self.saved.card.shape.classes.clone()
     }
 
-    /// The mean of all ratings or targets.
-    fn mean(&self) -> f64 {
-        self.saved.card.shape.mean_target
+    /// Returns whether evaluation uses columns other than the features.
+    fn reads_labels_or_weights(&self) -> bool {
+        let names = &self.saved.names;
+        !self.saved.card.run.read.any_labels || names.label.is_some() || names.weight.is_some()
     }
 
     /// The names of the tables that are kept.
@@ -144,63 +170,115 @@ impl Trained {
         })
     }
 
-    /// What it says of every row, a row each.
-    fn predict<'py>(&self, py: Python<'py>, input: Input) -> PyResult<Bound<'py, PyArray2<f32>>> {
-        let (options, like) = self.reading(&input);
-        let data = data(py, &(input, None, None), &options, Some(&like))?;
-        let predict = || {
-            let (mut all, mut rows) = (Vec::new(), 0);
-            self.saved.predict(&data, &mut |_, values| {
-                all.extend_from_slice(values);
-                rows += 1;
-            })?;
-            Ok((all, rows))
-        };
-        let (all, rows) = py.detach(predict).map_err(raise)?;
-        let width = all.len() / rows.max(1);
-        PyArray1::from_vec(py, all).reshape([rows, width])
+    /// Returns a row of predictions for each input row, in double precision if the targets are too large for single.
+    fn predict<'py>(
+        &self,
+        py: Python<'py>,
+        input: Input,
+        flags: Flags,
+        warn: &Bound<PyAny>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let saved = &self.saved;
+        let (options, like) = (read_options(saved.prediction_options(), &input, &flags)?, saved.like());
+        let purpose = Purpose::Prediction(&like, saved.schema());
+        let data = read(py, &(input, None, None), &options, purpose)?.report(warn)?.data;
+        match saved.target_origin() == 0.0 {
+            true => collect_rows(py, |out| saved.predict(&data, out)),
+            false => collect_rows(py, |out| saved.predict_f64(&data, out)),
+        }
     }
 
     /// How good it is on other data.
-    fn evaluate(&self, py: Python, input: Labelled) -> PyResult<HashMap<&'static str, f64>> {
+    fn evaluate(
+        &self,
+        py: Python,
+        input: Labelled,
+        flags: Flags,
+        warn: &Bound<PyAny>,
+    ) -> PyResult<HashMap<&'static str, f64>> {
         let model = dunlin_models::find(&self.saved.card.model).map_err(raise)?;
-        if self.beside.is_none() && model.details.measures_beside {
-            let text = "the data that it was trained on are not here, whose pairs do not count; Recommender.evaluate and \
-                        `dunlin eval` have them";
-            return Err(PyValueError::new_err(text));
-        }
-        let (options, like) = self.reading(&input.0);
-        let like = match &self.beside {
-            Some(beside) => beside,
-            None => &like,
-        };
-        let data = test_data(py, &input, &options, like)?;
-        let metrics = py.detach(|| self.saved.evaluate_beside(&data, self.beside.as_ref())).map_err(raise)?;
+        let reread = (self.beside.is_none() && model.details.measures_beside)
+            .then(|| self.read_fitted(py))
+            .transpose()?;
+        let beside = self.beside.as_ref().or(reread.as_ref());
+        let (options, like) =
+            (read_options(self.saved.evaluation_options(), &input.0, &flags)?, self.saved.like());
+        let like = beside.unwrap_or(&like);
+        let data =
+            read(py, &input, &options, Purpose::Evaluation(like, self.saved.schema()))?.report(warn)?.data;
+        let metrics = py.detach(|| self.saved.evaluate_beside(&data, beside)).map_err(raise)?;
         Ok(metrics.into_iter().collect())
     }
 
-    /// The row of a new user of a recommender, who has given these ratings to these items.
-    fn row_of<'py>(
+    /// Returns the users and items in the files `source`, or else in the training data of the run directory.
+    fn seen_pairs<'py>(
         &self,
         py: Python<'py>,
-        items: PyReadonlyArray1<u32>,
-        ratings: PyReadonlyArray1<f32>,
-    ) -> PyResult<Bound<'py, PyArray1<f32>>> {
-        let model = match self.recommender.get() {
-            Some(model) => model,
-            None => {
-                let made = Recommender::new(&self.saved).map_err(raise)?;
-                self.recommender.get_or_init(|| made)
-            }
+        run: PathBuf,
+        source: Option<&str>,
+    ) -> PyResult<(Indices<'py>, Indices<'py>)> {
+        let mut data = py.detach(|| training_ratings(&run, &self.saved, source)).map_err(raise)?;
+        let Some(Contents::Ratings(ratings)) = data.blocks.pop().map(|block| block.contents) else {
+            return Err(PyValueError::new_err("seen: the data are not pairs of users and items"));
         };
-        let count = self.saved.card.shape.columns;
-        if items.as_slice()?.iter().any(|item| *item as usize >= count) {
-            return Err(PyValueError::new_err(format!("items are numbers below {count}")));
-        }
-        let pairs: Vec<(u32, f32)> =
-            items.as_slice()?.iter().copied().zip(ratings.as_slice()?.iter().copied()).collect();
-        Ok(PyArray1::from_vec(py, py.detach(|| model.row_of(&pairs))))
+        Ok((PyArray1::from_vec(py, ratings.users), PyArray1::from_vec(py, ratings.items)))
     }
+
+    /// Returns the `n` best items of each user, without the `seen` items; see [`best_items`].
+    fn recommend<'py>(
+        &self,
+        py: Python<'py>,
+        users: PyReadonlyArray1<u32>,
+        n: usize,
+        seen: Option<(PyReadonlyArray1<i64>, PyReadonlyArray1<u32>)>,
+    ) -> PyResult<Ranking<'py>> {
+        let users = users.as_slice()?;
+        check_indices(users, self.saved.card.shape.rows)?;
+        let seen = match &seen {
+            Some((starts, items)) => (starts.as_slice()?, items.as_slice()?),
+            None => Default::default(),
+        };
+        Ok(to_arrays(py, &best_items(py, self.recommender()?, users, n, seen)?))
+    }
+
+    /// Returns the `n` best other items for a new user with these ratings of items.
+    fn recommend_for<'py>(
+        &self,
+        py: Python<'py>,
+        ratings: Vec<(u32, f32)>,
+        n: usize,
+    ) -> PyResult<Ranking<'py>> {
+        let seen: Vec<u32> = ratings.iter().map(|(item, _)| *item).collect();
+        check_indices(&seen, self.saved.card.shape.columns)?;
+        let (model, mut best) = (self.recommender()?, Vec::new());
+        py.detach(|| {
+            let values = model.row_of(&ratings);
+            model.best(&Factors { width: values.len(), values }, n, |_| &seen, |_, items| best = items);
+        });
+        Ok(to_arrays(py, &best))
+    }
+
+    /// Returns the `n` items that are most similar to `item`.
+    fn similar<'py>(&self, py: Python<'py>, item: u32, n: usize) -> PyResult<Ranking<'py>> {
+        check_indices(&[item], self.saved.card.shape.columns)?;
+        let model = self.recommender()?;
+        Ok(to_arrays(py, &py.detach(|| model.similar(item, n))))
+    }
+}
+
+/// Returns the rows that `predict` produces as a two-dimensional array.
+fn collect_rows<T: numpy::Element + Copy>(
+    py: Python<'_>,
+    predict: impl FnOnce(&mut dyn FnMut(usize, &[T])) -> Result<()> + Send,
+) -> PyResult<Bound<'_, PyAny>> {
+    let (mut all, mut rows) = (Vec::new(), 0);
+    let mut append = |_: usize, values: &[T]| {
+        all.extend_from_slice(values);
+        rows += 1;
+    };
+    py.detach(|| predict(&mut append)).map_err(raise)?;
+    let width = all.len() / rows.max(1);
+    Ok(PyArray1::from_vec(py, all).reshape([rows, width])?.into_any())
 }
 
 /// Rows of `size` without what fills them up to `stride`.

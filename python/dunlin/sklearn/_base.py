@@ -14,7 +14,7 @@ from sklearn.exceptions import ConvergenceWarning
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import _check_sample_weight, validate_data
 
-from .._train import Callback, Model, train
+from .._train import Callback, Model, fit
 
 
 class Estimator(BaseEstimator):
@@ -71,14 +71,16 @@ class Estimator(BaseEstimator):
         callbacks: tuple[Callback, ...] = (),
         eval_every: int = 1,
     ) -> Model:
-        run = train(
+        run = fit(
             model,
             data,
+            test=None,
+            flags={},
             workers=self._workers(),
             epochs=self.max_iter,
             seed=self._seeds()[0] if seed is None else seed,
-            set=settings,
-            callbacks=callbacks,
+            settings=settings,
+            callbacks=list(callbacks),
             verbose=bool(self.verbose),
             eval_every=eval_every,
         )

@@ -1,0 +1,73 @@
+//! Rankings and ID matching for `dunlin.Recommender`, computed by the code behind `dunlin recommend`.
+
+use dunlin::data::Names;
+use dunlin_models::ranking::Scored;
+use dunlin_models::recommend::Recommender;
+use numpy::PyArray1;
+use pyo3::exceptions::{PyMemoryError, PyValueError};
+use pyo3::prelude::*;
+use std::collections::BTreeSet;
+
+/// Indices of users or items.
+pub(crate) type Indices<'py> = Bound<'py, PyArray1<u32>>;
+
+/// Items and their scores.
+pub(crate) type Ranking<'py> = (Indices<'py>, Bound<'py, PyArray1<f32>>);
+
+/// The number of users to rank between checks for Ctrl-C.
+const USERS_PER_BATCH: usize = 4096;
+
+/// Returns the index of each `wanted` ID among the `known` IDs, matching them as the file readers do.
+#[pyfunction]
+pub(crate) fn find_ids(known: Vec<String>, wanted: Vec<String>) -> Vec<Option<u32>> {
+    Names { rows: known, ..Names::default() }.find_rows(wanted.iter().map(String::as_str))
+}
+
+/// Returns the `n` best items of each user, concatenated. Seen items with a score of -inf pad the shorter lists.
+///
+/// User `u` has seen `items[starts[u]..starts[u + 1]]`; if `starts` is empty, no item is excluded.
+pub(crate) fn best_items(
+    py: Python,
+    model: &Recommender,
+    users: &[u32],
+    n: usize,
+    (starts, items): (&[i64], &[u32]),
+) -> PyResult<Vec<Scored>> {
+    let seen_by = |user: &u32| match starts.get(*user as usize..) {
+        Some([start, end, ..]) => items.get(*start as usize..*end as usize),
+        _ => starts.is_empty().then_some(&[][..]),
+    };
+    let mut all = Vec::new();
+    all.try_reserve_exact(users.len().saturating_mul(n))
+        .map_err(|_| PyMemoryError::new_err(format!("n={n} items for each of {} users", users.len())))?;
+    for users in users.chunks(USERS_PER_BATCH) {
+        let seen: Option<Vec<&[u32]>> = users.iter().map(seen_by).collect();
+        let seen =
+            seen.ok_or_else(|| PyValueError::new_err("the stored seen items do not match the model"))?;
+        let append = |at: usize, best: Vec<Scored>| {
+            let missing = n - best.len();
+            all.extend(best);
+            if missing > 0 {
+                let padding = BTreeSet::from_iter(seen[at]).into_iter().take(missing);
+                all.extend(padding.map(|item| Scored { item: *item, score: f32::NEG_INFINITY }));
+            }
+        };
+        py.detach(|| model.best(&model.rows(users), n, |at| seen[at], append));
+        py.check_signals()?;
+    }
+    Ok(all)
+}
+
+/// Converts scored items to arrays.
+pub(crate) fn to_arrays<'py>(py: Python<'py>, best: &[Scored]) -> Ranking<'py> {
+    let (items, scores) = best.iter().map(|scored| (scored.item, scored.score)).unzip();
+    (PyArray1::from_vec(py, items), PyArray1::from_vec(py, scores))
+}
+
+/// Rejects indices of users or items that are not below `count`.
+pub(crate) fn check_indices(indices: &[u32], count: usize) -> PyResult<()> {
+    match indices.iter().find(|index| **index as usize >= count) {
+        Some(index) => Err(PyValueError::new_err(format!("index {index} is out of range for {count} IDs"))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,101 @@
+"""User and item IDs, and their indices in a model."""
+
+from __future__ import annotations
+
+import re
+import sys
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from . import _core
+from ._messages import warn
+from ._tables import is_missing, to_text
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+#: The index of a user or an item that was not seen in training.
+UNKNOWN = np.uint32(0xFFFFFFFF)
+
+#: Text that survives a round trip through a 64-bit integer.
+_INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
+
+
+class Ids:
+    """Distinct IDs of any type. The index of an ID is its position in `known`."""
+
+    def __init__(self, known: NDArray[Any]) -> None:
+        self.known = known
+        self._numbers: dict[Any, int] | None = None
+        self._is_sorted = known.dtype.kind in "iuM" and bool((known[:-1] < known[1:]).all())
+
+    @staticmethod
+    def of(values: Any, noun: str) -> tuple[Ids, NDArray[np.uint32]]:
+        """Returns the distinct IDs among `values`, sorted, and the index of each value."""
+        array = as_ids(values)
+        pandas = sys.modules.get("pandas")  # It is faster than NumPy, with the same result.
+        if array.dtype.kind in "OfM":
+            missing = np.flatnonzero(list(map(is_missing, array)) if pandas is None else pandas.isna(array))
+            if len(missing):
+                raise ValueError(f"row {missing[0]}: the {noun} ID is missing; remove the rows without an ID")
+        if pandas is not None:
+            numbers, known = pandas.factorize(array, sort=True)
+        else:
+            known, numbers = np.unique(array, return_inverse=True)
+        return Ids(np.asarray(known)), numbers.astype(np.uint32)
+
+    @staticmethod
+    def parse(names: list[str]) -> Ids:
+        """Returns the IDs that a model stores as text: integers if all of them are, or else strings."""
+        if all(map(_INTEGER.fullmatch, names)):
+            return Ids(np.array(list(map(int, names)), dtype=np.int64))
+        return Ids(np.array(names))
+
+    def names(self) -> list[str]:
+        """Returns the IDs as text."""
+        return [str(name) for name in self.known.tolist()]
+
+    def numbers(self, values: Any) -> NDArray[np.uint32]:
+        """Returns the index of each value, or `UNKNOWN`. As in files, `7`, `7.0` and `"7"` are the same ID."""
+        array = as_ids(values)
+        if self._is_sorted and array.dtype.kind == self.known.dtype.kind:
+            places = np.searchsorted(self.known, array).clip(max=len(self.known) - 1)
+            return np.where(self.known[places] == array, places, UNKNOWN).astype(np.uint32)
+        if self._numbers is None:
+            self._numbers = {name: number for number, name in enumerate(self.known.tolist())}
+        wanted = array.tolist()
+        found = {value: self._numbers.get(value) for value in set(wanted)}
+        if others := [value for value, number in found.items() if number is None and not is_missing(value)]:
+            found.update(zip(others, self._find_texts(list(map(to_text, others))), strict=True))
+        numbers = {value: UNKNOWN if number is None else number for value, number in found.items()}
+        return np.fromiter(map(numbers.__getitem__, wanted), np.uint32, len(wanted))
+
+    def numbers_or_warn(self, values: Any, noun: str) -> NDArray[np.uint32]:
+        """Returns the same as `numbers`, and warns about unknown IDs."""
+        numbers = self.numbers(values)
+        if (is_unknown := numbers == UNKNOWN).any():
+            examples = ", ".join(dict.fromkeys(map(repr, as_ids(values)[is_unknown][:5].tolist())))
+            warn(f"{is_unknown.sum():,} of {len(numbers):,} {noun} IDs were not seen in training, such as {examples}")
+        return numbers
+
+    @cached_property
+    def _by_text(self) -> dict[str, int]:
+        return {name: number for number, name in enumerate(self.names())}
+
+    def _find_texts(self, texts: list[str]) -> list[int | None]:
+        exact = [self._by_text.get(text) for text in texts]
+        if None not in exact:
+            return exact
+        # The reader trims the IDs in files and tables.
+        trimmed = [text if text in self._by_text else text.strip() for text in texts]
+        return _core.find_ids(self.names(), trimmed)
+
+
+def as_ids(values: Any) -> NDArray[Any]:
+    """Returns IDs as a one-dimensional array."""
+    array = np.asarray(values)
+    if array.ndim > 1:
+        raise ValueError(f"ids are a list; these have the shape {array.shape}")
+    return np.atleast_1d(array)

@@ -1,0 +1,145 @@
+"""Warnings, and the translation of CLI flags in messages into Python arguments."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import sys
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from . import _core
+
+
+class DataWarning(UserWarning):
+    """A warning that part of the data was skipped, imputed, unknown to the model, or interpreted by a guess."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+
+
+class ConvergenceWarning(UserWarning):
+    """A warning that training ended before the solver converged."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+
+
+_LISTS = ("ignore", "categorical", "numeric")
+_MAPPINGS = ("set", "columns")
+_NUMBERS = ("workers", "lanes", "epochs", "seed", "seconds", "eval-every", "validation", "patience", "blocks")
+_SWITCHES = ("zero-based", "resume")
+_STRINGS = (
+    *("label", "weight", "missing", "header", "decimal", "format", "encoding", "vocabulary"),
+    *("strategy", "until", "keep", "out", "train", "test"),
+)
+_QUOTED = r'"(?:[^"\\]|\\.)*"'
+#: An option value, as distinct from the next word of a sentence.
+_VALUE = "|".join(
+    [
+        _QUOTED,
+        r"'[^']*'",
+        r"\w[\w.-]*(?:(?:[,=:]|[<>]=)[\w.+-]+)+",
+        r"-?\d+(?:\.\d+)?\b",
+        r"(?:[A-Z]{2,}|auto|mean|drop|yes|no|none|comma|point|best|last|csv|ratings|svmlight|docword)\b",
+        r"\w[\w-]*(?=[:;)]|$| --)",
+    ]
+)
+_NAMES = "|".join(_LISTS + _MAPPINGS + _NUMBERS + _SWITCHES + _STRINGS)
+#: Quoted text is matched too, so that a flag inside a data value or a column name stays unchanged.
+_FLAG = re.compile(rf"{_QUOTED}|(?<![\w/-])--({_NAMES})(?![\w-])(?: ({_VALUE}))?")
+#: Remarks of the reader that only confirm the roles of columns.
+_CONFIRMATION = re.compile(r': (user, item and rating: columns .*"|column ".*" has the weights of rows)$')
+
+
+def warn(message: str, category: type[Warning] = DataWarning) -> None:
+    """Issues a warning, attributed to the first caller outside this package."""
+    if _CONFIRMATION.search(message):
+        return
+    frame, level = sys._getframe(), 1
+    while frame.f_back is not None and frame.f_code.co_filename.startswith(os.path.dirname(__file__) + os.sep):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(translate(message), category, stacklevel=level)
+
+
+def translate(message: str) -> str:
+    """Rewrites the CLI flags in a message as keyword arguments.
+
+    >>> translate('--missing drop skips such rows; --ignore "unit price" skips the column')
+    'missing="drop" skips such rows; ignore=["unit price"] skips the column'
+    """
+    message = _FLAG.sub(_keyword_argument, message).replace("`dunlin predict`", "`predict`")
+    return re.sub(r"`dunlin train ([\w-]+)`", r'dunlin.train("\1", ...)', message)
+
+
+def _keyword_argument(match: re.Match[str]) -> str:
+    flag, text = match.groups()
+    if flag is None:
+        return match[0]
+    name = flag.replace("-", "_")
+    if flag in _SWITCHES:
+        return f"{name}=True {text or ''}".rstrip()
+    if text is None:
+        return f"`{name}`"
+    if text.startswith('"') or flag not in _LISTS + _MAPPINGS:
+        return f"{name}={literal(_value(flag, shlex.split(text)))}"
+    return f"{name}={literal(_value(flag, shlex.split(text)[0].split(',')))}"
+
+
+def _value(flag: str, values: list[str]) -> Any:
+    """Returns the Python value that is equivalent to the values of a flag."""
+    if flag in _LISTS:
+        return "auto" if values == ["auto"] else values
+    if flag in _MAPPINGS and all("=" in value for value in values):
+        pairs = [value.split("=", 1) for value in values]
+        return {key: _parse_scalar(text) if flag == "set" else text for key, text in pairs}
+    text = ",".join(values)
+    if flag == "header":
+        return {"yes": True, "no": False}.get(text, _parse_scalar(text))
+    return _parse_scalar(text) if flag in _NUMBERS else text
+
+
+def _parse_scalar(text: str) -> Any:
+    try:
+        return json.loads(text)
+    except ValueError:
+        return text
+
+
+class Code(str):
+    """Source code that `literal` leaves unquoted, such as the name of a variable."""
+
+
+def literal(value: Any) -> str:
+    """Formats a value as Python source code."""
+    if isinstance(value, Code):
+        return value
+    if isinstance(value, str | os.PathLike):
+        return json.dumps(os.fspath(value), ensure_ascii=False)
+    if isinstance(value, list):
+        return f"[{', '.join(map(literal, value))}]"
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{literal(key)}: {literal(item)}" for key, item in value.items()) + "}"
+    return repr(value)
+
+
+@contextmanager
+def python_errors(function: str, positional: list[Any], keywords: Mapping[str, Any]) -> Iterator[None]:
+    """Translates the errors of a call. If the reader suggests options, appends the call with these options added."""
+    try:
+        yield
+    except (ValueError, RuntimeError) as error:
+        if type(error) not in (ValueError, RuntimeError) or translate(str(error)) == str(error):
+            raise
+        problem, options = _core.split_fix(str(error))
+        message = translate(problem)
+        if options:
+            corrected = {**keywords, **{flag.replace("-", "_"): _value(flag, values) for flag, values in options}}
+            named = [f"{name}={literal(value)}" for name, value in corrected.items() if value is not None]
+            message += f"\nTry: {function}({', '.join([*map(literal, positional), *named])})"
+        error.args = (message,)
+        raise

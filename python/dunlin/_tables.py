@@ -1,0 +1,185 @@
+"""Conversion of pandas, Polars and Arrow tables into columns for the Rust table reader.
+
+This module only transfers values. The reader infers column types, encodes categories and imputes missing values, as it
+does for files.
+"""
+
+from __future__ import annotations
+
+import datetime
+import decimal
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    from . import _core
+
+
+def is_missing(value: Any) -> bool:
+    """Returns whether a value is `None`, NaN, NaT or `pandas.NA`."""
+    if value is None or value is getattr(sys.modules.get("pandas"), "NA", None):
+        return True
+    return not isinstance(value, np.ndarray) and bool(value != value)
+
+
+def to_text(value: Any) -> str:
+    """Formats a value as a field of a CSV file, independently of the library that stored it."""
+    if isinstance(value, str):
+        return value
+    if isinstance(value, bytes):
+        return value.decode(errors="backslashreplace")
+    if isinstance(value, float | np.floating) and float(value).is_integer():
+        return str(int(value))
+    if isinstance(value, datetime.datetime):
+        return str(value).removesuffix(" 00:00:00")
+    return str(value)
+
+
+@dataclass
+class Column:
+    """A column of a table: numbers, or indices into a list of distinct values."""
+
+    name: str
+    #: Numbers with NaN for missing values, or indices into `distinct` with -1 for missing values.
+    values: NDArray[Any]
+    distinct: list[Any] | None = None
+    #: Whether the table declares the column as categorical, whatever its values look like.
+    is_categorical: bool = False
+
+    @staticmethod
+    def convert(name: str, source: Any) -> Column:
+        """Converts a series, an Arrow array, a NumPy array or a list."""
+        if len(getattr(source, "shape", ())) > 1:
+            source = np.asarray(source).ravel()
+        type_name = _type_name(source)
+        if type_name.startswith(("float", "double", "halffloat", "int", "uint")):
+            array = np.asarray(source)
+            if array.dtype.kind in "iu" and np.can_cast(array.dtype, np.int64):
+                return Column(name, np.ascontiguousarray(array, dtype=np.int64))
+            # Nullable integers are converted to floats, which may have rounded them.
+            if array.dtype.kind == "f" and not ("int" in type_name and (np.abs(array) >= 2**53).any()):
+                return Column(name, np.ascontiguousarray(array, dtype=np.promote_types(array.dtype, np.float32)))
+        return Column(name, *_factorize(source), _is_categorical(source))
+
+    def missing_rows(self) -> NDArray[np.intp]:
+        """Returns the positions of the missing values."""
+        return np.flatnonzero(np.isnan(self.values) if self.distinct is None else self.values < 0)
+
+    def to_core(self) -> _core.Column:
+        """Returns the column in the form that the extension module takes."""
+        return self.name, self.values if self.distinct is None else (self.values, list(map(_to_field, self.distinct)))
+
+
+def _to_field(value: Any) -> str | float:
+    """Returns a value as text, or as a number if its text depends on the decimal separator."""
+    if isinstance(value, datetime.timedelta):
+        return value.total_seconds()
+    if isinstance(value, float | np.floating | decimal.Decimal) and abs(value) < 2**53:
+        return float(value)
+    return to_text(value)
+
+
+def _factorize(source: Any) -> tuple[NDArray[np.int64], list[Any]]:
+    """Returns the index of each value, or -1 if it is missing, and the distinct values."""
+    if isinstance(source, np.ndarray) and source.dtype.kind in "mM":
+        source = source.astype(f"{source.dtype.kind}8[us]")  # `tolist` turns nanoseconds into integers.
+    method = next((name for name in ("tolist", "to_list", "to_pylist") if hasattr(source, name)), None)
+    values = list(source) if method is None else getattr(source, method)()
+    try:
+        indices = dict.fromkeys(values, -1)
+    except TypeError:  # Nested values, such as lists, are not hashable.
+        return _factorize([None if is_missing(value) else to_text(value) for value in values])
+    distinct = [value for value in indices if not is_missing(value)]
+    indices.update(zip(distinct, range(len(distinct)), strict=True))
+    return np.fromiter(map(indices.__getitem__, values), np.int64, len(values)), distinct
+
+
+def materialize(data: Any) -> Any:
+    """Collects a lazy table or an Arrow stream, such as the result of a query; returns other data unchanged."""
+    if isinstance(data, tuple) and data:
+        return (materialize(data[0]), *data[1:])
+    if hasattr(type(data), "collect_schema") and hasattr(type(data), "collect"):
+        return data.collect()
+    if hasattr(data, "__arrow_c_stream__") and not hasattr(data, "__array__"):
+        import pyarrow
+
+        return pyarrow.table(data)
+    return data
+
+
+def column_names(data: Any) -> list[str]:
+    """Returns the column names of a table, or an empty list for other data."""
+    attribute = "column_names" if hasattr(type(data), "column_names") else "columns"
+    return [str(name) for name in (data if isinstance(data, Mapping) else getattr(data, attribute, []))]
+
+
+def _series(data: Any) -> list[Any]:
+    """Returns the columns of a table or of a two-dimensional array, in their library's type."""
+    if hasattr(data, "items") and column_names(data):
+        return [column for _, column in data.items()]
+    if hasattr(data, "get_columns"):
+        return list(data.get_columns())
+    return list(data.columns if hasattr(data, "column_names") else matrix(data).T)
+
+
+def matrix(data: Any) -> NDArray[Any]:
+    """Converts data to a two-dimensional array."""
+    array = np.asarray(data)
+    if array.ndim != 2:
+        raise ValueError(f"a table has rows and columns; this has the shape {array.shape}")
+    return array
+
+
+def columns(data: Any, default_names: list[str]) -> list[Column]:
+    """Converts a table. The columns of an array are named by `default_names` if these fit, or else by position."""
+    series = _series(data)
+    names = column_names(data) or default_names
+    if len(names) != len(series):
+        names = [str(position) for position in range(len(series))]
+    return [Column.convert(name, source) for name, source in zip(names, series, strict=True)]
+
+
+def find(columns: list[Column], name: str) -> Column | None:
+    """Returns the column that an option refers to: by its exact name, ignoring case, or by position."""
+    found = [column for column in columns if column.name == name]
+    found += [column for column in columns if column.name.strip().lower() == name.strip().lower()]
+    found += columns[int(name) :] if name.isdecimal() else []
+    return found[0] if found else None
+
+
+def numeric_matrix(data: Any, wanted: list[str]) -> NDArray[Any] | None:
+    """Returns the `wanted` columns (all by default) as a matrix, or `None` if the data need the table reader."""
+    if names := column_names(data):
+        series = _series(data)
+        if wanted and wanted != names:
+            by_name = dict(zip(names, series, strict=True))
+            if len(by_name) < len(names) or not all(name in by_name for name in wanted):
+                return None
+            series = [by_name[name] for name in wanted]
+        arrays = []
+        for source in series:
+            array = np.asarray(source)
+            if array.dtype.kind not in "biuf" or np.isnan(array).any() or (not wanted and _is_categorical(source)):
+                return None
+            arrays.append(array)
+        data = np.array(arrays).T
+    array = matrix(data)
+    try:
+        return np.ascontiguousarray(array, dtype=np.float32 if np.can_cast(array.dtype, np.float32) else np.float64)
+    except (TypeError, ValueError):  # The array contains text.
+        return None
+
+
+def _type_name(source: Any) -> str:
+    dtype = getattr(source, "dtype", None)
+    return str(getattr(source, "type", "") if dtype is None else dtype).lower()
+
+
+def _is_categorical(source: Any) -> bool:
+    return _type_name(source).startswith(("categor", "enum", "dictionary"))

@@ -1,0 +1,103 @@
+"""Recommenders that move between the CLI and Python."""
+
+import json
+from pathlib import Path
+
+import dunlin
+import numpy as np
+import pandas as pd
+import pytest
+from test_tables import cli, cli_predictions
+
+
+@pytest.fixture
+def ratings(tmp_path, monkeypatch):
+    """Returns ratings with integer IDs, which are also written to ratings.csv."""
+    monkeypatch.chdir(tmp_path)
+    users, items = np.random.default_rng(2).integers(5, 60, (2, 900))
+    df = pd.DataFrame({"userId": users, "movieId": 3 * items, "rating": 1 + (users + items) % 5})
+    df.to_csv("ratings.csv", index=False)
+    return df
+
+
+def train(model):
+    cli("train", model, "--train=ratings.csv", "--set=rank=6", "--epochs=4", "--out=run")
+
+
+def assert_matches_cli(ranking, *arguments):
+    lists = [json.loads(line)["items"] for line in cli("recommend", "run", "--json", *arguments).splitlines()]
+    items, scores = map(np.atleast_2d, ranking)
+    assert items.tolist() == [[int(entry["item"]) for entry in row] for row in lists]
+    np.testing.assert_array_equal(scores, np.float32([[entry["score"] for entry in row] for row in lists]))
+
+
+@pytest.mark.parametrize("model", ["mf", "implicit"])
+def test_run_directory_recommends_like_the_cli(ratings, model):
+    train(model)
+    dunlin.Recommender.load("run").save("copy")
+    Path("new.csv").write_text("userId,movieId,rating\n999,15,5\n999,18,1\n999,15,2\n")
+    for recommender in map(dunlin.Recommender.load, ["run", "copy"]):
+        assert_matches_cli(recommender.recommend(np.unique(ratings.userId)), "--all")
+        assert_matches_cli(recommender.recommend("7", exclude_seen=False), 7, "--include-seen")
+        assert_matches_cli(recommender.similar(15), "--similar=15")
+        assert_matches_cli(recommender.recommend_for([15, 18, 15], [5, 1, 2]), "--new=new.csv")
+        assert not set(recommender.recommend(7, n=99)[0]) & set(ratings.movieId[ratings.userId == 7])
+
+
+@pytest.mark.parametrize("model", ["mf", "implicit"])
+def test_run_directory_evaluates_like_the_cli(ratings, model):
+    ratings[:700].to_csv("ratings.csv", index=False)
+    ratings[700:].to_csv("test.csv", index=False)
+    train(model)
+    expected = json.loads(cli("eval", "run", "test.csv", "--json"))["metrics"]
+    for data in (ratings[700:], tuple(column[700:] for _, column in ratings.items())):
+        assert dunlin.load("run").evaluate(data) == pytest.approx(expected)
+
+
+def test_moved_training_file_must_be_named(ratings):
+    train("mf")
+    Path("ratings.csv").rename("moved.csv")
+    with pytest.raises(ValueError, match="seen="):
+        dunlin.Recommender.load("run").recommend(7)
+    for seen in ("moved.csv", (ratings.userId, ratings.movieId)):
+        assert_matches_cli(dunlin.Recommender.load("run", seen=seen).recommend(7), 7, "--seen=moved.csv")
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("id_format", ["{}", "{:05}", "{}.0"])
+def test_ids_match_regardless_of_their_type(ratings, id_format):
+    ratings.assign(userId=ratings.userId.map(id_format.format)).to_csv("ratings.csv", index=False)
+    train("mf")
+    model, expected = dunlin.load("run"), cli_predictions("run", "ratings.csv")
+    for dtype in (int, float, str, "Int64", "uint64", "category"):
+        df = ratings.astype(dtype)
+        np.testing.assert_array_equal(model.predict((df.userId, df.movieId)), expected)
+        np.testing.assert_array_equal(model.predict(df[["movieId", "userId"]]), expected)
+    with pytest.warns(dunlin.DataWarning, match="1 of 2 item IDs were not seen in training, such as 16"):
+        model.predict(([7, 8], [15, 16]))
+
+
+def test_table_trains_like_its_file_and_test_tuples_use_its_ids(ratings):
+    train("mf")
+    expected, is_test = cli_predictions("run", "ratings.csv"), ratings.userId > 30
+    rmse = np.sqrt(np.mean((expected - ratings.rating)[is_test] ** 2))
+    test = tuple(column[is_test] for _, column in ratings.items())
+    renamed = ratings.set_axis(["a", "b", "c"], axis=1).iloc[:, ::-1]
+    for data, columns in [("ratings.csv", None), (renamed, {"user": "a", "item": "b", "rating": "c"})]:
+        model = dunlin.train("mf", data, test, columns=columns, set={"rank": 6}, epochs=4)
+        np.testing.assert_array_equal(model.predict(data), expected)
+        assert model.metrics["test_rmse"] == pytest.approx(rmse, rel=1e-5)
+
+
+def test_empty_row_is_not_skipped_in_prediction(ratings):
+    model = dunlin.train("mf", ratings, epochs=1)
+    with pytest.raises(ValueError, match="row"):
+        model.predict(pd.DataFrame({"userId": [7, None, 8], "movieId": [15, None, 18]}))
+
+
+def test_missing_id_is_an_error_unless_its_row_is_dropped():
+    data = (["a", None, "b"], [1, 2, 3], [5, 4, 3])
+    with pytest.raises(ValueError, match="row 1: the user ID is missing"):
+        dunlin.train("mf", data)
+    with pytest.warns(dunlin.DataWarning):
+        assert len(dunlin.train("mf", data, missing="drop").table("items")) == 2

@@ -1,0 +1,269 @@
+"""DataFrames and reading options, compared with the CLI and with scikit-learn."""
+
+import datetime
+import io
+import json
+import pickle
+import subprocess
+import warnings
+from pathlib import Path
+
+import dunlin
+import numpy as np
+import pandas as pd
+import polars as pl
+import pyarrow as pa
+import pytest
+from dunlin._messages import translate
+from sklearn.linear_model import LogisticRegression
+
+pytestmark = pytest.mark.filterwarnings("ignore::dunlin.DataWarning", "ignore::dunlin.ConvergenceWarning")
+
+LIBRARIES = {"pandas": lambda df: df, "polars": pl.from_pandas, "arrow": pa.Table.from_pandas}
+
+
+def cli(*arguments):
+    done = subprocess.run(["dunlin", *map(str, arguments)], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def cli_predictions(run, file):
+    return np.loadtxt(io.StringIO(cli("predict", run, file)), dtype=np.float32)
+
+
+def customers(rows=300):
+    """Returns a table with every supported column type and with missing values."""
+    random = np.random.default_rng(7)
+    df = pd.DataFrame(
+        {
+            "#plan": random.choice(["basic", 'say "hi", twice', "two\nlines", "größer"], rows),
+            "region": pd.Categorical(random.choice([10, 20, 30], rows)),
+            "paperless": pd.array(random.random(rows) < 0.5, dtype="boolean"),
+            "calls": pd.array(random.integers(0, 9, rows), dtype="Int64"),
+            "charge": random.normal(size=rows),
+            "since": pd.Timestamp("2020-01-01") + pd.to_timedelta(random.integers(0, 900, rows), unit="D"),
+        }
+    )
+    score = df.charge + 2 * (df["#plan"] == "basic") - 2 * (df.region == 20) + random.normal(size=rows)
+    df = df.mask(random.random(df.shape) < 0.05)
+    df.insert(0, "churn", np.where(score > 0, "yes", "no"))
+    return df
+
+
+@pytest.fixture
+def df():
+    return customers()
+
+
+@pytest.fixture(autouse=True)
+def _work_in_temporary_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("library", LIBRARIES)
+def test_cli_and_python_train_and_predict_identically(df, library):
+    convert = LIBRARIES[library]
+    df.to_csv("all.csv", index=False)
+    flags = ["--label=churn", "--categorical=auto,region", "--missing=mean"]
+    cli("train", "logistic", "--train=all.csv", "--out=cli", *flags)
+    expected = cli_predictions("cli", "all.csv")
+    model = dunlin.train("logistic", convert(df), label="churn", categorical=["region"])
+    model.save("python")
+    np.testing.assert_array_equal(cli_predictions("python", "all.csv"), expected)
+    metrics = json.loads(cli("eval", "cli", "all.csv", "--json"))["metrics"]
+    for same in (model, dunlin.load("cli"), pickle.loads(pickle.dumps(model))):
+        np.testing.assert_array_equal(same.predict(convert(df.iloc[:, :0:-1])), expected)
+        np.testing.assert_array_equal(same.predict(convert(df[:1])), expected[:1])
+        assert same.evaluate(convert(df)) == pytest.approx(metrics)
+        assert same.evaluate((convert(df.drop(columns="churn")), df.churn.tolist())) == pytest.approx(metrics)
+
+
+def test_default_encoding_matches_scikit_learn(df):
+    numbers = df[["paperless", "calls", "charge"]].astype(float)
+    encoded = np.hstack([numbers.fillna(numbers.mean()), pd.get_dummies(df[["#plan", "region"]])])
+    weights = 1 + np.arange(len(df)) % 3
+    reference = LogisticRegression(tol=1e-10, max_iter=1000, class_weight={True: 2, False: 1})
+    expected = reference.fit(encoded, df.churn == "yes", weights).predict_proba(encoded)
+    X, settings = df.drop(columns="churn"), {"c": 1, "tolerance": 1e-9, "class_weight": {True: 2}}
+    with pytest.warns(dunlin.DataWarning, match='missing values in "#plan"') as caught:
+        model = dunlin.train("logistic", (X, df.churn == "yes", weights), set=settings)
+    assert {warning.filename for warning in caught} == {__file__}
+    assert any("since" in str(warning.message) and "dates" in str(warning.message) for warning in caught)
+    assert model.classes.tolist() == [False, True]
+    np.testing.assert_allclose(model.predict(X), expected, atol=2e-3)
+    np.testing.assert_array_equal(model.predict(X.to_numpy()), model.predict(X))
+
+
+@pytest.mark.parametrize("source", ["table", "tuple", "file", "file and table"])
+def test_processes_match_threads_with_test_and_validation_data(df, source):
+    train, test = df[:200], df[200:].iloc[:, ::-1].replace("basic", "premium")
+    train.to_csv("train.csv", index=False)
+    test.to_csv("test.csv", index=False)
+    data = {
+        "table": (train, test),
+        "tuple": [(part.drop(columns="churn"), part.churn) for part in (train, test)],
+        "file": ("train.csv", "test.csv"),
+        "file and table": ("train.csv", test),
+    }[source]
+    options = {"label": None if source == "tuple" else "churn", "categorical": "auto", "missing": "mean"}
+    models, messages = [], []
+    for cluster in (None, dunlin.processes(2)):
+        with pytest.warns(dunlin.DataWarning, match="premium") as caught:
+            models.append(dunlin.train("logistic", *data, validation=0.2, lanes=2, cluster=cluster, **options))
+        messages.append([str(warning.message) for warning in caught])
+    assert messages[0] == messages[1]
+    assert models[0].metrics == models[1].metrics
+    np.testing.assert_array_equal(models[0].predict(df), models[1].predict(df))
+    accuracy = (models[1].classes[models[1].predict(test).argmax(axis=1)] == test.churn).mean()
+    assert models[1].metrics["test_accuracy"] == pytest.approx(accuracy)
+
+
+@pytest.mark.parametrize("features", [["charge"], ["charge", "#plan"]])
+def test_every_row_gets_a_prediction_even_if_it_is_empty(df, features):
+    model = dunlin.train("logistic", df[["churn", *features]], label="churn")
+    new = pd.DataFrame({"charge": [None, df.charge.mean(), 3.0, None], "#plan": None})[features]
+    predictions = model.predict(new)
+    assert len(predictions) == 4
+    np.testing.assert_allclose(predictions[[0, 3]], predictions[[1, 1]], atol=1e-6)
+    strict = dunlin.train("logistic", df[["churn", *features]], label="churn", missing="drop")
+    with pytest.raises(ValueError, match="row 0"):
+        strict.predict(new)
+
+
+@pytest.mark.parametrize("x", [[1.0, 2, 3, 4], list("abab")])
+@pytest.mark.parametrize(
+    "y", [["a", "b", np.nan, "a"], [1, 0, None, 1], np.array([1, 0, np.nan, 1]), pd.array([True, False, pd.NA, True])]
+)
+def test_missing_label_is_an_error_that_names_the_row(x, y):
+    X = pd.DataFrame({"x": x})
+    with pytest.raises(ValueError, match=r"row 2: the label is missing") as error:
+        dunlin.train("softmax", (X, y))
+    assert len(run_suggestion(error, X=X, y=y).classes) == 2
+
+
+def run_suggestion(error, **variables):
+    """Runs the corrected call at the end of an error message."""
+    assert "--" not in str(error.value)
+    return eval(str(error.value).split("\nTry: ")[1], {"dunlin": dunlin, **variables})
+
+
+@pytest.mark.parametrize("cluster", [None, dunlin.processes(2)])
+def test_error_suggests_a_complete_call(df, cluster):
+    df.to_csv("my data.csv", index=False)
+    with pytest.raises(ValueError, match="categorical=") as error:
+        dunlin.train("logistic", Path("my data.csv"), label="churn", set={"c": 0.5}, cluster=cluster)
+    model = run_suggestion(error, cluster=cluster)
+    assert model.settings["c"] == 0.5
+    assert len(model.predict(df)) == len(df)
+
+
+def test_errors_count_rows_and_not_lines(df):
+    model = dunlin.train("logistic", df, label="churn")
+    df = df.astype({"charge": object})
+    df.loc[250, "charge"] = "line 9"
+    with pytest.raises(ValueError, match="row 250") as error:
+        model.predict(df)
+    assert '"line 9"' in str(error.value)
+
+
+def test_number_format_of_the_training_file_does_not_change_numbers_in_a_table():
+    lines = [f"{x},500;{'äö'[x % 2]};{2 * x + 1}\n" for x in range(40)]
+    Path("prices.csv").write_text("x;size;price\n" + "".join(lines), encoding="cp1252")
+    options = {"label": "price", "decimal": ",", "categorical": ["size"], "set": {"lambda": 1e-6}}
+    from_file = dunlin.train("lasso", "prices.csv", encoding="windows-1252", header=True, **options)
+    from_text = dunlin.train("lasso", pd.read_csv("prices.csv", sep=";", encoding="cp1252"), **options)
+    for model in (from_file, from_text):
+        np.testing.assert_allclose(model.predict(pd.DataFrame({"size": ["ä"], "x": [10.125]})), [20.25], atol=0.05)
+
+
+def test_complete_numeric_table_behaves_like_any_other_table(df):
+    df = df.assign(churn=df.churn == "yes", time=1.7e9 + df.charge)[["churn", "time", "calls"]]
+    complete = df.dropna()
+    model = dunlin.train("logistic", (complete[["time"]], complete.churn))
+    filled = df[["time"]].fillna(complete.time.mean()).to_numpy()
+    np.testing.assert_allclose(model.predict(df), model.predict(filled), atol=1e-5)
+    assert model.evaluate(df) == pytest.approx(model.evaluate((filled, df.churn)))
+
+
+def test_infinity_is_not_a_category(df):
+    df.loc[5:, "charge"] = np.inf
+    with pytest.raises(ValueError, match='row 5: column "charge" is infinite'):
+        dunlin.train("logistic", df, label="churn")
+    assert np.isfinite(dunlin.train("logistic", df, label="churn", numeric=["charge"]).predict(df)).all()
+
+
+def test_dates_are_the_same_category_in_every_library():
+    days = [datetime.date(2024, 5, 1 + row % 2) for row in range(20)]
+    model = dunlin.train("softmax", {"day": days, "y": [0, 1] * 10}, label="y", categorical=["day"])
+    for convert in LIBRARIES.values():
+        assert model.predict(convert(pd.DataFrame({"day": pd.to_datetime(days[:2])}))).argmax(axis=1).tolist() == [0, 1]
+
+
+def test_test_arrays_use_the_classes_of_a_training_file():
+    Path("train.csv").write_text("x,label\n" + "0,a\n5,b\n" * 10)
+    assert dunlin.train("softmax", "train.csv", test=([[5.0]], ["b"])).metrics["test_accuracy"] == 1
+
+
+def test_targets_are_never_replaced_by_class_indices():
+    X = np.arange(30.0)[:, None]
+    model = dunlin.train("lasso", (X, (7 * X[:, 0]).astype(object)), set={"lambda": 1e-6})
+    np.testing.assert_allclose(model.predict(X), 7 * X[:, 0], atol=0.05)
+    with pytest.raises(ValueError, match="y contains text"):
+        dunlin.train("lasso", (X, ["low", "high"] * 15))
+
+
+def test_warnings_are_issued_only_when_needed(df):
+    df = df.dropna().drop(columns="since")
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        model = dunlin.train("logistic", df.assign(w=2), label="churn", weight="w")
+        model.predict(df)
+    df.assign(region=40).to_csv("new.csv", index=False)
+    with pytest.warns(dunlin.DataWarning, match=r"region.*40|40.*region"):
+        model.predict("new.csv")
+    with pytest.warns(dunlin.ConvergenceWarning, match="epochs=1"):
+        dunlin.train("logistic", df, label="churn", epochs=1)
+    with pytest.warns(dunlin.DataWarning, match='label="churn"'):
+        dunlin.train("logistic", df.iloc[:, ::-1])
+
+
+def test_dml_reads_files_and_arrays_like_the_cli(df):
+    df = df[["calls", "charge", "churn"]].dropna()
+    df.to_csv("rows.csv", index=False)
+    cli("train", "dml", "--train=rows.csv", "--epochs=2", "--out=run")
+    model = dunlin.load("run")
+    np.testing.assert_array_equal(model.predict("rows.csv"), cli_predictions("run", "rows.csv"))
+    expected = json.loads(cli("eval", "run", "rows.csv", "--json"))["metrics"]
+    assert model.evaluate((df[["calls", "charge"]], df.churn)) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "message"),
+    [
+        ({"lable": "churn"}, TypeError, "did you mean 'label'"),
+        ({"label": [0, 1]}, TypeError, r"\(X, y"),
+        ({"label": "chrun"}, ValueError, "did you mean churn"),
+        ({"label": "churn", "missing": "median"}, ValueError, 'missing="median"'),
+        ({"label": "churn", "encoding": "utf-8"}, ValueError, "only to files"),
+        ({"label": "churn", "set": {"c": "big"}}, ValueError, 'set={"c": "big"}'),
+    ],
+)
+def test_errors_name_python_arguments(df, options, error, message):
+    with pytest.raises(error, match=message):
+        dunlin.train("logistic", df, **options)
+
+
+def test_translation_leaves_data_and_prose_unchanged():
+    assert translate('value "--label x"; --label applies to csv') == 'value "--label x"; `label` applies to csv'
+    assert translate("Say --header yes or --columns user=a") == 'Say header=True or columns={"user": "a"}'
+
+
+@pytest.mark.parametrize("url", ["s3://bucket/run", Path("gs://bucket/run")])
+def test_url_is_rejected_as_an_output_path(url):
+    recommender = dunlin.Recommender(factors=2, epochs=1).fit([1, 2], [1, 2], [3, 4])
+    model = dunlin.train("kmeans", np.eye(3), set={"clusters": 2})
+    for write in (model.save, recommender.save, lambda out: dunlin.processes(2, out=out)):
+        with pytest.raises(ValueError, match="is a URL"):
+            write(url)
+    assert not list(Path().iterdir())
