@@ -1,5 +1,7 @@
 //! `--weight`: rows count as their column says, wherever they are read and kept.
 
+mod solvers;
+
 use crate::common::{Folder, holds};
 
 /// A table of birds, each with a weight, and the same with as many copies of each row as it says.

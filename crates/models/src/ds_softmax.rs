@@ -15,6 +15,9 @@
 //! an augmented Lagrangian, safeguarded against steps too long (`ds_softmax/reserve.rs`). `stochastic` is the paper's
 //! method: gradient steps on f(W, b) = Σ_i Σ_k exp(w_k·x_i + b_i) − b_i − w_{y_i}·x_i, with b_i = −ln Σ_k exp(w_k·x_i)
 //! exact once a lap, from sums that were taken as blocks came by.
+//!
+//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which its
+//! `auto` prefers (`linear/selection.rs`), and has an intercept by default.
 
 mod details;
 mod dual;
@@ -31,10 +34,13 @@ pub use local::{Local, Part};
 pub use reserve::Reserve;
 
 use crate::kernel::Rows;
-use crate::linear::{check, check_rows, is_near, mean_of, primal, test_metrics};
-use crate::softmax::cost::Cost;
-use dunlin::algorithm::{Conditions, Measured, Plan};
-use dunlin::data::Names;
+use crate::linear::losses::CrossEntropy;
+use crate::linear::plbfgs::{self, Plbfgs};
+use crate::linear::selection::is_normalized_text;
+use crate::linear::settings::{BaseConfig, Extended};
+use crate::linear::{Bias, check, check_rows, is_near, mean_of, primal, test_metrics};
+use dunlin::algorithm::{Build, Conditions, Measured, Plan};
+use dunlin::data::{Names, ReadOptions};
 use dunlin::details::About;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
@@ -44,12 +50,14 @@ pub use settings::{Config, Solver};
 use tile::Tile;
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<DsSoftmax>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<DsSoftmax, Extended<Config>>();
 
 /// Doubly separable multinomial logistic regression.
 #[derive(Clone, Debug)]
 pub struct DsSoftmax {
     config: Config,
+    /// Never [`Bias::Auto`].
+    bias: Bias,
     rows: usize,
     /// There are the tables of `newton`.
     may_search: bool,
@@ -57,6 +65,8 @@ pub struct DsSoftmax {
     features: usize,
     classes: usize,
     isa: Isa,
+    /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
+    plbfgs: Option<Plbfgs>,
 }
 
 /// Number of the table of weights: (classes, features + bias).
@@ -69,6 +79,9 @@ impl DsSoftmax {
     /// A stochastic step reads all classes of a feature.
     fn plan(&self) -> Plan {
         let weights = TableSpec::new("weights", self.classes, self.width()).axis(Axis::Output);
+        if let Some(solver) = &self.plbfgs {
+            return Plan::new(solver.tables(weights));
+        }
         let tables =
             if self.may_search { self.problem().tables(weights, self.width()) } else { vec![weights] };
         let tile = self.width() as f64 * self.classes as f64 / 2.0;
@@ -87,7 +100,7 @@ impl DsSoftmax {
 
     /// The column of the bias.
     fn bias(&self) -> Option<usize> {
-        self.config.bias.then_some(self.features)
+        self.bias.is_there().then_some(self.features)
     }
 
     fn diverged(&self, unit: &Unit, what: &str) -> Error {
@@ -102,10 +115,10 @@ impl DsSoftmax {
     }
 
     /// What `newton` minimises.
-    fn problem(&self) -> primal::Problem<Cost> {
+    fn problem(&self) -> primal::Problem<CrossEntropy> {
         let (c, columns, isa) = (self.config.c, self.classes, self.isa);
-        let (bias, rows) = (self.config.bias.into(), self.rows);
-        primal::Problem { model: "ds-softmax", c, loss: Cost, columns, bias, rows, turned: true, isa }
+        let (bias, rows) = (self.bias, self.rows);
+        primal::Problem { model: "ds-softmax", c, loss: CrossEntropy, columns, bias, rows, turned: true, isa }
     }
 
     /// True if the work is that of `newton`: one lane has all rows, and all classes at hand.
@@ -184,12 +197,18 @@ impl DsSoftmax {
     }
 }
 
-impl Algorithm for DsSoftmax {
-    const ABOUT: &'static About = &details::ABOUT;
-    type Config = Config;
-    type Local = Local;
+impl BaseConfig for Config {
+    const HAS_BOOLEAN_BIAS: bool = true;
 
-    fn new(config: &Config, &Conditions { shape, .. }: &Conditions) -> Result<(DsSoftmax, Plan)> {
+    fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
+        options.from_origins = settings.is_bias_auto;
+    }
+}
+
+impl Build<DsSoftmax> for Extended<Config> {
+    fn build(&self, at: &Conditions) -> Result<(DsSoftmax, Plan)> {
+        let bias = if self.is_bias_auto && !self.is_legacy { Bias::Auto } else { self.base.bias.into() };
+        let (config, shape) = (&Config { bias: bias.is_there(), ..self.base.clone() }, at.shape);
         let usage = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
         check("ds-softmax", config.c, config.tolerance, shape)?;
         if !(1..=100).contains(&config.passes) {
@@ -200,15 +219,31 @@ impl Algorithm for DsSoftmax {
         }
         let (rows, features, classes) = (shape.rows, shape.columns, shape.classes.len());
         let width = features + usize::from(config.bias);
+        let objective = self.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
+        let plbfgs = self.select(objective, config.solver == Solver::Auto, at)?.map(Plbfgs::transposed);
         let may_search = match config.solver {
+            Solver::Auto if plbfgs.is_some() || (at.lanes > 1 && !self.is_legacy) => false,
             Solver::Auto => primal::suits(width, classes, config.c, shape),
             solver => solver == Solver::Newton,
         };
         if config.solver == Solver::Newton {
             primal::check("ds-softmax", width, classes)?;
         }
-        let model =
-            DsSoftmax { config: config.clone(), rows, may_search, features, classes, isa: isa::level() };
+        let bias = match bias {
+            // A column of ones would dominate such rows and stall the reserve. Its weights stay in the table, at zero.
+            Bias::Auto if at.lanes > 1 && is_normalized_text(shape) => Bias::None,
+            _ => bias.with("ds-softmax", may_search || plbfgs.is_some())?,
+        };
+        let model = DsSoftmax {
+            config: config.clone(),
+            rows,
+            may_search,
+            features,
+            classes,
+            isa: isa::level(),
+            plbfgs,
+            bias,
+        };
         if config.solver == Solver::Stochastic && config.rate * model.lambda() >= 1.0 {
             let least = config.rate / rows.max(1) as f64;
             return usage(format!(
@@ -219,6 +254,16 @@ impl Algorithm for DsSoftmax {
         let plan = model.plan();
         Ok((model, plan))
     }
+}
+
+impl Algorithm for DsSoftmax {
+    const ABOUT: &'static About = &details::ABOUT;
+    type Config = Config;
+    type Local = Local;
+
+    fn new(config: &Config, at: &Conditions) -> Result<(DsSoftmax, Plan)> {
+        Extended::from(config).build(at)
+    }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
         let found = Rows::new(unit.block);
@@ -228,10 +273,14 @@ impl Algorithm for DsSoftmax {
                 check_rows("ds-softmax", unit.block, self.features, self.classes)?;
                 let count = found.as_ref().map_or(0, |(_, labels)| labels.len());
                 found.map_or_else(Local::default, |(mut rows, _)| {
-                    Local::start(&mut rows, count, self.config.bias)
+                    Local::start(&mut rows, count, self.bias.is_there())
                 })
             }
         };
+        if let Some(solver) = &self.plbfgs {
+            solver.begin(unit.block, params);
+            return Ok(local);
+        }
         if self.searches(unit) {
             return Ok(local);
         }
@@ -257,6 +306,10 @@ impl Algorithm for DsSoftmax {
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Local, sums: &mut Sums) -> Result<()> {
+        if let Some(solver) = &self.plbfgs {
+            solver.evaluate(unit.block, params, &mut Vec::new(), sums);
+            return Ok(());
+        }
         if self.searches(unit) {
             return self.problem().evaluate(unit, params, sums);
         }
@@ -267,13 +320,21 @@ impl Algorithm for DsSoftmax {
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
+        if let Some(solver) = &self.plbfgs {
+            return solver.end_clock(sums, params);
+        }
         if self.may_search { self.problem().end_clock(sums, params) } else { Ok(()) }
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Local>, sums: &mut Sums) {
         if unit.counts_rows {
-            let flat = params.table::<f32>(WEIGHTS).flat();
-            sums.add("square_norm", crate::softmax::lbfgs::inner(self.isa, flat, flat));
+            let weights = params.table::<f32>(WEIGHTS);
+            let square = |values: &[f32]| crate::softmax::lbfgs::inner(self.isa, values, values);
+            let penalized = match self.bias {
+                Bias::Free => weights.range().map(|class| square(&weights.row(class)[..self.features])).sum(),
+                _ => square(weights.flat()),
+            };
+            sums.add("square_norm", penalized);
         }
         let Some((_, labels)) = Rows::new(unit.block) else { return };
         let mut seen = std::mem::take(&mut sums.carried);
@@ -302,16 +363,22 @@ impl Algorithm for DsSoftmax {
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        let penalty = 0.5 * train.get("square_norm");
+        let (penalty, bound) = match &self.plbfgs {
+            Some(solver) => {
+                let (penalty, bound) = solver.penalty_and_bound(params);
+                (penalty, Some(bound))
+            }
+            None => {
+                let has_bound = self.may_search && primal::is_begun(params);
+                (0.5 * train.get("square_norm"), has_bound.then(|| primal::lower_bound(params)))
+            }
+        };
         let primal = self.config.c * train.get("loss") + penalty;
         let mut metrics = vec![("train_objective", primal)];
         if self.config.solver != Solver::Stochastic {
             let c = self.config.c;
             let shift = c * train.get("shift") + 0.5 * c * c * train.get("shift_square");
-            let dual = match self.may_search && primal::is_begun(params) {
-                true => primal::lower_bound(params),
-                false => c * train.get("entropy") - penalty - shift,
-            };
+            let dual = bound.unwrap_or(c * train.get("entropy") - penalty - shift);
             metrics.push(("dual_objective", dual));
             metrics.push(("relative_gap", (primal - dual).max(0.0) / primal.abs().max(f64::MIN_POSITIVE)));
         }
@@ -352,15 +419,22 @@ impl Algorithm for DsSoftmax {
     /// `weights.tsv`: of every class the features with the 20 largest and the 20 smallest weights.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let weights = params.table::<f32>(WEIGHTS);
-        let feature = |column: usize| match Some(column) == self.bias() {
+        let feature = |column: usize| match column == self.features {
             true => "(bias)".to_string(),
             false => names.column(column),
         };
         let mut text = String::from("class\tfeature\tweight\n");
         for class in 0..self.classes {
             let row = weights.row(class);
+            // The intercept is reported for the values in the file, also where features were read relative to an origin.
+            let offset: f64 =
+                names.origins.iter().zip(row).map(|(origin, weight)| origin * f64::from(*weight)).sum();
             for column in crate::linear::extremes(row, 20) {
-                text += &format!("{}\t{}\t{}\n", names.class(shape, class), feature(column), row[column]);
+                let weight = match column == self.features && offset != 0.0 {
+                    true => (f64::from(row[column]) - offset).to_string(),
+                    false => row[column].to_string(),
+                };
+                text += &format!("{}\t{}\t{weight}\n", names.class(shape, class), feature(column));
             }
         }
         out("weights.tsv", text);

@@ -2,9 +2,13 @@
 //! these and of the data, and weights for people to read.
 
 pub(crate) mod factor;
+pub(crate) mod losses;
 pub(crate) mod pass;
+pub(crate) mod plbfgs;
 pub(crate) mod primal;
 pub(crate) mod search;
+pub(crate) mod selection;
+pub(crate) mod settings;
 
 use crate::details::setting;
 use crate::kernel::Rows;
@@ -15,19 +19,19 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// `c`, which [`check`] checks.
-pub(crate) const C: Setting =
-    setting("c", "above 0, at most 1e9", "weight C of the loss, a sum over rows, against the penalty");
+pub(crate) const C: Setting = setting(
+    "c",
+    "auto, or above 0, at most 1e9",
+    "weight C of the loss, a sum over rows, against the penalty; auto: 1, with tabular data standardized",
+)
+.before("1.0");
 
-/// `bias`, where it is a matter of yes or no.
-pub(crate) const BIAS: Setting =
-    setting("bias", "true or false", "adds a column of ones, whose weights are penalised like all others");
-
-/// `bias`, where `newton` can leave it out of the penalty.
+/// `bias`, for models whose `Config` has a [`Bias`].
 pub(crate) const INTERCEPT: Setting = setting(
     "bias",
     "auto, free, true or false",
-    "adds an intercept: free of penalty, which solver=newton can do, or with true penalised like all weights; auto: free if it \
-     can be",
+    "adds an intercept: free is unpenalized (solver=plbfgs or newton), true is penalized like a weight; auto: free if the \
+     solver supports it, else true",
 )
 .before("false");
 
@@ -66,7 +70,7 @@ impl Bias {
             Bias::Auto if can_be_free => Ok(Bias::Free),
             Bias::Auto => Ok(Bias::Costly),
             Bias::Free if !can_be_free => Err(Error::Usage(format!(
-                "{model}: bias = free needs solver = newton, which is not the one here; allowed: auto, true or false"
+                "{model}: bias = free needs solver = newton (l2 only) or plbfgs; allowed: auto, true or false"
             ))),
             _ => Ok(self),
         }

@@ -22,8 +22,10 @@
 //!
 //! All know a lower bound of the optimum, so `relative_gap` bounds the distance from it. Why no bounded staleness for the
 //! others: as for [`softmax`](crate::softmax).
+//!
+//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which its
+//! `auto` prefers (`linear/selection.rs`), and has an intercept by default.
 
-mod cost;
 mod derivatives;
 mod details;
 pub mod dual;
@@ -38,12 +40,15 @@ mod tests;
 
 use crate::kernel::Rows;
 pub use crate::linear::Bias;
+use crate::linear::losses::LogLoss;
+use crate::linear::plbfgs::{self, Plbfgs};
+use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{check, check_rows, count, is_near, per_row, primal, test_metrics, weights_text};
 use crate::proximal::{Published, delay};
 use crate::seen::Seen;
 use dual::{Duals, Pass};
-use dunlin::algorithm::{Conditions, Measured, Plan, StrategyKind};
-use dunlin::data::Names;
+use dunlin::algorithm::{Build, Conditions, Measured, Plan, StrategyKind};
+use dunlin::data::{Names, ReadOptions};
 use dunlin::details::About;
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
@@ -52,13 +57,13 @@ use serde::{Deserialize, Serialize};
 pub use settings::{Config, Penalty, Solver};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Logistic>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Logistic, Extended<Config>>();
 
 /// Logistic regression of two classes.
 #[derive(Clone, Debug)]
 pub struct Logistic {
     config: Config,
-    /// Never [`Solver::Auto`].
+    /// [`Solver::Auto`] only with `plbfgs`.
     solver: Solver,
     /// Never [`Bias::Auto`].
     bias: Bias,
@@ -66,6 +71,8 @@ pub struct Logistic {
     examples: usize,
     features: usize,
     isa: Isa,
+    /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
+    plbfgs: Option<Plbfgs>,
     /// Of `solver=proximal`: clocks that the weights behind a step may be old.
     delay: u64,
 }
@@ -89,6 +96,9 @@ pub struct Local {
 
 impl Logistic {
     fn plan(&self) -> Plan {
+        if let Some(solver) = &self.plbfgs {
+            return Plan::new(solver.tables(TableSpec::new("weights", self.rows(), 1)));
+        }
         if let Some(problem) = self.problem() {
             return Plan::new(problem.tables(TableSpec::new("weights", self.rows(), 1), self.rows()));
         }
@@ -113,9 +123,9 @@ impl Logistic {
     }
 
     /// What is minimised where the intercept is free.
-    fn problem(&self) -> Option<primal::Problem<cost::LogLoss>> {
+    fn problem(&self) -> Option<primal::Problem<LogLoss>> {
         let (c, bias, rows, isa) = (self.config.c, self.bias, self.examples, self.isa);
-        let (model, loss) = (Logistic::ABOUT.name, cost::LogLoss);
+        let (model, loss) = (Logistic::ABOUT.name, LogLoss);
         (bias == Bias::Free).then_some(primal::Problem {
             model,
             c,
@@ -236,13 +246,16 @@ fn only_scheduled() -> Error {
     Error::Usage("logistic: solver = coordinate is that of --strategy scheduled; allowed elsewhere: auto, newton, dual, proximal".into())
 }
 
-impl Algorithm for Logistic {
-    const ABOUT: &'static About = &details::ABOUT;
-    type Config = Config;
-    type Local = Local;
+impl BaseConfig for Config {
+    fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
+        options.from_origins = settings.base.bias.may_be_free();
+        settings.allow_any_units(settings.base.solver == Solver::Auto, settings.base.bias, options);
+    }
+}
 
-    fn new(config: &Config, at: &Conditions) -> Result<(Logistic, Plan)> {
-        let shape = at.shape;
+impl Build<Logistic> for Extended<Config> {
+    fn build(&self, at: &Conditions) -> Result<(Logistic, Plan)> {
+        let (config, shape) = (&self.base, at.shape);
         check("logistic", config.c, config.tolerance, shape)?;
         if shape.classes.len() > 2 {
             let given = shape.classes.len();
@@ -250,10 +263,20 @@ impl Algorithm for Logistic {
                 "logistic: {given} classes; it tells two apart, softmax any number"
             )));
         }
-        let bias = Logistic::intercept(config, at)?;
+        let mut objective = self.objective("logistic", plbfgs::Loss::Logistic, config.c, config.bias);
+        objective.is_l1 = config.penalty == Penalty::L1;
+        let plbfgs = self.select(objective, config.solver == Solver::Auto, at)?;
+        let bias = match plbfgs {
+            Some(_) => config.bias.with("logistic", true)?,
+            None => match Logistic::intercept(config, at)? {
+                Bias::None if config.bias == Bias::Auto && !self.is_legacy => Bias::Costly,
+                bias => bias,
+            },
+        };
         let model = Logistic {
             config: config.clone(),
-            solver: Logistic::choose(config, bias, at)?,
+            solver: if plbfgs.is_some() { Solver::Auto } else { Logistic::choose(config, bias, at)? },
+            plbfgs,
             bias,
             examples: shape.rows,
             features: shape.columns,
@@ -263,6 +286,16 @@ impl Algorithm for Logistic {
         let plan = model.plan();
         Ok((model, plan))
     }
+}
+
+impl Algorithm for Logistic {
+    const ABOUT: &'static About = &details::ABOUT;
+    type Config = Config;
+    type Local = Local;
+
+    fn new(config: &Config, at: &Conditions) -> Result<(Logistic, Plan)> {
+        Extended::from(config).build(at)
+    }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
         if unit.epoch > 0 {
@@ -270,6 +303,9 @@ impl Algorithm for Logistic {
             return Ok(local.unwrap_or_default());
         }
         check_rows("logistic", unit.block, self.features, 2)?;
+        if let Some(solver) = &self.plbfgs {
+            solver.begin(unit.block, params);
+        }
         if self.solver == Solver::Newton && self.bias != Bias::Free {
             newton::begin(self, unit, params);
         }
@@ -281,6 +317,10 @@ impl Algorithm for Logistic {
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Local, sums: &mut Sums) -> Result<()> {
+        if let Some(solver) = &self.plbfgs {
+            solver.evaluate(unit.block, params, &mut Vec::new(), sums);
+            return Ok(());
+        }
         if let Some(problem) = self.problem() {
             return problem.evaluate(unit, params, sums);
         }
@@ -300,6 +340,9 @@ impl Algorithm for Logistic {
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
+        if let Some(solver) = &self.plbfgs {
+            return solver.end_clock(sums, params);
+        }
         if let Some(problem) = self.problem() {
             return problem.end_clock(sums, params);
         }
@@ -336,14 +379,15 @@ impl Algorithm for Logistic {
             Penalty::L2 => square,
             Penalty::L1 => weights.iter().map(|w| f64::from(w.abs())).sum(),
         };
-        let primal = self.config.c * train.get("loss") + penalty;
-        let dual = match self.solver {
-            _ if self.bias == Bias::Free => primal::lower_bound(params),
-            Solver::Dual => self.config.c * train.get("entropy") - square,
-            Solver::Coordinate => train.get("bound"),
-            Solver::Proximal => proximal::lower_bound(self, params),
-            _ => newton::lower_bound(params),
+        let (penalty, dual) = match (&self.plbfgs, self.solver) {
+            (Some(solver), _) => solver.penalty_and_bound(params),
+            _ if self.bias == Bias::Free => (penalty, primal::lower_bound(params)),
+            (_, Solver::Dual) => (penalty, self.config.c * train.get("entropy") - square),
+            (_, Solver::Coordinate) => (penalty, train.get("bound")),
+            (_, Solver::Proximal) => (penalty, proximal::lower_bound(self, params)),
+            _ => (penalty, newton::lower_bound(params)),
         };
+        let primal = self.config.c * train.get("loss") + penalty;
         let mut metrics = vec![
             ("train_objective", primal),
             ("dual_objective", dual),

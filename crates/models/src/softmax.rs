@@ -20,8 +20,10 @@
 //! flight together. Lock-step keeps these to one clock of V lanes. Under `ssp`, `essp` and `asp` up to S + 1
 //! clocks are in flight, the bound would need a scale of V (S + 1) that the mean over V lanes does not undo, and
 //! ascent is not assured, so they are not offered.
+//!
+//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which its
+//! `auto` prefers (`linear/selection.rs`), and has an intercept by default.
 
-pub(crate) mod cost;
 mod details;
 pub(crate) mod double;
 pub mod dual;
@@ -32,10 +34,12 @@ pub(crate) mod tests;
 
 use crate::kernel::{Rows, dispatch_width};
 pub use crate::linear::Bias;
+use crate::linear::losses::CrossEntropy;
+use crate::linear::plbfgs::{self, Plbfgs};
+use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{check, check_rows, is_near, per_row, primal, test_metrics, weights_text};
-use cost::Cost;
 use dual::{Duals, Pass};
-use dunlin::algorithm::{Conditions, Measured, Plan, Settings};
+use dunlin::algorithm::{Build, Conditions, Measured, Plan, Settings};
 use dunlin::data::{ClassWeights, Names, ReadOptions, Units};
 use dunlin::details::About;
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -44,7 +48,7 @@ use measure::Measure;
 use serde::{Deserialize, Serialize};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Softmax>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Softmax, Extended<Config>>();
 
 /// Settings of [`Softmax`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -98,13 +102,15 @@ impl Default for Config {
 /// Multinomial logistic regression.
 #[derive(Clone, Debug)]
 pub struct Softmax {
-    /// With no `auto`.
+    /// With `auto` resolved, except as noted at `plbfgs`.
     config: Config,
     examples: usize,
     /// Columns of the data.
     features: usize,
     classes: usize,
     isa: Isa,
+    /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
+    plbfgs: Option<Plbfgs>,
 }
 
 /// C ‖x‖² from which dual ascent would not come near the optimum in any time: features are in units of their own.
@@ -117,6 +123,9 @@ pub const WEIGHTS: usize = 0;
 
 impl Softmax {
     fn plan(&self) -> Plan {
+        if let Some(solver) = &self.plbfgs {
+            return Plan::new(solver.tables(TableSpec::new("weights", self.rows(), self.classes)));
+        }
         Plan::new(match self.config.solver {
             Solver::Auto | Solver::Dual => {
                 vec![TableSpec::new("weights", self.rows(), self.classes).merge(Merge::Mean)]
@@ -146,10 +155,10 @@ impl Softmax {
     }
 
     /// What `newton` minimises.
-    fn problem(&self) -> primal::Problem<Cost> {
+    fn problem(&self) -> primal::Problem<CrossEntropy> {
         let Config { c, bias, .. } = self.config;
         let (columns, rows, isa) = (self.classes, self.examples, self.isa);
-        primal::Problem { model: "softmax", c, loss: Cost, columns, bias, rows, turned: false, isa }
+        primal::Problem { model: "softmax", c, loss: CrossEntropy, columns, bias, rows, turned: false, isa }
     }
 
     fn dual_pass(&self, unit: &Unit, params: &mut Params, duals: &mut Duals) -> Result<()> {
@@ -197,12 +206,15 @@ impl Settings for Config {
     }
 }
 
-impl Algorithm for Softmax {
-    const ABOUT: &'static About = &details::ABOUT;
-    type Config = Config;
-    type Local = Duals;
+impl BaseConfig for Config {
+    fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
+        settings.allow_any_units(settings.base.solver == Solver::Auto, settings.base.bias, options);
+    }
+}
 
-    fn new(config: &Config, &Conditions { shape, .. }: &Conditions) -> Result<(Softmax, Plan)> {
+impl Build<Softmax> for Extended<Config> {
+    fn build(&self, at: &Conditions) -> Result<(Softmax, Plan)> {
+        let (config, shape) = (&self.base, at.shape);
         let usage = |text: String| Err(Error::Usage(format!("softmax: {text}")));
         check("softmax", config.c, config.tolerance, shape)?;
         if !(1..=100).contains(&config.history) {
@@ -212,7 +224,10 @@ impl Algorithm for Softmax {
         let (features, classes) = (shape.columns, shape.classes.len());
         let rows = features + usize::from(config.bias.is_there());
         let is_far = config.c * shape.mean_weight() * shape.mean_square > FAR;
+        let objective = self.objective("softmax", plbfgs::Loss::Softmax, config.c, config.bias);
+        let plbfgs = self.select(objective, config.solver == Solver::Auto, at)?;
         let solver = match config.solver {
+            _ if plbfgs.is_some() => Solver::Auto,
             Solver::Auto if primal::suits(rows, classes, config.c, shape) => Solver::Newton,
             Solver::Auto if is_far && rows * classes <= MOST => Solver::Lbfgs,
             Solver::Auto => Solver::Dual,
@@ -221,15 +236,28 @@ impl Algorithm for Softmax {
         if solver == Solver::Newton {
             primal::check("softmax", rows, classes)?;
         }
-        let bias = config.bias.with("softmax", solver == Solver::Newton)?;
+        let bias = config.bias.with("softmax", plbfgs.is_some() || solver == Solver::Newton)?;
         let config = Config { solver, bias, ..config.clone() };
-        let model = Softmax { config, examples: shape.rows, features, classes, isa };
+        let model = Softmax { config, examples: shape.rows, features, classes, isa, plbfgs };
         let plan = model.plan();
         Ok((model, plan))
+    }
+}
+
+impl Algorithm for Softmax {
+    const ABOUT: &'static About = &details::ABOUT;
+    type Config = Config;
+    type Local = Duals;
+
+    fn new(config: &Config, at: &Conditions) -> Result<(Softmax, Plan)> {
+        Extended::from(config).build(at)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Duals>) -> Result<Duals> {
         check_rows("softmax", unit.block, self.features, self.classes)?;
+        if let Some(solver) = &self.plbfgs {
+            solver.begin(unit.block, params);
+        }
         let (Solver::Dual, Some((mut rows, classes))) = (self.config.solver, Rows::new(unit.block)) else {
             return Ok(Duals::default());
         };
@@ -238,6 +266,10 @@ impl Algorithm for Softmax {
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, duals: &mut Duals, sums: &mut Sums) -> Result<()> {
+        if let Some(solver) = &self.plbfgs {
+            solver.evaluate(unit.block, params, &mut Vec::new(), sums);
+            return Ok(());
+        }
         match self.config.solver {
             Solver::Auto | Solver::Dual => self.dual_pass(unit, params, duals),
             Solver::Newton => self.problem().evaluate(unit, params, sums),
@@ -246,6 +278,9 @@ impl Algorithm for Softmax {
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
+        if let Some(solver) = &self.plbfgs {
+            return solver.end_clock(sums, params);
+        }
         match self.config.solver {
             Solver::Auto | Solver::Dual => Ok(()),
             Solver::Newton => self.problem().end_clock(sums, params),
@@ -279,12 +314,13 @@ impl Algorithm for Softmax {
         let costly = self.features + usize::from(self.config.bias == Bias::Costly);
         let flat = &weights.flat()[..costly * weights.stride()];
         let penalty = 0.5 * lbfgs::inner(self.isa, flat, flat);
-        let primal = self.config.c * train.get("loss") + penalty;
         let dual = match self.config.solver {
             Solver::Newton => primal::lower_bound(params),
             Solver::Auto | Solver::Dual => self.config.c * train.get("entropy") - penalty,
             Solver::Lbfgs => lbfgs::lower_bound(params).max(0.0),
         };
+        let (penalty, dual) = self.plbfgs.map_or((penalty, dual), |solver| solver.penalty_and_bound(params));
+        let primal = self.config.c * train.get("loss") + penalty;
         let mut metrics = vec![
             ("train_objective", primal),
             ("dual_objective", dual),

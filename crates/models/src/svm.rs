@@ -15,18 +15,23 @@
 //! between the primal and the dual objective bounds the distance from the optimum. With V lanes it is CoCoA+, as in
 //! [`softmax`](crate::softmax), where it also says why bounded staleness is not offered. `auto` takes `newton` where it can
 //! and features are few, else `dual`.
+//!
+//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which its
+//! `auto` prefers (`linear/selection.rs`), and has an intercept by default.
 
 pub mod ascent;
-mod cost;
 mod details;
 #[cfg(test)]
 mod tests;
 
 use crate::kernel::{Rows, dispatch_width};
 pub use crate::linear::Bias;
+use crate::linear::losses::SquaredHinge;
+use crate::linear::plbfgs::{self, Plbfgs};
+use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{check, check_rows, is_near, per_row, primal, test_metrics, weights_text};
 use ascent::{Duals, Measure, Pass};
-use dunlin::algorithm::{Conditions, Measured, Plan, Settings};
+use dunlin::algorithm::{Build, Conditions, Measured, Plan, Settings};
 use dunlin::data::{ClassWeights, Names, ReadOptions, Units};
 use dunlin::details::About;
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -34,7 +39,7 @@ use dunlin_math::isa::{self, Isa};
 use serde::{Deserialize, Serialize};
 
 /// The entry in [`crate::MODELS`].
-pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Svm>();
+pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Svm, Extended<Config>>();
 
 /// Settings of [`Svm`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -95,12 +100,14 @@ impl Default for Config {
 /// Linear support vector machines.
 #[derive(Clone, Debug)]
 pub struct Svm {
-    /// With no `auto`.
+    /// With `auto` resolved, except as noted at `plbfgs`.
     config: Config,
     examples: usize,
     features: usize,
     labels: Vec<i64>,
     isa: Isa,
+    /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
+    plbfgs: Option<Plbfgs>,
 }
 
 /// Number of the table of weights: (features + bias, 1 or classes).
@@ -111,6 +118,9 @@ const HINGES: &str = "hinges";
 
 impl Svm {
     fn plan(&self) -> Plan {
+        if let Some(solver) = &self.plbfgs {
+            return Plan::new(solver.tables(TableSpec::new("weights", self.rows(), self.columns())));
+        }
         Plan::new(match self.config.solver {
             Solver::Newton => {
                 self.problem().tables(TableSpec::new("weights", self.rows(), self.columns()), self.rows())
@@ -135,10 +145,10 @@ impl Svm {
     }
 
     /// What `newton` minimises.
-    fn problem(&self) -> primal::Problem<cost::SquaredHinge> {
+    fn problem(&self) -> primal::Problem<SquaredHinge> {
         let Config { c, bias, .. } = self.config;
         let (columns, rows, isa) = (self.columns(), self.examples, self.isa);
-        primal::Problem { model: "svm", c, loss: cost::SquaredHinge, columns, bias, rows, turned: false, isa }
+        primal::Problem { model: "svm", c, loss: SquaredHinge, columns, bias, rows, turned: false, isa }
     }
 
     /// The largest dual, and what the loss adds to the curvature, of a row that counts 1.
@@ -159,37 +169,58 @@ impl Settings for Config {
     }
 }
 
-impl Algorithm for Svm {
-    const ABOUT: &'static About = &details::ABOUT;
-    type Config = Config;
-    type Local = Duals;
+impl BaseConfig for Config {
+    fn extend_reading(settings: &Extended<Config>, options: &mut ReadOptions) {
+        settings.allow_any_units(settings.base.solver == Solver::Auto, settings.base.bias, options);
+    }
+}
 
-    fn new(config: &Config, &Conditions { shape, .. }: &Conditions) -> Result<(Svm, Plan)> {
+impl Build<Svm> for Extended<Config> {
+    fn build(&self, at: &Conditions) -> Result<(Svm, Plan)> {
+        let (config, shape) = (&self.base, at.shape);
         check("svm", config.c, config.tolerance, shape)?;
         let (features, labels) = (shape.columns, shape.classes.clone());
-        let mut model =
-            Svm { config: config.clone(), examples: shape.rows, features, labels, isa: isa::level() };
-        let (rows, columns) = (model.rows(), model.columns());
         let is_smooth = config.loss == Loss::SquaredHinge;
+        let loss = if is_smooth { plbfgs::Loss::SquaredHinge } else { plbfgs::Loss::Hinge };
+        let objective = self.objective("svm", loss, config.c, config.bias);
+        let plbfgs = self.select(objective, config.solver == Solver::Auto, at)?;
+        let mut model =
+            Svm { config: config.clone(), examples: shape.rows, features, labels, isa: isa::level(), plbfgs };
+        let (rows, columns) = (model.rows(), model.columns());
         match config.solver {
+            _ if plbfgs.is_some() => {}
             Solver::Auto if is_smooth && primal::suits(rows, columns, config.c, shape) => {
                 model.config.solver = Solver::Newton
             }
             Solver::Auto => model.config.solver = Solver::Dual,
             Solver::Newton if !is_smooth => {
-                let text = "svm: solver = newton with loss = hinge, which has corners; allowed: dual, or loss = squared_hinge";
+                let text = "svm: solver = newton with loss = hinge, which has corners; allowed: plbfgs, dual, or loss = squared_hinge";
                 return Err(Error::Usage(text.into()));
             }
             Solver::Newton => primal::check("svm", rows, columns)?,
             Solver::Dual => {}
         }
-        model.config.bias = config.bias.with("svm", model.config.solver == Solver::Newton)?;
+        model.config.bias =
+            config.bias.with("svm", plbfgs.is_some() || model.config.solver == Solver::Newton)?;
         let plan = model.plan();
         Ok((model, plan))
+    }
+}
+
+impl Algorithm for Svm {
+    const ABOUT: &'static About = &details::ABOUT;
+    type Config = Config;
+    type Local = Duals;
+
+    fn new(config: &Config, at: &Conditions) -> Result<(Svm, Plan)> {
+        Extended::from(config).build(at)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Duals>) -> Result<Duals> {
         check_rows("svm", unit.block, self.features, self.labels.len())?;
+        if let Some(solver) = &self.plbfgs {
+            solver.begin(unit.block, params);
+        }
         let (Solver::Dual, Some((mut rows, classes))) = (self.config.solver, Rows::new(unit.block)) else {
             return Ok(Duals::default());
         };
@@ -198,6 +229,10 @@ impl Algorithm for Svm {
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, duals: &mut Duals, sums: &mut Sums) -> Result<()> {
+        if let Some(solver) = &self.plbfgs {
+            solver.evaluate(unit.block, params, &mut duals.alphas, sums);
+            return Ok(());
+        }
         if self.config.solver == Solver::Newton {
             return self.problem().evaluate(unit, params, sums);
         }
@@ -228,6 +263,9 @@ impl Algorithm for Svm {
     }
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
+        if let Some(solver) = &self.plbfgs {
+            return solver.end_clock(sums, params);
+        }
         match self.config.solver {
             Solver::Newton => self.problem().end_clock(sums, params),
             _ => Ok(()),
@@ -262,11 +300,12 @@ impl Algorithm for Svm {
         let costly = self.features + usize::from(self.config.bias == Bias::Costly);
         let flat = &weights.flat()[..costly * weights.stride()];
         let penalty = 0.5 * flat.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
-        let primal = self.config.c * train.get(HINGES) + penalty;
         let dual = match self.config.solver {
             Solver::Newton => primal::lower_bound(params),
             _ => train.get("duals") - penalty,
         };
+        let (penalty, dual) = self.plbfgs.map_or((penalty, dual), |solver| solver.penalty_and_bound(params));
+        let primal = self.config.c * train.get(HINGES) + penalty;
         let mut metrics = vec![
             ("train_objective", primal),
             ("dual_objective", dual),

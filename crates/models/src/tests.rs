@@ -63,11 +63,12 @@ fn every_table_is_told_and_no_other() {
         let shape = run(model.name, 1).1.shape().clone();
         // Settings that bring tables which the defaults lack.
         let sets: &[&[(&str, &str)]] = match model.name {
-            "dml" => &[&[("solver", "closed")]],
+            "dml" => &[&[("solver", "closed")], &[("solver", "nca")]],
             "logistic" => {
-                &[&[("solver", "newton"), ("bias", "false")], &[("solver", "newton"), ("bias", "free")]]
+                &[&[("solver", "newton"), ("bias", "false")], &[("solver", "newton"), ("bias", "free")], &[]]
             }
-            "softmax" => &[&[("solver", "lbfgs")], &[("solver", "newton")]],
+            "softmax" => &[&[("solver", "lbfgs")], &[("solver", "newton")], &[]],
+            "svm" | "ds-softmax" => &[&[("solver", "newton")], &[]],
             "mlp" | "lenet" => &[&[], &[("optimiser", "sgd"), ("average", "0.9")]],
             _ => &[&[]],
         };

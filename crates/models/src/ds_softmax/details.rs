@@ -1,7 +1,9 @@
 //! What the model tells about itself.
 
 use crate::details::{metric, setting, table, test_metric};
-use crate::linear::{BIAS, C, TOLERANCE};
+use crate::linear::plbfgs::TABLE_NOTES;
+use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
+use crate::linear::{C, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
 use dunlin::data::Kind;
 use dunlin::details::{About, Predicted};
@@ -13,12 +15,18 @@ pub(super) const ABOUT: About = About {
     diverged_advice: "scale the features down, or lower `c` (`rate` for solver=stochastic)",
     settings: &[
         C,
-        BIAS,
+        setting(
+            "bias",
+            "auto, true or false",
+            "adds an intercept: true is penalized like a weight; auto: unpenalized with solver=plbfgs or newton, else true, \
+             but zero for normalized sparse rows on several lanes",
+        )
+        .before("false"),
         setting(
             "solver",
-            "auto, newton, dual or stochastic",
-            "quasi-Newton steps with the curvature of the data, which mind no units of the features (one lane only); dual ascent; \
-             the stochastic steps of the DS-MLR paper. auto: newton on one lane where features are few, else dual",
+            "auto, plbfgs, newton, dual or stochastic",
+            "plbfgs and newton as for softmax (one lane only), dual ascent, or the stochastic steps of the DS-MLR paper; auto: as for \
+             softmax on one lane, else dual",
         ),
         TOLERANCE,
         setting(
@@ -27,6 +35,8 @@ pub(super) const ABOUT: About = About {
             "for solver=dual and more than one lane: passes over the rows in one visit of a block of classes",
         ),
         setting("rate", "above 0", "for solver=stochastic: the step in lap t (from 0) is rate / √(1 + t)"),
+        STANDARDIZE,
+        AUTO_RULES,
     ],
     tables: &[
         table("weights", "classes x (features + bias)", "one row a class; blocks of classes go round"),
@@ -39,7 +49,11 @@ pub(super) const ABOUT: About = About {
         table("changes", "10 (features + bias) x classes", "likewise"),
         table("curvature", "1 x triangle of (features + bias)", "likewise"),
         table("factor", "1 x triangle of (features + bias)", "likewise"),
-        table("search_state", "1 x 8", "likewise"),
+        table("search_state", "1 x fields", "likewise"),
+        TABLE_NOTES[0],
+        TABLE_NOTES[1],
+        TABLE_NOTES[2],
+        TABLE_NOTES[3],
     ],
     metrics: &[
         metric(

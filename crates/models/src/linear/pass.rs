@@ -27,7 +27,7 @@ pub(crate) trait Loss: Copy {
 }
 
 /// Rows that are worked together.
-const TOGETHER: usize = 4;
+pub(super) const TOGETHER: usize = 4;
 
 /// A pass; see the module. Weights and gradient are (groups, rows of weights, [`group`]), a group being some columns.
 pub(crate) struct Pass<'a, L> {
@@ -244,7 +244,7 @@ fn is_taken(row: usize, every: usize) -> bool {
 
 /// triangle += rate x xᵀ of one row; its columns ascend.
 #[inline(always)]
-fn add_square(entries: &[(usize, f64)], rate: f64, triangle: &mut [f64]) {
+pub(super) fn add_square(entries: &[(usize, f64)], rate: f64, triangle: &mut [f64]) {
     for (at, (column, value)) in entries.iter().enumerate() {
         let (scaled, sums) = (rate * value, &mut triangle[start(*column)..][..=*column]);
         for (other, value) in &entries[..=at] {
@@ -313,7 +313,7 @@ fn add_diagonal([a, b, c, d]: [&[f64]; TOGETHER], rates: [f64; TOGETHER], diagon
 
 /// triangle += Σ rate x xᵀ over four rows.
 #[inline(always)]
-fn add_squares([a, b, c, d]: [&[f64]; TOGETHER], rates: [f64; TOGETHER], triangle: &mut [f64]) {
+pub(super) fn add_squares([a, b, c, d]: [&[f64]; TOGETHER], rates: [f64; TOGETHER], triangle: &mut [f64]) {
     let mut rest = triangle;
     for row in 0..a.len() {
         let (sums, after) = rest.split_at_mut(row + 1);

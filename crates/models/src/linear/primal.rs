@@ -20,7 +20,7 @@ use dunlin::{Axis, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{Isa, run_at};
 
 /// Rows of weights up to which the curvature of some rows, taken again and again, costs little.
-const NARROW: usize = 512;
+pub(super) const NARROW: usize = 512;
 /// Rows of weights at most: 32 MB of curvature, twice.
 const WIDEST: usize = 2048;
 /// Weights at most: there are more than twenty tables of as many.
@@ -77,7 +77,7 @@ pub(crate) fn check(model: &str, rows: usize, columns: usize) -> Result<()> {
     }
     Err(Error::Usage(format!(
         "{model}: solver = newton with {rows} x {columns} weights; allowed: at most {WIDEST} rows and {MOST} weights, or solver = \
-         dual"
+         plbfgs"
     )))
 }
 

@@ -1,13 +1,16 @@
 //! What the model tells about itself.
 
 use crate::details::{metric, setting, table, test_metric};
-use crate::linear::{C, CLASS_WEIGHT, TOLERANCE};
+use crate::linear::plbfgs::TABLE_NOTES;
+use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
+use crate::linear::{C, CLASS_WEIGHT, INTERCEPT, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
 use dunlin::data::Kind;
 use dunlin::details::{About, Predicted};
 
 pub(super) const ABOUT: About = About {
     takes_weights: true,
+    epochs: 1000,
     blocks_per_lane: Some(1),
     diverged_advice: "scale the features down or lower `c`",
     settings: &[
@@ -17,23 +20,17 @@ pub(super) const ABOUT: About = About {
             "l2 or l1",
             "½|w|², or the sum of absolute weights, which leaves few that are not zero",
         ),
-        setting(
-            "bias",
-            "auto, free, true or false",
-            "adds an intercept: free of penalty, which solver=newton can do for l2, or with true penalised like all weights; auto: \
-             free where newton suits the data, else none",
-        )
-        .before("false"),
+        INTERCEPT,
         setting(
             "solver",
-            "auto, newton, dual, coordinate or proximal",
-            "Newton's method with one clock an epoch, dual coordinate ascent (l2 only), a weight at a time \
-             (--strategy scheduled only, where auto takes it), or proximal gradient, which takes more passes, and stale \
-             reads; auto takes it under ssp:S, essp:S, asp and, for l1, bsp; under allreduce newton for l1 and for up to \
-             512 weights and no fewer rows, else dual",
+            "auto, plbfgs, newton, dual, coordinate or proximal",
+            "preconditioned L-BFGS, Newton's method, dual coordinate ascent (l2 only), coordinate descent or proximal gradient; auto: \
+             plbfgs unless newton or dual is faster; coordinate under scheduled; proximal under ssp, essp and asp",
         ),
         TOLERANCE,
         CLASS_WEIGHT,
+        STANDARDIZE,
+        AUTO_RULES,
     ],
     tables: &[
         table("weights", "(features + bias) x 1", "of the greater label; shared"),
@@ -55,7 +52,11 @@ pub(super) const ABOUT: About = About {
         table("changes", "10 (features + bias) x 1", "likewise"),
         table("curvature", "1 x triangle of (features + bias)", "likewise"),
         table("factor", "1 x triangle of (features + bias)", "likewise"),
-        table("search_state", "1 x 8", "likewise"),
+        table("search_state", "1 x fields", "likewise"),
+        TABLE_NOTES[0],
+        TABLE_NOTES[1],
+        TABLE_NOTES[2],
+        TABLE_NOTES[3],
     ],
     metrics: &[
         metric(
@@ -77,15 +78,15 @@ pub(super) const ABOUT: About = About {
     example: "dunlin train logistic --train 'synth:softmax?classes=2' --test 'synth:softmax?classes=2&part=test' --epochs 20",
     ..About::new(
         "logistic",
-        "logistic regression of two classes, penalty ½‖w‖² or ‖w‖₁, by Newton's method, dual ascent or proximal gradient",
+        "logistic regression of two classes, penalty ½‖w‖² or ‖w‖₁, by quasi-Newton steps, dual ascent or proximal gradient",
         Kind::Labelled,
         &[
-        StrategyKind::AllReduce,
-        StrategyKind::Bsp,
-        StrategyKind::Scheduled,
-        StrategyKind::Ssp,
-        StrategyKind::Essp,
-        StrategyKind::Asp,
-    ],
+            StrategyKind::AllReduce,
+            StrategyKind::Bsp,
+            StrategyKind::Scheduled,
+            StrategyKind::Ssp,
+            StrategyKind::Essp,
+            StrategyKind::Asp,
+        ],
     )
 };

@@ -1,6 +1,8 @@
 //! What the model tells about itself.
 
 use crate::details::{metric, setting, table, test_metric};
+use crate::linear::plbfgs::TABLE_NOTES;
+use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
 use crate::linear::{C, CLASS_WEIGHT, INTERCEPT, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
 use dunlin::data::Kind;
@@ -8,20 +10,22 @@ use dunlin::details::{About, Predicted};
 
 pub(super) const ABOUT: About = About {
     takes_weights: true,
-    epochs: 200,
+    epochs: 1000,
     diverged_advice: "scale the features down or lower `c`",
     settings: &[
         C,
         INTERCEPT,
         setting(
             "solver",
-            "auto, newton, dual or lbfgs",
-            "quasi-Newton steps with the curvature of the data, which mind no units of the features; dual coordinate ascent; \
-             L-BFGS. auto: newton up to 512 features, and up to 2,048 where rows are filled and long; else dual, or lbfgs where C ‖x‖² is above 10,000",
+            "auto, plbfgs, newton, dual or lbfgs",
+            "preconditioned L-BFGS, quasi-Newton steps with a full curvature matrix, dual coordinate ascent or plain L-BFGS; auto: \
+             plbfgs unless newton or dual is faster",
         ),
         TOLERANCE,
         setting("history", "1 to 100, steps", "for solver=lbfgs: how many steps it remembers"),
         CLASS_WEIGHT,
+        STANDARDIZE,
+        AUTO_RULES,
     ],
     tables: &[
         table("weights", "(features + bias) x classes", "one weight a class; shared"),
@@ -40,7 +44,11 @@ pub(super) const ABOUT: About = About {
         table("slope", "(features + bias) x classes", "likewise"),
         table("curvature", "1 x triangle of (features + bias)", "likewise"),
         table("factor", "1 x triangle of (features + bias)", "likewise"),
-        table("search_state", "1 x 8", "likewise"),
+        table("search_state", "1 x fields", "likewise"),
+        TABLE_NOTES[0],
+        TABLE_NOTES[1],
+        TABLE_NOTES[2],
+        TABLE_NOTES[3],
     ],
     metrics: &[
         metric(

@@ -12,6 +12,7 @@
 //! [`SLEEP`] epochs at the least often: the place of shrinking, with no bookkeeping over rows of other lanes.
 
 use crate::kernel::{Each, Rows, Width, WidthWork};
+use crate::linear::losses::own_column;
 use crate::softmax::dual::add;
 use dunlin::data::UNKNOWN;
 use dunlin::rng::Stream;
@@ -95,13 +96,6 @@ pub(super) struct Pass<'a, 'b> {
     pub(super) curvature: f32,
     /// σ': the number of lanes.
     pub(super) scale: f32,
-}
-
-/// The class that is y = 1 in column 0: the greater of two, else each column's own.
-#[inline(always)]
-pub(super) fn own_column(class: u32, columns: usize) -> usize {
-    // With one column, class 1 is column 0 and class 0 none.
-    if columns == 1 { (class as usize).wrapping_sub(1) } else { class as usize }
 }
 
 impl WidthWork for Pass<'_, '_> {

@@ -1,6 +1,8 @@
 //! What the model tells about itself.
 
 use crate::details::{metric, setting, table, test_metric};
+use crate::linear::plbfgs::TABLE_NOTES;
+use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
 use crate::linear::{C, CLASS_WEIGHT, INTERCEPT, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
 use dunlin::data::Kind;
@@ -8,7 +10,7 @@ use dunlin::details::{About, Predicted};
 
 pub(super) const ABOUT: About = About {
     takes_weights: true,
-    epochs: 200,
+    epochs: 1000,
     blocks_per_lane: Some(1),
     diverged_advice: "scale the features down or lower `c`",
     settings: &[
@@ -17,13 +19,15 @@ pub(super) const ABOUT: About = About {
         INTERCEPT,
         setting(
             "solver",
-            "auto, newton or dual",
-            "quasi-Newton steps with the curvature of the data, which mind no units of the features (squared_hinge only); \
-             dual coordinate ascent. auto: newton up to 512 features, and up to 2,048 where rows are filled and long; else, and for hinge, dual",
+            "auto, plbfgs, newton or dual",
+            "preconditioned L-BFGS, Newton's method (squared_hinge only) or dual coordinate ascent; auto: plbfgs unless newton or dual \
+             is faster",
         )
         .before("dual"),
         TOLERANCE,
         CLASS_WEIGHT,
+        STANDARDIZE,
+        AUTO_RULES,
     ],
     tables: &[
         table(
@@ -40,7 +44,11 @@ pub(super) const ABOUT: About = About {
         table("changes", "10 (features + bias) x columns", "likewise"),
         table("curvature", "1 x triangle of (features + bias)", "likewise"),
         table("factor", "1 x triangle of (features + bias)", "likewise"),
-        table("search_state", "1 x 8", "likewise"),
+        table("search_state", "1 x fields", "likewise"),
+        TABLE_NOTES[0],
+        TABLE_NOTES[1],
+        TABLE_NOTES[2],
+        TABLE_NOTES[3],
     ],
     metrics: &[
         metric("train_objective", "C Σ loss + ½|w|², what is minimised; summed over rows and columns; falls"),

@@ -1,0 +1,93 @@
+//! The smooth losses of one row, in double precision.
+
+use super::pass::{Loss, exp};
+
+/// ln(1 + exp(−y z)), y = 1 for class 1 and −1 for class 0.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogLoss;
+
+impl Loss for LogLoss {
+    const IS_LONE: bool = true;
+
+    #[inline(always)]
+    fn judge<const W: usize>(self, scores: &mut [[f64; W]], _: usize, class: usize) -> (f64, f64) {
+        let score = &mut scores.as_flattened_mut()[0];
+        let sign = if class == 1 { 1.0 } else { -1.0 };
+        let margin = sign * *score;
+        // Both ways the exponential is at most 1.
+        let small = exp(-margin.abs());
+        let loss = (-margin).max(0.0) + (1.0 + small).ln();
+        let wrong = if margin > 0.0 { small } else { 1.0 } / (1.0 + small);
+        *score = -sign * wrong;
+        (loss, wrong * (1.0 - wrong))
+    }
+}
+
+/// −ln softmax(z)_y.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CrossEntropy;
+
+impl Loss for CrossEntropy {
+    /// The second derivative is diag(p) − p pᵀ. On scores that add up to 0, as those of the optimum do, it is that of
+    /// (1 − Σ_k p_k²) / (K − 1) for every class where p is even, and of the same trace elsewhere.
+    #[inline(always)]
+    fn judge<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
+        let own = scores.as_flattened()[class];
+        scores.as_flattened_mut()[columns..].fill(f64::NEG_INFINITY);
+        let mut tops = [f64::NEG_INFINITY; W];
+        for scores in &*scores {
+            for k in 0..W {
+                tops[k] = if scores[k] > tops[k] { scores[k] } else { tops[k] };
+            }
+        }
+        let top = tops.iter().fold(f64::NEG_INFINITY, |top, score| if *score > top { *score } else { top });
+        let mut totals = [0.0; W];
+        for scores in &mut *scores {
+            for k in 0..W {
+                scores[k] = exp(scores[k] - top);
+                totals[k] += scores[k];
+            }
+        }
+        let total = totals.iter().sum::<f64>();
+        let inverse = 1.0 / total;
+        let mut squares = [0.0; W];
+        for scores in &mut *scores {
+            for k in 0..W {
+                scores[k] *= inverse;
+                squares[k] = scores[k].mul_add(scores[k], squares[k]);
+            }
+        }
+        let rate = (1.0 - squares.iter().sum::<f64>()).max(0.0) / (columns - 1) as f64;
+        scores.as_flattened_mut()[class] -= 1.0;
+        (total.ln() + (top - own), rate)
+    }
+}
+
+/// Σ_k max(0, 1 − y_k z_k)².
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SquaredHinge;
+
+impl Loss for SquaredHinge {
+    const BEND: Option<f64> = Some(2.0);
+
+    #[inline(always)]
+    fn judge<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
+        let own = own_column(class as u32, columns);
+        let (mut loss, mut bend) = (0.0, 0.0);
+        for (k, score) in scores.as_flattened_mut()[..columns].iter_mut().enumerate() {
+            let sign = if k == own { 1.0f64 } else { -1.0 };
+            let lack = sign.mul_add(-*score, 1.0).max(0.0);
+            loss += lack * lack;
+            *score = -2.0 * sign * lack;
+            bend = if lack > 0.0 { 2.0 } else { bend };
+        }
+        (loss, bend)
+    }
+}
+
+/// The class that is y = 1 in column 0: the greater of two, else each column's own.
+#[inline(always)]
+pub(crate) fn own_column(class: u32, columns: usize) -> usize {
+    // With one column, class 1 is column 0 and class 0 none.
+    if columns == 1 { (class as usize).wrapping_sub(1) } else { class as usize }
+}

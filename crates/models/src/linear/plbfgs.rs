@@ -1,0 +1,309 @@
+//! Preconditioned L-BFGS (`solver=plbfgs`) for linear classifiers with any number of features.
+//!
+//! ```text
+//! F(W, b) = C Σ_i v_i loss_i(x_i·W + b) + ½ Σ_j s_j² ‖W_j‖²        or  + Σ_j s_j |W_j|  with the L1 penalty
+//! ```
+//!
+//! The scale s_j is the standard deviation of a standardized feature and otherwise 1, so weights stay in the units of the data.
+//!
+//! Each epoch evaluates one trial point. Lanes only add up sums over their rows (`evaluate`), so their number affects nothing but
+//! rounding. Every rank then makes the same decision (`search`). All state is kept in tables and is therefore checkpointed.
+
+mod bound;
+mod direction;
+mod evaluate;
+mod features;
+mod preconditioner;
+mod search;
+
+use super::Bias;
+use super::factor::start;
+use super::settings::Standardize;
+use crate::details::table;
+use dunlin::details::TableNote;
+use dunlin::table::Type;
+use dunlin::{Axis, Params, Shape, TableSpec};
+use dunlin_math::isa::{self, Isa};
+
+/// The model's table, in single precision: the best point so far. All other tables are in double precision.
+const WEIGHTS: usize = 0;
+/// (inputs, outputs): the point that this epoch evaluates.
+const TRIAL: usize = 1;
+/// (inputs, outputs): accumulates the gradient of the loss.
+const GRADIENT: usize = 2;
+/// (inputs, 2 outputs): accumulates Σ h x and Σ h x², where h is the curvature of a row's loss.
+const MOMENTS: usize = 3;
+/// (2 outputs, triangle + 1): accumulators of Σ h x xᵀ over the dense block and Σ h, then their last centered values.
+const DENSE_BLOCK: usize = 4;
+/// (inputs, 3): the penalty's coefficient; the position in the dense block counted from 1, or 0; and the geometric mean of the
+/// nonzero magnitudes.
+const FEATURES: usize = 5;
+/// One row for each [`Vector`], then a ring of (step, gradient change) pairs.
+const VECTORS: usize = 6;
+/// One row: [`State`].
+const STATE: usize = 7;
+
+/// Descriptions of the tables that no other solver has.
+pub(crate) const TABLE_NOTES: [TableNote; 4] = [
+    table("moments", "(features + bias) x 2 outputs", "solver=plbfgs only; working memory, not saved"),
+    table("dense_block", "2 outputs x triangle of up to 512", "likewise"),
+    table("feature_scales", "(features + bias) x 3", "likewise"),
+    table("search_vectors", "up to 25 x weights", "likewise"),
+];
+
+/// Maximum number of features in the dense block of the preconditioner.
+const MAX_BLOCK: usize = 512;
+/// Models with more weights keep a shorter history to save memory.
+const MAX_WEIGHTS_FOR_LONG_HISTORY: usize = 1 << 18;
+
+/// A row of [`VECTORS`]. Each holds all inputs of the first output, then those of the second, and so on.
+#[derive(Clone, Copy)]
+enum Vector {
+    /// The last accepted point.
+    Point,
+    /// The gradient of the smooth part of F at that point.
+    Gradient,
+    Direction,
+    /// The h-weighted feature means μ.
+    Means,
+    /// Σ h (x − μ)².
+    Scatter,
+}
+
+/// The first row of the ring in [`VECTORS`].
+const HISTORY: usize = Vector::Scatter as usize + 1;
+
+impl Vector {
+    fn get(self, params: &Params) -> &[f64] {
+        params.table(VECTORS).row(self as usize)
+    }
+
+    fn set(self, params: &mut Params, values: &[f64]) {
+        params.table_mut(VECTORS).row_mut(self as usize).copy_from_slice(values);
+    }
+}
+
+/// The loss of one row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Loss {
+    Logistic,
+    Softmax,
+    SquaredHinge,
+    /// Minimized by the augmented Lagrangian method, as a sequence of smooth problems.
+    Hinge,
+}
+
+/// A loss summed over rows. The three values differ only for hinge losses.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, bytemuck::Pod, bytemuck::Zeroable)]
+struct LossSums {
+    exact: f64,
+    /// The differentiable function that the search minimizes.
+    smooth: f64,
+    /// The value of a linear lower bound on the exact loss that has the gradient of the smooth one.
+    minorant: f64,
+}
+
+/// The scalar state of the solver. Counts and flags are stored as floats, like the rest of the table.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, bytemuck::Pod, bytemuck::Zeroable)]
+struct State {
+    /// Number of training rows, and the sum of their weights.
+    rows: f64,
+    total_weight: f64,
+    /// 1 once [`FEATURES`] is filled in.
+    is_initialized: f64,
+    /// Number of rows evaluated in this epoch, and their loss.
+    rows_seen: f64,
+    loss: LossSums,
+    /// Number of accepted points, and its value when the preconditioner is next recomputed.
+    accepted: f64,
+    next_refresh: f64,
+    /// Number of pairs written to the ring since it was last cleared.
+    pairs: f64,
+    /// The smooth objective at the accepted point, and its derivative along the direction.
+    value: f64,
+    slope: f64,
+    /// The step length on trial. With 0, the accepted point is evaluated again.
+    step: f64,
+    /// Step lengths known to be too short and too long, or 0.
+    too_short: f64,
+    too_long: f64,
+    /// Number of rejected trials along this direction.
+    rejected: f64,
+    /// The lowest exact objective so far, and a lower bound on the optimum.
+    best: f64,
+    bound: f64,
+    /// L1 penalty: the fraction by which the diagonal of the preconditioner is increased.
+    damping: f64,
+    /// Hinge: the width of the quadratic zone.
+    smoothing: f64,
+    /// Hinge: the width with which this epoch updates the multipliers, or 0 to keep them.
+    update_smoothing: f64,
+    /// Hinge: exact loss minus minorant at the last update of the multipliers.
+    last_slack: f64,
+}
+
+impl State {
+    fn load(params: &Params) -> State {
+        bytemuck::pod_read_unaligned(bytemuck::cast_slice(params.table::<f64>(STATE).row(0)))
+    }
+
+    fn store(self, params: &mut Params) {
+        params.table_mut::<f64>(STATE).row_mut(0).copy_from_slice(bytemuck::cast_slice(&[self]));
+    }
+
+    fn needs_curvature(&self) -> bool {
+        self.accepted >= self.next_refresh
+    }
+}
+
+/// The function to minimize.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Objective {
+    /// The model's name, for error messages.
+    pub(crate) model: &'static str,
+    pub(crate) loss: Loss,
+    pub(crate) c: f64,
+    pub(crate) is_l1: bool,
+    /// [`Bias::Auto`] means [`Bias::Free`].
+    pub(crate) bias: Bias,
+    pub(crate) standardize: Standardize,
+}
+
+impl Objective {
+    /// Returns the number of weights per output, including the intercept, and the number of outputs.
+    pub(crate) fn dimensions(&self, shape: &Shape) -> (usize, usize) {
+        let classes = shape.classes.len();
+        let outputs = if classes == 2 && self.loss != Loss::Softmax { 1 } else { classes };
+        (shape.columns + usize::from(self.bias.is_there()), outputs)
+    }
+}
+
+/// The solver, sized for one dataset.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Plbfgs {
+    objective: Objective,
+    /// Number of weights per output; the intercept comes last.
+    inputs: usize,
+    /// The same without an unpenalized intercept.
+    penalized: usize,
+    outputs: usize,
+    /// Number of features in the dense block.
+    block: usize,
+    /// Whether there are many features and fewer rows than nonzeros per row.
+    is_low_rank: bool,
+    /// Maximum number of accepted steps between two computations of the preconditioner.
+    refresh_period: f64,
+    /// Capacity of the ring, in pairs.
+    history: usize,
+    /// Whether the model's table has one row per output.
+    is_transposed: bool,
+    isa: Isa,
+}
+
+impl Plbfgs {
+    pub(crate) fn new(objective: Objective, shape: &Shape) -> Plbfgs {
+        let (inputs, outputs) = objective.dimensions(shape);
+        let penalized = inputs - usize::from(objective.bias.may_be_free());
+        let per_row = shape.entries / shape.rows.max(1) + 1;
+        let is_low_rank = !objective.is_l1 && penalized > MAX_BLOCK && per_row > shape.rows;
+        let wanted = match penalized {
+            _ if is_low_rank => 0,
+            ..=MAX_BLOCK => penalized,
+            _ => (4 * per_row).clamp(128, MAX_BLOCK),
+        };
+        let block = wanted.min((4 * MAX_BLOCK * MAX_BLOCK / outputs.max(1)).isqrt());
+        // Keep the cost of the dense block near that of the gradients, unless it is small in absolute terms.
+        let cost_per_row = start(per_row.min(block)) as f64;
+        let is_cheap = cost_per_row * shape.rows as f64 * outputs as f64 <= 1e8;
+        let refresh_period = if is_cheap { 1.0 } else { (cost_per_row / (8 * per_row) as f64).ceil() };
+        let is_newton = objective.loss == Loss::Logistic && block == penalized && refresh_period == 1.0;
+        let history = match inputs.saturating_mul(outputs) {
+            _ if is_newton => 0,
+            ..=MAX_WEIGHTS_FOR_LONG_HISTORY => 10,
+            _ => 6,
+        };
+        let isa = isa::level();
+        Plbfgs {
+            objective,
+            inputs,
+            penalized,
+            outputs,
+            block,
+            is_low_rank,
+            refresh_period,
+            history,
+            is_transposed: false,
+            isa,
+        }
+    }
+
+    /// Returns the solver for a model whose table has one row per output.
+    pub(crate) fn transposed(self) -> Plbfgs {
+        Plbfgs { is_transposed: true, ..self }
+    }
+
+    /// Returns the model's table `weights` followed by the solver's working tables.
+    pub(crate) fn tables(&self, weights: TableSpec) -> Vec<TableSpec> {
+        let Plbfgs { inputs, outputs, .. } = *self;
+        let working = |name: &str, rows, width| {
+            TableSpec::new(name, rows, width).element(Type::F64).axis(Axis::Whole).working()
+        };
+        vec![
+            weights,
+            working("trial", inputs, outputs),
+            working("gradient", inputs, outputs),
+            working("moments", inputs, 2 * outputs),
+            working("dense_block", 2 * outputs, start(self.block) + 1),
+            working("feature_scales", inputs, 3),
+            working("search_vectors", HISTORY + 2 * self.history, inputs * outputs),
+            working("search_state", 1, size_of::<State>() / size_of::<f64>()),
+        ]
+    }
+
+    /// Returns the penalty of the model's weights and a lower bound on the optimum.
+    pub(crate) fn penalty_and_bound(&self, params: &Params) -> (f64, f64) {
+        let table = params.table::<f32>(WEIGHTS);
+        let weights = self.collect(|input, output| {
+            let (row, column) = self.position(input, output);
+            f64::from(table.row(row)[column])
+        });
+        (self.penalty(params, &weights), State::load(params).bound)
+    }
+
+    fn penalty(&self, params: &Params, point: &[f64]) -> f64 {
+        let of = |weight: f64| if self.objective.is_l1 { weight.abs() } else { 0.5 * weight * weight };
+        point.iter().zip(coefficients(params)).map(|(weight, coefficient)| coefficient * of(*weight)).sum()
+    }
+
+    /// Returns the row and column of a weight in the model's table.
+    fn position(&self, input: usize, output: usize) -> (usize, usize) {
+        if self.is_transposed { (output, input) } else { (input, output) }
+    }
+
+    /// Builds a vector with the layout of a [`Vector`] from `value(input, output)`.
+    fn collect(&self, value: impl Fn(usize, usize) -> f64) -> Vec<f64> {
+        let mut all = Vec::with_capacity(self.inputs * self.outputs);
+        for output in 0..self.outputs {
+            all.extend((0..self.inputs).map(|input| value(input, output)));
+        }
+        all
+    }
+
+    /// Returns whether the loss is minimized by the augmented Lagrangian method.
+    fn uses_multipliers(&self) -> bool {
+        self.objective.loss == Loss::Hinge || (self.objective.loss == Loss::SquaredHinge && self.is_low_rank)
+    }
+
+    /// Returns the input of the unpenalized intercept, if there is one.
+    fn free_intercept(&self) -> Option<usize> {
+        (self.penalized < self.inputs).then_some(self.penalized)
+    }
+}
+
+/// Iterates over the penalty's coefficients, repeating them for each output.
+fn coefficients(params: &Params) -> impl Iterator<Item = f64> {
+    let features = params.table::<f64>(FEATURES);
+    features.flat().iter().step_by(features.stride()).copied().cycle()
+}

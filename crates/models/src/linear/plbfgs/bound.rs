@@ -1,0 +1,54 @@
+//! The convergence test: how far the objective can still fall.
+//!
+//! The loss is convex, so it lies above its tangent plane. Minimizing that plane plus the penalty gives the duality gap, Σ g_j² / 2 s_j²
+//! for the L2 penalty. That gap is infinite for an unpenalized intercept and never closes for a feature in huge units, so the
+//! minimum is taken over a box: each weight may change by its own magnitude plus [`MAX_SCORE_CHANGE`] per standard deviation of its
+//! feature. By convexity, an optimum k times as far away makes the result too small by at most the factor k.
+
+use super::direction::dot;
+use super::{FEATURES, Plbfgs, Vector, coefficients};
+use dunlin::Params;
+
+/// A change of this size in a score multiplies the odds by 22,000.
+const MAX_SCORE_CHANGE: f64 = 10.0;
+
+impl Plbfgs {
+    /// Returns the largest possible decrease of the objective from the accepted point, whose summed loss is `loss`.
+    pub(super) fn max_decrease(&self, params: &Params, loss: f64) -> f64 {
+        let slopes = self.centered_subgradient(params);
+        let features = params.table::<f64>(FEATURES);
+        let (mut of_weights, mut of_intercepts) = (0.0, 0.0);
+        for (output, slopes) in slopes.chunks_exact(self.inputs).enumerate() {
+            let [point, means, scatter] = [Vector::Point, Vector::Means, Vector::Scatter]
+                .map(|vector| &vector.get(params)[output * self.inputs..][..self.inputs]);
+            let total = self.total_curvature(params, output);
+            for (input, coefficient) in coefficients(params).take(self.penalized).enumerate() {
+                let slope = slopes[input].abs();
+                if slope == 0.0 {
+                    continue;
+                }
+                // One outlier inflates the standard deviation, which would hide what the other rows can still gain.
+                let spread = (scatter[input] / total).sqrt().min(features.row(input)[2]);
+                let in_box = slope * (point[input].abs() + MAX_SCORE_CHANGE / spread);
+                of_weights +=
+                    if self.objective.is_l1 { in_box } else { in_box.min(0.5 * slope * slope / coefficient) };
+            }
+            if let Some(intercept) = self.free_intercept() {
+                of_intercepts += slopes[intercept].abs() * (dot(means, point).abs() + MAX_SCORE_CHANGE);
+            }
+        }
+        if self.objective.is_l1 {
+            of_weights = of_weights.min(self.l1_duality_gap(params, loss));
+        }
+        of_weights + of_intercepts
+    }
+
+    /// Returns the gap to the dual point that results from shrinking the gradient until it is feasible.
+    fn l1_duality_gap(&self, params: &Params, loss: f64) -> f64 {
+        let (point, gradient) = (Vector::Point.get(params), self.centered_gradient(params));
+        let gradient = &gradient[..self.penalized];
+        let ratios =
+            gradient.iter().zip(coefficients(params)).map(|(slope, coefficient)| slope.abs() / coefficient);
+        loss + self.penalty(params, point) - (loss - dot(gradient, point)) / ratios.fold(1.0, f64::max)
+    }
+}

@@ -1,0 +1,232 @@
+//! One pass over a block: the loss, its gradient and, when due, the sums for the preconditioner.
+//!
+//! The hinge max(0, u) of a margin deficit u is replaced with its augmented Lagrangian
+//!
+//! ```text
+//! max over 0 ≤ a ≤ 1 of  a u − ½ γ (a − α)²
+//! ```
+//!
+//! which is differentiable. Replacing each multiplier α with its maximizer a between minimizations leads to the optimum of the
+//! exact hinge without γ having to approach 0. The squared hinge, max over a ≥ 0 of a u − a² / 4, is treated the same way
+//! where it is nearly a hard margin.
+
+use super::{DENSE_BLOCK, FEATURES, GRADIENT, Loss, LossSums, MOMENTS, Plbfgs, State, TRIAL};
+use crate::kernel::Rows;
+use crate::linear::factor::{shift, start};
+use crate::linear::losses::{CrossEntropy, LogLoss, own_column};
+use crate::linear::pass::{Loss as _, TOGETHER, add_square, add_squares};
+use dunlin::{Block, Params, Sums, TableMut};
+use dunlin_math::isa::{Kernel, run_at};
+
+/// Keeps Σ h positive when every probability has saturated.
+const MIN_CURVATURE: f64 = 1e-20;
+
+impl Plbfgs {
+    /// Adds a block's share of this epoch's sums. `multipliers` is block-local state that only hinge losses use; it starts empty.
+    pub(crate) fn evaluate(
+        &self,
+        block: &Block,
+        params: &mut Params,
+        multipliers: &mut Vec<f32>,
+        sums: &mut Sums,
+    ) {
+        let Some((rows, classes)) = Rows::new(block) else { return };
+        if self.uses_multipliers() {
+            multipliers.resize(classes.len() * self.outputs, 0.0);
+        }
+        let (state, total) = (State::load(params), LossSums::default());
+        let losses = RowLosses { loss: self.objective.loss, state, multipliers, total };
+        let loss = run_at(self.isa, Pass { solver: self, rows, classes, params, losses });
+        sums.add("rows", classes.len() as f64);
+        sums.add("loss", loss.exact);
+        sums.add("smooth_loss", loss.smooth);
+        sums.add("minorant", loss.minorant);
+    }
+}
+
+/// An accumulator of the losses of a block's rows.
+struct RowLosses<'a> {
+    loss: Loss,
+    state: State,
+    multipliers: &'a mut [f32],
+    total: LossSums,
+}
+
+impl RowLosses<'_> {
+    /// Adds `c` times the loss of a row, replaces its `scores` with derivatives, and writes second derivatives to `curvatures`.
+    #[inline(always)]
+    fn add(&mut self, row: usize, class: u32, c: f64, scores: &mut [f64], curvatures: &mut [f64]) {
+        let outputs = scores.len();
+        if matches!(self.loss, Loss::Logistic | Loss::Softmax) {
+            let groups = bytemuck::cast_slice_mut::<f64, [f64; 1]>(scores);
+            let (loss, _) = match self.loss {
+                Loss::Logistic => LogLoss.judge(groups, outputs, class as usize),
+                _ => CrossEntropy.judge(groups, outputs, class as usize),
+            };
+            self.count(c, [loss; 3]);
+            for (slope, curvature) in scores.iter_mut().zip(curvatures) {
+                *curvature = c * (slope.abs() * (1.0 - slope.abs())).max(MIN_CURVATURE);
+                *slope *= c;
+            }
+            return;
+        }
+        for (output, (score, curvature)) in scores.iter_mut().zip(curvatures).enumerate() {
+            let sign = if output == own_column(class, outputs) { 1.0 } else { -1.0 };
+            let (slope, second) = self.add_margin(row * outputs + output, c, 1.0 - sign * *score);
+            (*score, *curvature) = (-c * sign * slope, c * second.max(MIN_CURVATURE));
+        }
+    }
+
+    /// Adds `c` times the loss of a margin deficit and returns its first two derivatives. The second fades out instead of
+    /// dropping to 0, so that steps account for rows that are about to enter the quadratic zone.
+    #[inline(always)]
+    fn add_margin(&mut self, index: usize, c: f64, deficit: f64) -> (f64, f64) {
+        let hinge = deficit.max(0.0);
+        if self.multipliers.is_empty() {
+            self.count(c, [hinge * hinge; 3]);
+            let outside = 10.0 * (deficit - hinge);
+            return (2.0 * hinge, 2.0 / (1.0 + outside * outside));
+        }
+        let State { smoothing, update_smoothing, .. } = self.state;
+        let (exact, quadratic, limit) = match self.loss {
+            Loss::Hinge => (hinge, 0.0, 1.0),
+            _ => (hinge * hinge, 0.5, f64::INFINITY),
+        };
+        let maximizer =
+            |multiplier: f32, width: f64| (deficit + width * f64::from(multiplier)) / (width + quadratic);
+        let multiplier = &mut self.multipliers[index];
+        if update_smoothing > 0.0 {
+            *multiplier = maximizer(*multiplier, update_smoothing).clamp(0.0, limit) as f32;
+        }
+        let unclamped = maximizer(*multiplier, smoothing);
+        let slope = unclamped.clamp(0.0, limit);
+        let (change, outside) = (slope - f64::from(*multiplier), 5.0 * (unclamped - slope));
+        let minorant = slope * (deficit - 0.5 * quadratic * slope);
+        self.count(c, [exact, minorant - 0.5 * smoothing * change * change, minorant]);
+        (slope, 1.0 / ((smoothing + quadratic) * (1.0 + outside * outside)))
+    }
+
+    #[inline(always)]
+    fn count(&mut self, c: f64, [exact, smooth, minorant]: [f64; 3]) {
+        self.total.exact += c * exact;
+        self.total.smooth += c * smooth;
+        self.total.minorant += c * minorant;
+    }
+}
+
+struct Pass<'a> {
+    solver: &'a Plbfgs,
+    rows: Rows<'a>,
+    classes: &'a [u32],
+    params: &'a mut Params,
+    losses: RowLosses<'a>,
+}
+
+impl Kernel for Pass<'_> {
+    type Out = LossSums;
+
+    #[inline(always)]
+    fn run(self) -> LossSums {
+        match self.solver.outputs {
+            // A constant length removes the inner loops.
+            1 => self.over_rows(&mut [0.0], &mut [0.0]),
+            outputs => self.over_rows(&mut vec![0.0; outputs], &mut vec![0.0; outputs]),
+        }
+    }
+}
+
+impl Pass<'_> {
+    #[inline(always)]
+    fn over_rows(mut self, scores: &mut [f64], curvatures: &mut [f64]) -> LossSums {
+        let (solver, outputs) = (self.solver, scores.len());
+        let [trial, features, mut gradient, mut moments, table] =
+            self.params.tables_mut::<f64, 5>([TRIAL, FEATURES, GRADIENT, MOMENTS, DENSE_BLOCK]);
+        let mut products = OuterProducts::new(table, solver);
+        let (mut entries, mut in_block) = (Vec::new(), Vec::new());
+        for (row, class) in self.classes.iter().enumerate() {
+            let c = solver.objective.c * f64::from(self.rows.weight(row));
+            let (columns, values) = self.rows.row(row);
+            entries.clear();
+            entries.extend(
+                columns.iter().zip(values).map(|(column, value)| (*column as usize, f64::from(*value))),
+            );
+            entries.extend(solver.objective.bias.is_there().then(|| (solver.inputs - 1, 1.0)));
+            scores.fill(0.0);
+            for &(input, value) in &entries {
+                shift(scores, value, &trial.row(input)[..outputs]);
+            }
+            self.losses.add(row, *class, c, scores, curvatures);
+            for &(input, value) in &entries {
+                shift(&mut gradient.row_mut(input)[..outputs], value, scores);
+            }
+            if !self.losses.state.needs_curvature() {
+                continue;
+            }
+            in_block.clear();
+            for &(input, value) in &entries {
+                let (first, second) = moments.row_mut(input).split_at_mut(outputs);
+                shift(first, value, curvatures);
+                shift(second, value * value, curvatures);
+                if let Some(position) = (features.row(input)[1] as usize).checked_sub(1) {
+                    in_block.push((position, value));
+                }
+            }
+            products.add(&in_block, curvatures);
+        }
+        products.flush();
+        self.losses.total
+    }
+}
+
+/// An accumulator of Σ h x xᵀ and Σ h for each output. It batches rows with many nonzeros for the vectorized kernel.
+struct OuterProducts<'a> {
+    table: TableMut<'a, f64>,
+    size: usize,
+    pending: usize,
+    values: Vec<f64>,
+    curvatures: Vec<[f64; TOGETHER]>,
+}
+
+impl<'a> OuterProducts<'a> {
+    fn new(table: TableMut<'a, f64>, solver: &Plbfgs) -> OuterProducts<'a> {
+        let (size, curvatures) = (solver.block, vec![[0.0; TOGETHER]; solver.outputs]);
+        OuterProducts { table, size, pending: 0, values: vec![0.0; TOGETHER * size], curvatures }
+    }
+
+    #[inline(always)]
+    fn add(&mut self, entries: &[(usize, f64)], curvatures: &[f64]) {
+        let is_sparse = 3 * entries.len() <= self.size;
+        for (output, curvature) in curvatures.iter().enumerate() {
+            let sums = self.table.row_mut(output);
+            sums[start(self.size)] += curvature;
+            if is_sparse {
+                add_square(entries, *curvature, sums);
+            } else {
+                self.curvatures[output][self.pending] = *curvature;
+            }
+        }
+        if is_sparse {
+            return;
+        }
+        for (position, value) in entries {
+            self.values[self.pending * self.size + position] = *value;
+        }
+        self.pending += 1;
+        if self.pending == TOGETHER {
+            self.flush();
+        }
+    }
+
+    #[inline(always)]
+    fn flush(&mut self) {
+        if self.pending == 0 {
+            return;
+        }
+        let rows = std::array::from_fn(|row| &self.values[row * self.size..][..self.size]);
+        for (output, curvatures) in self.curvatures.iter().enumerate() {
+            add_squares(rows, *curvatures, self.table.row_mut(output));
+        }
+        self.values.fill(0.0);
+        self.pending = 0;
+    }
+}

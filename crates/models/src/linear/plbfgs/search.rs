@@ -1,0 +1,206 @@
+//! The line search, as a state machine that accepts or rejects one trial point per epoch by the weak Wolfe conditions.
+
+use super::direction::dot;
+use super::{
+    DENSE_BLOCK, GRADIENT, HISTORY, LossSums, MOMENTS, Plbfgs, State, TRIAL, VECTORS, Vector, WEIGHTS,
+    coefficients,
+};
+use crate::linear::search::least_of_parabola;
+use dunlin::{Error, Params, Result, Sums};
+
+/// A step must achieve this fraction of the decrease that the initial slope predicts.
+const SUFFICIENT_DECREASE: f64 = 1e-4;
+/// A step is too short if this fraction of the initial slope remains.
+const MAX_REMAINING_SLOPE: f64 = 0.9;
+/// After this many trials, a step is accepted even if it is too short.
+const MAX_WOLFE_TRIALS: f64 = 8.0;
+/// After this many trials, the search restarts without its history.
+const MAX_TRIALS: f64 = 30.0;
+/// The relative rounding error of the objective.
+const ROUNDING: f64 = 1e-13;
+const INITIAL_DAMPING: f64 = 0.01;
+const MIN_DAMPING: f64 = 1e-10;
+const MIN_SMOOTHING: f64 = 1e-6;
+
+impl Plbfgs {
+    /// Takes the sums of a clock. Once they cover all rows, decides on the trial point and sets the next one.
+    ///
+    /// # Errors
+    /// [`Error::Diverged`] if the objective or its gradient is not finite at zero weights.
+    pub(crate) fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
+        let mut state = State::load(params);
+        if state.is_initialized == 0.0 {
+            let variance = self.initialize_features(state.total_weight, params);
+            // Few long rows are separable, and their multipliers are of the order of 1 / (C ‖x‖²).
+            let smoothing = if self.is_low_rank { (0.1 * self.objective.c * variance).max(1.0) } else { 1.0 };
+            let (best, last_slack) = (f64::MAX, f64::MAX);
+            state =
+                State { is_initialized: 1.0, best, last_slack, damping: INITIAL_DAMPING, smoothing, ..state };
+        }
+        state.rows_seen += sums.get("rows");
+        state.loss.exact += sums.get("loss");
+        state.loss.smooth += sums.get("smooth_loss");
+        state.loss.minorant += sums.get("minorant");
+        if state.rows_seen >= state.rows {
+            let had_curvature = state.needs_curvature();
+            state.update_smoothing = 0.0;
+            self.decide(&mut state, params)?;
+            self.set_trial(&state, params);
+            self.clear_sums(had_curvature, params);
+            (state.rows_seen, state.loss) = (0.0, LossSums::default());
+        }
+        state.store(params);
+        Ok(())
+    }
+
+    fn decide(&self, state: &mut State, params: &mut Params) -> Result<()> {
+        let [trial, mut gradient] = [TRIAL, GRADIENT].map(|table| {
+            let table = params.table::<f64>(table);
+            self.collect(|input, output| table.row(input)[output])
+        });
+        if !self.objective.is_l1 {
+            for ((slope, weight), coefficient) in gradient.iter_mut().zip(&trial).zip(coefficients(params)) {
+                *slope += coefficient * weight;
+            }
+        }
+        let penalty = self.penalty(params, &trial);
+        let (value, exact) = (state.loss.smooth + penalty, state.loss.exact + penalty);
+        let slope = dot(&gradient, Vector::Direction.get(params));
+        if state.accepted == 0.0 && !(value + slope).is_finite() {
+            let (model, c) = (self.objective.model, self.objective.c);
+            return Err(Error::Diverged(format!(
+                "{model}: the objective is not finite; scale the features down or lower `c` (it is {c})"
+            )));
+        }
+        if exact - ROUNDING * exact <= state.best {
+            state.best = exact;
+            self.publish(&trial, params);
+        }
+        let allowed =
+            state.value + SUFFICIENT_DECREASE * state.step * state.slope + ROUNDING * state.value.abs();
+        let may_extend = !self.objective.is_l1 && state.rejected < MAX_WOLFE_TRIALS;
+        let is_short = may_extend && slope < MAX_REMAINING_SLOPE * state.slope;
+        if state.step == 0.0 || (value <= allowed && !is_short) {
+            state.value = value;
+            self.accept(&trial, &gradient, state, params);
+            self.start_line_search(penalty, state, params);
+        } else {
+            state.reject(value, value <= allowed);
+        }
+        Ok(())
+    }
+
+    fn accept(&self, trial: &[f64], gradient: &[f64], state: &mut State, params: &mut Params) {
+        if state.step > 0.0 && self.history > 0 {
+            let first = HISTORY + 2 * (state.pairs as usize % self.history);
+            for (row, new, old) in [(first, trial, Vector::Point), (first + 1, gradient, Vector::Gradient)] {
+                let change: Vec<f64> = new.iter().zip(old.get(params)).map(|(new, old)| new - old).collect();
+                params.table_mut(VECTORS).row_mut(row).copy_from_slice(&change);
+            }
+            state.pairs += 1.0;
+        }
+        Vector::Point.set(params, trial);
+        Vector::Gradient.set(params, gradient);
+        if state.needs_curvature() {
+            self.refresh_preconditioner(params);
+            // The curvature changes fastest in the first steps.
+            state.next_refresh = state.accepted + self.refresh_period.min(state.accepted + 1.0);
+        }
+        state.accepted += 1.0;
+        state.damping =
+            (state.damping * if state.rejected > 0.0 { 8.0 } else { 0.25 }).clamp(MIN_DAMPING, 1.0);
+    }
+
+    fn start_line_search(&self, penalty: f64, state: &mut State, params: &mut Params) {
+        let (direction, slope) = self.direction(state, params);
+        // The predicted decrease covers nearly collinear features, whose optimum can lie far outside the box of the bound.
+        let decrease = self.max_decrease(params, state.loss.minorant).max(-0.5 * slope);
+        state.bound = (state.loss.minorant + penalty - decrease).max(0.0);
+        *state = State { slope, step: 1.0, too_short: 0.0, too_long: 0.0, rejected: 0.0, ..*state };
+        let slack = state.loss.exact - state.loss.minorant;
+        if self.uses_multipliers() && decrease < slack {
+            state.update_multipliers(slack);
+        } else if slope < 0.0 && slope.is_finite() {
+            Vector::Direction.set(params, &direction);
+        } else {
+            state.restart();
+        }
+    }
+
+    fn set_trial(&self, state: &State, params: &mut Params) {
+        let [point, direction, means] =
+            [Vector::Point, Vector::Direction, Vector::Means].map(|row| row.get(params));
+        let mut trial: Vec<f64> =
+            point.iter().zip(direction).map(|(from, by)| from + state.step * by).collect();
+        if self.objective.is_l1 {
+            for (input, weight) in point[..self.penalized].iter().enumerate() {
+                if trial[input] * weight < 0.0 {
+                    self.set_centered(&mut trial, means, input, 0.0);
+                }
+            }
+        }
+        let mut table = params.table_mut::<f64>(TRIAL);
+        for (output, weights) in trial.chunks_exact(self.inputs).enumerate() {
+            weights.iter().enumerate().for_each(|(input, weight)| *table.at_mut(input, output) = *weight);
+        }
+        if state.accepted == 1.0 {
+            // The first step has not been evaluated yet, but it classifies better than zero weights.
+            self.publish(&trial, params);
+        }
+    }
+
+    /// Makes `point` the model.
+    fn publish(&self, point: &[f64], params: &mut Params) {
+        let mut table = params.table_mut::<f32>(WEIGHTS);
+        for (output, weights) in point.chunks_exact(self.inputs).enumerate() {
+            for (input, weight) in weights.iter().enumerate() {
+                let (row, column) = self.position(input, output);
+                *table.at_mut(row, column) = *weight as f32;
+            }
+        }
+    }
+
+    fn clear_sums(&self, had_curvature: bool, params: &mut Params) {
+        let [mut gradient, mut moments, mut blocks] =
+            params.tables_mut::<f64, 3>([GRADIENT, MOMENTS, DENSE_BLOCK]);
+        gradient.flat_mut().fill(0.0);
+        if had_curvature {
+            moments.flat_mut().fill(0.0);
+            (0..self.outputs).for_each(|output| blocks.row_mut(output).fill(0.0));
+        }
+    }
+}
+
+impl State {
+    /// Chooses another step length after a trial whose objective was `value`.
+    fn reject(&mut self, value: f64, is_short: bool) {
+        self.rejected += 1.0;
+        if self.rejected > MAX_TRIALS {
+            return self.restart();
+        }
+        *(if is_short { &mut self.too_short } else { &mut self.too_long }) = self.step;
+        self.step = if self.too_long == 0.0 {
+            4.0 * self.step
+        } else if self.too_short > 0.0 {
+            (self.too_short * self.too_long).sqrt()
+        } else {
+            let minimum = least_of_parabola([self.value, value], self.slope, self.step);
+            minimum.unwrap_or(0.0).clamp(0.1 * self.step, 0.5 * self.step)
+        };
+    }
+
+    /// Evaluates the accepted point again, with a new preconditioner and no history.
+    fn restart(&mut self) {
+        (self.step, self.pairs, self.next_refresh) = (0.0, 0.0, 0.0);
+    }
+
+    /// Moves to the next smooth problem of the hinge, with less smoothing unless the last update halved the slack.
+    fn update_multipliers(&mut self, slack: f64) {
+        (self.step, self.update_smoothing) = (0.0, self.smoothing);
+        if slack > 0.5 * self.last_slack {
+            self.smoothing = (0.5 * self.smoothing).max(MIN_SMOOTHING);
+            self.restart();
+        }
+        self.last_slack = slack;
+    }
+}

@@ -1,0 +1,124 @@
+//! Solver selection. `auto` uses `plbfgs` except where another solver reaches the optimum faster or with much less memory.
+
+use super::plbfgs::{Loss, Objective, Plbfgs};
+use super::settings::{Extended, Standardize};
+use super::{Bias, primal};
+use dunlin::algorithm::{Conditions, StrategyKind};
+use dunlin::data::{ReadOptions, Units};
+use dunlin::{Error, Result, Shape};
+
+/// Dual ascent needs passes in proportion to lanes × curvature of the loss × C ‖x‖². Up to this value it needs few.
+const MAX_DUAL_CONDITION: f64 = 6.0;
+/// Above this number of weights, the working memory of `plbfgs` for many classes exceeds 1.4 GB.
+const MAX_MULTICLASS_WEIGHTS: usize = 1 << 23;
+/// Above this value of C ‖x‖², solvers without a preconditioner end far from the optimum.
+const MAX_FIRST_ORDER_CONDITION: f64 = 1e4;
+/// Partly filled rows with more nonzeros than this are taken for images.
+const MAX_TABLE_NONZEROS: usize = 128;
+
+/// Returns the mean of C ‖x‖² over the rows.
+fn condition(c: f64, shape: &Shape) -> f64 {
+    c * shape.mean_weight() * shape.mean_square
+}
+
+/// Returns whether the rows are sparse and have at most unit norm, as TF-IDF vectors do.
+pub(crate) fn is_normalized_text(shape: &Shape) -> bool {
+    shape.mean_square <= 1.001 && 8 * (shape.entries / shape.rows.max(1)) < shape.columns
+}
+
+impl<C> Extended<C> {
+    /// Returns the objective with an L2 penalty. An explicit `c` or `bias` turns automatic standardization off.
+    pub(crate) fn objective(&self, model: &'static str, loss: Loss, c: f64, bias: Bias) -> Objective {
+        Objective { model, loss, c, is_l1: false, bias, standardize: self.standardize_with(bias) }
+    }
+
+    fn standardize_with(&self, bias: Bias) -> Standardize {
+        match self.standardize {
+            Standardize::Auto if self.is_legacy || !self.is_c_auto || bias != Bias::Auto => {
+                Standardize::Never
+            }
+            choice => choice,
+        }
+    }
+
+    /// Turns off the reader's warning about features in small units if they will be standardized.
+    pub(crate) fn allow_any_units(&self, is_solver_auto: bool, bias: Bias, options: &mut ReadOptions) {
+        if is_solver_auto && self.standardize_with(bias) != Standardize::Never {
+            options.units = Units::NoMatter;
+        }
+    }
+
+    /// Returns `plbfgs` if it is requested or is the best choice, and `None` to let the model choose among its other solvers.
+    ///
+    /// # Errors
+    /// [`Error::Usage`] if the settings need `plbfgs` where it cannot run, or if `auto` has no solver that would converge.
+    pub(crate) fn select(
+        &self,
+        objective: Objective,
+        is_solver_auto: bool,
+        at: &Conditions,
+    ) -> Result<Option<Plbfgs>> {
+        let fail = |text: String| Err(Error::Usage(format!("{}: {text}", objective.model)));
+        let is_required = self.is_plbfgs || self.standardize == Standardize::Always;
+        if is_required && !is_solver_auto {
+            return fail("standardise=true needs solver=plbfgs or solver=auto".into());
+        }
+        if !is_required && (self.is_legacy || !is_solver_auto) {
+            return Ok(None);
+        }
+        let (place, fix, fallback) = match at.strategy {
+            StrategyKind::Rotation if at.lanes > 1 => {
+                (format!("on {} lanes", at.lanes), "train `softmax` instead, or use --lanes 1", "dual")
+            }
+            StrategyKind::AllReduce | StrategyKind::Bsp | StrategyKind::Rotation => {
+                let is_chosen = is_required || !has_better_solver(&objective, at);
+                return Ok(is_chosen.then(|| Plbfgs::new(objective, at.shape)));
+            }
+            // Coordinate descent does not depend on the units of the features.
+            StrategyKind::Scheduled if !is_required => return Ok(None),
+            other => (format!("under --strategy {}", other.word()), "use --strategy allreduce", "proximal"),
+        };
+        if is_required {
+            return fail(format!("solver=plbfgs and standardise=true are not supported {place}; {fix}"));
+        }
+        let condition = condition(objective.c, at.shape);
+        if condition > MAX_FIRST_ORDER_CONDITION {
+            return fail(format!(
+                "the features are too large to converge {place}: c times the mean squared row norm is {condition:.1e}, and the limit \
+                 is {MAX_FIRST_ORDER_CONDITION}; {fix}, or standardize the features (solver={fallback} skips this check)"
+            ));
+        }
+        Ok(None)
+    }
+}
+
+/// Returns whether the model's own choice between `newton` and `dual` is preferable to `plbfgs`.
+fn has_better_solver(objective: &Objective, at: &Conditions) -> bool {
+    let (shape, Objective { loss, c, bias, .. }) = (at.shape, *objective);
+    let (inputs, outputs) = objective.dimensions(shape);
+    let per_row = shape.entries / shape.rows.max(1);
+    let may_standardize = objective.standardize != Standardize::Never;
+    if loss == Loss::Logistic && !bias.may_be_free() {
+        // Newton's method without a free intercept handles a limited number of nonzero weights.
+        let is_narrow = match objective.is_l1 {
+            true => inputs.min(shape.rows) <= primal::NARROW,
+            false => inputs <= primal::NARROW.min(shape.rows),
+        };
+        if is_narrow && at.strategy == StrategyKind::AllReduce {
+            return true;
+        }
+    } else if loss != Loss::Hinge && !objective.is_l1 && primal::suits(inputs, outputs, c, shape) {
+        let is_image = per_row > MAX_TABLE_NONZEROS && 2 * per_row < inputs && inputs > primal::NARROW;
+        return !may_standardize || is_image;
+    }
+    // Dual ascent supports neither the L1 penalty nor an unpenalized intercept.
+    if objective.is_l1 || bias == Bias::Free || (bias == Bias::Auto && loss == Loss::Logistic) {
+        return false;
+    }
+    if outputs > 2 && inputs.saturating_mul(outputs) > MAX_MULTICLASS_WEIGHTS {
+        return condition(c, shape) <= MAX_FIRST_ORDER_CONDITION;
+    }
+    let curvature = if matches!(loss, Loss::Logistic | Loss::Softmax) { 0.25 } else { 2.0 };
+    at.lanes as f64 * curvature * condition(c, shape) <= MAX_DUAL_CONDITION
+        && (!may_standardize || is_normalized_text(shape))
+}

@@ -1,0 +1,138 @@
+//! The settings that the linear classifiers accept in addition to their public `Config` types, which cannot grow.
+
+use crate::details::setting;
+use dunlin::algorithm::Settings;
+use dunlin::data::ReadOptions;
+use dunlin::details::Setting;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde_json::{Map, Value};
+
+/// Spelled like the released setting of `lasso`.
+pub(crate) const STANDARDIZE: Setting = setting(
+    "standardise",
+    "auto, true or false",
+    "penalizes the weights of numeric features as if these had unit variance (solver=plbfgs); auto: for tabular data, unless c, \
+     bias or another solver is set",
+);
+
+pub(crate) const AUTO_RULES: Setting = setting(
+    "auto_rules",
+    "1 or 2",
+    "version of the rules that resolve auto; runs stored with version 1 keep their solver and intercept",
+)
+.before("1");
+
+/// Whether the penalty applies to the weights of standardized features.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Standardize {
+    /// Decided from the statistics of the features.
+    Auto,
+    Always,
+    Never,
+}
+
+/// The public `Config` of a linear classifier.
+pub(crate) trait BaseConfig: Settings {
+    /// Whether its `bias` is a `bool`, which cannot hold `auto`.
+    const HAS_BOOLEAN_BIAS: bool = false;
+
+    /// Adjusts the read options that [`Settings::reading`] has set to the current rules.
+    fn extend_reading(settings: &Extended<Self>, options: &mut ReadOptions);
+}
+
+/// A superset of the settings `C`, serialized as one flat object.
+#[derive(Clone, Debug)]
+pub(crate) struct Extended<C> {
+    pub(crate) base: C,
+    /// `c=auto`; `base` has the default.
+    pub(crate) is_c_auto: bool,
+    /// `solver=plbfgs`; `base` has `auto`.
+    pub(crate) is_plbfgs: bool,
+    /// `bias=auto` for a boolean `bias`; `base` has the default.
+    pub(crate) is_bias_auto: bool,
+    pub(crate) standardize: Standardize,
+    /// `auto_rules=1`.
+    pub(crate) is_legacy: bool,
+}
+
+/// A plain `Config` keeps the solver and table layout that it was released with.
+impl<C: Clone> From<&C> for Extended<C> {
+    fn from(base: &C) -> Extended<C> {
+        let (base, standardize) = (base.clone(), Standardize::Auto);
+        Extended {
+            base,
+            is_c_auto: false,
+            is_plbfgs: false,
+            is_bias_auto: false,
+            standardize,
+            is_legacy: true,
+        }
+    }
+}
+
+impl<C: BaseConfig> Default for Extended<C> {
+    fn default() -> Extended<C> {
+        Extended {
+            is_c_auto: true,
+            is_bias_auto: C::HAS_BOOLEAN_BIAS,
+            is_legacy: false,
+            ..Extended::from(&C::default())
+        }
+    }
+}
+
+impl<C: BaseConfig> Settings for Extended<C> {
+    fn reading(&self, options: &mut ReadOptions) {
+        self.base.reading(options);
+        if !self.is_legacy {
+            C::extend_reading(self, options);
+        }
+    }
+}
+
+impl<C: BaseConfig> Serialize for Extended<C> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut all = serde_json::to_value(&self.base).map_err(ser::Error::custom)?;
+        let extra = [
+            (self.is_c_auto, "c", "auto"),
+            (self.is_plbfgs, "solver", "plbfgs"),
+            (self.is_bias_auto, "bias", "auto"),
+        ];
+        for (_, name, value) in extra.into_iter().filter(|(is_set, ..)| *is_set) {
+            all[name] = value.into();
+        }
+        all[STANDARDIZE.name] = match self.standardize {
+            Standardize::Auto => "auto".into(),
+            choice => (choice == Standardize::Always).into(),
+        };
+        all[AUTO_RULES.name] = if self.is_legacy { 1 } else { 2 }.into();
+        all.serialize(serializer)
+    }
+}
+
+impl<'de, C: BaseConfig> Deserialize<'de> for Extended<C> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Extended<C>, D::Error> {
+        let mut all = Map::deserialize(deserializer)?;
+        let invalid =
+            |setting: Setting, value| de::Error::custom(format!("invalid {}: {value}", setting.name));
+        let standardize = match all.remove(STANDARDIZE.name) {
+            Some(Value::Bool(true)) => Standardize::Always,
+            Some(Value::Bool(false)) => Standardize::Never,
+            Some(value) if value != "auto" => return Err(invalid(STANDARDIZE, value)),
+            _ => Standardize::Auto,
+        };
+        // A missing version must mean the same here as in a stored run.
+        let is_legacy = match all.remove(AUTO_RULES.name) {
+            Some(value) if value == 2 => false,
+            Some(value) if value != 1 => return Err(invalid(AUTO_RULES, value)),
+            _ => true,
+        };
+        let mut take = |name: &str, value: &str| {
+            all.get(name).is_some_and(|given| given == value) && all.remove(name).is_some()
+        };
+        let (is_c_auto, is_plbfgs) = (take("c", "auto"), take("solver", "plbfgs"));
+        let is_bias_auto = C::HAS_BOOLEAN_BIAS && take("bias", "auto");
+        let base = serde_json::from_value(Value::Object(all)).map_err(de::Error::custom)?;
+        Ok(Extended { base, is_c_auto, is_plbfgs, is_bias_auto, standardize, is_legacy })
+    }
+}

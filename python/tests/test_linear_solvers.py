@@ -1,0 +1,116 @@
+"""The linear classifiers reach scikit-learn's optimum on wide and badly scaled data."""
+
+import dunlin
+import numpy as np
+import pytest
+import scipy.sparse as sp
+from sklearn.datasets import load_breast_cancer, load_wine
+from sklearn.linear_model import LogisticRegression
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder, StandardScaler
+from sklearn.svm import SVC, LinearSVC
+
+
+def wide_table(rows=900, classes=2, scale=1000.0):
+    """Returns two correlated numeric columns far from zero, about 1.2 one-hot columns per row, and labels."""
+    rng = np.random.default_rng(0)
+    levels, ids = rng.normal(size=(rows, 2)), rng.integers(rows, size=(rows, 2))
+    numbers = scale * np.c_[5 + levels[:, 0], 3 + levels[:, 0] + 0.3 * levels[:, 1]]
+    score = 2 * levels.sum(axis=1) + ids[:, 0] % 3 + rng.logistic(size=rows)
+    X = sp.hstack([numbers.astype(np.float32), OneHotEncoder().fit_transform(ids)], "csr")
+    return X, np.digitize(score, [3, 5][: classes - 1])
+
+
+def log_objective(reference, X, y):
+    losses = -reference.predict_log_proba(X)[np.arange(len(y)), y]
+    return losses.sum() + (reference.coef_**2).sum() / 2
+
+
+def assert_optimal(run, optimum):
+    assert run.reason == "converged"
+    assert run.metrics["train_objective"] == pytest.approx(optimum, rel=1e-3)
+    assert max(each["metrics"]["dual_objective"] for each in run.history) <= optimum * (1 + 1e-6)
+
+
+@pytest.mark.parametrize(
+    ("model", "classes", "lane_counts"), [("logistic", 2, [1, 8, 32]), ("softmax", 3, [1, 8]), ("ds-softmax", 3, [1])]
+)
+def test_one_hot_columns_beside_unscaled_ones(model, classes, lane_counts):
+    X, y = wide_table(classes=classes)
+    reference = LogisticRegression(solver="newton-cg", tol=1e-7, max_iter=1000).fit(X, y)
+    for lanes in lane_counts:
+        run = dunlin.train(model, (X, y), lanes=lanes, set={"c": 1})
+        assert_optimal(run, log_objective(reference, X, y))
+        assert run.epochs <= 60
+        np.testing.assert_allclose(run.predict(X), reference.predict_proba(X), atol=0.01)
+
+
+def test_squared_hinge_with_a_penalized_intercept():
+    X, y = wide_table(classes=3, scale=100)
+    reference = LinearSVC(dual=False, tol=1e-12, max_iter=10000).fit(X, y)
+    deficits = np.maximum(0, 1 - (2 * np.eye(3)[y] - 1) * reference.decision_function(X))
+    optimum = (deficits**2).sum() + ((reference.coef_**2).sum() + (reference.intercept_**2).sum()) / 2
+    assert_optimal(dunlin.train("svm", (X, y), lanes=8, set={"bias": True}), optimum)
+
+
+@pytest.mark.parametrize("shape", ["table", "few rows"])
+def test_hinge_on_unscaled_features(shape):
+    X, y = wide_table(rows=500, scale=10)
+    X = X.toarray()
+    if shape == "few rows":
+        X, y = np.random.default_rng(1).lognormal(size=(40, 700)), y[:40]
+    centered = X - X.mean(axis=0)
+    reference = SVC(kernel="precomputed", tol=1e-8).fit(centered @ centered.T, y)
+    weights = reference.dual_coef_[0] @ centered[reference.support_]
+    deficits = np.maximum(0, 1 - (2 * y - 1) * (centered @ weights + reference.intercept_))
+    run = dunlin.train("svm", (X, y), lanes=4, set={"c": 1, "loss": "hinge"})
+    assert_optimal(run, deficits.sum() + weights @ weights / 2)
+
+
+def test_l1_has_an_unpenalized_intercept():
+    X, y = wide_table()
+    run = dunlin.train("logistic", (X, y), lanes=4, set={"c": 3, "penalty": "l1", "tolerance": 1e-5})
+    assert run.reason == "converged"
+    # The optimality conditions: residuals sum to zero, and the penalty balances the gradient.
+    residuals = 3 * (y - run.predict(X)[:, 1])
+    weights, pulls = run.table("weights")[2:-1, 0], X[:, 2:].T @ residuals
+    assert abs(residuals.sum()) < 0.01
+    assert 0 < np.count_nonzero(weights) < len(weights) / 2
+    assert np.abs(pulls).max() < 1.01
+    np.testing.assert_allclose(pulls[weights != 0], np.sign(weights[weights != 0]), atol=0.01)
+
+
+@pytest.mark.parametrize(
+    ("model", "load"), [("logistic", load_breast_cancer), ("softmax", load_wine), ("ds-softmax", load_wine)]
+)
+def test_defaults_match_the_scaled_pipeline(model, load):
+    X, y = load(return_X_y=True)
+    reference = make_pipeline(StandardScaler(), LogisticRegression(tol=1e-8)).fit(X, y)
+    np.testing.assert_allclose(dunlin.train(model, (X, y)).predict(X), reference.predict_proba(X), atol=0.01)
+
+
+def test_an_outlier_does_not_cause_false_convergence():
+    rng = np.random.default_rng(2)
+    X = rng.normal(size=(1000, 3)).astype(np.float32)
+    y = (X.sum(axis=1) + rng.normal(size=1000) > 0).astype(int)
+    reference = LogisticRegression(tol=1e-8).fit(X[1:], y[1:])
+    X[0, 0], y[0] = 99999999, 1  # This row has no loss at the optimum of the others.
+    run = dunlin.train("logistic", (X, y), set={"c": 1, "solver": "plbfgs"})
+    assert_optimal(run, log_objective(reference, X[1:], y[1:]))
+
+
+@pytest.mark.parametrize(
+    ("model", "strategy"), [("logistic", "ssp:1"), ("logistic", "scheduled"), ("ds-softmax", "rotation")]
+)
+def test_every_strategy_fits_an_intercept(model, strategy):
+    X = np.random.default_rng(3).normal(size=(400, 2))
+    y = (X[:, 0] > 1).astype(int)
+    assert dunlin.train(model, (X, y), strategy=strategy, lanes=2).metrics["train_accuracy"] > 0.95
+
+
+@pytest.mark.parametrize(
+    ("model", "strategy", "fix"), [("logistic", "ssp:2", "allreduce"), ("ds-softmax", "rotation", "`softmax`")]
+)
+def test_first_order_solvers_reject_unscaled_features(model, strategy, fix):
+    with pytest.raises(ValueError, match=f"too large to converge.*{fix}"):
+        dunlin.train(model, wide_table(), strategy=strategy, lanes=4)
