@@ -10,7 +10,8 @@ use dunlin::{Error, Result, checkpoint};
 use dunlin_models::MODELS;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// What a run writes under fixed names. What models write for people ends in .tsv or .txt.
@@ -22,6 +23,9 @@ const ENOLCK: i32 = 37;
 
 /// How long the lock may outlast a rank 0 whose machine is gone, seconds. A lease of NFS lasts 90.
 const LOCKED_S: f64 = 120.0;
+
+/// The run directory that this process claimed first. It claims the directory again when it recovers from a failure.
+static OWN_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
 
 /// Opens the record of events in the run folder `path` for `run` on training data with fingerprint `data`. As long as
 /// it is open, no other run gets it; the system ends that also for a process that is killed.
@@ -62,6 +66,7 @@ pub(super) fn claim(path: &Path, run: &Run, data: &str) -> Result<File> {
             return Err(Error::Usage(text));
         }
     }
+    OWN_DIRECTORY.get_or_init(|| path.into());
     Ok(file)
 }
 
@@ -161,7 +166,8 @@ fn refuse_to_begin_again(path: &Path, run: &Run, data: &str) -> Result<()> {
     if let Some(before) = Described::read(path, MODELS)? {
         refuse_another(&path.join("run.json"), &before, run, data)?;
     }
-    if !path.join("model.json").exists() {
+    // If a worker failed while this process was saving, the model belongs to the attempt that is being repeated.
+    if !path.join("model.json").exists() || OWN_DIRECTORY.get().is_some_and(|own| own == path) {
         return Ok(()); // the last file of a model
     }
     Err(Error::Usage(format!(

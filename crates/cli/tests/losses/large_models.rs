@@ -1,9 +1,13 @@
 //! Models larger than a frame's head, trained on processes. The reference is a single process, which sends no frames.
 
 use crate::common::{Folder, holds};
+use dunlin::comm::Cluster;
 use dunlin::comm::wire::MAX_HEAD;
+use dunlin::run::Run;
+use dunlin::train::{Observer, Source};
 use rustix::process::{Signal, kill_process};
 use std::path::Path;
+use std::time::Duration;
 
 /// Returns the saved model and frees its run directory.
 fn take_model(folder: &Folder) -> Vec<u8> {
@@ -86,4 +90,38 @@ fn epinions_survives_a_killed_worker() {
             assert!(result() == expected, "{model} differs on {workers} processes");
         }
     }
+}
+
+#[test]
+fn a_worker_may_fail_while_the_model_is_saved() {
+    let folder = Folder::new();
+    let train = format!("train mf --train {USERS} --lanes 2 --epochs 1 --checkpoint-seconds 0 --out run");
+    folder.say(&train).exits(0);
+    let expected = take_model(&folder);
+    let mut running = folder.begin(&format!("{train} --workers 2 --cluster processes"));
+    let victim = running.until_children(1)[0];
+    running.until("the first output file", |_| {
+        let mut files = std::fs::read_dir(folder.path("run")).ok()?.flatten();
+        files.find(|file| file.file_name().to_string_lossy().contains(".tsv"))
+    });
+    kill_process(victim, Signal::KILL).unwrap();
+    running.end().exits(0);
+    assert!(take_model(&folder) == expected, "the models differ");
+}
+
+#[test]
+fn saving_may_take_longer_than_the_stall_timeout() {
+    struct SlowDisk;
+    impl Observer for SlowDisk {
+        fn event(&mut self, _: &dunlin::event::Event) {}
+
+        fn finished(&mut self, _: Option<&dunlin::Params>, _: &Source) -> dunlin::Result<()> {
+            dunlin::comm::time::sleep(Duration::from_secs(3));
+            Ok(())
+        }
+    }
+    let model = dunlin_models::find("mf").unwrap();
+    let run = Run { workers: 2, lanes: 2, stall_timeout: 2.0, ..model.run("synth:mf?n=3000").unwrap() };
+    let source = Source::new(dunlin::data::read(&run.train, &run.read, None).unwrap(), None);
+    Cluster::Threads(2).run_closure(|comm| Ok(model.train(&run, &source, comm, &mut SlowDisk)?)).unwrap();
 }

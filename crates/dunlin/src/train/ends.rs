@@ -20,6 +20,10 @@ use crate::table::{Axis, Params, Replica, TableSpec};
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message, Place};
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Minimum time that workers wait for rank 0 to write the model. It reports no progress meanwhile, but still sends heartbeats.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl Worker<'_> {
     /// The number of blocks, which has its default from lanes and strategy, if it is another than in the run `then`.
@@ -336,6 +340,10 @@ impl Worker<'_> {
         let reason = if reason == "epochs" { self.by_epochs.to_string() } else { reason };
         let Gathered { report, bytes_sent, .. } = self.gather_times()?;
         self.save_model(kept)?;
+        if self.comm.rank() > 0 {
+            self.comm.waits.stall_timeout = self.comm.waits.stall_timeout.max(SAVE_TIMEOUT);
+            self.comm.waits.warn = None;
+        }
         self.write_order()?;
         let peak_rss_mb_per_process = self.peaks()?;
         let Position { epochs, clock, seconds, evaluation_seconds } = self.at;
