@@ -89,6 +89,14 @@ fn columns_without_a_header_keep_their_training_order() {
 }
 
 #[test]
+fn a_row_of_units_is_optional_in_new_data() {
+    let folder = trained("height,mass,label\ncm,kg,\n1,2,a\n8,9,b\n", "softmax");
+    for table in ["height,mass\ncm,kg\n1,2\n8,9\n", "height,mass\n1,2\n8,9\n"] {
+        assert_eq!(predict(&folder, table, "--labels"), "a\nb\n");
+    }
+}
+
+#[test]
 fn missing_labels_are_not_classes() {
     let folder = Folder::new();
     folder.write("a.csv", "x,label\n1,owl\n2,none\n3,-\n4,NA\n5,#N/A\n");

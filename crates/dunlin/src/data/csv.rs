@@ -64,7 +64,7 @@ pub(super) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result
                     || moved_origins
                     || !table.precision.move_origins(&mut plan.names.origins, reader.options)
                 {
-                    return table.finish(input);
+                    return table.finish(input, &layout);
                 }
                 plan.names.origins.resize(plan.numbers, 0.0);
                 moved_origins = true;

@@ -16,6 +16,8 @@ pub struct Schema {
     pub(super) encoding: Option<String>,
     /// Whether the table has a header.
     pub(super) header: Option<bool>,
+    /// Whether more header rows, such as units, follow the column names.
+    pub(super) has_subheader: bool,
     /// Whether the decimal mark is a comma; `None` if the table does not show it.
     pub(super) decimal_comma: Option<bool>,
     /// The names of all columns in file order, including the label and ignored columns.

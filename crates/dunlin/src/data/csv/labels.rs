@@ -28,7 +28,7 @@ impl Words {
 }
 
 /// Two classes whose names are the same but for capitals, full-width letters and a full stop.
-pub(super) fn alike(classes: &[String]) -> Option<[&String; 2]> {
+pub(super) fn alike<'a>(mut classes: impl Iterator<Item = &'a String>) -> Option<[&'a String; 2]> {
     let narrow = |letter: char| match letter as u32 {
         wide @ 0xff01..=0xff5e => char::from_u32(wide - 0xfee0).unwrap_or(letter),
         _ => letter,
@@ -37,7 +37,7 @@ pub(super) fn alike(classes: &[String]) -> Option<[&String; 2]> {
         name.chars().map(narrow).collect::<String>().to_lowercase().trim_end_matches('.').to_string()
     };
     let mut seen = HashMap::new();
-    classes.iter().find_map(|name| seen.insert(bare(name), name).map(|other| [other, name]))
+    classes.find_map(|name| seen.insert(bare(name), name).map(|other| [other, name]))
 }
 
 /// The labels as numbers, if all are numbers and some not whole.

@@ -9,6 +9,8 @@ use std::collections::HashSet;
 
 pub(super) struct Layout {
     pub(super) form: Form,
+    /// Whether more header rows follow the column names.
+    pub(super) has_subheader: bool,
     /// The hints for the remaining files of a dataset.
     hints: Hints,
 }
@@ -20,6 +22,12 @@ impl Layout {
         let known =
             if reader.is_frame { with_header(head, b',') } else { with_training_header(head, reader) };
         let mut form = match known {
+            Some(form) if !reader.is_frame && reader.schema.is_some_and(|schema| schema.has_subheader) => {
+                sniff_like_training(head, hints, reader)
+                    .ok()
+                    .filter(|stacked| stacked.names == form.names)
+                    .unwrap_or(form)
+            }
             Some(form) => form,
             None => sniff_like_training(head, hints, reader)?,
         };
@@ -31,7 +39,10 @@ impl Layout {
         } else {
             Decimals::Point
         });
-        Ok(Layout { form, hints })
+        let from_top = Form { first_line: 1, ..form.clone() };
+        let header = rows(head, &from_top).flatten().take_while(|row| row.line < form.first_line);
+        let has_subheader = header.skip_while(|row| row.fields != form.names).count() > 1;
+        Ok(Layout { form, has_subheader, hints })
     }
 
     pub(super) fn width(&self) -> usize {

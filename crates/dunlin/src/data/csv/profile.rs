@@ -111,9 +111,10 @@ impl ColumnProfile {
     /// Returns whether nearly all values are numbers, and some of them have units.
     pub(super) fn looks_like_quantities(&self) -> bool {
         let with_unit: u64 = self.units.iter().map(|(_, count)| count).sum();
-        // This excludes `1st`, `2nd`, `3rd` and `4A`, `4B`.
-        let is_plausible =
-            self.has_fractions || self.units.len() == 1 || self.distinct_text.len() > MAX_LEVELS;
+        // This excludes `1st`, `2nd`, `3rd` and `1Story`, `1.5Fin`.
+        let has_currency =
+            self.units.iter().any(|(unit, _)| is_currency(unit.trim_end_matches(char::is_alphabetic)));
+        let is_plausible = has_currency || self.units.len() == 1 || self.distinct_text.len() > MAX_LEVELS;
         is_plausible && 2 * with_unit > self.values && 10 * (with_unit + self.bare) >= 9 * self.values
     }
 

@@ -4,6 +4,7 @@ mod fields;
 
 use super::columns::{Plan, Use};
 use super::labels::{Words, alike, no_class, reals, settle};
+use super::layout::Layout;
 use super::units;
 use super::vocabulary::Vocabulary;
 use crate::Result;
@@ -19,6 +20,9 @@ use std::collections::BTreeMap;
 
 /// The error for a row to predict that has no values.
 pub(super) const EMPTY_ROW: &str = "all values of the row are missing";
+
+/// The number of categories per column that are checked for variant spellings.
+const MAX_COMPARED_CATEGORIES: usize = 1000;
 
 /// A value that the plan does not accept.
 pub(super) struct BadValue {
@@ -253,10 +257,11 @@ impl<'a> Table<'a> {
         Ok(())
     }
 
-    fn schema(&self) -> Schema {
+    fn schema(&self, layout: &Layout) -> Schema {
         let formats =
             self.plan.titles.iter().zip(&self.plan.formats).filter(|(_, format)| !format.unit.is_empty());
         Schema {
+            has_subheader: layout.has_subheader,
             header: Some(self.has_header),
             // The decimal point of a data frame says nothing about the user's files.
             decimal_comma: self.plan.decimal_comma.filter(|comma| *comma || !self.reader.is_frame),
@@ -266,14 +271,15 @@ impl<'a> Table<'a> {
         }
     }
 
-    pub(super) fn finish(mut self, input: &Input) -> Result<Loaded> {
+    pub(super) fn finish(mut self, input: &Input, layout: &Layout) -> Result<Loaded> {
         let Reader { options, like, .. } = self.reader;
-        let schema = self.schema();
+        let schema = self.schema(layout);
         self.rows.at_least(self.features as usize);
         if self.rows.len() == 0 && self.has_header {
             let why = match (self.left_out.is_empty(), self.weightless) {
                 (true, 0) if self.pending.is_some() => "all values are missing",
                 (true, 0) => "there are names of columns and nothing below",
+                (false, 0) if self.missing == Missing::Mean => "each lacks a label or weight",
                 (false, 0) => "each lacks a value",
                 _ => "none has a weight above 0",
             };
@@ -305,7 +311,7 @@ impl<'a> Table<'a> {
         remarks.extend(
             self.precision.finish(input.name(), options, |column| self.plan.names.column_name(column))?,
         );
-        if let (Some([one, other]), None) = (alike(&classes), like) {
+        if let (Some([one, other]), None) = (alike(classes.iter()), like) {
             remarks.push(format!("labels {one:?} and {other:?} differ only in how they are written"));
         }
         let (left_out, unlabelled, rows) = (self.left_out, self.unlabelled, self.rows.len() as u64);
@@ -341,7 +347,24 @@ impl<'a> Table<'a> {
     /// What the user should know of the rows.
     fn remarks(&mut self, options: &ReadOptions) -> Vec<String> {
         let mut remarks = std::mem::take(&mut self.plan.remarks);
-        remarks.extend(text::left_out(&self.left_out));
+        if self.missing == Missing::Mean && !self.left_out.is_empty() {
+            let needed = if self.plan.uses.contains(&Use::Weight) { "label or weight" } else { "label" };
+            remarks.push(format!(
+                "dropped {} without a {needed}",
+                text::counted(self.left_out.len() as u64, "row")
+            ));
+        } else {
+            remarks.extend(text::left_out(&self.left_out));
+        }
+        for Category { column, words } in
+            self.plan.names.categories.iter().filter(|_| self.reader.like.is_none())
+        {
+            if let Some([one, other]) =
+                alike(words.iter().map(|(value, _)| value).take(MAX_COMPARED_CATEGORIES))
+            {
+                remarks.push(format!("column {column:?}: {one:?} and {other:?} are separate categories"));
+            }
+        }
         if self.weightless > 0 {
             let count = text::grouped(self.weightless);
             remarks.push(format!("rows of weight 0 were left out, {count} of them"));

@@ -418,3 +418,33 @@ fn targets_that_single_precision_cannot_tell_apart_are_remarked_on() {
     );
     assert_eq!(remarks("x,y\n1,1700000001\n5,1800000009\n"), "");
 }
+
+#[test]
+fn a_stream_longer_than_its_replay_buffer_is_read_whole() {
+    let row = format!("{},1,0\n", "x".repeat(9_999));
+    let text = format!("note,a,label\n{}", row.repeat(1_800));
+    let options = ReadOptions { ignore: vec!["note".into()], ..one_block() };
+    assert_eq!(parse(text.as_bytes(), &options, None).unwrap().0.shape.rows, 1_800);
+    refused(parse(format!("{text}x,late,1\n").as_bytes(), &options, None), &["x.csv:1802", "\"late\""]);
+}
+
+#[test]
+fn arrays_use_the_origins_of_a_table() {
+    use crate::data::{Csr, Labels};
+    let options = ReadOptions { from_origins: true, categorical: vec!["c".into()], ..one_block() };
+    let (table, _) = parse(b"t,c,label\n1700000001,u,0\n1700000004,u,1\n", &options, None).unwrap();
+    let values = [1_700_000_001.0, 1.0, 1_700_000_004.0, 1.0];
+    let (csr, labels) =
+        (Csr::new(&[0, 2, 4], &[0, 1, 0, 1], &values, 2).unwrap(), || Labels::Classes(&[0, 1]));
+    for like in [Some(&table), None] {
+        for data in [
+            Data::from_dense(&values, 2, labels(), &options, like),
+            Data::from_csr(csr, labels(), &options, like),
+        ] {
+            assert_eq!(rows(&data.unwrap()).0, [(0, vec![0.0, 1.0]), (1, vec![3.0, 1.0])]);
+        }
+    }
+    let no_intercept = ReadOptions { kind: Some(Kind::Labelled), ..one_block() };
+    assert!(Data::from_dense(&values, 2, labels(), &no_intercept, None).is_err());
+    assert!(Data::from_csr(csr, labels(), &no_intercept, None).is_err());
+}

@@ -49,11 +49,10 @@ impl Columns<'_> {
 
     /// Returns whether a column has unique integers and the name of an ID or a row number.
     pub(in crate::data::csv) fn is_numeric_id(&self, at: usize) -> bool {
-        const ROW_NUMBERS: [&str; 9] =
-            ["order", "index", "no", "number", "row", "rowid", "rownames", "rownumber", "instant"];
+        const ROW_NUMBERS: [&str; 6] = ["order", "index", "no", "number", "row", "instant"];
         let (title, lowercase) = (&self.titles[at], self.titles[at].to_lowercase());
         let mut words = lowercase.split(|c: char| !c.is_alphanumeric());
-        let is_id = words.clone().any(|word| word == "id")
+        let is_id = words.clone().any(|word| ["id", "rowid", "rownames", "rownumber"].contains(&word))
             || title.ends_with("Id")
             || title == "PID"
             || title.strip_suffix("ID").is_some_and(|start| start.ends_with(char::is_lowercase));
