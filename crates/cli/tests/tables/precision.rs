@@ -31,5 +31,7 @@ fn models_without_an_intercept_reject_a_destroyed_column() {
         dunlin(&folder, &format!("train {model} --train seconds.csv"))
             .refused(&["\"time\"", "subtract 1766188800"]);
     }
+    folder.write("a.mtx", "%%MatrixMarket matrix array real general\n2 1\n1700000001\n1700000009\n");
+    dunlin(&folder, "train nmf --train a.mtx").refused(&["subtract 1700000001"]);
     dunlin(&folder, "train nmf --train days.csv --set components=2 --epochs 1").exits(0);
 }

@@ -17,9 +17,10 @@ mod header;
 use super::docword::{self, Bags, most_rows};
 use super::input::Input;
 use super::labelled::{Labels, Rows};
+use super::precision::PrecisionCheck;
 use super::ratings::Gatherer;
-use super::text::{Parsed, digits, grouped, is_blank, real, show, skip_blanks, words};
-use super::{Data, Kind, Names, Notes, Pairing, ReadOptions};
+use super::text::{Parsed, digits, grouped, is_blank, real_f64, show, skip_blanks, words};
+use super::{Data, Kind, Names, Notes, Pairing, ReadOptions, Reader};
 use crate::{Error, Result};
 use header::{Banner, Sizes, Symmetry, header};
 
@@ -35,7 +36,7 @@ pub(super) fn looks_like(head: &[u8]) -> bool {
 struct Listed {
     rows: Vec<u32>,
     columns: Vec<u32>,
-    values: Vec<f32>,
+    values: Vec<f64>,
     /// For each run of blank lines: the entries before it, and the blank lines so far.
     blanks: Vec<(usize, u64)>,
 }
@@ -44,7 +45,8 @@ struct Listed {
 ///
 /// # Errors
 /// [`Error::Data`] with file and line.
-pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
+pub(super) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
+    let Reader { options, like, .. } = reader;
     let kind = options.kind.or(like.map(|like| like.shape.kind)).unwrap_or(Kind::Labelled);
     let needs_classes =
         options.kind == Some(Kind::Labelled) && !options.any_labels && options.pairing == Pairing::None;
@@ -60,7 +62,7 @@ pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>
     matrix.check_claims()?;
     let names = docword::vocabulary(input.name(), options, sizes.columns)?;
     match kind {
-        Kind::Labelled => matrix.into_rows(names, options, like),
+        Kind::Labelled => matrix.into_rows(names, reader),
         Kind::Ratings => matrix.into_ratings(options, like),
         Kind::Documents => matrix.into_documents(names, options, like),
     }
@@ -68,8 +70,8 @@ pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>
 
 /// A value in the field of the banner.
 #[inline(always)]
-fn value(word: &[u8], banner: Banner) -> Parsed<f32> {
-    let value = real(word, "value")?;
+fn value(word: &[u8], banner: Banner) -> Parsed<f64> {
+    let value = real_f64(word, "value")?;
     if banner.is_integer && value.fract() != 0.0 {
         return Err(format!("value {}; the banner says integer", show(word)));
     }
@@ -200,7 +202,7 @@ impl Matrix<'_> {
     }
 
     /// Calls `each` with row, column and value of every entry, both triangles of a symmetric matrix.
-    fn entries(&self, mut each: impl FnMut(u32, u32, f32)) {
+    fn entries(&self, mut each: impl FnMut(u32, u32, f64)) {
         let listed = &self.listed;
         let places = listed.rows.iter().zip(&listed.columns);
         for ((row, column), value) in places.zip(&listed.values) {
@@ -214,13 +216,13 @@ impl Matrix<'_> {
     }
 
     /// Calls `take` with every row's entries, columns ascending (a counting sort by rows, then each row).
-    fn rows(&self, mut take: impl FnMut(usize, &[(u32, f32)]) -> Result<()>) -> Result<()> {
+    fn rows(&self, mut take: impl FnMut(usize, &[(u32, f64)]) -> Result<()>) -> Result<()> {
         let rows = self.sizes.rows as usize;
         let mut starts = vec![0usize; rows + 1];
         self.entries(|row, _, _| starts[row as usize + 1] += 1);
         (0..rows).for_each(|row| starts[row + 1] += starts[row]);
         let mut next = starts.clone();
-        let mut sorted = vec![(0u32, 0.0f32); starts[rows]];
+        let mut sorted = vec![(0u32, 0.0f64); starts[rows]];
         self.entries(|row, column, value| {
             let to = &mut next[row as usize];
             sorted[*to] = (column, value);
@@ -262,17 +264,17 @@ impl Matrix<'_> {
         self.sizes.line + at as u64 + 1 + blanks.map_or(0, |(_, blanks)| *blanks)
     }
 
-    fn into_rows(
-        self,
-        names: Vec<String>,
-        options: &ReadOptions,
-        like: Option<&Data>,
-    ) -> Result<(Data, Notes)> {
+    fn into_rows(self, names: Vec<String>, reader: Reader) -> Result<(Data, Notes)> {
+        let Reader { options, like, .. } = reader;
+        let mut precision = PrecisionCheck::new([]);
         let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
         let none = labels.position(0);
         rows.at_least(self.sizes.columns as usize);
-        self.rows(|_, entries| {
-            entries.iter().for_each(|(column, value)| rows.entry(*column, *value));
+        self.rows(|row, entries| {
+            if like.is_none() && !reader.legacy_rules {
+                precision.add_sparse(row, entries);
+            }
+            entries.iter().for_each(|(column, value)| rows.entry(*column, *value as f32));
             rows.end_row(none);
             Ok(())
         })?;
@@ -280,7 +282,10 @@ impl Matrix<'_> {
         drop(self.listed);
         // Columns without names are called as in the file.
         let names = Names { columns: names, first_column: 1, ..Names::default() };
-        rows.finish(place, &labels, names, options, like)
+        let warning = precision.finish(place, options, |column| names.column_name(column))?;
+        let (data, mut notes) = rows.finish(place, &labels, names, options, like)?;
+        notes.understood.remarks.extend(warning);
+        Ok((data, notes))
     }
 
     fn into_ratings(self, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
@@ -289,7 +294,7 @@ impl Matrix<'_> {
             let user = (row + 1).to_string();
             for (column, value) in entries {
                 let item = (u64::from(*column) + 1).to_string();
-                let added = gatherer.add(user.as_bytes(), item.as_bytes(), *value);
+                let added = gatherer.add(user.as_bytes(), item.as_bytes(), *value as f32);
                 added.map_err(|message| Error::Data(format!("{}: {message}", self.place)))?;
             }
             Ok(())
@@ -309,17 +314,21 @@ impl Matrix<'_> {
         let (mut bags, mut notes, mut found, mut tokens) = (Bags::default(), Notes::default(), 0, 0);
         self.rows(|row, entries| {
             let fault = |message: String| Error::Data(format!("{}: row {}: {message}", self.place, row + 1));
-            for (column, value) in entries.iter().filter(|(_, value)| *value != 0.0) {
-                if *value < 0.0 || value.fract() != 0.0 || *value as u64 > docword::MOST_COUNT {
+            for (column, value) in entries
+                .iter()
+                .map(|(column, value)| (column, *value as f32))
+                .filter(|(_, value)| *value != 0.0)
+            {
+                if value < 0.0 || value.fract() != 0.0 || value as u64 > docword::MOST_COUNT {
                     let (column, most) = (column + 1, docword::MOST_COUNT);
                     return Err(fault(format!(
                         "column {column}: count {value}; counts are whole, 0 to {most}"
                     )));
                 }
-                (found, tokens) = (found + 1, tokens + *value as u64);
+                (found, tokens) = (found + 1, tokens + value as u64);
                 docword::check_tokens(tokens, found).map_err(fault)?;
                 match (*column as usize) < columns {
-                    true => bags.word(*column, *value as u32),
+                    true => bags.word(*column, value as u32),
                     false => notes.dropped_entries += 1,
                 }
             }

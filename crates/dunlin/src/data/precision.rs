@@ -51,6 +51,16 @@ impl PrecisionCheck {
         });
     }
 
+    /// Adds row number `row`, given as (column, value) entries. Row 0 selects the columns to check.
+    pub(super) fn add_sparse(&mut self, row: usize, entries: &[(u32, f64)]) {
+        if row == 0 {
+            *self = PrecisionCheck::new(entries.iter().map(|entry| entry.0));
+        }
+        self.add(|column| {
+            entries.binary_search_by_key(&column, |entry| entry.0).map_or(0.0, |at| entries[at].1)
+        });
+    }
+
     fn affected(&self) -> impl Iterator<Item = &Column> {
         self.columns.iter().filter(|column| column.relative_error() > NOTICEABLE_ERROR)
     }

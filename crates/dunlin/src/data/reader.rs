@@ -214,7 +214,7 @@ impl<'a> Reader<'a> {
             Format::Docword => docword::read(input, options, like)?.into(),
             Format::Idx => idx::read(input, options, like)?.into(),
             Format::Csv => csv::read(input, &replay, self)?,
-            Format::MatrixMarket => matrix_market::read(input, options, like)?.into(),
+            Format::MatrixMarket => matrix_market::read(input, self)?.into(),
         };
         if input.has_more() {
             let name = format.name();

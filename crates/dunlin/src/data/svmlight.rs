@@ -11,7 +11,7 @@ use super::labelled::{LAST_COLUMN, Labels, Rows};
 use super::precision::{PrecisionCheck, SparseOrigins};
 use super::reader::{Reader, Replay};
 use super::text::{
-    Parsed, bad_label, bad_number, digits, is_blank, label, number, show, skip_blanks, word_end,
+    Parsed, bad_label, bad_number, digits, is_blank, label, number, real_f64, show, skip_blanks, word_end,
 };
 use super::{Contents, Data, Names, Notes};
 use crate::{Error, Result};
@@ -55,12 +55,9 @@ fn parse(input: &mut Input, reader: Reader, origins: &[f64]) -> Result<(Rows, La
             return Ok(());
         };
         origins.subtract(&mut entries);
-        if rows.len() == 0 && like.is_none() && !reader.legacy_rules {
-            precision = PrecisionCheck::new(entries.iter().map(|entry| entry.0));
+        if like.is_none() && !reader.legacy_rules {
+            precision.add_sparse(rows.len(), &entries);
         }
-        precision.add(|column| {
-            entries.binary_search_by_key(&column, |entry| entry.0).map_or(0.0, |at| entries[at].1)
-        });
         entries.drain(..).for_each(|(column, value)| rows.entry(column, value as f32));
         match label {
             Label::Class(position) => rows.end_row(position),
@@ -121,11 +118,7 @@ fn row(
 }
 
 fn target(word: &[u8]) -> Parsed<f64> {
-    match number(word, 0) {
-        Some((value, end)) if end == word.len() && (value as f32).is_finite() => Ok(value),
-        _ if word.contains(&b':') => Err(bad_label(word)),
-        _ => Err(bad_number(word, "target")),
-    }
+    if word.contains(&b':') { Err(bad_label(word)) } else { real_f64(word, "target") }
 }
 
 #[cold]
