@@ -63,6 +63,8 @@ fn every_row_gets_a_prediction_or_an_error() {
     let expected = predict(&folder, "x,y\n4,2\n1,1\n4,2\n6,1\n4,2\n", "--json");
     assert_eq!(predict(&folder, "x,y\n,\n1,1\n\"\",\"\"\n\n6,1\n,\n", "--json --missing mean"), expected);
     assert_eq!(predict(&folder, ",\n1,1\n,\n6,1\n,\n", "--json --missing mean"), expected);
+    folder.write("part-1.csv", "x,y\n,\n1,1\n").write("part-2.csv", "x,y\n,\n6,1\n,\n");
+    assert_eq!(dunlin(&folder, "predict run part-*.csv --json --missing mean").exits(0).out, expected);
     folder.write("gap.csv", "x,y\n1,1\n,\n,\n6,1\n").write("end.csv", "x,y\n1,1\n,\n");
     dunlin(&folder, "predict run gap.csv").refused(&["gap.csv:3", "--missing mean"]);
     holds(&dunlin(&folder, "predict run gap.csv --missing drop --json").exits(0).out, "\"row\":3");

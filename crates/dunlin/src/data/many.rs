@@ -194,7 +194,10 @@ pub(super) fn pass_names(next: &mut Input, (first, hints, file): &(Form, Hints, 
             }
         });
     }
-    next.skip(form.first_line - 1)
+    // Empty rows below the header need predictions too.
+    let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
+    let above: Vec<&str> = head.lines().take(form.first_line - 1).collect();
+    next.skip(above.len() - above.iter().rev().take_while(is_empty).count())
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use super::input::Input;
 use super::labelled::{Labels, Rows};
 use super::precision::PrecisionCheck;
 use super::ratings::Gatherer;
-use super::text::{Parsed, digits, grouped, is_blank, real_f64, show, skip_blanks, words};
+use super::text::{Parsed, digits, grouped, is_blank, real, show, skip_blanks, words};
 use super::{Data, Kind, Names, Notes, Pairing, ReadOptions, Reader};
 use crate::{Error, Result};
 use header::{Banner, Sizes, Symmetry, header};
@@ -71,7 +71,7 @@ pub(super) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
 /// A value in the field of the banner.
 #[inline(always)]
 fn value(word: &[u8], banner: Banner) -> Parsed<f64> {
-    let value = real_f64(word, "value")?;
+    let value = real(word, "value")?;
     if banner.is_integer && value.fract() != 0.0 {
         return Err(format!("value {}; the banner says integer", show(word)));
     }

@@ -11,7 +11,7 @@ use super::labelled::{LAST_COLUMN, Labels, Rows};
 use super::precision::{PrecisionCheck, SparseOrigins};
 use super::reader::{Reader, Replay};
 use super::text::{
-    Parsed, bad_label, bad_number, digits, is_blank, label, number, real_f64, show, skip_blanks, word_end,
+    Parsed, bad_label, bad_number, digits, is_blank, label, number, real, show, skip_blanks, word_end,
 };
 use super::{Contents, Data, Names, Notes};
 use crate::{Error, Result};
@@ -118,7 +118,7 @@ fn row(
 }
 
 fn target(word: &[u8]) -> Parsed<f64> {
-    if word.contains(&b':') { Err(bad_label(word)) } else { real_f64(word, "target") }
+    if word.contains(&b':') { Err(bad_label(word)) } else { real(word, "target") }
 }
 
 #[cold]

@@ -108,18 +108,12 @@ fn slow_number(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
     word.parse::<f64>().ok().filter(|value| value.is_finite()).map(|value| (value, end))
 }
 
-/// A number as f32: the nearest double, rounded.
+/// Parses a number within the range of `f32`, without rounding it to single precision.
 ///
 /// # Errors
 /// Not a number, not finite, or beyond the range of f32; `what` says whose value it is.
 #[inline(always)]
-pub(super) fn real(word: &[u8], what: &str) -> Parsed<f32> {
-    real_f64(word, what).map(|value| value as f32)
-}
-
-/// Parses a number that [`real`] accepts, without rounding it to single precision.
-#[inline(always)]
-pub(super) fn real_f64(word: &[u8], what: &str) -> Parsed<f64> {
+pub(super) fn real(word: &[u8], what: &str) -> Parsed<f64> {
     match number(word, 0) {
         Some((value, end)) if end == word.len() && (value as f32).is_finite() => Ok(value),
         _ => Err(bad_number(word, what)),
