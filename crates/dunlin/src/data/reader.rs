@@ -113,6 +113,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a data frame that was serialized as UTF-8 CSV with a header. `name` is used in messages.
+    /// A caller that formats fractions itself must set [`ReadOptions::decimal_comma`].
     ///
     /// # Errors
     /// As [`Reader::read`].
@@ -125,7 +126,6 @@ impl<'a> Reader<'a> {
             }),
             encoding: Some("utf-8".into()),
             header: Some(true),
-            decimal_comma: self.options.decimal_comma.or(Some(false)),
             ..self.options.clone()
         };
         self.pair(name, Reader { options, is_frame: true, ..self }.parse(Replay::of_bytes(name, csv.into()))?)

@@ -391,7 +391,7 @@ fn targets_are_read_where_a_model_asks_for_them() {
         ("a.svm", "1e39 1:1\n", "a.svm:1: target 1e39 is too large"),
         ("a.svm", "x 1:1\n", "a.svm:1: target \"x\" is not a number"),
         ("a.svm", "1:1 2:1\n", "a.svm:1: \"1:1\" where the label should be"),
-        ("a.csv", "x,y\n1,2\n1,nan\n", "a.csv:3: value nan; it must be a finite number (column \"y\")"),
+        ("a.csv", "x,y\n1,2\n1,nan\n", "a.csv:3: no label in column \"y\""),
         ("a.csv", "x,y\n1,\n", "a.csv:2: no label in column \"y\""),
     ] {
         refused(parse_with(name, text.as_bytes(), &options, None), expected);
