@@ -8,7 +8,7 @@
 //! correlations within the block, therefore cost no steps. An unpenalized intercept absorbs the last term; without one, that term
 //! is inverted by the Sherman-Morrison formula.
 
-use super::{DENSE_BLOCK, FEATURES, Loss, MOMENTS, Plbfgs, Vector, coefficients};
+use super::{DENSE_BLOCK, FEATURES, Loss, MOMENTS, Plbfgs, State, Vector, coefficients};
 use crate::linear::factor::{factorise, inner, shift, solve_one, start};
 use dunlin::Params;
 
@@ -101,9 +101,10 @@ impl<'a> Preconditioner<'a> {
             let mut diagonal: Vec<f64> = diagonal.collect();
             if solver.is_low_rank {
                 // A multiple of the penalty keeps all steps in the low-dimensional span of the rows, where the optimum lies.
+                // The factor is the mean eigenvalue there.
                 let ratios =
                     diagonal.iter().zip(coefficients(params)).map(|(value, coefficient)| value / coefficient);
-                let scale = ratios.sum::<f64>() / diagonal.len() as f64;
+                let scale = 1.0 + (ratios.sum::<f64>() - diagonal.len() as f64) / State::load(params).rows;
                 diagonal
                     .iter_mut()
                     .zip(coefficients(params))
