@@ -10,7 +10,7 @@ use dunlin::details::{About, Predicted};
 
 pub(super) const ABOUT: About = About {
     takes_weights: true,
-    epochs: 1000,
+    epochs: 200,
     diverged_advice: "scale the features down or lower `c`",
     settings: &[
         C,
