@@ -1,5 +1,7 @@
 //! Recommendations from the program: learned from clicks alone or from ratings, for users old and new.
 
+mod inputs;
+
 use crate::common::{Folder, dunlin, holds};
 
 /// Users 0 to 29 click on items of their own kind, all but two each; a line a click, without a rating.

@@ -5,7 +5,7 @@ use crate::console::{note, plural};
 use crate::flags::Reading;
 use crate::seen::Seen;
 use crate::source::tell;
-use dunlin::data::{Contents, Data, Pairing, ReadOptions, read_noting, tsv_cell};
+use dunlin::data::{Contents, Data, Loaded, ReadOptions, Reader, tsv_cell};
 use dunlin::model::SavedModel;
 use dunlin::words::did_you_mean;
 use dunlin::{Error, Result};
@@ -129,10 +129,8 @@ impl Recommend {
 
     /// What each user of a file has rated or taken, of the items that are known.
     fn newcomers(&self, saved: &SavedModel, file: &str) -> Result<BTreeMap<String, Vec<(u32, f32)>>> {
-        let then =
-            ReadOptions { encoding: None, header: None, decimal_comma: None, ..saved.card.run.read.clone() };
-        let options = ReadOptions { pairing: Pairing::None, blocks: 1, ..self.reading.over(then)? };
-        let (data, mut notes) = read_noting(file, &options, None)?;
+        let options = ReadOptions { blocks: 1, ..self.reading.over(saved.evaluation_options())? };
+        let Loaded { data, mut notes, .. } = Reader::new(&options).with_schema(saved.schema()).read(file)?;
         let Data { names, blocks, .. } = data;
         let items = saved.names.find_columns(names.columns.iter().map(String::as_str));
         let mut all: BTreeMap<String, Vec<(u32, f32)>> = BTreeMap::new();

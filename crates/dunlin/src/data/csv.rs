@@ -21,8 +21,9 @@ use super::reader::{Loaded, Reader, Replay};
 use crate::{Error, Result};
 use columns::{Columns, Plan};
 use dunlin_text::{Cutter, Hints, Separator, number, rows, sniff};
+pub(super) use labels::is_missing_class;
 use layout::Layout;
-pub(super) use layout::has_training_header;
+pub(super) use layout::{has_training_header, include_leading_rows};
 use profile::{MAX_TRACKED_VALUES, Profile};
 use table::Table;
 

@@ -15,20 +15,24 @@ mod columns;
 mod external;
 mod gather;
 mod ids;
+mod layout;
 mod lookup;
 #[cfg(test)]
 mod tests;
 
+use super::csv::is_missing_class;
 use super::input::Input;
+use super::reader::{Loaded, Purpose, Reader};
 use super::text::{self, Parsed, bad_number, is_blank, number_to, show, skip_blanks, word_end};
-use super::{Contents, Data, Missing, Notes, ReadOptions, UNKNOWN, Understood};
+use super::{Contents, Data, Missing, Notes, ReadOptions, Schema, UNKNOWN, Understood};
 use crate::{Error, Result};
 pub(super) use columns::Likeness;
 #[cfg(feature = "parquet")]
 pub(super) use columns::named;
-use columns::{ABSENT, Places, places};
+use columns::{ABSENT, Places};
 use dunlin_text::{Cutter, Decimals, Form, Hints, Row, Separator, is_missing, number, rows, sniff};
 pub(super) use gather::{Gatherer, blocks_of, dealt};
+use layout::Layout;
 use std::io::Write;
 
 /// What a column of ratings is to the reader: the place of its field in [`Plan::plain`].
@@ -113,6 +117,8 @@ struct Table {
     plan: Plan,
     places: Places,
     missing: Missing,
+    /// Whether a row of empty fields counts as a row, as it does for prediction.
+    keeps_empty_rows: bool,
     /// Rows that were left out, by their places among all, from 0.
     left_out: Vec<u64>,
     /// Pairs without a rating, which is to be predicted.
@@ -125,15 +131,29 @@ struct Table {
 
 impl Table {
     /// For a table of this form.
-    fn new(form: &Form, places: Places, options: &ReadOptions, gatherer: Gatherer) -> Table {
+    fn new(form: &Form, mut places: Places, reader: Reader, gatherer: Gatherer) -> Table {
+        let (options, is_prediction) = (reader.options, reader.purpose == Purpose::Prediction);
+        if is_prediction {
+            places.of[2] = ABSENT;
+        }
         let mut uses = vec![OTHER; form.width.min(*places.width.end())];
         for (role, place) in (0..).zip(places.of) {
             uses.get_mut(place).into_iter().for_each(|slot| *slot = role);
         }
-        let always = (options.deeds && places.of[2] == ABSENT).then_some(1.0);
+        let always = (is_prediction || options.deeds && places.of[2] == ABSENT).then_some(1.0);
         let plan = Plan { separator: form.separator, decimals: form.decimals, uses, always, block: None };
         let (cutter, missing) = (Cutter::new(form.separator), options.missing);
-        Table { plan, places, missing, left_out: Vec::new(), unrated: 0, cutter, is_open: false, gatherer }
+        Table {
+            plan,
+            places,
+            missing,
+            keeps_empty_rows: is_prediction,
+            left_out: Vec::new(),
+            unrated: 0,
+            cutter,
+            is_open: false,
+            gatherer,
+        }
     }
 
     /// For a file in blocks: `user,rating[,date]` below the item.
@@ -143,15 +163,37 @@ impl Table {
         let plan = Plan { separator, decimals: Decimals::Plain, uses, always: None, block };
         let places = Places { of: [0, 3, 1], width: 2..=3, rating: String::new(), remark: None };
         let cutter = Cutter::new(separator);
-        Table { plan, places, missing, left_out: Vec::new(), unrated: 0, cutter, is_open: false, gatherer }
+        Table {
+            plan,
+            places,
+            missing,
+            keeps_empty_rows: false,
+            left_out: Vec::new(),
+            unrated: 0,
+            cutter,
+            is_open: false,
+            gatherer,
+        }
     }
 
     #[inline(always)]
     fn line(&mut self, line: &[u8]) -> Parsed<()> {
         match self.plan.plain(line) {
-            Some((user, item, rating)) if !self.is_open => self.gatherer.add(user, item, rating),
+            Some((user, item, rating)) if !self.is_open && !self.lacks_id(user, item) => {
+                self.gatherer.add(user, item, rating)
+            }
             _ => self.odd_line(line),
         }
+    }
+
+    /// Returns whether an ID is empty or, if incomplete rows are dropped, a marker such as `NA`.
+    #[inline(always)]
+    fn lacks_id(&self, user: &[u8], item: &[u8]) -> bool {
+        let is_marker =
+            |id: &[u8]| !id[0].is_ascii_digit() && std::str::from_utf8(id).is_ok_and(is_missing_class);
+        user.is_empty()
+            || item.is_empty()
+            || (self.missing == Missing::Drop && (is_marker(user) || is_marker(item)))
     }
 
     /// A line that is blank, begins a block, has quotes in it or is wrong.
@@ -163,7 +205,8 @@ impl Table {
         }
         self.is_open = !self.cutter.add(line)?;
         let fields: Vec<&[u8]> = self.cutter.fields().collect();
-        if self.is_open || fields.iter().all(|field| field.is_empty()) {
+        let is_empty = fields.iter().all(|field| field.is_empty());
+        if self.is_open || (is_empty && !(self.keeps_empty_rows && fields.len() > 1)) {
             return Ok(());
         }
         let field = |role: usize| fields.get(self.places.of[role]).copied().unwrap_or_default();
@@ -172,12 +215,12 @@ impl Table {
             || fields
                 .get(*self.places.width.end()..)
                 .is_some_and(|more| more.iter().all(|field| field.is_empty()));
-        if self.places.of[2] == ABSENT && is_cut_right && !user.is_empty() && !item.is_empty() {
+        if self.places.of[2] == ABSENT && is_cut_right && !self.lacks_id(user, item) {
             self.unrated += u64::from(self.plan.always.is_none());
             return self.gatherer.add(user, item, self.plan.always.unwrap_or(0.0));
         }
         let word = std::str::from_utf8(rating).unwrap_or("?");
-        let lacks = user.is_empty() || item.is_empty() || is_missing(word);
+        let lacks = self.lacks_id(user, item) || is_missing(word);
         if is_cut_right && lacks && self.missing == Missing::Drop {
             self.left_out.push((self.gatherer.len() + self.left_out.len()) as u64);
             return Ok(());
@@ -198,16 +241,14 @@ impl Table {
                 "{shown:?}; a line is: user,rating[,date], below a line with the item, such as 17:"
             );
         }
-        if self.places.rating.is_empty() {
+        if self.places.rating.is_empty() && !self.places.width.contains(&count) {
             let pairs = if count == 2 { NO_RATINGS } else { "" };
             return format!(
                 "{shown:?}; a line is: user item rating [time], separated by {separator} as on the first line{pairs}"
             );
         }
         match self.places.width.contains(&count) {
-            true => format!(
-                "{shown:?} lacks the user, the item or the rating; --missing drop leaves such rows out"
-            ),
+            true => format!("{shown:?} lacks the user, the item or the rating; add --missing drop"),
             false => format!(
                 "{shown:?} has {count} fields, separated by {separator}; there are {}",
                 self.places.width.end()
@@ -221,7 +262,7 @@ impl Table {
             name => format!(" (column {name:?})"),
         };
         let hint = if is_missing(word) {
-            "; --missing drop leaves such rows out"
+            "; add --missing drop"
         } else if word.contains(',') && number(word, Decimals::Comma).is_some() {
             "; if commas are decimal: --decimal comma"
         } else if !column.is_empty() && self.gatherer.is_empty() {
@@ -243,7 +284,8 @@ fn block(line: &[u8]) -> Option<&[u8]> {
 ///
 /// # Errors
 /// [`Error::Data`] with file and line; [`Error::Usage`] for a column that is not there.
-pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
+pub(super) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
+    let Reader { options, like, .. } = reader;
     if options.missing == Missing::Mean {
         let message = "--missing mean is for features; ratings that lack something: --missing drop";
         return Err(Error::Usage(message.into()));
@@ -251,29 +293,30 @@ pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>
     let gatherer = Gatherer::new(options, like);
     let head = input.first_lines()?;
     let is_in_blocks = head.lines().find(|line| !line.trim().is_empty()).is_some_and(is_block);
-    let (mut table, header) = if is_in_blocks {
+    let (mut table, schema, warning) = if is_in_blocks {
         input.join(None);
-        (Table::in_blocks(options.missing, gatherer), false)
+        (
+            Table::in_blocks(options.missing, gatherer),
+            Schema { header: Some(false), ..Schema::default() },
+            None,
+        )
     } else {
-        let hints = options.hints(true);
-        let form = sniff(&head, &hints).map_err(|unclear| input.whole_fault(unclear))?;
-        let first: Vec<Row> = rows(&head, &form).take(200).map_while(std::result::Result::ok).collect();
-        let places = places(input.name(), &form, &first, options, like.is_some() || options.deeds)?;
+        let Layout { form, places, hints, schema, warning } = Layout::detect(input, &head, reader)?;
         input.skip(form.first_line - 1)?;
         input.join(Some((&form, hints)));
-        (Table::new(&form, places, options, gatherer), !form.names.is_empty())
+        (Table::new(&form, places, reader, gatherer), schema, warning)
     };
     input.each_row_line(|line| {
         table.line(line)?;
         Ok(table.is_open)
     })?;
-    let mut remarks: Vec<String> = table.places.remark.into_iter().collect();
+    let mut remarks: Vec<String> = table.places.remark.into_iter().chain(warning).collect();
     let left_out = table.left_out;
     remarks.extend(text::left_out(&left_out));
     let unlabelled = table.unrated;
     let (data, notes) = table.gatherer.finish(input.name(), options, like)?;
-    let understood = Understood { header: Some(header), remarks, ..Understood::default() };
-    Ok((data, Notes { unlabelled, left_out, understood, ..notes }))
+    let understood = Understood { header: schema.header, remarks, ..Understood::default() };
+    Ok(Loaded { data, notes: Notes { unlabelled, left_out, understood, ..notes }, schema })
 }
 
 /// How surely the first lines of a file are ratings.

@@ -210,7 +210,7 @@ impl<'a> Reader<'a> {
         }
         let mut loaded = match format {
             Format::Svmlight => svmlight::read(input, &replay, self)?.into(),
-            Format::Ratings => ratings::read(input, options, like)?.into(),
+            Format::Ratings => ratings::read(input, self)?,
             Format::Docword => docword::read(input, options, like)?.into(),
             Format::Idx => idx::read(input, options, like)?.into(),
             Format::Csv => csv::read(input, &replay, self)?,

@@ -1,6 +1,6 @@
 //! The items that users already have, read again from a run's training data.
 
-use dunlin::data::{Block, Contents, Data, hold_out, read};
+use dunlin::data::{Block, Contents, Data, ReadOptions, Reader, hold_out};
 use dunlin::earlier::Described;
 use dunlin::model::SavedModel;
 use dunlin::run::Run;
@@ -21,12 +21,19 @@ pub fn no_ratings(saved: &SavedModel) -> Data {
 /// # Errors
 /// [`Error::Usage`] if the training data cannot be found or read; the reader's error for `source`.
 pub fn training_ratings(run: &Path, saved: &SavedModel, source: Option<&str>) -> Result<Data> {
-    let (options, like) = (&saved.card.run.read, no_ratings(saved));
+    let like = no_ratings(saved);
+    let read = |source: &str, options: ReadOptions| {
+        // Only the pairs matter, so the ratings may be absent.
+        let options = ReadOptions { any_labels: true, ..options };
+        Reader::new(&options).for_evaluation(&like, saved.schema()).read(source).map(|loaded| loaded.data)
+    };
     if let Some(source) = source {
-        return read(source, options, Some(&like));
+        // Models without a schema may need the training file's options.
+        return read(source, saved.evaluation_options())
+            .or_else(|error| read(source, saved.card.run.read.clone()).map_err(|_| error));
     }
     let source = stored_run(run)?.train;
-    read(&source, options, Some(&like))
+    read(&source, saved.card.run.read.clone())
         .map_err(|error| Error::Usage(format!("the training data {}: {error}", source.replace('\n', ", "))))
 }
 

@@ -49,7 +49,7 @@ pub(super) fn reals(words: &Words, plan: &Plan) -> Option<Vec<f64>> {
 }
 
 /// Returns whether a field of a text label column is a missing value. Markers that are plausible class names are not.
-pub(super) fn is_missing_class(field: &str) -> bool {
+pub(in crate::data) fn is_missing_class(field: &str) -> bool {
     let is_name = || ["none", "nil", "missing", "-", "."].iter().any(|name| field.eq_ignore_ascii_case(name));
     is_missing(field) && !is_name() && !matches!(field, "Na" | "Nan")
 }

@@ -132,7 +132,7 @@ fn sniff_like_training(head: &str, hints: Hints, reader: Reader) -> std::result:
 }
 
 /// Moves the first row back over empty rows, and over rows of a table without a header that were mistaken for titles.
-fn include_leading_rows(head: &str, form: &mut Form) {
+pub(in crate::data) fn include_leading_rows(head: &str, form: &mut Form) {
     let above: Vec<&str> = head.lines().take(form.first_line - 1).collect();
     let is_row = |line: &&&str| {
         let mut cutter = dunlin_text::Cutter::new(form.separator);

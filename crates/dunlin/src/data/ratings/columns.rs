@@ -7,7 +7,7 @@ use dunlin_text::{Decimals, Form, LABEL_NAMES, Row, is_missing, number};
 use std::ops::RangeInclusive;
 
 /// What `--columns` calls them. The time is not looked at.
-const ROLES: [&str; 4] = ["user", "item", "rating", "time"];
+pub(super) const ROLES: [&str; 4] = ["user", "item", "rating", "time"];
 const TIME: usize = 3;
 
 /// Names of columns by role, in small letters and without anything between words, the surest first.
@@ -148,8 +148,19 @@ fn bare(name: &str) -> String {
     name.chars().filter(|letter| letter.is_alphanumeric()).flat_map(char::to_lowercase).collect()
 }
 
+/// Returns whether a column's name suggests an identifier, such as an order number.
+pub(super) fn is_identifier(name: &str) -> bool {
+    const NOUNS: [&str; 9] =
+        ["", "order", "invoice", "transaction", "session", "basket", "receipt", "row", "index"];
+    let plain = bare(name);
+    let noun = ["id", "no", "nr"].iter().find_map(|suffix| plain.strip_suffix(suffix));
+    let noun = noun.or(plain.strip_suffix("number").filter(|noun| !noun.is_empty()));
+    (!plain.is_empty() && NOUNS.contains(&noun.unwrap_or(&plain)))
+        || ["_id", " id", "Id", "_ID"].iter().any(|suffix| name.ends_with(suffix))
+}
+
 /// Columns by role as their names say it, of those that `is_free`.
-fn by_names(names: &[String], mut taken: [Option<usize>; 4]) -> [Option<usize>; 4] {
+pub(super) fn by_names(names: &[String], mut taken: [Option<usize>; 4]) -> [Option<usize>; 4] {
     let names: Vec<String> = names.iter().map(|name| bare(name)).collect();
     for role in [TIME, 2, 0, 1] {
         let is_free = |at: &usize| !taken.contains(&Some(*at));
@@ -210,6 +221,15 @@ fn value(field: &str, form: &Form) -> Option<f64> {
     number(field, form.decimals)
 }
 
+/// Returns the name of each column, or its position if it has none.
+pub(super) fn titles(form: &Form) -> Vec<String> {
+    let title = |at: usize| match form.names.get(at) {
+        Some(name) if !name.is_empty() => name.clone(),
+        _ => at.to_string(),
+    };
+    (0..form.width.max(form.names.len())).map(title).collect()
+}
+
 /// Finds user, item and rating: as `options` say, by the names of columns, or by their order. New pairs that ratings are to be
 /// predicted for, and what users did, need none: `may_lack` it.
 ///
@@ -222,12 +242,8 @@ pub(super) fn places(
     options: &ReadOptions,
     may_lack: bool,
 ) -> Result<Places> {
-    let width = form.width.max(form.names.len());
-    let title = |at: usize| match form.names.get(at) {
-        Some(name) if !name.is_empty() => name.clone(),
-        _ => at.to_string(),
-    };
-    let titles: Vec<String> = (0..width).map(title).collect();
+    let titles = titles(form);
+    let width = titles.len();
     let asked = asked(file, &titles, options)?;
     let unclear = |why: &str| {
         let names = titles.iter().take(20).cloned().collect::<Vec<_>>().join(", ");
@@ -308,7 +324,7 @@ fn by_order(
 }
 
 /// The columns that `--columns` names, by role.
-fn asked(file: &str, titles: &[String], options: &ReadOptions) -> Result<[Option<usize>; 4]> {
+pub(super) fn asked(file: &str, titles: &[String], options: &ReadOptions) -> Result<[Option<usize>; 4]> {
     let mut asked = [None; 4];
     for (role, name) in &options.columns {
         let Some(role) = ROLES.iter().position(|known| known == role) else {

@@ -122,7 +122,7 @@ fn what_is_missing_is_refused_or_left_out() {
         ("user,item,rating\n1,2,5\n2,1,4\n1,1,\n", "x:4: \"1,1,\" lacks"),
         ("user,item,rating\n1,2,5\n,1,3\n2,1,4\n", "x:3: \",1,3\" lacks"),
     ] {
-        refused(parse("x", text.as_bytes(), &wanting), &[place, "--missing drop leaves such rows out"]);
+        refused(parse("x", text.as_bytes(), &wanting), &[place, "add --missing drop"]);
         let (data, notes) = parse("x", text.as_bytes(), &drop).unwrap();
         assert_eq!(listed(&data), ["1 2 5", "2 1 4"], "{text}");
         assert!(told(&data, &notes).ends_with("1 row lacks a value and was left out"));
