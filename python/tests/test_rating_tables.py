@@ -89,6 +89,12 @@ def test_table_trains_like_its_file_and_test_tuples_use_its_ids(ratings):
         assert model.metrics["test_rmse"] == pytest.approx(rmse, rel=1e-5)
 
 
+@pytest.mark.filterwarnings("error")
+def test_ids_in_a_table_may_contain_separators():
+    df = pd.DataFrame({"user": [" a", "b ", "#c"], "item": ["x;1;2;3", "y;1;2;3", "z;2;3;4"], "rating": [1, 3, 5]})
+    assert dunlin.train("mf", df).predict((df.user, df.item)).argsort().tolist() == [0, 1, 2]
+
+
 def test_empty_row_is_not_skipped_in_prediction(ratings):
     model = dunlin.train("mf", ratings, epochs=1)
     with pytest.raises(ValueError, match="row"):

@@ -173,7 +173,9 @@ def test_number_format_of_the_training_file_does_not_change_numbers_in_a_table()
     options = {"label": "price", "decimal": ",", "categorical": ["size"], "set": {"lambda": 1e-6}}
     from_file = dunlin.train("lasso", "prices.csv", encoding="windows-1252", header=True, **options)
     from_text = dunlin.train("lasso", pd.read_csv("prices.csv", sep=";", encoding="cp1252"), **options)
-    for model in (from_file, from_text):
+    table = pd.read_csv("prices.csv", sep=";", encoding="cp1252").replace("0,500", "0,5")
+    inferred = dunlin.train("lasso", table, **{**options, "decimal": None})
+    for model in (from_file, from_text, inferred):
         np.testing.assert_allclose(model.predict(pd.DataFrame({"size": ["ä"], "x": [10.125]})), [20.25], atol=0.05)
 
 
