@@ -8,14 +8,14 @@ from ._callbacks import EarlyStopping, TensorBoard
 from ._cluster import Cluster, from_env, processes, ray, slurm, ssh
 from ._core import VERSION as __version__
 from ._flock import Flock, join
-from ._messages import ConvergenceWarning, DataWarning
+from ._messages import ConvergenceWarning as ConvergenceWarning
+from ._messages import DataWarning as DataWarning
 from ._recommender import Recommender
 from ._train import Model, load, models, train
 
+# The warning classes are public too, but `import *` must not shadow scikit-learn's `ConvergenceWarning`.
 __all__ = [
     "Cluster",
-    "ConvergenceWarning",
-    "DataWarning",
     "EarlyStopping",
     "Flock",
     "Model",

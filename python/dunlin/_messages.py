@@ -18,15 +18,9 @@ from . import _core
 class DataWarning(UserWarning):
     """A warning that part of the data was skipped, imputed, unknown to the model, or interpreted by a guess."""
 
-    def __init__(self, message: str) -> None:
-        super().__init__(message)
-
 
 class ConvergenceWarning(UserWarning):
     """A warning that training ended before the solver converged."""
-
-    def __init__(self, message: str) -> None:
-        super().__init__(message)
 
 
 _LISTS = ("ignore", "categorical", "numeric")
