@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from .._torch_state import dumps, loads
 from . import consistency, gradients, state
 from .group import Group, Header, Options
-from .hooks import BackwardHooks, Closure, scaled
+from .hooks import BackwardHooks, Closure, eager, scaled
 from .overlap import PROPOSAL, Overlap
 from .replica import Replica, Slot, checksum, digest
 from .sampler import Epoch, Sampler
@@ -129,7 +129,7 @@ class AllReduce(Strategy):
             self._average_remaining(optimizer)
             return self._average_loss(loss)
 
-        return global_closure
+        return eager(global_closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
         self.steps += 1

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import numpy as np
 import torch
 from torch import Tensor, nn
@@ -10,7 +13,7 @@ from torch.optim import Optimizer
 from .._torch_state import dumps, loads
 from . import consistency, state
 from .group import Group, Options
-from .hooks import Closure
+from .hooks import Closure, eager
 from .replica import Replica, Slot
 from .sampler import Epoch, Sampler
 from .strategy import Strategy
@@ -76,11 +79,12 @@ class Averaging(Strategy):
             self._prepare(optimizer)
             return loss
 
-        return prepared_closure
+        return eager(prepared_closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
         self._read_parameters()
-        self.group.member.stepped(self._flat)
+        with self._communicating():
+            self.group.member.stepped(self._flat)
         self._write_parameters()
         self.steps += 1
         self._has_stepped = self._is_between_steps = True
@@ -92,11 +96,25 @@ class Averaging(Strategy):
 
     def equalize(self, *, is_leaving: bool) -> None:
         self._read_parameters()
-        self._flat[:] = self.group.member.mean(self._flat)
+        with self._communicating():
+            self._flat[:] = self.group.member.mean(self._flat)
         self._write_parameters()
         self.group.refresh()
         buffers = self.replica.buffers()
         state.load_tensors(buffers, self.group.transaction(lambda: self._average_buffers(buffers)))
+
+    @contextmanager
+    def _communicating(self) -> Iterator[None]:
+        """Add a likely cause to the engine's errors, since these strategies exchange no headers that reveal it."""
+        try:
+            yield
+        except RuntimeError as error:
+            if not self.options.splits_batches:
+                raise
+            self.group.fail(
+                f"{error}. Strategy {self.options.strategy!r} needs equally many optimizer steps in all processes; "
+                "with uneven inputs or GradScaler, use 'allreduce'"
+            )
 
     def _average_buffers(self, buffers: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return the means of the floating-point buffers, and rank 0's values of the others."""
@@ -124,7 +142,8 @@ class Averaging(Strategy):
             if slot.parameter.grad is not None:
                 view.copy_(slot.parameter.grad.detach().to_dense())
         # The engine expects a count of samples, which is at least 1 for a batch that is not padding.
-        self.group.member.gradients(self._flat, flat, self.sampler.weight * len(self.sampler.members))
+        with self._communicating():
+            self.group.member.gradients(self._flat, flat, self.sampler.weight * len(self.sampler.members))
         for slot, view in views.items():
             parameter = slot.parameter
             if parameter.grad is not None and parameter.grad.is_sparse:

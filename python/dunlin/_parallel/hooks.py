@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from importlib import import_module
 from types import MethodType
 from typing import Any, Protocol
@@ -37,6 +37,7 @@ class BackwardHooks:
         self._listener = listener
         self._installed: dict[Slot, tuple[Any, Any, list[Any]]] = {}
         self._factor = 1.0
+        self._eager_end = eager(self._end)
         # Only the autograd engine holds the final callback, so the reference also dies if backward() raises.
         self._callback: Callable[[], object] = lambda: None
 
@@ -74,7 +75,7 @@ class BackwardHooks:
             accumulator = parameter.requires_grad_().expand_as(parameter).grad_fn.next_functions[0][0]
         # The tensor's hook (PyTorch 2.1) also outlives a replaced accumulator.
         register = getattr(parameter, "register_post_accumulate_grad_hook", accumulator.register_hook)
-        handles = [accumulator.register_prehook(_eager(self._scale)), register(_eager(ready))]
+        handles = [accumulator.register_prehook(eager(self._scale)), register(eager(ready))]
         parameter.requires_grad_(requires_grad)
         self._installed[slot] = (kind, accumulator, handles)
 
@@ -92,9 +93,7 @@ class BackwardHooks:
             self._queue_end()
 
     def _queue_end(self) -> None:
-        def callback() -> None:
-            self._end()
-
+        callback = partial(self._eager_end)  # A new object for each pass.
         self._callback = weakref.ref(callback)
         torch.autograd.Variable._execution_engine.queue_callback(callback)
 
@@ -111,7 +110,7 @@ class BackwardHooks:
             handle.remove()
             self._queue_end()
 
-        handle = following[0].register_prehook(requeue)
+        handle = following[0].register_prehook(eager(requeue))
         self._callback = weakref.ref(requeue)
 
 
@@ -127,8 +126,8 @@ class StepHooks:
         module = import_module("torch.optim.optimizer")
         if hasattr(module, "register_optimizer_step_pre_hook"):
             self._handles = [
-                module.register_optimizer_step_pre_hook(_eager(self._pre_hook)),
-                module.register_optimizer_step_post_hook(_eager(lambda optimizer, *_: after(optimizer))),
+                module.register_optimizer_step_pre_hook(eager(self._pre_hook)),
+                module.register_optimizer_step_post_hook(eager(lambda optimizer, *_: after(optimizer))),
             ]
 
     def cover(self, optimizer: Any) -> None:
@@ -166,7 +165,7 @@ def scaled(gradient: torch.Tensor, factor: float) -> torch.Tensor:
     return gradient * factor if factor else torch.zeros_like(gradient)
 
 
-def _eager(hook: Callable[..., Any]) -> Any:
+def eager(hook: Callable[..., Any]) -> Callable[..., Any]:
     """Keep ``torch.compile`` from tracing into `hook`."""
     compiler = getattr(torch, "compiler", None)
     return hook if compiler is None else compiler.disable(hook)

@@ -51,6 +51,9 @@ def always_no_sync(flock, model, optimizer, batches):
 
 
 def compiled(flock, model, optimizer, batches):
+    step = torch.compile(train, backend="aot_eager")  # Includes backward() and the optimizer.
+    for batch in batches:
+        step(model, optimizer, [batch])
     train(torch.compile(model, backend="aot_eager"), optimizer, batches)
 
 
@@ -315,6 +318,15 @@ def clipped_inside_no_sync(flock, model, optimizer, _):
 def test_unsupported_loop_fails_on_every_rank(loop, message):
     for failure in launch(run_loop, loop, dunlin.join, {"check_every": 2}, may_fail=True):
         assert message in failure
+
+
+def longer_on_rank_1(flock, model, optimizer, _):
+    train(model, optimizer, DataLoader(classification(8 + 8 * flock.rank), 4))
+
+
+def test_local_sgd_rejects_uneven_inputs():
+    results = launch(run_loop, longer_on_rank_1, dunlin.join, {"strategy": "allreduce:every=2"}, may_fail=True)
+    assert "needs equally many optimizer steps" in results[1]
 
 
 def test_without_checks_leave_copies_rank_0():
