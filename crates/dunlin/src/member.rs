@@ -34,7 +34,10 @@ pub struct View {
     pub members: Vec<usize>,
 }
 
-/// How long the ranks wait for a busy rank, in a collective or during recovery.
+/// The longest that rank 0 waits for a rank to reconnect. There are no heartbeats then, so a second failure costs this long.
+const MAX_RECOVERY_WAIT: Duration = Duration::from_secs(120);
+
+/// How long a collective waits for a busy rank.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long one waits that came in the middle of something, until it comes again.
@@ -78,6 +81,7 @@ pub struct Member {
     furthest: u64,
     views: Vec<View>,
     transactions: Transactions,
+    timeout: Duration,
     /// Whether joining workers may be admitted now.
     admits: bool,
 }
@@ -154,7 +158,7 @@ impl Member {
         seed: u64,
         timeout: Duration,
     ) -> Result<Member> {
-        let hosts = Hosts { goes_on: true, return_within: timeout, ..hosts };
+        let hosts = Hosts { goes_on: true, return_within: timeout.min(MAX_RECOVERY_WAIT), ..hosts };
         let agree = agree(strategy)?;
         if !strategy.suits(format) {
             return Err(Error::Usage(format!("{strategy}: its numbers cannot travel in this format")));
@@ -184,6 +188,7 @@ impl Member {
             furthest: 0,
             views: Vec::new(),
             transactions: Transactions::default(),
+            timeout,
             admits: true,
         };
         loop {

@@ -12,8 +12,8 @@ use std::borrow::Cow;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Workers get at least this long to start, however short the timeout for collectives is.
-const MIN_RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(120);
+/// A rendezvous may take at least this long. It must outlast the 120 seconds that a recovery waits for a missing rank.
+const MIN_RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The cluster of this process's latest join. The next join reuses its listener and member list: other ranks may connect before rank 0 has
 /// finished leaving, and forked data loader workers keep the port open.

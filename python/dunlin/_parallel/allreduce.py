@@ -53,6 +53,10 @@ class AllReduce(Strategy):
         self._is_between_steps = False
         self._is_admission_due = False
 
+    @property
+    def size(self) -> int:
+        return len(self.group.participants)
+
     def catch_up(self, steps: int) -> None:
         super().catch_up(steps)
         self._round(_ADMIT)
@@ -115,7 +119,7 @@ class AllReduce(Strategy):
         if self._hooks.in_backward:
             self.group.fail("optimizer.step() inside a backward hook is unsupported; call it after backward()")
         self._hook_new_parameters()
-        if self.group.late_joiners:
+        if self.group.late_joiners.intersection(self.group.participants):
             # The schedulers of a late joiner have missed steps.
             headers = self._round(_STEP, groups=state.hyperparameters(optimizer))
             if self.group.rank in self.group.late_joiners:

@@ -64,6 +64,9 @@ class Group:
         self.rank = member.id()
         self.error: str | None = None
         self.refresh()
+        #: The participants of the latest transaction. All workers agree on them, whereas a worker that was slow to
+        #: commit may already see the next change in `members`.
+        self.participants = self.members
 
     @classmethod
     def connect(cls, options: Options, snapshot: Callable[[], bytes]) -> Group | None:
@@ -77,7 +80,7 @@ class Group:
         step, views = self.member.views()
         self.generation = len(views)
         self.members = views[-1][1]
-        self.late_joiners = set(self.members) - set(views[0][1])
+        self.late_joiners = {rank for _, members in views for rank in members} - set(views[0][1])
         # Workers that do not communicate at every step apply a change at an agreed later step.
         self.members_at_step = [members for since, members in views if since <= step][-1]
 
@@ -135,5 +138,6 @@ class Group:
 
     def _commit(self) -> bool:
         committed = self.member.commit()
+        self.participants = self.members
         self.refresh()
         return committed

@@ -70,7 +70,7 @@ class Session:
     @property
     def size(self) -> int:
         """The number of connected workers."""
-        return 1 if self._strategy is None else len(self._strategy.group.members)
+        return 1 if self._strategy is None else self._strategy.size
 
     def begin_epoch(self, epoch: Epoch) -> None:
         """On a late joiner, move `epoch` to the position of the other workers."""

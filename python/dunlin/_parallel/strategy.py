@@ -23,6 +23,11 @@ class Strategy(ABC):
         #: Whether this is a late joiner whose script has not yet reached the position of the others.
         self.is_catching_up = False
 
+    @property
+    def size(self) -> int:
+        """The number of workers, as reported to the script."""
+        return len(self.group.members)
+
     def catch_up(self, steps: int) -> None:
         """Start as a late joiner that was admitted after `steps` optimizer steps."""
         self.steps, self.is_catching_up = steps, True

@@ -92,9 +92,10 @@ def die():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def await_joiner(flock, size):
+def await_joiner(flock, size, *, repeatedly=False):
     """Block rank 0 until a replacement is waiting, so that no test depends on how fast a process starts."""
-    if flock.rank == 0 and flock.size < size and not hasattr(flock, "has_waited"):
+    was_short, flock.is_short = getattr(flock, "is_short", False), flock.size < size
+    if flock.rank == 0 and flock.is_short and not was_short and (repeatedly or not hasattr(flock, "has_waited")):
         flock.has_waited = True
         while not flock._session._strategy.group.member.has_pending_join():
             time.sleep(0.01)

@@ -152,11 +152,52 @@ def test_a_late_joiner_that_cannot_follow_fails_alone():
     assert "joined late and cannot follow" in late
 
 
+def churn():
+    """Replace one worker after another, and record the size that this rank sees at each step."""
+    model = mlp()
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer)
+    sizes = []
+    for batch in flock.loader(classification(400), 2):
+        if 3 <= flock.rank < 9 and len(sizes) == 2:
+            die()
+        await_joiner(flock, 4, repeatedly=True)
+        train(model, optimizer, [batch])
+        sizes.append(flock.size)
+    flock.leave()
+    return model.state_dict(), sizes
+
+
+def test_all_ranks_see_each_membership_change_at_the_same_step():
+    states, sizes = zip(*launch(churn, ranks=4, replace=True), strict=True)
+    assert_identical(states)
+    assert sizes[0] == sizes[1] == sizes[2]
+    assert sizes[0].count(3) >= 3
+
+
+def double_failure():
+    model = mlp()
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer, timeout=5)
+    seen = []
+    for batch in flock.loader(classification(), 4):
+        if flock.rank > 0:
+            die()
+        train(model, optimizer, [batch])
+        seen += batch[2].tolist()
+    flock.leave()
+    return seen
+
+
+def test_training_survives_simultaneous_failures():
+    assert sorted(launch(double_failure, ranks=3)[0]) == list(range(96))
+
+
 def count_samples(seed, width, workers):
     """Accumulate one mark per sample, while ranks 2 and 3 are killed at arbitrary moments."""
     marks = nn.Embedding(960, width)
     optimizer = torch.optim.SGD(marks.parameters(), lr=0)
-    flock = dunlin.join(marks, optimizer)
+    flock = dunlin.join(marks, optimizer, timeout=20)  # Also limits the wait if both die at once.
     counts = torch.zeros(960)
 
     def step():

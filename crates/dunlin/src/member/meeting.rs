@@ -85,7 +85,7 @@ impl Member {
     /// Opens the cluster, and finds out who is there.
     fn meet(&mut self, point: Point) -> Result<Vec<Told>> {
         let mut comm = self.hosts.open()?;
-        comm.waits.stall_timeout = self.hosts.return_within;
+        comm.waits.stall_timeout = self.timeout;
         let (rank, size) = (comm.rank(), comm.size());
         let told = Told {
             id: (!self.views.is_empty()).then_some(self.id),
