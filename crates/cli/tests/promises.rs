@@ -65,6 +65,7 @@ promises! {
     ds_softmax_stochastic: "ds-softmax --train sample:digits --set solver=stochastic --set bias=true", ["rotation"];
     dml: "dml --train sample:digits --set solver=descent", ["bsp", "allreduce"];
     dml_closed: "dml --train sample:digits --set solver=closed", ["bsp", "allreduce"];
+    dml_nca: "dml --train sample:digits --set references=300", ["bsp", "allreduce"];
     logistic: "logistic --train synth:softmax?classes=2 --set solver=newton", ["allreduce", "bsp"];
     logistic_dual: "logistic --train synth:softmax?classes=2 --set solver=dual", ["allreduce"];
     logistic_proximal: "logistic --train synth:softmax?classes=2 --set solver=proximal --set penalty=l1", ["bsp"];

@@ -7,6 +7,8 @@ mod weights;
 use crate::{MODELS, find};
 use dunlin::comm::Cluster;
 use dunlin::data::read;
+use dunlin::details::MetricNote;
+use dunlin::model::Model;
 use dunlin::run::Run;
 use dunlin::train::Source;
 use std::collections::BTreeSet;
@@ -30,6 +32,11 @@ fn run(model: &str, lanes: usize) -> (Run, Source) {
     (run, Source::new(train, Some(test)))
 }
 
+/// Returns the documented metrics, except those that need `task=regression`.
+fn default_metrics(model: &Model) -> impl Iterator<Item = &'static MetricNote> + Clone {
+    model.details.metrics.iter().filter(|note| !note.meaning.starts_with("task=regression"))
+}
+
 #[test]
 fn every_setting_is_told_and_no_other() {
     for model in MODELS {
@@ -47,11 +54,11 @@ fn every_metric_is_told_and_no_other() {
         let (run, source) = run(model.name, 1);
         let outcome = crate::train(&Cluster::Threads(1), &run, &source).unwrap();
         let seen: BTreeSet<&str> = outcome.metrics.keys().map(String::as_str).collect();
-        let told: BTreeSet<&str> = model.details.metrics.iter().map(|metric| metric.name).collect();
+        let told: BTreeSet<&str> = default_metrics(model).map(|metric| metric.name).collect();
         assert_eq!(told, seen, "{}", model.name);
         let train = Source::new(read(&run.train, &run.read, None).unwrap(), None);
         let outcome = crate::train(&Cluster::Threads(1), &run, &train).unwrap();
-        for metric in model.details.metrics {
+        for metric in default_metrics(model) {
             assert_eq!(outcome.metrics.contains_key(metric.name), !metric.needs_test, "{}", metric.name);
         }
     }
@@ -69,6 +76,7 @@ fn every_table_is_told_and_no_other() {
             }
             "softmax" => &[&[("solver", "lbfgs")], &[("solver", "newton")], &[]],
             "svm" | "ds-softmax" => &[&[("solver", "newton")], &[]],
+            "lasso" => &[&[("lambda", "1")], &[]],
             "mlp" | "lenet" => &[&[], &[("optimiser", "sgd"), ("average", "0.9")]],
             _ => &[&[]],
         };

@@ -33,7 +33,7 @@ fn validation_data_are_measured_as_test_data_are() {
             crate::train(&Cluster::Threads(workers), &run, &source).unwrap().metrics
         };
         let (tested, validated) = (metrics(1, true), metrics(1, false));
-        let notes = model.details.metrics.iter().filter(|note| note.needs_test);
+        let notes = super::default_metrics(model).filter(|note| note.needs_test);
         for note in notes.clone() {
             let (expected, found) = (tested[note.name], validated[&validation_name(note.name)]);
             assert_eq!(
