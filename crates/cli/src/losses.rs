@@ -36,7 +36,7 @@ impl Losses {
         cluster: &Cluster,
     ) -> Option<(Run, Cluster)> {
         let again = || Run { resume: run.keeps().is_some(), ..run.clone() };
-        if let Error::Lost(Lost { rank, cause, status: Lost::JOINING, .. }) = error {
+        if let Error::Lost(Lost { rank: rank @ 1.., cause, status: Lost::JOINING, .. }) = error {
             // A worker was rejected before training started, so repeat the same attempt without it.
             note(&format!("dunlin: warning: {cause}; continuing without that worker"));
             return Some((run.clone(), cluster.without(*rank)?));
@@ -103,6 +103,7 @@ mod tests {
         assert!(way_on(lost(1, Lost::INTERRUPTED), &processes).is_none());
         assert!(way_on(lost(1, 5), &processes).is_none(), "its work failed");
         assert!(way_on(lost(0, Lost::JOINING), &hosts).is_some());
+        assert!(way_on(lost(1, Lost::JOINING), &hosts).is_some(), "a rejected worker does not end the run");
     }
 
     #[test]
