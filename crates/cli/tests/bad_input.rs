@@ -236,7 +236,9 @@ fn flags_that_would_decide_nothing() {
     refused("train softmax --train a.svm --label 0", &["--label", "csv files", "a.svm is svmlight"]);
     refused("train softmax --train c.csv --zero-based", &["--zero-based", "svmlight files", "c.csv is csv"]);
     refused("data c.csv --label z", &["c.csv:1", "\"z\"", "position from 0", "x, label"]);
-    refused("data r.tsv --label 0", &["--label", "r.tsv is ratings"]);
+    refused("data r.tsv --format ratings --label 0", &["--label", "r.tsv is ratings"]);
+    // Without --format, --label makes the file a table.
+    refused("data r.tsv --label 0", &["r.tsv:1", "--categorical 1"]);
     refused(
         "train mf --train r.tsv --vocabulary v.txt",
         &["--vocabulary", "docword and mtx", "r.tsv is ratings"],
