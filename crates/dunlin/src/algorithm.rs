@@ -1,12 +1,16 @@
 //! The trait that a model implements: what to compute. How updates travel and where ranks live is not its
 //! business.
 
-use crate::ahead::Leaving;
+pub mod metadata;
+pub mod serial;
+pub mod strategy_spec;
+
+use crate::algorithm::metadata::About;
+pub use crate::algorithm::strategy_spec::StrategyKind;
 use crate::data::{Block, Names, ReadOptions, Shape};
-use crate::details::About;
+use crate::replica::overlap::Leaving;
 use crate::rng::{Stream, stream};
 use crate::schedule::Scheduled;
-pub use crate::spec::StrategyKind;
 use crate::table::{Params, TableSpec};
 use crate::{Error, Result, Sums};
 use serde::{Serialize, de::DeserializeOwned};
@@ -127,7 +131,7 @@ pub enum Cut {
     #[default]
     Rows,
     /// Each lane has some columns of all rows: one block, which has its number as id, all rows with their targets, and the columns
-    /// [`share`](crate::hosting::share)(columns, lanes, lane) alone, counted from 0. Test blocks are cut by rows as ever.
+    /// [`share`](crate::placement::share)(columns, lanes, lane) alone, counted from 0. Test blocks are cut by rows as ever.
     Columns,
 }
 

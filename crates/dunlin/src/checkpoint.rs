@@ -14,18 +14,20 @@
 //! [`Writing`] writes everything into a hidden folder beside the training that goes on, syncs and renames it; the two
 //! newest are kept.
 
-mod elsewhere;
 mod manifest;
-mod writing;
+mod remote;
+pub mod run_metadata;
+mod writer;
 
-pub use elsewhere::find;
 pub use manifest::{FileEntry, Manifest};
-pub use writing::{Done, Writing};
-pub(crate) use writing::{forget, write_start};
+pub use remote::find;
+pub use writer::{Done, Writing};
+pub(crate) use writer::{forget, write_start};
 
-use crate::passing::Passing;
+use crate::table::io;
 use crate::table::{Axis, Params};
-use crate::{Error, Result, saved};
+use crate::util::temp_dir::Passing;
+use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -164,7 +166,7 @@ fn read_file(folder: &Path, entry: &FileEntry) -> Result<Vec<u8>> {
     }
     let path = folder.join(&entry.name);
     let bytes = std::fs::read(&path).map_err(Error::io(format!("cannot read {}", path.display())))?;
-    let found = (bytes.len() as u64, saved::checksum(&bytes));
+    let found = (bytes.len() as u64, io::checksum(&bytes));
     if found != (entry.bytes, entry.xxh3.clone()) {
         let (path, wanted) = (path.display(), (entry.bytes, &entry.xxh3));
         return Err(Error::Damaged(format!(
@@ -200,7 +202,7 @@ impl Found {
     pub fn load_tables(&self, params: &mut Params, keep: impl Fn(Axis) -> bool) -> Result<()> {
         let bytes = self.file(TABLES)?;
         let place = self.folder.join(TABLES);
-        saved::from_bytes(&bytes, &place.display().to_string(), params, |replica| {
+        io::from_bytes(&bytes, &place.display().to_string(), params, |replica| {
             replica.spec.axis != Axis::Example && keep(replica.spec.axis)
         })
     }

@@ -15,16 +15,18 @@
 
 mod counts;
 mod packed;
+pub mod quantization;
 mod sum;
+pub mod update;
 mod writer;
 
 pub use counts::{pack_counts, unpack_counts};
 pub use sum::{add_neighbours, add_up};
 pub use writer::Writer;
 
+use crate::codec::quantization::Format;
 use crate::table::{Element, Type};
 use crate::table::{Geometry, with_type};
-use crate::transfer::Format;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Message};
 use serde::{Deserialize, Serialize};

@@ -1,50 +1,52 @@
-//! Dunlin: distributed machine learning where an algorithm says what to compute, a strategy says how updates
-//! travel, and a cluster says where the ranks live.
+//! Distributed training of machine learning models.
 //!
-//! Reading order: [`data`] (blocks), [`table`] (shared parameters), [`algorithm`] (the trait to implement),
-//! [`rng`] (every random stream has a name), [`serial`]
-//! (the plain meaning of it all), [`error`].
+//! Three independent choices define a run: an [`Algorithm`] (what to compute), a synchronization
+//! [`strategy`] (how updates are exchanged) and a cluster backend from [`comm`] (where the ranks run). Work is
+//! divided into a fixed number of logical workers called *lanes*. Each lane owns a contiguous range of data
+//! blocks, and the [`placement`] of lanes on workers does not affect what is learned.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`data`] | Readers, and the blocks that they produce |
+//! | [`table`] | Shared model parameters and their file format |
+//! | [`codec`] | Tracking, encoding and quantization of parameter updates |
+//! | [`placement`] | Assignment of blocks to lanes and of lanes to workers |
+//! | [`schedule`] | Variable scheduling for coordinate descent |
+//! | [`replica`] | Synchronization of model replicas: all-reduce, local SGD, gossip and others |
+//! | [`algorithm`] | The trait that models implement, and its serial reference driver |
+//! | [`run`] | Run configuration, memory estimates and events |
+//! | [`model`] | Type-erased algorithms and saved models |
+//! | [`checkpoint`] | Writing, finding and verifying checkpoints |
+//! | [`strategy`] | Synchronization strategies: parameter server, all-reduce, rotation and others |
+//! | [`data_parallel`] | Replica synchronization for programs with their own training loop |
+//! | [`train`] | The training loop, with evaluation, lane migration and recovery |
+//!
+//! To implement a model, read [`data`], [`table`], [`algorithm`], [`rng`] and [`algorithm::serial`], in that
+//! order.
 
-pub mod ahead;
 pub mod algorithm;
-pub mod best;
-pub mod bring;
-pub mod channel;
 pub mod checkpoint;
 pub mod codec;
+mod compat;
 pub mod data;
-pub mod details;
-pub mod earlier;
+pub mod data_parallel;
 pub mod error;
-pub mod event;
-pub mod fit;
-pub mod hosting;
-pub mod location;
-pub mod member;
-pub mod memory;
 pub mod model;
-pub mod passing;
+pub mod placement;
 pub mod replica;
-pub mod report;
-mod resources;
 pub mod run;
-pub mod saved;
 pub mod schedule;
-pub mod serial;
-pub mod spec;
 pub mod strategy;
-pub mod sums;
 pub mod table;
 pub mod train;
-pub mod transfer;
-pub mod update;
-pub mod words;
+pub mod util;
 
 pub use algorithm::{Algorithm, Unit};
+pub use compat::*;
 pub use data::{Block, Data, Shape};
 pub use dunlin_comm as comm;
 pub use dunlin_math::isa;
 pub use dunlin_rng as rng;
 pub use error::{Error, Result};
-pub use sums::Sums;
+pub use table::sums::Sums;
 pub use table::{Axis, Element, Init, Merge, Params, Table, TableMut, TableSpec};

@@ -1,23 +1,23 @@
 //! A model without its types: what a list of models holds, and a saved model.
 
 mod defaults;
-mod learner;
-mod refuse;
+mod erased;
 mod trained;
+mod validate;
 
 pub use defaults::{default_eval_every, lanes_for};
-use learner::Made;
-pub(crate) use learner::{Learner, State};
+use erased::Made;
+pub(crate) use erased::{Learner, State};
 
 use crate::Sums;
+use crate::algorithm::metadata::{About, Predicted, as_meant};
+use crate::algorithm::strategy_spec::StrategySpec;
 use crate::algorithm::{Algorithm, Build, Conditions, Settings, StrategyKind, Unit};
 use crate::data::{Data, Kind, Missing, Names, Pairing, ReadOptions, Schema, Shape};
-use crate::details::{About, Predicted, as_meant};
 use crate::run::Run;
-use crate::saved::{self, write_atomically};
-use crate::spec::StrategySpec;
+use crate::table::io::{self, write_atomically};
 use crate::table::{Params, TableSpec};
-use crate::words;
+use crate::util::humanize;
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -142,7 +142,7 @@ impl Model {
             let known: Vec<String> =
                 settings.as_object().into_iter().flat_map(|map| map.keys().cloned()).collect();
             let Some(place) = settings.get_mut(key) else {
-                let near = words::did_you_mean(key, &known);
+                let near = humanize::did_you_mean(key, &known);
                 let known = known.join(", ");
                 return Err(Error::Usage(format!(
                     "{} has no setting {key}{near} (it has {known})",
@@ -154,7 +154,7 @@ impl Model {
             let allowed = told.map_or(String::new(), |setting| format!("allowed is {}; ", setting.range));
             *place = serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.into()));
             settings = (self.check)(settings).map_err(|why| {
-                let why = words::of_types(&why);
+                let why = humanize::of_types(&why);
                 Error::Usage(format!("--set {key}={text}: {why} ({allowed}the default is {default})"))
             })?;
         }
@@ -231,7 +231,7 @@ fn write_model(
     (names, schema): (&Names, &Schema),
     trained: Option<(&dyn Learner, &Params)>,
 ) -> Result<()> {
-    let tables = out.join(saved::MODEL);
+    let tables = out.join(io::MODEL);
     card.xxh3 = Some(match trained {
         Some((learner, params)) => {
             let mut written = Ok(());
@@ -241,11 +241,11 @@ fn write_model(
                 }
             });
             written?;
-            let tensors = saved::to_bytes(params, |replica| replica.spec.saved)?;
+            let tensors = io::to_bytes(params, |replica| replica.spec.saved)?;
             write_atomically(&tables, &tensors)?;
-            saved::checksum(&tensors)
+            io::checksum(&tensors)
         }
-        None => saved::checksum_of_file(&tables)?,
+        None => io::checksum_of_file(&tables)?,
     });
     write_atomically(&out.join(NAMES), &json(&NamesFile { names, schema })?)?;
     write_atomically(&out.join(CARD), &json_in_lines(&card)?)

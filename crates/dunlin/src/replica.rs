@@ -13,16 +13,17 @@
 
 pub mod allreduce;
 pub mod auto;
-mod coding;
+mod compression;
 pub mod downpour;
-pub mod elastic;
-pub mod flock;
+pub mod easgd;
 pub mod gossip;
-pub mod local;
+pub mod group;
+pub mod local_sgd;
+pub mod overlap;
 pub mod spec;
 
 pub use allreduce::AllReduce;
-pub use flock::{Flock, Letter, Post};
+pub use group::{Flock, Letter, Post};
 pub use spec::ReplicaSpec;
 
 use crate::Result;
@@ -112,4 +113,21 @@ pub fn settle(agree: &mut dyn Agree, flock: &mut Flock, replicas: &mut [Replica]
 pub fn addressee<'a, 'b>(letter: &Letter, replicas: &'b mut [Replica<'a>]) -> Result<&'b mut Replica<'a>> {
     let found = replicas.iter_mut().find(|replica| replica.lane == letter.to);
     found.ok_or_else(|| letter.bad("a letter to a lane that is elsewhere"))
+}
+
+// Aliases for the paths of earlier releases.
+
+#[doc(hidden)]
+pub mod elastic {
+    pub use crate::replica::easgd::Elastic;
+}
+
+#[doc(hidden)]
+pub mod flock {
+    pub use crate::replica::group::{Flock, Letter, Post};
+}
+
+#[doc(hidden)]
+pub mod local {
+    pub use crate::replica::local_sgd::Local;
 }

@@ -1,18 +1,21 @@
 //! A run: everything that decides what is computed, checked, and enough to repeat it.
 
-mod again;
-mod patience;
-mod slow;
-mod travel;
+pub mod best_model;
+mod communication;
+mod early_stopping;
+pub mod event;
+pub mod memory;
+mod resume;
+mod stragglers;
 
-pub use patience::{Keep, Patience};
-pub use slow::Slow;
-pub use travel::parse_bandwidth;
+pub use communication::parse_bandwidth;
+pub use early_stopping::{Keep, Patience};
+pub use stragglers::Slow;
 
 use crate::algorithm::Conditions;
+use crate::algorithm::strategy_spec::StrategySpec;
+use crate::codec::quantization::Transfer;
 use crate::data::{ReadOptions, Shape};
-use crate::spec::StrategySpec;
-use crate::transfer::Transfer;
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::fmt::{Display, Formatter};
@@ -339,7 +342,7 @@ impl Run {
         if self.servers > 1000 {
             return wrong(format!("--servers {}: from 0 to 1000", self.servers));
         }
-        self.out.as_deref().map_or(Ok(()), crate::location::require_local)?;
+        self.out.as_deref().map_or(Ok(()), crate::util::location::require_local)?;
         self.check_strategy()?;
         self.check_validation()?;
         let counts = [

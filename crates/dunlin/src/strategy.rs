@@ -5,28 +5,28 @@
 //! `begin` included.
 
 pub mod allreduce;
+pub mod async_rotation;
+mod index_set;
 pub mod ps;
-pub(crate) mod reach;
 pub mod replicas;
 pub mod rotation;
 mod row_blocks;
 pub mod scheduled;
 pub mod server;
-mod set;
 pub mod solo;
-pub mod tokens;
+pub(crate) mod sparse_transfer;
 
-pub use crate::report::{Managed, Report, mean_and_variance};
-pub use crate::spec::{DEFAULT_STALENESS, Staleness, StrategySpec};
+pub use crate::algorithm::strategy_spec::{DEFAULT_STALENESS, Staleness, StrategySpec};
+pub use crate::util::stats::{Managed, Report, mean_and_variance};
 
-use crate::ahead::Ahead;
-use crate::hosting::Hosting;
+use crate::placement::Hosting;
+use crate::replica::overlap::Ahead;
 use crate::table::Params;
 use crate::{Result, Sums};
+use async_rotation::order::Visit;
 use dunlin_comm::Comm;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
-use tokens::order::Visit;
 
 /// The lanes of a run and those that this rank hosts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,4 +177,11 @@ pub trait Strategy: Send {
 
     /// What was measured so far on this worker.
     fn report(&self) -> &Report;
+}
+
+// Aliases for the paths of earlier releases.
+
+#[doc(hidden)]
+pub mod tokens {
+    pub use crate::strategy::async_rotation::{Tokens, order, tokens_per_lane};
 }

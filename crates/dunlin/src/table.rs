@@ -8,7 +8,9 @@
 
 mod geometry;
 mod handle;
+pub mod io;
 mod storage;
+pub mod sums;
 
 pub(crate) use geometry::with_type;
 pub use geometry::{CHUNK_BYTES, Geometry, shard_of};

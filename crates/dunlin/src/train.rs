@@ -5,29 +5,31 @@
 //! same clock, the tables are complete and equal everywhere, and the run is evaluated, saved, or ended. They are
 //! planned, where evaluations are due, or asked for (`train/halt.rs`): by the user, or because time is up.
 
-mod dealer;
-mod ends;
+mod block_cache;
+mod block_pool;
+mod checkpointing;
+mod early_stopping;
+mod evaluate;
 mod fingerprint;
-mod halt;
+mod fit;
 mod interrupt;
-mod keep;
 mod lane;
-mod left;
-mod library;
-mod measure;
+mod lane_state;
+mod lifecycle;
+mod load_balancer;
+mod migration;
 mod observer;
-mod pack;
 mod plan;
-mod rehost;
+mod recovery;
 mod rounds;
-mod saving;
 mod serve;
 mod source;
-mod stock;
+pub mod staging;
+mod step;
+mod stop_protocol;
 mod strategies;
-mod synchronise;
+mod sync;
 mod tables;
-mod work;
 
 pub use interrupt::{INTERRUPTED, JOINING, StopToken, give_up, has_begun};
 pub use observer::Observer;
@@ -35,29 +37,29 @@ pub use source::Source;
 
 use crate::Result;
 use crate::algorithm::Algorithm;
-use crate::channel::CONTROL;
 use crate::checkpoint::{self, Found, Manifest, Position, Writing};
 use crate::data::ReadOptions;
-use crate::event::{Event, Outcome, WorkerTimes};
-use crate::hosting::Hosting;
 use crate::model::Learner;
 use crate::model::{Model, model};
+use crate::placement::Hosting;
 use crate::run::Run;
+use crate::run::event::{Event, Outcome, WorkerTimes};
 use crate::schedule;
+use crate::strategy::async_rotation::order::Visit;
 use crate::strategy::solo::Solo;
-use crate::strategy::tokens::order::Visit;
 use crate::strategy::{Lanes, Report, Strategy};
 use crate::table::Params;
-use dealer::Dealer;
+use crate::util::channel::CONTROL;
 use dunlin_comm::{Cluster, Comm, Message, Time};
-use halt::Halt;
-use keep::Kept;
+use early_stopping::Kept;
 use lane::Lane;
-use left::{Cut, Way, Work};
+use load_balancer::Dealer;
 use plan::Plan;
+use recovery::{Cut, Way, Work};
 use serve::serve;
+use stop_protocol::Halt;
 
-use saving::Stretch;
+use checkpointing::Stretch;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -143,7 +145,7 @@ pub(crate) fn train_model(
     model.check_transfer(run)?;
     run.transfer.check(algorithm.model().name, &algorithm.plan().tables)?;
     let way = match !comm.place().is_one_process() && tables::has_replicas(run, &*algorithm) {
-        true => left::way_on(comm, run, &source.left)?,
+        true => recovery::way_on(comm, run, &source.left)?,
         false => None,
     };
     let found = match way {
@@ -250,14 +252,14 @@ impl<'a> Worker<'a> {
     ) -> Result<Worker<'a>> {
         let clocks = Lanes::new(Hosting::even(run.lanes, run.workers), comm.rank(), 0);
         let before = found.as_ref().map(|(found, _)| &found.manifest);
-        let (plan, lanes) = left::cut(work, &*algorithm, run, source, comm, before)?;
+        let (plan, lanes) = recovery::cut(work, &*algorithm, run, source, comm, before)?;
         let Plan { clocks_per_epoch, row_blocks, schedule, warning, .. } = plan;
         let rows = lanes.first().map_or(0, |l| l.rows.start)..lanes.last().map_or(0, |l| l.rows.end);
         let start = comm.now();
         let params = make_tables(&*algorithm, run, rows);
         let initialised = comm.now().since(start).as_secs_f64();
         let rounds = (algorithm.plan().rounds * row_blocks.len().max(1)) as u64;
-        let dealer = rehost::dealer(&*algorithm, run, source);
+        let dealer = migration::dealer(&*algorithm, run, source);
         Ok(Worker {
             algorithm,
             run,

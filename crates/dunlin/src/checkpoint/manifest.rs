@@ -3,9 +3,9 @@
 //! A manifest has the xxh3 of its own text, taken with sixteen zeros in the place of that sum.
 
 use super::Position;
-use crate::best::Best;
 use crate::run::Run;
-use crate::saved::checksum;
+use crate::run::best_model::Best;
+use crate::table::io::checksum;
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 

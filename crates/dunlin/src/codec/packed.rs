@@ -1,11 +1,11 @@
 //! Floats of 16 bits, on the wire alone: a part is packed when it leaves and unpacked when it has arrived. Only numbers
-//! that 16 bits hold are packed, so that this changes bytes, never values; who rounds them is [`crate::update::Carry`].
+//! that 16 bits hold are packed, so that this changes bytes, never values; who rounds them is [`crate::codec::update::Carry`].
 
 use super::{Encoding, Entry, Layout, Numbers, Part, bad};
 use crate::Result;
+use crate::codec::quantization::{Bf16, F16, Format, Sixteen};
 use crate::table::Type;
 use crate::table::{Geometry, with_type};
-use crate::transfer::{Bf16, F16, Format, Sixteen};
 use dunlin_comm::{Buffer, Message};
 use dunlin_math::isa::{self, Kernel};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! What a run has where nobody says otherwise, the same from the program and from a library.
 
 use super::Model;
+use crate::algorithm::strategy_spec::StrategySpec;
 use crate::data::Kind;
 use crate::replica::ReplicaSpec;
-use crate::spec::StrategySpec;
 use crate::{Error, Result};
 
 /// Blocks that a lane has by default: enough to be cut into clocks, and few enough to be worth their start.

@@ -5,7 +5,7 @@ use super::{
 };
 use crate::data::{Names, Schema, Shape};
 use crate::run::Run;
-use crate::saved;
+use crate::table::io;
 use crate::table::{Params, Replica};
 use crate::{Error, Result};
 use std::path::Path;
@@ -74,10 +74,10 @@ impl SavedModel {
     /// # Errors
     /// [`Error::Damaged`] if the model cannot be written down; a bug of ours.
     pub fn files(&self) -> Result<[(&'static str, Vec<u8>); 3]> {
-        let tables = saved::to_bytes(&self.params, |replica| replica.spec.saved)?;
-        let card = Card { xxh3: Some(saved::checksum(&tables)), ..self.card.clone() };
+        let tables = io::to_bytes(&self.params, |replica| replica.spec.saved)?;
+        let card = Card { xxh3: Some(io::checksum(&tables)), ..self.card.clone() };
         Ok([
-            (saved::MODEL, tables),
+            (io::MODEL, tables),
             (NAMES, json(&NamesFile { names: &self.names, schema: &self.schema })?),
             (CARD, json_in_lines(&card)?),
         ])
@@ -114,15 +114,15 @@ impl SavedModel {
         let learner = model.alone(&card)?;
         let replicas = learner.plan().tables.iter().map(|spec| Replica::new(spec.clone(), false));
         let mut params = Params { replicas: replicas.collect(), lanes: 1 };
-        let place = Path::new(place).join(saved::MODEL).display().to_string();
-        let tables = read(saved::MODEL)?;
-        let found = saved::checksum(&tables);
+        let place = Path::new(place).join(io::MODEL).display().to_string();
+        let tables = read(io::MODEL)?;
+        let found = io::checksum(&tables);
         if let Some(wanted) = card.xxh3.as_ref().filter(|wanted| **wanted != found) {
             return Err(Error::Damaged(format!(
                 "{place}: damaged: its checksum is {found}, and model.json says {wanted}"
             )));
         }
-        saved::from_bytes(&tables, &place, &mut params, |replica| replica.spec.saved)?;
+        io::from_bytes(&tables, &place, &mut params, |replica| replica.spec.saved)?;
         Ok(SavedModel { card, names, params, learner, schema })
     }
 }

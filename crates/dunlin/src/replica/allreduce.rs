@@ -6,7 +6,7 @@
 
 use super::{Agree, Flock, Replica};
 use crate::Result;
-use crate::transfer::Format;
+use crate::codec::quantization::Format;
 
 /// The state of the strategy: none. Where gradients are rounded, a lane keeps what rounding has taken.
 #[derive(Debug)]

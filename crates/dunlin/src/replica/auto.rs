@@ -10,7 +10,7 @@
 //! as often. All that decides is summed over all lanes first, so that all decide alike.
 
 use super::gossip::{Gossip, Graph};
-use super::local::Local;
+use super::local_sgd::Local;
 use super::spec::OUTER;
 use super::{Agree, Flock, Letter, Replica};
 use crate::Result;

@@ -1,8 +1,8 @@
 //! Strategies for replicas as users name them.
 
 use super::gossip::{Gossip, Graph, Pairs};
-use super::{Agree, AllReduce, auto::Auto, downpour::Downpour, elastic::Elastic, local::Local};
-use crate::transfer::Format;
+use super::{Agree, AllReduce, auto::Auto, downpour::Downpour, easgd::Elastic, local_sgd::Local};
+use crate::codec::quantization::Format;
 use std::fmt::{Display, Formatter};
 
 /// A strategy under which every lane has parameters of its own.

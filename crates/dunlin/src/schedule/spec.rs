@@ -102,7 +102,8 @@ impl Schedule {
             "theta" => self.theta = real(1e-6, "the correlation to stay below, above 0; 1 looks at none")?,
             "eta" => self.eta = real(0.0, "in units of the mean change, from 0 to 1")?,
             _ => {
-                let near = crate::words::did_you_mean(key, &["want", "depth", "shards", "theta", "eta"]);
+                let near =
+                    crate::util::humanize::did_you_mean(key, &["want", "depth", "shards", "theta", "eta"]);
                 return Err(Error::Usage(format!("no option {key}{near}; there is {OPTIONS}")));
             }
         }
@@ -157,7 +158,7 @@ fn policy(word: &str) -> Result<Policy> {
     let words = Policy::ALL.map(Policy::word);
     let found = Policy::ALL.into_iter().find(|policy| policy.word() == word);
     found.ok_or_else(|| {
-        let near = crate::words::did_you_mean(word, &words);
+        let near = crate::util::humanize::did_you_mean(word, &words);
         let words = words.join(", ");
         Error::Usage(format!("no policy {word}{near}; there is {words}, and behind it {OPTIONS}"))
     })
@@ -227,7 +228,7 @@ impl Plan {
 
     /// The variables of shard `shard`.
     pub fn slice(&self, shard: usize) -> Range<usize> {
-        crate::hosting::share(self.variables, self.shards, shard)
+        crate::placement::share(self.variables, self.shards, shard)
     }
 }
 

@@ -6,10 +6,10 @@
 
 use super::ps::place_shards;
 use super::{Lanes, Report, Strategy, Task, Whole};
+use crate::codec::update::Afterwards;
 use crate::codec::{Entry, Part, add_neighbours};
 use crate::table::{Axis, Element, Params, Replica};
 use crate::table::{Geometry, with_type};
-use crate::update::Afterwards;
 use crate::{Result, Sums};
 use dunlin_comm::collective::{Folder, Node, Op};
 use dunlin_comm::{Buffer, Comm, Message};

@@ -6,24 +6,24 @@
 //! confirmed, and lays them over every value that arrives, so that a lane always reads its own writes. With a budget of
 //! bytes, updates go out and come in in the middle of a clock too (`early`).
 
-mod early;
-mod reading;
-mod sending;
+mod bandwidth;
+mod pull;
+mod push;
 mod shards;
 
 pub use shards::{install_shards, place_shards};
 
 use super::allreduce::fold_sums;
 use super::{Kept, Lanes, Report, Strategy, StrategySpec, Task, Whole};
+use crate::codec::quantization::{Format, Transfer};
+use crate::codec::update::{Afterwards, Carry};
 use crate::codec::{Part, add_neighbours};
 use crate::table::Geometry;
 use crate::table::{Axis, Params, Replica};
-use crate::transfer::{Format, Transfer};
-use crate::update::{Afterwards, Carry};
 use crate::{Result, Sums};
+use bandwidth::Budget;
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Comm};
-use early::Budget;
 use std::sync::Arc;
 
 /// How reads are kept fresh.

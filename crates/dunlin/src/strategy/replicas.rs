@@ -6,22 +6,22 @@
 //! workers meet, the model sees the mean of all lanes, which is evaluated and saved; training goes on from the lanes' own.
 
 mod backup;
-mod race;
+mod progress;
 
 use super::scheduled::add;
 use super::{Kept, Lanes, Report, Stage, Strategy, Task, Whole};
-use crate::ahead::Ahead;
 use crate::algorithm::Replicated;
-use crate::hosting::Hosting;
+use crate::codec::quantization::Format;
+use crate::placement::Hosting;
+use crate::replica::overlap::Ahead;
 use crate::replica::{Agree, Flock, Post, Replica, settle};
-use crate::report::REPLICAS;
 use crate::table::{Element, Params, Storage, Type};
-use crate::transfer::Format;
+use crate::util::stats::REPLICAS;
 use crate::{Error, Result, Sums};
 use backup::Backup;
 use dunlin_comm::collective::{Folder, Node, Op};
 use dunlin_comm::{Buffer, Comm};
-use race::{Race, tell};
+use progress::{Race, tell};
 
 /// What a lane has for itself.
 #[derive(Debug, Default)]

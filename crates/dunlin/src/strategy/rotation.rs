@@ -14,21 +14,21 @@
 //!
 //! The order in which the lanes visit a block does not depend on where they are hosted: same lanes, same bits.
 
-mod arrivals;
-mod pace;
-mod pieces;
-mod rest;
+mod backpressure;
+mod receive;
+mod sparse;
+mod sync;
 #[cfg(test)]
 pub(super) mod tests;
 
-use super::reach::Reach;
 pub use super::row_blocks::MakeRows;
 use super::row_blocks::{copies::Copies, merged::Merged, outgoing, rows_of};
+use super::sparse_transfer::Reach;
 use super::{Kept, Lanes, Report, Strategy, Task, Whole};
-use crate::channel::ROTATION;
 use crate::codec::{Entry, Part};
-use crate::hosting::Hosting;
+use crate::placement::Hosting;
 use crate::table::{Geometry, Params, Storage, TableSpec};
+use crate::util::channel::ROTATION;
 use crate::{Result, Sums};
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Comm, Message, Time};

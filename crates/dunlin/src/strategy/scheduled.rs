@@ -11,9 +11,9 @@
 use super::allreduce::AllReduce;
 use super::solo::Solo;
 use super::{Lanes, Report, Strategy, Task, Whole};
-use crate::channel::SCHEDULE;
 use crate::schedule::{Change, Exchange, Pipeline, Plan, Round, Scheduler};
 use crate::table::{Params, Replica, Storage, TableSpec, Type};
+use crate::util::channel::SCHEDULE;
 use crate::{Result, Sums};
 use dunlin_comm::collective::{Folder, Node, Op};
 use dunlin_comm::{Buffer, Comm, Message};

@@ -9,7 +9,7 @@
 //!
 //! Updates are deduplicated by (lane, clock), early ones by their number within it too: a second copy changes nothing.
 
-pub use crate::channel::FROM_SHARD;
+pub use crate::util::channel::FROM_SHARD;
 
 use crate::codec::{Entry, Part, add_neighbours};
 use crate::table::Geometry;

@@ -1,7 +1,7 @@
 //! A lane on its worker: its blocks of data, with what the model keeps of them.
 
-use super::dealer::Pace;
-use super::library::Blocks;
+use super::block_cache::Blocks;
+use super::load_balancer::Pace;
 use crate::Result;
 use crate::data::Block;
 use crate::model::State;

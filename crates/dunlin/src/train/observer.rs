@@ -2,7 +2,7 @@
 
 use super::Source;
 use crate::Result;
-use crate::event::Event;
+use crate::run::event::Event;
 use crate::table::Params;
 
 /// What rank 0 of a run tells the outside.

@@ -4,11 +4,11 @@ use super::source::Source;
 use crate::algorithm::{Cut, StrategyKind};
 use crate::checkpoint::Manifest;
 use crate::data::{Contents, Shape};
-use crate::hosting::share;
 use crate::model::Learner;
+use crate::placement::share;
 use crate::run::Run;
 use crate::schedule;
-use crate::strategy::{StrategySpec, rotation, tokens};
+use crate::strategy::{StrategySpec, async_rotation, rotation};
 use crate::table::{Axis, TableSpec};
 use crate::{Error, Result};
 use std::ops::{ControlFlow, Range};
@@ -57,7 +57,7 @@ impl Plan {
             _ if run.rotates() => {
                 let tables = &algorithm.plan().tables;
                 let per_lane = match run.strategy {
-                    StrategySpec::RotationAsync => tokens::tokens_per_lane(tables, run.lanes),
+                    StrategySpec::RotationAsync => async_rotation::tokens_per_lane(tables, run.lanes),
                     _ => rotation::blocks_per_lane(tables, run.lanes),
                 };
                 let count = row_blocks_before(run, before).unwrap_or(run.lanes * per_lane);

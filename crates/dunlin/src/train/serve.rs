@@ -2,12 +2,12 @@
 
 use super::tables::make_tables;
 use crate::Result;
-use crate::channel::CONTROL;
 use crate::checkpoint::Found;
-use crate::event::Outcome;
 use crate::model::Learner;
 use crate::run::Run;
+use crate::run::event::Outcome;
 use crate::strategy::ps::{install_shards, place_shards};
+use crate::util::channel::CONTROL;
 use dunlin_comm::{Comm, Message};
 use std::time::Duration;
 

@@ -1,17 +1,17 @@
 //! The data of a run, shared by the ranks of a process.
 
+use super::block_pool::{self, Head, How, Stock};
 use super::fingerprint::fingerprint_of;
 use super::interrupt::StopToken;
 use super::lane::Lane;
-use super::left::Left;
-use super::rehost::may_move;
-use super::stock::{self, Head, How, Stock};
+use super::migration::may_move;
+use super::recovery::Left;
 use super::tables::is_spread;
 use crate::algorithm::Cut;
 use crate::data::{Block, Data, Names, Schema, Scratch, Shape, Store, Understood, mix, mix_on_disk};
-use crate::event::DataFacts;
 use crate::model::Learner;
 use crate::run::Run;
+use crate::run::event::DataFacts;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
 use std::ops::{ControlFlow, Range};
@@ -115,7 +115,7 @@ impl Source {
         schema: &Schema,
         path: &Path,
     ) -> Result<()> {
-        stock::write(train, held_out, schema, path)
+        block_pool::write(train, held_out, schema, path)
     }
 
     /// What [`Source::pack`] has written; `None` if `path` is another kind of file, or none.
@@ -130,7 +130,7 @@ impl Source {
         Ok(Some(Source { shape, names, stock, fingerprint, understood, schema, left, stop }))
     }
 
-    /// The same, with how the training data's text was understood, for the [`Outcome`](crate::event::Outcome).
+    /// The same, with how the training data's text was understood, for the [`Outcome`](crate::run::event::Outcome).
     pub fn read_as(self, understood: Understood) -> Source {
         Source { understood, ..self }
     }

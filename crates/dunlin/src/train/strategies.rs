@@ -3,21 +3,21 @@
 use super::tables::has_replicas;
 use super::{Worker, is_spread};
 use crate::algorithm::{Replicated, StrategyKind};
-use crate::channel::CONTROL;
 use crate::model::Learner;
 use crate::replica::{self, Agree, Post, ReplicaSpec};
 use crate::run::Run;
 use crate::strategy::allreduce::AllReduce;
+use crate::strategy::async_rotation::Tokens;
+use crate::strategy::async_rotation::order::Script;
 use crate::strategy::ps::{ParameterServer, place_shards};
-use crate::strategy::reach::{Reach, Touched};
 use crate::strategy::replicas::Replicas;
 use crate::strategy::rotation::{MakeRows, Rotation};
 use crate::strategy::scheduled::Scheduled;
 use crate::strategy::solo::Solo;
-use crate::strategy::tokens::Tokens;
-use crate::strategy::tokens::order::Script;
+use crate::strategy::sparse_transfer::{Reach, Touched};
 use crate::strategy::{Strategy, StrategySpec};
 use crate::table::Storage;
+use crate::util::channel::CONTROL;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Message, Place};
 use std::ops::Range;
@@ -36,7 +36,7 @@ pub(super) fn check(run: &Run, algorithm: &dyn Learner) -> Result<()> {
     match staleness.tables.keys().find(|table| !names.contains(table)) {
         None => Ok(()),
         Some(table) => {
-            let near = crate::words::did_you_mean(table, &names);
+            let near = crate::util::humanize::did_you_mean(table, &names);
             let names = names.join(", ");
             Err(Error::Usage(format!(
                 "--strategy {strategy}: {} has no table {table}{near} (it has {names})",

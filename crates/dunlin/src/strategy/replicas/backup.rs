@@ -6,7 +6,7 @@
 //! Here no worker is spare, as machines are slow by turns. One that is among the last leaves out those of its lanes that it has not begun and
 //! joins the others, at least one lane further. All lanes stay the same. Conserved: every lane does each clock, or it is counted as left out.
 
-use super::race::hear;
+use super::progress::hear;
 use crate::Result;
 use crate::strategy::Lanes;
 use dunlin_comm::Comm;

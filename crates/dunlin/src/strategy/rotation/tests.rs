@@ -5,7 +5,7 @@ use super::*;
 use crate::Error;
 use crate::codec::pack_counts;
 use crate::rng::{Stream, stream};
-use crate::strategy::reach::tests::some_reach;
+use crate::strategy::sparse_transfer::tests::some_reach;
 use crate::table::{Axis, Replica, Type};
 
 const ROWS: usize = 37;

@@ -8,12 +8,12 @@
 //! them yet: then the lane's own updates of it so far are added to the start.
 
 use crate::Result;
+use crate::codec::update::Afterwards;
 use crate::codec::{Entry, Part, add_neighbours};
-use crate::hosting::Hosting;
+use crate::placement::Hosting;
 use crate::strategy::{Lanes, Report};
 use crate::table::{Axis, Element, Params, Replica, Storage};
 use crate::table::{Geometry, with_type};
-use crate::update::Afterwards;
 use dunlin_comm::Message;
 use dunlin_comm::collective::{Folder, Node};
 use std::collections::BTreeMap;

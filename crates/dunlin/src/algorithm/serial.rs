@@ -1,0 +1,212 @@
+//! The plain meaning of lanes, clocks and merges: one loop in one thread, nothing clever.
+//!
+//! With one lane this is the serial algorithm. With more, every lane works a clock on its own copy of the
+//! tables and the updates are added along the lane tree. The engine must give the same bits; tests compare.
+
+use crate::Sums;
+use crate::algorithm::{Algorithm, Conditions, Measured, Plan, Unit};
+use crate::data::{Block, Data};
+use crate::placement::{Due, block_order, due, share};
+use crate::table::{Axis, Element, Merge, Params, Replica, Storage};
+use crate::{Error, Result};
+use dunlin_comm::collective::{Folder, Node};
+
+/// A model being trained in this thread.
+#[derive(Debug)]
+pub struct Serial<A: Algorithm> {
+    /// The model.
+    pub algorithm: A,
+    /// Its tables.
+    pub params: Params,
+    /// Local state, by block.
+    pub locals: Vec<A::Local>,
+    data: Data,
+    lanes: usize,
+    clocks_per_epoch: usize,
+    in_parts: bool,
+    seed: u64,
+    epoch: usize,
+}
+
+impl<A: Algorithm> Serial<A> {
+    /// Makes the model and runs `begin` on all blocks.
+    ///
+    /// # Errors
+    /// What the model says.
+    pub fn new(
+        config: &A::Config,
+        mut data: Data,
+        lanes: usize,
+        clocks_per_epoch: usize,
+        seed: u64,
+    ) -> Result<Serial<A>> {
+        // Data are cut by rows here, as if they were on disk.
+        let alone = Conditions::alone(A::ABOUT.strategies[0], &data.shape);
+        let (algorithm, Plan { tables, rounds, in_parts, .. }) =
+            A::new(config, &Conditions { lanes, at_hand: false, ..alone })?;
+        let mut replicas: Vec<Replica> = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
+        for (table, replica) in replicas.iter_mut().enumerate() {
+            replica.initialise(table, seed, 0..replica.spec.rows);
+        }
+        algorithm.survey(lanes, seed, &mut |lane, take| {
+            let owned = &data.blocks[share(data.blocks.len(), lanes, lane)];
+            let _ = owned.iter().try_for_each(take);
+            Ok(())
+        })?;
+        data.blocks.iter_mut().for_each(|block| algorithm.arrange(block, seed));
+        let params = Params { replicas, lanes };
+        let (locals, epoch) = (Vec::new(), 0);
+        let mut serial =
+            Serial { algorithm, params, locals, data, lanes, clocks_per_epoch, in_parts, seed, epoch };
+        let mut locals: Vec<Option<A::Local>> = serial.data.blocks.iter().map(|_| None).collect();
+        for round in 0..rounds {
+            serial.clock(round, round, 1, 0, |algorithm, unit, params, _| {
+                let local = locals[unit.block.id as usize].take();
+                locals[unit.block.id as usize] = Some(algorithm.begin(unit, params, local)?);
+                Ok(())
+            })?;
+        }
+        serial.locals = locals.into_iter().flatten().collect();
+        Ok(serial)
+    }
+
+    /// One pass over the data.
+    ///
+    /// # Errors
+    /// What the model says.
+    pub fn epoch(&mut self) -> Result<()> {
+        let mut locals = std::mem::take(&mut self.locals);
+        for part in 0..self.clocks_per_epoch {
+            let clock = self.epoch * self.clocks_per_epoch + part;
+            self.clock(self.epoch, clock, self.clocks_per_epoch, part, |algorithm, unit, params, sums| {
+                algorithm.step(unit, params, &mut locals[unit.block.id as usize], sums)
+            })?;
+        }
+        self.locals = locals;
+        self.epoch += 1;
+        Ok(())
+    }
+
+    /// The metrics on the training data and, if given, on test data.
+    pub fn metrics(&self, test: Option<&Data>) -> Vec<(&'static str, f64)> {
+        self.measure(test).metrics
+    }
+
+    /// The same, and whether the model is done.
+    pub fn measure(&self, test: Option<&Data>) -> Measured {
+        let (mut train, mut held_out) = (Sums::default(), Sums::default());
+        for (at, (block, local)) in self.data.blocks.iter().zip(&self.locals).enumerate() {
+            let unit = Unit { counts_rows: at == 0, ..Unit::alone(block) };
+            self.algorithm.measure(&unit, &self.params, Some(local), &mut train);
+        }
+        for block in test.iter().flat_map(|test| &test.blocks) {
+            let beside = self.data.blocks.get(block.id as usize).filter(|_| A::ABOUT.measures_beside);
+            self.algorithm.measure(&Unit { beside, ..Unit::alone(block) }, &self.params, None, &mut held_out);
+        }
+        self.algorithm.metrics(&train, test.map(|_| &held_out), &self.params)
+    }
+
+    /// The training data, as the model arranged them.
+    pub fn blocks(&self) -> &[Block] {
+        &self.data.blocks
+    }
+
+    /// One clock: every lane does its part `part` of `parts` with `work`, from the same tables.
+    fn clock(
+        &mut self,
+        epoch: usize,
+        clock: usize,
+        parts: usize,
+        part: usize,
+        mut work: impl FnMut(&A, &Unit, &mut Params, &mut Sums) -> Result<()>,
+    ) -> Result<()> {
+        let (lanes, blocks) = (self.lanes, self.data.blocks.len());
+        if lanes > blocks.max(1) {
+            return Err(Error::Usage(format!("{lanes} lanes for {blocks} blocks of data")));
+        }
+        let mut folder = Folder::new(lanes);
+        let start = (lanes > 1).then(|| self.params.replicas.clone());
+        let mut all_sums = Folder::new(lanes);
+        for lane in 0..lanes {
+            let mut sums = Sums::default();
+            let owned = share(blocks, lanes, lane);
+            let order = block_order(self.seed, lane, epoch, owned.len());
+            let Due { blocks: places, visits: [visit, visits] } =
+                due(owned.len(), parts, part, self.in_parts);
+            for place in &order[places] {
+                let block = &self.data.blocks[owned.start + place];
+                let at = Unit { epoch, clock, lane, lanes, seed: self.seed, ..Unit::alone(block) };
+                let unit = Unit { visit, visits, ..at };
+                work(&self.algorithm, &unit, &mut self.params, &mut sums)?;
+            }
+            all_sums.push(Node::leaf(lane), sums, |left, right| left.merge(&right));
+            if let Some(start) = &start {
+                let updates = update(&mut self.params.replicas, start, lanes);
+                folder.push(Node::leaf(lane), updates, |left, right| {
+                    left.iter_mut().zip(&right).for_each(|(left, right)| on_storage(left, right, Add));
+                });
+            }
+        }
+        for (_, updates) in folder.into_parts() {
+            for (replica, update) in self.params.replicas.iter_mut().zip(&updates) {
+                on_storage(&mut replica.values, update, Add);
+            }
+        }
+        let sums = all_sums.into_parts().pop().map(|(_, sums)| sums).unwrap_or_default();
+        self.algorithm.end_clock(&sums, &mut self.params)
+    }
+}
+
+/// What a lane wrote, as values − start (divided by the lanes for a mean); sets the values back to the start.
+/// Tables on the example axis stay as they are: each row belongs to one lane.
+fn update(replicas: &mut [Replica], start: &[Replica], lanes: usize) -> Vec<Storage> {
+    let mut updates = Vec::new();
+    for (replica, start) in replicas.iter_mut().zip(start) {
+        if replica.spec.axis == Axis::Example {
+            updates.push(Storage::zeroed(replica.spec.element, replica.spec.rows * replica.spec.stride()));
+            continue;
+        }
+        let mut update = std::mem::replace(&mut replica.values, start.values.clone());
+        on_storage(&mut update, &start.values, Subtract);
+        if replica.spec.merge == Merge::Mean {
+            let divisor = update.clone();
+            on_storage(&mut update, &divisor, Divide(lanes));
+        }
+        updates.push(update);
+    }
+    updates
+}
+
+trait Pairwise {
+    fn apply<T: Element>(&self, left: T, right: T) -> T;
+}
+struct Add;
+struct Subtract;
+struct Divide(usize);
+impl Pairwise for Add {
+    fn apply<T: Element>(&self, left: T, right: T) -> T {
+        left.plus(right)
+    }
+}
+impl Pairwise for Subtract {
+    fn apply<T: Element>(&self, left: T, right: T) -> T {
+        left.minus(right)
+    }
+}
+impl Pairwise for Divide {
+    fn apply<T: Element>(&self, left: T, _: T) -> T {
+        left.divided(self.0)
+    }
+}
+
+fn on_storage(left: &mut Storage, right: &Storage, op: impl Pairwise) {
+    fn zip<T: Element>(left: &mut [T], right: &[T], op: impl Pairwise) {
+        left.iter_mut().zip(right).for_each(|(left, right)| *left = op.apply(*left, *right));
+    }
+    match (left, right) {
+        (Storage::F32(left), Storage::F32(right)) => zip(left.as_mut_slice(), right.as_slice(), op),
+        (Storage::F64(left), Storage::F64(right)) => zip(left.as_mut_slice(), right.as_slice(), op),
+        (Storage::I32(left), Storage::I32(right)) => zip(left.as_mut_slice(), right.as_slice(), op),
+        _ => unreachable!("copies of one table have one type"),
+    }
+}
