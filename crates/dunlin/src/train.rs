@@ -1,9 +1,11 @@
-//! The training loop, the same for every model, strategy and cluster.
+//! The training loop, shared by every model, strategy and cluster backend.
 //!
-//! Each worker hosts a contiguous range of lanes, and each lane a contiguous range of blocks. Between two
-//! *synchronisation points* the strategy alone decides who waits for whom; at such a point all lanes have done the
-//! same clock, the tables are complete and equal everywhere, and the run is evaluated, saved, or ended. They are
-//! planned, where evaluations are due, or asked for (`train/halt.rs`): by the user, or because time is up.
+//! Each worker hosts a contiguous range of lanes, and each lane owns a contiguous range of blocks. Between
+//! two *synchronization points*, the strategy alone decides which lanes wait for which. At a synchronization
+//! point all lanes have completed the same clock and the tables are complete and identical on every worker.
+//! Evaluation, checkpointing, lane migration and termination therefore happen only there. A point is either
+//! scheduled (every `--eval-every` epochs) or requested through the stop protocol (`train/stop_protocol.rs`),
+//! for example after an interrupt or when a time limit expires.
 
 mod block_cache;
 mod block_pool;
@@ -37,11 +39,11 @@ pub use source::Source;
 
 use crate::Result;
 use crate::algorithm::Algorithm;
-use crate::checkpoint::{self, Found, Manifest, Position, Writing};
+use crate::checkpoint::{self, CheckpointWriter, Manifest, Position, VerifiedCheckpoint};
 use crate::data::ReadOptions;
-use crate::model::Learner;
+use crate::model::DynAlgorithm;
 use crate::model::{Model, model};
-use crate::placement::Hosting;
+use crate::placement::Placement;
 use crate::run::Run;
 use crate::run::event::{Event, Outcome, WorkerTimes};
 use crate::schedule;
@@ -51,27 +53,27 @@ use crate::strategy::{Lanes, Report, Strategy};
 use crate::table::Params;
 use crate::util::channel::CONTROL;
 use dunlin_comm::{Cluster, Comm, Message, Time};
-use early_stopping::Kept;
+use early_stopping::BestModel;
 use lane::Lane;
-use load_balancer::Dealer;
+use load_balancer::LoadBalancer;
 use plan::Plan;
-use recovery::{Cut, Way, Work};
+use recovery::{PlannedLanes, PreservedLanes, RecoveryPlan};
 use serve::serve;
-use stop_protocol::Halt;
+use stop_protocol::StopProtocol;
 
-use checkpointing::Stretch;
+use checkpointing::CheckpointTimer;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
-use tables::{is_spread, make_tables};
+use tables::{is_partitioned, make_tables};
 
 /// Trains model `A` on this rank.
 ///
 /// # Blocking
-/// On the other ranks, as the strategy says.
+/// Waits for other ranks as the strategy requires.
 ///
 /// # Errors
-/// What the model, the data, the disk or another rank did wrong.
+/// Returns an error if the model, the data, the disk or another rank fails.
 pub fn train<A: Algorithm>(
     run: &Run,
     source: &Source,
@@ -82,13 +84,13 @@ pub fn train<A: Algorithm>(
 }
 
 impl Model {
-    /// Trains it on this rank.
+    /// Trains this model on this rank.
     ///
     /// # Blocking
-    /// On the other ranks, as the strategy says.
+    /// Waits for other ranks as the strategy requires.
     ///
     /// # Errors
-    /// What the model, the data, the disk or another rank did wrong.
+    /// Returns an error if the model, the data, the disk or another rank fails.
     pub fn train(
         &self,
         run: &Run,
@@ -99,10 +101,12 @@ impl Model {
         train_model(self, run, source, comm, observer)
     }
 
-    /// A run of it on `train`: one worker, one lane, 20 epochs, its own settings and strategy.
+    /// Returns a default run of this model on the data source `train`: one worker, one lane, 20 epochs, and
+    /// the model's default settings and strategy.
     ///
     /// # Errors
-    /// [`crate::Error::Usage`] for a word that is no strategy; a bug of the model's.
+    /// Returns [`crate::Error::Usage`] if the model's default strategy cannot be parsed, which is a bug in
+    /// the model.
     pub fn run(&self, train: &str) -> Result<Run> {
         let strategy = self.strategies.first().map_or("bsp", |kind| kind.word()).parse()?;
         let settings = (self.defaults)();
@@ -110,13 +114,13 @@ impl Model {
         Ok(Run { model: self.name.into(), train: train.into(), strategy, read, settings, ..Run::default() })
     }
 
-    /// Trains `run` on a cluster within this process and returns what came out.
+    /// Trains `run` on an in-process cluster and returns the outcome.
     ///
     /// # Blocking
-    /// Until the run has ended.
+    /// Blocks until the run ends.
     ///
     /// # Errors
-    /// The first error of any rank.
+    /// Returns the first error of any rank.
     pub fn train_on(&self, cluster: &Cluster, run: &Run, source: &Source) -> Result<Outcome> {
         self.check_strategy(run.strategy.kind())?;
         let outcomes = cluster.run_closure(|comm| Ok(self.train(run, source, comm, &mut ())?))?;
@@ -124,7 +128,7 @@ impl Model {
     }
 }
 
-/// [`train`] for an entry in the list of models.
+/// Implements [`train`] for a type-erased model.
 pub(crate) fn train_model(
     model: &Model,
     run: &Run,
@@ -135,27 +139,28 @@ pub(crate) fn train_model(
     run.check(source.blocks())?;
     comm.waits.stall_timeout = Duration::from_secs_f64(run.stall_timeout);
     comm.limit_collectives(run.workers);
-    source.check_same(comm, run)?;
-    let at_hand = source.largest_block().is_none();
-    let (algorithm, work) = match source.left.take_work(run, comm.rank()).map(Work::into_lanes) {
+    source.check_same_data(comm, run)?;
+    let is_in_memory = source.largest_block().is_none();
+    let (algorithm, work) = match source.recovery.take_lanes(run, comm.rank()).map(PreservedLanes::into_lanes)
+    {
         Some((algorithm, cut)) => (algorithm, Some(cut)),
-        None => (model.create(&run.settings, &run.conditions(&source.shape, at_hand))?, None),
+        None => (model.create(&run.settings, &run.training_context(&source.shape, is_in_memory))?, None),
     };
     strategies::check(run, &*algorithm)?;
     model.check_transfer(run)?;
     run.transfer.check(algorithm.model().name, &algorithm.plan().tables)?;
-    let way = match !comm.place().is_one_process() && tables::has_replicas(run, &*algorithm) {
-        true => recovery::way_on(comm, run, &source.left)?,
+    let recovery_plan = match !comm.place().is_one_process() && tables::has_replicas(run, &*algorithm) {
+        true => recovery::plan_recovery(comm, run, &source.recovery)?,
         false => None,
     };
-    let found = match way {
+    let checkpoint = match recovery_plan {
         Some(_) => None,
         None => checkpoint::find(comm, run, wanted_files(run, comm.rank()))?,
     };
     if comm.rank() >= run.workers {
-        return serve(&*algorithm, run, comm, found);
+        return serve(&*algorithm, run, comm, checkpoint);
     }
-    let outcome = Worker::new((algorithm, work), run, source, comm, observer, found)?.run(way);
+    let outcome = Worker::new((algorithm, work), run, source, comm, observer, checkpoint)?.run(recovery_plan);
     if comm.rank() == 0 {
         for server in run.workers..comm.size() {
             comm.send(server, CONTROL, Message::default())?;
@@ -164,19 +169,21 @@ pub(crate) fn train_model(
     outcome
 }
 
-/// Which files of a checkpoint `rank` reads: the tables, and of the lanes its own; all if rows were elsewhere then.
+/// Returns a filter for the checkpoint files that `rank` reads: the shared tables and the files of its own
+/// lanes. If the checkpoint used another strategy, rows may be in any lane's file, so the rank reads them
+/// all.
 fn wanted_files(run: &Run, rank: usize) -> impl Fn(&Manifest, &str) -> bool {
-    let hosted = Hosting::even(run.lanes, run.workers).lanes_of(rank);
+    let hosted = Placement::even(run.lanes, run.workers).lanes_of(rank);
     move |manifest, name| {
         let is_own = hosted.clone().any(|lane| name == checkpoint::lane_file(lane));
-        let is_cut_otherwise = manifest.run.strategy != run.strategy && !hosted.is_empty();
-        name == checkpoint::TABLES || is_own || (is_cut_otherwise && name != checkpoint::BEST)
+        let is_partitioned_differently = manifest.run.strategy != run.strategy && !hosted.is_empty();
+        name == checkpoint::TABLES || is_own || (is_partitioned_differently && name != checkpoint::BEST)
     }
 }
 
-/// A worker in training.
+/// The state of one worker during training.
 struct Worker<'a> {
-    algorithm: Box<dyn Learner>,
+    algorithm: Box<dyn DynAlgorithm>,
     run: &'a Run,
     source: &'a Source,
     comm: &'a mut Comm,
@@ -186,80 +193,81 @@ struct Worker<'a> {
     clocks: Lanes,
     strategy: Box<dyn Strategy>,
     clocks_per_epoch: usize,
-    /// Clocks before the first epoch: those of the rounds of `begin`.
+    /// Number of clocks before the first epoch, used by the initialization rounds of `Algorithm::begin`.
     rounds: u64,
-    /// The ranges of rows that go round; none unless the strategy is `rotation`.
+    /// Row ranges that rotate between lanes; empty unless the strategy rotates.
     row_blocks: Vec<Range<usize>>,
-    /// The checkpoint to go on from, until the run has begun, and what is wrong with newer ones.
-    found: Option<(Found, Vec<String>)>,
-    /// Clocks of laps that measured and trained nothing; the strategy counts them.
-    measured: u64,
-    /// Rows of spread tables that a checkpoint had, or lanes that move: by table and first row.
-    found_rows: BTreeMap<(usize, usize), Vec<u8>>,
-    /// What a checkpoint says that rounding has left of updates: by lane, table and numbers.
-    found_carries: BTreeMap<usize, Vec<(u16, Vec<u8>)>>,
-    /// Lanes that go on in the middle of a run, and whether with the state of another.
-    renewed: BTreeMap<usize, bool>,
-    /// How variables are scheduled, if the strategy is `scheduled`.
+    /// The checkpoint to resume from, and the reasons why newer ones were skipped. Taken when training
+    /// starts.
+    checkpoint: Option<(VerifiedCheckpoint, Vec<String>)>,
+    /// Clocks spent in evaluation laps. The strategy counts them although they train nothing.
+    evaluation_clocks: u64,
+    /// Rows of partitioned tables from a checkpoint or a migration, keyed by table and first row.
+    restored_rows: BTreeMap<(usize, usize), Vec<u8>>,
+    /// Restored per-lane strategy state, such as quantization residuals: (table, bytes) by lane.
+    restored_carries: BTreeMap<usize, Vec<(u16, Vec<u8>)>>,
+    /// Lanes recovered mid-run, and whether each adopted the state of another lane.
+    recovered_lanes: BTreeMap<usize, bool>,
+    /// The variable schedule, if the strategy is `scheduled`.
     schedule: Option<schedule::Plan>,
-    /// Cells of each block, training and test.
+    /// Cells per training block and per held-out block.
     cells: (usize, usize),
-    /// Rank 0: whether lanes should move.
-    dealer: Dealer,
-    /// What strategies measured before lanes moved last.
-    report_before: Report,
-    /// The visits of row blocks to the hosted lanes, if they are to be written down.
+    /// Decides on rank 0 whether lanes migrate.
+    load_balancer: LoadBalancer,
+    /// Statistics of the strategies that were replaced by lane migrations.
+    earlier_report: Report,
+    /// Row-block visits to the hosted lanes, recorded for `--log-order`.
     visits: Vec<Visit>,
-    /// To be told once the run has been announced.
+    /// A warning to emit after the start event.
     warning: Option<String>,
-    /// The last synchronisation point, and the last that was done with.
-    at: Position,
-    synced: Position,
+    /// The latest synchronization point that was reached; `last_sync` is the latest that was fully processed.
+    position: Position,
+    last_sync: Position,
     running_since: Time,
     times: WorkerTimes,
     last_progress: (Time, f64),
-    halt: Halt,
-    /// The last checkpoint that was begun or gone on from.
+    stop_protocol: StopProtocol,
+    /// Position of the last checkpoint that was started or resumed from.
     saved: Position,
-    /// While it is on its way to the disk.
-    writing: Option<Writing>,
-    /// The last one that is complete, as far as this rank knows, and the one before.
+    /// The checkpoint write in progress.
+    writing: Option<CheckpointWriter>,
+    /// The latest checkpoint that this rank knows to be complete, and the one before it.
     complete: Option<Position>,
     complete_before: Option<Position>,
-    /// Rank 0: how long it is from one moment at which the run can be saved to the next.
-    stretch: Stretch,
+    /// Timings that rank 0 uses to schedule checkpoints.
+    stretch: CheckpointTimer,
     losses: Vec<f64>,
-    /// How many of the strategy's remarks were told.
+    /// Number of strategy remarks already emitted.
     remarks: usize,
     /// Metrics of the last evaluation.
     metrics: Option<BTreeMap<String, f64>>,
-    /// The best one, if evaluations are compared.
-    kept: Kept,
-    /// The same at the last synchronisation point that was done with.
-    kept_then: Kept,
-    /// Why the run ends if its epochs are done now.
-    by_epochs: &'static str,
+    /// The best evaluation so far, if evaluations are compared.
+    best_model: BestModel,
+    /// The value of `best_model` at `last_sync`.
+    best_model_at_last_sync: BestModel,
+    /// The stop reason to report if the epoch limit is reached now.
+    epoch_limit_reason: &'static str,
 }
 
 impl<'a> Worker<'a> {
     fn new(
-        (algorithm, work): (Box<dyn Learner>, Option<Cut>),
+        (algorithm, work): (Box<dyn DynAlgorithm>, Option<PlannedLanes>),
         run: &'a Run,
         source: &'a Source,
         comm: &'a mut Comm,
         observer: &'a mut dyn Observer,
-        found: Option<(Found, Vec<String>)>,
+        checkpoint: Option<(VerifiedCheckpoint, Vec<String>)>,
     ) -> Result<Worker<'a>> {
-        let clocks = Lanes::new(Hosting::even(run.lanes, run.workers), comm.rank(), 0);
-        let before = found.as_ref().map(|(found, _)| &found.manifest);
-        let (plan, lanes) = recovery::cut(work, &*algorithm, run, source, comm, before)?;
+        let clocks = Lanes::new(Placement::even(run.lanes, run.workers), comm.rank(), 0);
+        let before = checkpoint.as_ref().map(|(checkpoint, _)| &checkpoint.manifest);
+        let (plan, lanes) = recovery::planned_lanes(work, &*algorithm, run, source, comm, before)?;
         let Plan { clocks_per_epoch, row_blocks, schedule, warning, .. } = plan;
         let rows = lanes.first().map_or(0, |l| l.rows.start)..lanes.last().map_or(0, |l| l.rows.end);
         let start = comm.now();
         let params = make_tables(&*algorithm, run, rows);
-        let initialised = comm.now().since(start).as_secs_f64();
+        let init_seconds = comm.now().since(start).as_secs_f64();
         let rounds = (algorithm.plan().rounds * row_blocks.len().max(1)) as u64;
-        let dealer = migration::dealer(&*algorithm, run, source);
+        let load_balancer = migration::new_load_balancer(&*algorithm, run, source);
         Ok(Worker {
             algorithm,
             run,
@@ -274,103 +282,109 @@ impl<'a> Worker<'a> {
             clocks_per_epoch,
             rounds,
             row_blocks,
-            found,
-            measured: 0,
-            found_rows: BTreeMap::new(),
-            found_carries: BTreeMap::new(),
-            renewed: BTreeMap::new(),
+            checkpoint,
+            evaluation_clocks: 0,
+            restored_rows: BTreeMap::new(),
+            restored_carries: BTreeMap::new(),
+            recovered_lanes: BTreeMap::new(),
             schedule,
-            dealer,
-            report_before: Report::default(),
+            load_balancer,
+            earlier_report: Report::default(),
             visits: Vec::new(),
             warning,
-            at: Position { seconds: initialised, ..Position::default() },
-            synced: Position::default(),
+            position: Position { seconds: init_seconds, ..Position::default() },
+            last_sync: Position::default(),
             running_since: Time(0),
             times: WorkerTimes::default(),
             last_progress: (Time(0), 0.0),
-            halt: Halt::default(),
+            stop_protocol: StopProtocol::default(),
             saved: Position::default(),
             writing: None,
             complete: None,
             complete_before: None,
-            stretch: Stretch::default(),
+            stretch: CheckpointTimer::default(),
             losses: Vec::new(),
             remarks: 0,
             metrics: None,
-            kept: Kept::default(),
-            kept_then: Kept::default(),
-            by_epochs: "epochs",
+            best_model: BestModel::default(),
+            best_model_at_last_sync: BestModel::default(),
+            epoch_limit_reason: "epochs",
         })
     }
 
-    /// Trains as `way` says after a loss, from a checkpoint, or from the start.
-    fn run(mut self, way: Option<Way>) -> Result<Outcome> {
-        let outcome = self.train(way);
+    /// Trains from the recovery plan after a worker failure, from a checkpoint, or from scratch.
+    fn run(mut self, recovery_plan: Option<RecoveryPlan>) -> Result<Outcome> {
+        let outcome = self.train(recovery_plan);
         if let Err(error) = &outcome {
-            self.leave_after(error);
+            self.preserve_after(error);
         }
         outcome
     }
 
-    fn train(&mut self, way: Option<Way>) -> Result<Outcome> {
-        let (found, complaints) = self.found.take().map_or((None, Vec::new()), |(f, c)| (Some(f), c));
-        if let Some(found) = &found {
-            self.restore(found)?;
+    fn train(&mut self, recovery_plan: Option<RecoveryPlan>) -> Result<Outcome> {
+        let (checkpoint, skipped_checkpoints) =
+            self.checkpoint.take().map_or((None, Vec::new()), |(f, c)| (Some(f), c));
+        if let Some(checkpoint) = &checkpoint {
+            self.restore(checkpoint)?;
         }
-        let _watch = interrupt::Watch::begin(self);
+        let _watch = interrupt::InterruptGuard::begin(self);
         self.check_comparing()?;
-        let is_named = self.knows_targets();
-        let halfway = way.as_ref().map(|way| way.clock);
-        way.map_or(Ok(()), |way| self.take_way(way))?;
-        let is_begun = halfway.is_some() || found.as_ref().is_some_and(|found| !found.is_start());
-        let clock = halfway.unwrap_or(if is_begun { self.clock_of(self.at) } else { 0 });
-        (self.synced, self.kept_then) = (self.at, self.kept.clone());
+        let are_metrics_known = self.are_metrics_known();
+        let recovered_clock = recovery_plan.as_ref().map(|recovery_plan| recovery_plan.clock);
+        recovery_plan.map_or(Ok(()), |recovery_plan| self.apply_recovery_plan(recovery_plan))?;
+        let is_resumed =
+            recovered_clock.is_some() || checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_start());
+        let clock = recovered_clock.unwrap_or(if is_resumed { self.clock_of(self.position) } else { 0 });
+        (self.last_sync, self.best_model_at_last_sync) = (self.position, self.best_model.clone());
         self.clocks.clocks.fill(clock);
         self.strategy = self.make_strategy()?;
-        self.found_rows.clear();
-        // Merged tables are the same everywhere only at the end of a lap; rounds of variables have all come back only at
-        // the end of a stretch.
+        self.restored_rows.clear();
+        // Merged tables agree on all workers only at the end of a lap, and the schedule pipeline is empty
+        // only at the end of a stretch of rounds. A run can stop only at those clocks.
         let stretch = self.schedule.as_ref().map(|plan| (self.rounds, plan.stretch() as u64));
         let stops = stretch.unwrap_or((0, self.row_blocks.len() as u64));
-        self.halt = Halt::install(self.comm, self.run.workers, clock, stops);
+        self.stop_protocol = StopProtocol::install(self.comm, self.run.workers, clock, stops);
         self.comm.barrier()?;
-        self.source.left.forget_state();
-        if is_named {
-            self.announce(is_begun, &complaints);
+        self.source.recovery.clear_state();
+        if are_metrics_known {
+            self.announce(is_resumed, &skipped_checkpoints);
         }
         self.running_since = self.comm.now();
         self.stretch.begin(stops.1, clock, self.running_since);
-        if !is_begun {
+        if !is_resumed {
             let clocks_per_round = self.row_blocks.len().max(1);
             for round in (0..=self.rounds).step_by(clocks_per_round).skip(1) {
                 self.run_to(round)?;
             }
-            self.stretch.start = self.at.seconds + self.comm.now().since(self.running_since).as_secs_f64();
+            self.stretch.start =
+                self.position.seconds + self.comm.now().since(self.running_since).as_secs_f64();
         }
-        if !is_named {
-            let named = self.evaluate()?.metrics;
-            self.check_targets(&named)?;
-            self.announce(is_begun, &complaints);
+        if !are_metrics_known {
+            let metrics = self.evaluate()?.metrics;
+            self.check_targets(&metrics)?;
+            self.announce(is_resumed, &skipped_checkpoints);
         }
-        // Who asks again for what is done gets it, not an epoch more.
-        let asks_the_same = |then: &Manifest| {
-            let is_patient = then.ended.as_deref() == Some("patience");
-            then.run.stop.until == self.run.stop.until
-                && (!is_patient || then.run.patience == self.run.patience)
+        // Resuming a finished run with the same stop criteria returns its result without training another
+        // epoch.
+        let has_same_stop_criteria = |manifest: &Manifest| {
+            let stopped_early = manifest.ended.as_deref() == Some("patience");
+            manifest.run.stop.until == self.run.stop.until
+                && (!stopped_early || manifest.run.patience == self.run.patience)
         };
-        let goes_on_from_disk = found.as_ref().is_some_and(|found| !found.is_start());
-        let ended = found.map(|found| found.manifest).filter(asks_the_same);
-        if let Some(reason) = ended.and_then(|then| then.ended) {
+        let resumes_from_disk = checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_start());
+        let ended = checkpoint.map(|checkpoint| checkpoint.manifest).filter(has_same_stop_criteria);
+        if let Some(reason) = ended.and_then(|manifest| manifest.ended) {
             if reason == "patience" && self.comm.rank() == 0 {
-                let text = "the run has ended by its --patience; a greater one has it go on".into();
+                let text =
+                    "the run already stopped early because of --patience; increase --patience to continue"
+                        .into();
                 self.observer.event(&Event::Warning { text });
             }
             return self.finish(reason);
         }
-        if goes_on_from_disk
+        if resumes_from_disk
             && self.lacks_evaluation()
-            && let Some(reason) = self.synchronise().map_err(|error| self.with_last_checkpoint(error))?
+            && let Some(reason) = self.synchronize().map_err(|error| self.with_last_checkpoint(error))?
         {
             return self.finish(reason);
         }
@@ -378,25 +392,25 @@ impl<'a> Worker<'a> {
         self.finish(reason)
     }
 
-    /// Trains epoch by epoch; why it ended.
+    /// Runs the epoch loop and returns the stop reason.
     fn epochs(&mut self) -> Result<String> {
         loop {
             let last = self.run.stop.epochs;
-            if self.at.epochs >= last {
+            if self.position.epochs >= last {
                 return Ok("epochs".to_string());
             }
-            let next = (self.at.epochs / self.run.eval_every + 1) * self.run.eval_every;
+            let next = (self.position.epochs / self.run.eval_every + 1) * self.run.eval_every;
             let next = Position { epochs: next.min(last), ..Position::default() };
             let clock = self.run_to(self.clock_of(next))?.saturating_sub(self.rounds) as usize;
-            self.at.epochs = clock / self.clocks_per_epoch;
-            self.at.clock = clock % self.clocks_per_epoch;
-            if let Some(reason) = self.synchronise()? {
+            self.position.epochs = clock / self.clocks_per_epoch;
+            self.position.clock = clock % self.clocks_per_epoch;
+            if let Some(reason) = self.synchronize()? {
                 return Ok(reason);
             }
         }
     }
 
-    /// Clocks done at `position`, from the start of the run.
+    /// Returns the number of clocks from the start of the run to `position`.
     fn clock_of(&self, position: Position) -> u64 {
         self.rounds + (position.epochs * self.clocks_per_epoch + position.clock) as u64
     }

@@ -1,11 +1,13 @@
-//! The blocks of a worker: in memory, or on disk with a few of them in memory at a time.
+//! A worker's blocks, held in memory or on disk with prefetching.
 //!
-//! On disk they are as the worker works on them: arranged, cut into cells, those of its lanes alone. A thread reads
-//! ahead in the order that [`Blocks::plan`] was told; what comes otherwise is read when it is asked for, so that a wrong
-//! guess costs time and nothing else. In memory are the block at hand and [`AHEAD`] more, in memory that is used again.
+//! With `--memory`, each worker writes the blocks of its own lanes to a private file, already arranged and
+//! split into cells. A background thread prefetches them in the order given to [`Blocks::plan`]. Any other
+//! block is read on demand, so a wrong prediction only costs time. The current block and [`PREFETCH_BLOCKS`] more are
+//! in memory, in recycled buffers. Files are not memory-mapped, because mapped pages would count against the
+//! budget and a truncated file would crash the process.
 
 use crate::data::{Block, Contents, Store};
-use crate::run::memory::{AHEAD, BLOCKS_IN_MEMORY};
+use crate::run::memory::{BLOCKS_IN_MEMORY, PREFETCH_BLOCKS};
 use crate::{Error, Result};
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -15,249 +17,251 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
-/// Some blocks, or cells of them, numbered from 0.
+/// A sequence of blocks or cells, indexed from 0.
 pub(super) enum Blocks {
-    /// In memory.
-    Here(Vec<Block>),
-    /// Some of those of a library, in order.
-    There(Rc<Library>, Range<usize>),
+    Memory(Vec<Block>),
+    /// A range of the blocks in a cache.
+    Disk(Rc<BlockCache>, Range<usize>),
 }
 
 impl Blocks {
     pub(super) fn len(&self) -> usize {
         match self {
-            Blocks::Here(blocks) => blocks.len(),
-            Blocks::There(_, range) => range.len(),
+            Blocks::Memory(blocks) => blocks.len(),
+            Blocks::Disk(_, range) => range.len(),
         }
     }
 
-    /// Bytes of those that are in memory at a time, at most.
+    /// Returns the maximum number of bytes that these blocks occupy in memory at once.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Blocks::Here(blocks) => blocks.iter().map(Block::bytes).sum(),
-            Blocks::There(library, range) => {
-                let largest = range.clone().map(|at| library.store.block_bytes(at)).max().unwrap_or(0);
+            Blocks::Memory(blocks) => blocks.iter().map(Block::bytes).sum(),
+            Blocks::Disk(cache, range) => {
+                let largest = range.clone().map(|index| cache.store.block_bytes(index)).max().unwrap_or(0);
                 largest * range.len().min(BLOCKS_IN_MEMORY)
             }
         }
     }
 
-    /// The id of block `at`.
-    pub(super) fn id(&self, at: usize) -> u32 {
+    /// Returns the ID of block `index`.
+    pub(super) fn id(&self, index: usize) -> u32 {
         match self {
-            Blocks::Here(blocks) => blocks[at].id,
-            Blocks::There(library, range) => library.store.stub(range.start + at).id,
+            Blocks::Memory(blocks) => blocks[index].id,
+            Blocks::Disk(cache, range) => cache.store.stub(range.start + index).id,
         }
     }
 
-    /// Block `at`, until it is dropped.
+    /// Returns a guard that keeps block `index` in memory.
     ///
     /// # Blocking
-    /// On the disk.
-    pub(super) fn get(&self, at: usize) -> Result<Held<'_>> {
+    /// May wait for the disk.
+    pub(super) fn get(&self, index: usize) -> Result<BlockGuard<'_>> {
         match self {
-            Blocks::Here(blocks) => Ok(Held::Here(&blocks[at])),
-            Blocks::There(library, range) => library.get(range.start + at),
+            Blocks::Memory(blocks) => Ok(BlockGuard::Memory(&blocks[index])),
+            Blocks::Disk(cache, range) => cache.get(range.start + index),
         }
     }
 
-    /// The numbers by which the library knows blocks; `None` if they are in memory.
-    pub(super) fn keys(&self) -> Option<(&Rc<Library>, usize)> {
+    /// Returns the cache and the index of the first block in it, or `None` if the blocks are in memory.
+    pub(super) fn keys(&self) -> Option<(&Rc<BlockCache>, usize)> {
         match self {
-            Blocks::Here(_) => None,
-            Blocks::There(library, range) => Some((library, range.start)),
+            Blocks::Memory(_) => None,
+            Blocks::Disk(cache, range) => Some((cache, range.start)),
         }
     }
 
-    /// Says which blocks are about to be asked for, in what order.
+    /// Announces the order in which blocks will be requested.
     pub(super) fn plan(&self, order: impl Iterator<Item = usize>) {
-        if let Some((library, start)) = self.keys() {
-            library.plan(order.map(|at| start + at).collect());
+        if let Some((cache, start)) = self.keys() {
+            cache.plan(order.map(|index| start + index).collect());
         }
     }
 }
 
-/// Blocks that nobody works on, and that may go to another thread.
-pub(super) enum Laid {
-    Here(Vec<Block>),
-    There(Arc<Store>, Range<usize>),
+/// Idle blocks in a form that can be sent to another thread.
+pub(super) enum Detached {
+    Memory(Vec<Block>),
+    Disk(Arc<Store>, Range<usize>),
 }
 
 impl Blocks {
-    pub(super) fn lay_down(self) -> Laid {
+    pub(super) fn detach(self) -> Detached {
         match self {
-            Blocks::Here(blocks) => Laid::Here(blocks),
-            Blocks::There(library, range) => Laid::There(Arc::clone(&library.store), range),
+            Blocks::Memory(blocks) => Detached::Memory(blocks),
+            Blocks::Disk(cache, range) => Detached::Disk(Arc::clone(&cache.store), range),
         }
     }
 }
 
-impl Laid {
-    pub(super) fn take_up(self) -> Blocks {
+impl Detached {
+    pub(super) fn attach(self) -> Blocks {
         match self {
-            Laid::Here(blocks) => Blocks::Here(blocks),
-            Laid::There(store, range) => {
-                Blocks::There(Rc::new(Library { store, state: RefCell::default() }), range)
+            Detached::Memory(blocks) => Blocks::Memory(blocks),
+            Detached::Disk(store, range) => {
+                Blocks::Disk(Rc::new(BlockCache { store, state: RefCell::default() }), range)
             }
         }
     }
 }
 
-/// Puts the blocks of all lanes of a worker, on disk in libraries of whatever lanes, into one: they take turns with its
-/// room in memory, and what nobody has any more is given up.
+/// Merges the caches of all lanes of a worker, so that the lanes share one memory budget. Blocks that no lane
+/// refers to are released.
 pub(super) fn join(blocks: &mut [&mut Blocks]) {
     let parts = blocks.iter().filter_map(|blocks| match &**blocks {
-        Blocks::Here(_) => None,
-        Blocks::There(library, range) => Some((&*library.store, range.clone())),
+        Blocks::Memory(_) => None,
+        Blocks::Disk(cache, range) => Some((&*cache.store, range.clone())),
     });
     let Some(store) = Store::gathered(parts) else { return };
-    let (joined, mut start) = (Rc::new(Library::new(store)), 0);
+    let (joined, mut start) = (Rc::new(BlockCache::new(store)), 0);
     for blocks in blocks {
-        if let Blocks::There(library, range) = &mut **blocks {
+        if let Blocks::Disk(cache, range) = &mut **blocks {
             let length = range.len();
-            (*library, *range) = (Rc::clone(&joined), start..start + length);
+            (*cache, *range) = (Rc::clone(&joined), start..start + length);
             start += length;
         }
     }
 }
 
-/// A block that is in memory for as long as this is.
-pub(super) enum Held<'a> {
-    Here(&'a Block),
-    There(Block, &'a Library),
+/// A guard that keeps a block in memory.
+pub(super) enum BlockGuard<'a> {
+    Memory(&'a Block),
+    Disk(Block, &'a BlockCache),
 }
 
-impl Deref for Held<'_> {
+impl Deref for BlockGuard<'_> {
     type Target = Block;
     fn deref(&self) -> &Block {
         match self {
-            Held::Here(block) => block,
-            Held::There(block, _) => block,
+            BlockGuard::Memory(block) => block,
+            BlockGuard::Disk(block, _) => block,
         }
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for BlockGuard<'_> {
     fn drop(&mut self) {
-        if let Held::There(block, library) = self {
+        if let BlockGuard::Disk(block, cache) = self {
             let none = Contents::Ratings(Default::default());
-            library.state.borrow_mut().recycle(std::mem::replace(&mut block.contents, none));
+            cache.state.borrow_mut().recycle(std::mem::replace(&mut block.contents, none));
         }
     }
 }
 
-/// Blocks on disk.
-pub(super) struct Library {
+/// A prefetching cache of on-disk blocks.
+pub(super) struct BlockCache {
     store: Arc<Store>,
     state: RefCell<State>,
 }
 
 #[derive(Default)]
 struct State {
-    /// To be asked for, in this order.
+    /// Upcoming requests, in order.
     wanted: VecDeque<usize>,
-    /// Ordered from the reader, in this order.
-    ordered: VecDeque<usize>,
-    arrived: Vec<(usize, Block)>,
+    /// Reads submitted to the prefetch thread, in order.
+    in_flight: VecDeque<usize>,
+    prefetched: Vec<(usize, Block)>,
     spare: Vec<Contents>,
-    reader: Option<Reader>,
+    prefetcher: Option<Prefetcher>,
 }
 
-/// The thread that reads ahead.
-struct Reader {
-    orders: Option<Sender<(usize, Option<Contents>)>>,
+/// The prefetch thread.
+struct Prefetcher {
+    requests: Option<Sender<(usize, Option<Contents>)>>,
     results: Receiver<Result<Block>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Reader {
-    fn new(store: Arc<Store>) -> Reader {
-        let (orders, taken) = channel::<(usize, Option<Contents>)>();
-        let (give, results) = channel();
+impl Prefetcher {
+    fn new(store: Arc<Store>) -> Prefetcher {
+        let (requests, request_receiver) = channel::<(usize, Option<Contents>)>();
+        let (result_sender, results) = channel();
         let work = move || {
-            for (at, spare) in taken {
-                if give.send(store.load(at, spare)).is_err() {
+            for (index, spare) in request_receiver {
+                if result_sender.send(store.load(index, spare)).is_err() {
                     break;
                 }
             }
         };
-        Reader { orders: Some(orders), results, thread: Some(std::thread::spawn(work)) }
+        Prefetcher { requests: Some(requests), results, thread: Some(std::thread::spawn(work)) }
     }
 }
 
-impl Drop for Reader {
+impl Drop for Prefetcher {
     fn drop(&mut self) {
-        self.orders = None;
+        self.requests = None;
         if let Some(thread) = self.thread.take() {
-            let _ = thread.join(); // it only reads; what it could not has been told, or nobody asked
+            // The thread only reads, so any error was already reported or concerns a block that is not
+            // needed.
+            let _ = thread.join();
         }
     }
 }
 
-impl Library {
-    pub(super) fn new(store: Store) -> Library {
-        Library { store: Arc::new(store), state: RefCell::default() }
+impl BlockCache {
+    pub(super) fn new(store: Store) -> BlockCache {
+        BlockCache { store: Arc::new(store), state: RefCell::default() }
     }
 
-    /// Has the reader read `wanted` next.
+    /// Replaces the prefetch order with `wanted`.
     pub(super) fn plan(&self, wanted: VecDeque<usize>) {
         let state = &mut *self.state.borrow_mut();
         state.wanted = wanted;
-        for (at, block) in std::mem::take(&mut state.arrived) {
-            match state.wanted.contains(&at) {
-                true => state.arrived.push((at, block)),
+        for (index, block) in std::mem::take(&mut state.prefetched) {
+            match state.wanted.contains(&index) {
+                true => state.prefetched.push((index, block)),
                 false => state.recycle(block.contents),
             }
         }
         state.order(&self.store);
     }
 
-    fn get(&self, at: usize) -> Result<Held<'_>> {
+    fn get(&self, index: usize) -> Result<BlockGuard<'_>> {
         let state = &mut *self.state.borrow_mut();
-        if let Some(place) = state.wanted.iter().position(|wanted| *wanted == at) {
-            state.wanted.drain(..=place);
+        if let Some(position) = state.wanted.iter().position(|wanted| *wanted == index) {
+            state.wanted.drain(..=position);
         }
         let block = loop {
-            if let Some(place) = state.arrived.iter().position(|(arrived, _)| *arrived == at) {
-                break state.arrived.swap_remove(place).1;
+            if let Some(position) = state.prefetched.iter().position(|(prefetched, _)| *prefetched == index) {
+                break state.prefetched.swap_remove(position).1;
             }
-            if !state.ordered.contains(&at) {
-                break self.store.load(at, state.spare.pop())?;
+            if !state.in_flight.contains(&index) {
+                break self.store.load(index, state.spare.pop())?;
             }
             state.receive()?;
         };
         state.order(&self.store);
-        Ok(Held::There(block, self))
+        Ok(BlockGuard::Disk(block, self))
     }
 }
 
 impl State {
-    /// Orders blocks until enough are on their way.
+    /// Submits reads until the prefetch window is full.
     fn order(&mut self, store: &Arc<Store>) {
-        while self.ordered.len() + self.arrived.len() < AHEAD {
-            let is_coming = |at: &usize| {
-                self.ordered.contains(at) || self.arrived.iter().any(|(arrived, _)| arrived == at)
+        while self.in_flight.len() + self.prefetched.len() < PREFETCH_BLOCKS {
+            let is_requested = |index: &usize| {
+                self.in_flight.contains(index)
+                    || self.prefetched.iter().any(|(prefetched, _)| prefetched == index)
             };
-            let Some(next) = self.wanted.iter().copied().find(|at| !is_coming(at)) else { return };
-            let reader = self.reader.get_or_insert_with(|| Reader::new(Arc::clone(store)));
+            let Some(next) = self.wanted.iter().copied().find(|index| !is_requested(index)) else { return };
+            let prefetcher = self.prefetcher.get_or_insert_with(|| Prefetcher::new(Arc::clone(store)));
             let spare = self.spare.pop();
-            if reader.orders.as_ref().is_none_or(|orders| orders.send((next, spare)).is_err()) {
-                return; // it is read when it is asked for
+            if prefetcher.requests.as_ref().is_none_or(|requests| requests.send((next, spare)).is_err()) {
+                return; // The block will be read on demand.
             }
-            self.ordered.push_back(next);
+            self.in_flight.push_back(next);
         }
     }
 
     fn receive(&mut self) -> Result<()> {
-        let gone = || Error::Damaged("the thread that reads blocks ahead is gone".into());
-        let at = self.ordered.pop_front().ok_or_else(gone)?;
-        let block = self.reader.as_ref().and_then(|reader| reader.results.recv().ok());
-        self.arrived.push((at, block.ok_or_else(gone)??));
+        let thread_exited = || Error::Damaged("the block prefetch thread has exited".into());
+        let index = self.in_flight.pop_front().ok_or_else(thread_exited)?;
+        let block = self.prefetcher.as_ref().and_then(|prefetcher| prefetcher.results.recv().ok());
+        self.prefetched.push((index, block.ok_or_else(thread_exited)??));
         Ok(())
     }
 
     fn recycle(&mut self, contents: Contents) {
-        if self.spare.len() <= AHEAD {
+        if self.spare.len() <= PREFETCH_BLOCKS {
             self.spare.push(contents);
         }
     }
@@ -268,15 +272,15 @@ mod tests {
     use super::*;
     use crate::data::{ReadOptions, Scratch, read};
 
-    /// Whatever is planned, what is asked for comes, and no more than a few blocks are in memory.
+    /// Also checks that only a few blocks are in memory at once.
     #[test]
-    fn the_right_block_comes_whether_it_was_planned_or_not() {
+    fn get_returns_the_right_block_regardless_of_the_plan() {
         let options = ReadOptions { blocks: 20, ..ReadOptions::default() };
         let data = read("synth:mf?n=2000&users=200&items=50", &options, None).unwrap();
         let mut store = Store::new(&Scratch::new(&std::env::temp_dir())).unwrap();
         data.blocks.iter().for_each(|block| store.push(block).unwrap());
-        let library = Rc::new(Library::new(store));
-        let blocks = Blocks::There(library.clone(), 5..20);
+        let cache = Rc::new(BlockCache::new(store));
+        let blocks = Blocks::Disk(cache.clone(), 5..20);
         assert_eq!((blocks.len(), blocks.id(3)), (15, 8));
         let mut rng = crate::rng::stream(4, "library", &[]);
         for round in 0..200 {
@@ -287,42 +291,45 @@ mod tests {
             if rng.below(3) == 0 {
                 rng.shuffle(&mut order);
             }
-            for at in order {
-                let at = if rng.below(10) == 0 { rng.below(15) } else { at };
-                let held = blocks.get(at).unwrap();
-                assert_eq!(*held, data.blocks[5 + at], "round {round}");
-                let state = library.state.borrow();
-                let here = state.ordered.len() + state.arrived.len();
-                assert!(here <= AHEAD && state.spare.len() <= AHEAD + 1, "round {round}: {here}");
+            for index in order {
+                let index = if rng.below(10) == 0 { rng.below(15) } else { index };
+                let held = blocks.get(index).unwrap();
+                assert_eq!(*held, data.blocks[5 + index], "round {round}");
+                let state = cache.state.borrow();
+                let resident = state.in_flight.len() + state.prefetched.len();
+                assert!(
+                    resident <= PREFETCH_BLOCKS && state.spare.len() <= PREFETCH_BLOCKS + 1,
+                    "round {round}: {resident}"
+                );
             }
         }
     }
 
     #[test]
-    fn libraries_are_joined() {
+    fn join_merges_caches() {
         let options = ReadOptions { blocks: 9, ..ReadOptions::default() };
         let data = read("synth:mf?n=900&users=50&items=20", &options, None).unwrap();
-        let library = |blocks: &[Block]| {
+        let cache = |blocks: &[Block]| {
             let mut store = Store::new(&Scratch::new(&std::env::temp_dir())).unwrap();
             blocks.iter().for_each(|block| store.push(block).unwrap());
-            Rc::new(Library::new(store))
+            Rc::new(BlockCache::new(store))
         };
-        let (first, second) = (library(&data.blocks[..6]), library(&data.blocks[6..]));
+        let (first, second) = (cache(&data.blocks[..6]), cache(&data.blocks[6..]));
         let mut all = [
-            (Blocks::There(Rc::clone(&first), 1..3), 1..3),
-            (Blocks::There(Rc::clone(&second), 3..3), 0..0),
-            (Blocks::There(second, 0..3), 6..9),
-            (Blocks::There(first, 5..6), 5..6),
+            (Blocks::Disk(Rc::clone(&first), 1..3), 1..3),
+            (Blocks::Disk(Rc::clone(&second), 3..3), 0..0),
+            (Blocks::Disk(second, 0..3), 6..9),
+            (Blocks::Disk(first, 5..6), 5..6),
         ];
         join(&mut all.iter_mut().map(|(blocks, _)| blocks).collect::<Vec<_>>());
         let mut ids = Vec::new();
         for (blocks, expected) in &all {
-            let Blocks::There(library, _) = blocks else { panic!("on disk") };
-            assert_eq!((library.store.len(), Rc::strong_count(library)), (6, 4));
+            let Blocks::Disk(cache, _) = blocks else { panic!("expected on-disk blocks") };
+            assert_eq!((cache.store.len(), Rc::strong_count(cache)), (6, 4));
             ids.extend(expected.clone());
             assert_eq!(blocks.len(), expected.len());
-            for (at, id) in expected.clone().enumerate() {
-                assert_eq!(*blocks.get(at).unwrap(), data.blocks[id]);
+            for (index, id) in expected.clone().enumerate() {
+                assert_eq!(*blocks.get(index).unwrap(), data.blocks[id]);
             }
         }
     }

@@ -1,4 +1,8 @@
-//! The blocks that the ranks of a process share until each has taken those of its lanes: in memory, or on disk.
+//! The pool of blocks, in memory or on disk, that the ranks of a process share until each has claimed those
+//! of its lanes.
+//!
+//! A lane keeps its test and validation blocks in one list and distinguishes them by block ID, so code that
+//! moves or splits blocks need not know the difference.
 
 mod disk;
 mod memory;
@@ -6,7 +10,7 @@ mod packed;
 
 use super::lane::Lane;
 use crate::data::{Block, ColumnCounts, Data, Scratch, Shape, Store};
-use crate::model::Learner;
+use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::{Error, Result};
 use disk::OnDisk;
@@ -16,46 +20,46 @@ use std::ops::{ControlFlow, Range};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// In the numbers of validation blocks, which lanes have among their test blocks.
+/// The bit of a block ID that marks validation blocks among a lane's held-out blocks.
 const VALIDATION: u32 = 1 << 31;
 
-/// True for a block of validation data, false for one of test data.
+/// Returns true for a validation block and false for a test block.
 pub(super) fn is_validation(block: &Block) -> bool {
     block.id & VALIDATION > 0
 }
 
-/// Training blocks, and blocks of data that are held out, if there are any: for tests, and for validation.
+/// Training blocks, and optional test and validation blocks.
 #[derive(Debug)]
-pub(super) struct Stock {
-    place: Place,
-    /// The columns as they were cut, for the next rank that asks.
+pub(super) struct BlockPool {
+    backing: Backing,
+    /// Cached result of [`BlockPool::partition_columns`], for the other ranks.
     cut: Mutex<Option<Vec<Range<usize>>>>,
 }
 
 #[derive(Debug)]
-enum Place {
+enum Backing {
     Memory(InMemory),
     Disk(OnDisk),
 }
 
-/// How lanes take their blocks.
-pub(super) struct How<'a> {
+/// Options for claiming blocks.
+pub(super) struct ClaimOptions<'a> {
     pub(super) lanes: usize,
     pub(super) seed: u64,
-    /// The columns along which blocks are cut into cells; `None` leaves them whole.
+    /// Column ranges along which blocks are split into cells; `None` leaves blocks unsplit.
     pub(super) cells: Option<&'a [Range<usize>]>,
-    /// True if blocks that are held out are cut too.
-    pub(super) cuts_test: bool,
+    /// Whether held-out blocks are split too.
+    pub(super) splits_held_out: bool,
 }
 
-impl How<'_> {
-    /// Cells of a training block.
+impl ClaimOptions<'_> {
+    /// Returns the number of cells per training block.
     fn count(&self) -> usize {
         self.cells.map_or(1, <[_]>::len)
     }
 
     fn test_count(&self) -> usize {
-        if self.cuts_test { self.count() } else { 1 }
+        if self.splits_held_out { self.count() } else { 1 }
     }
 
     fn cells_of(&self, block: Block) -> Result<Vec<Block>> {
@@ -66,108 +70,109 @@ impl How<'_> {
     }
 
     fn test_cells_of(&self, block: Block) -> Result<Vec<Block>> {
-        if self.cuts_test { self.cells_of(block) } else { Ok(vec![block]) }
+        if self.splits_held_out { self.cells_of(block) } else { Ok(vec![block]) }
     }
 }
 
-impl Stock {
-    pub(super) fn in_memory(train: Data, test: Option<Data>) -> Stock {
-        Stock { place: Place::Memory(InMemory::new(train, test)), cut: Mutex::default() }
+impl BlockPool {
+    pub(super) fn in_memory(train: Data, test: Option<Data>) -> BlockPool {
+        BlockPool { backing: Backing::Memory(InMemory::new(train, test)), cut: Mutex::default() }
     }
 
-    /// Of the file that [`write`] has written, and what else is in it; `None` if `path` is no such file.
-    pub(super) fn packed(path: &Path) -> Result<Option<(Head, Stock)>> {
+    /// Opens a file created by [`write()`] and returns its header and pool, or `None` if `path` is not such a
+    /// file.
+    pub(super) fn packed(path: &Path) -> Result<Option<(Head, BlockPool)>> {
         let Some((head, train, held_out)) = packed::open(path)? else { return Ok(None) };
         let blocks = InMemory::packed(train, held_out);
-        Ok(Some((head, Stock { place: Place::Memory(blocks), cut: Mutex::default() })))
+        Ok(Some((head, BlockPool { backing: Backing::Memory(blocks), cut: Mutex::default() })))
     }
 
-    pub(super) fn on_disk(train: Store, test: Option<Store>, scratch: &Scratch) -> Stock {
-        Stock { place: Place::Disk(OnDisk::new(train, test, scratch)), cut: Mutex::default() }
+    pub(super) fn on_disk(train: Store, test: Option<Store>, scratch: &Scratch) -> BlockPool {
+        BlockPool { backing: Backing::Disk(OnDisk::new(train, test, scratch)), cut: Mutex::default() }
     }
 
-    /// The same, of which lanes take copies if it is in memory.
-    pub(super) fn kept(mut self) -> Stock {
-        if let Place::Memory(memory) = &mut self.place {
-            memory.is_kept = true;
+    /// Makes lanes copy in-memory blocks instead of moving them out.
+    pub(super) fn reusable(mut self) -> BlockPool {
+        if let Backing::Memory(memory) = &mut self.backing {
+            memory.is_reusable = true;
         }
         self
     }
 
-    /// Number of training blocks.
+    /// Returns the number of training blocks.
     pub(super) fn blocks(&self) -> usize {
-        match &self.place {
-            Place::Memory(memory) => memory.blocks(),
-            Place::Disk(disk) => disk.blocks,
+        match &self.backing {
+            Backing::Memory(memory) => memory.blocks(),
+            Backing::Disk(disk) => disk.blocks,
         }
     }
 
-    /// Whether there are test data, and validation data.
+    /// Returns whether test data and validation data exist.
     pub(super) fn held_out(&self) -> [bool; 2] {
-        match &self.place {
-            Place::Memory(memory) => memory.held_out(),
-            Place::Disk(disk) => disk.held_out,
+        match &self.backing {
+            Backing::Memory(memory) => memory.held_out(),
+            Backing::Disk(disk) => disk.held_out,
         }
     }
 
-    /// The same with validation data in memory.
-    pub(super) fn with_validation(mut self, mut data: Data) -> Result<Stock> {
+    /// Adds in-memory validation data.
+    pub(super) fn with_validation(mut self, mut data: Data) -> Result<BlockPool> {
         data.blocks.iter_mut().for_each(|block| block.id |= VALIDATION);
-        match &mut self.place {
-            Place::Memory(memory) => memory.set_validation(data),
-            Place::Disk(_) => return Err(elsewhere()),
+        match &mut self.backing {
+            Backing::Memory(memory) => memory.set_validation(data),
+            Backing::Disk(_) => return Err(mixed_storage_error()),
         }
         Ok(self)
     }
 
-    /// The same with validation data on disk.
-    pub(super) fn with_validation_on_disk(mut self, store: Store) -> Result<Stock> {
-        match &mut self.place {
-            Place::Memory(_) => return Err(elsewhere()),
-            Place::Disk(disk) => disk.set_validation(store.marked(VALIDATION)),
+    /// Adds on-disk validation data.
+    pub(super) fn with_validation_on_disk(mut self, store: Store) -> Result<BlockPool> {
+        match &mut self.backing {
+            Backing::Memory(_) => return Err(mixed_storage_error()),
+            Backing::Disk(disk) => disk.set_validation(store.marked(VALIDATION)),
         }
         Ok(self)
     }
 
-    /// Bytes of the largest block, if the blocks are on disk.
+    /// Returns the size of the largest block in bytes, if the blocks are on disk.
     pub(super) fn largest(&self) -> Option<usize> {
-        match &self.place {
-            Place::Memory(_) => None,
-            Place::Disk(disk) => Some(disk.largest),
+        match &self.backing {
+            Backing::Memory(_) => None,
+            Backing::Disk(disk) => Some(disk.largest),
         }
     }
 
-    /// On disk: a place for the blocks of a lane that comes.
+    /// Creates a store for the blocks of an incoming lane, if the blocks are on disk.
     pub(super) fn new_store(&self) -> Result<Option<Store>> {
-        match &self.place {
-            Place::Memory(_) => Ok(None),
-            Place::Disk(disk) => disk.new_store().map(Some),
+        match &self.backing {
+            Backing::Memory(_) => Ok(None),
+            Backing::Disk(disk) => disk.new_store().map(Some),
         }
     }
 
-    /// Gives the training blocks of `range` to `take`, one after the other, until it has seen enough.
+    /// Calls `visit` on each training block in `range` until it breaks.
     ///
     /// # Errors
-    /// [`Error::Usage`] if an earlier run has taken them; what the disk says.
+    /// Returns [`Error::Usage`] if an earlier run consumed the blocks, or an error if a disk read fails.
     pub(super) fn each(
         &self,
         range: Range<usize>,
-        take: &mut dyn FnMut(&Block) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&Block) -> ControlFlow<()>,
     ) -> Result<()> {
-        match &self.place {
-            Place::Memory(memory) => memory.each(range, take),
-            Place::Disk(disk) => disk.each(range, take),
+        match &self.backing {
+            Backing::Memory(memory) => memory.each(range, visit),
+            Backing::Disk(disk) => disk.each(range, visit),
         }
     }
 
-    /// [`Algorithm::survey`](crate::Algorithm::survey) of all training blocks.
-    pub(super) fn survey(&self, algorithm: &dyn Learner, lanes: usize, seed: u64) -> Result<usize> {
+    /// Runs [`Algorithm::survey`](crate::Algorithm::survey) over all training blocks.
+    pub(super) fn survey(&self, algorithm: &dyn DynAlgorithm, lanes: usize, seed: u64) -> Result<usize> {
         let blocks = self.blocks();
-        algorithm.survey(lanes, seed, &mut |lane, take| self.each(share(blocks, lanes, lane), take))
+        algorithm.survey(lanes, seed, &mut |lane, visit| self.each(share(blocks, lanes, lane), visit))
     }
 
-    /// The columns of the training data, cut into `count` ranges with about as many entries in each.
-    pub(super) fn cut_columns(&self, columns: usize, count: usize) -> Result<Vec<Range<usize>>> {
+    /// Partitions the training columns into `count` ranges with roughly equal numbers of entries.
+    pub(super) fn partition_columns(&self, columns: usize, count: usize) -> Result<Vec<Range<usize>>> {
         let mut cut = lock(&self.cut);
         match &*cut {
             Some(cut) if cut.len() == count => Ok(cut.clone()),
@@ -182,41 +187,45 @@ impl Stock {
         }
     }
 
-    /// Takes the blocks of `hosted` lanes, arranged and cut into cells. On disk, lanes that may move get a file each.
+    /// Claims the blocks of the `hosted` lanes, arranged and split into cells. On disk, each lane that may
+    /// migrate gets its own file.
     pub(super) fn take_lanes(
         &self,
-        algorithm: &dyn Learner,
+        algorithm: &dyn DynAlgorithm,
         hosted: Range<usize>,
-        how: &How,
-        may_move: bool,
+        options: &ClaimOptions,
+        may_migrate: bool,
     ) -> Result<Vec<Lane>> {
-        match &self.place {
-            Place::Memory(memory) => hosted.map(|lane| memory.take_lane(algorithm, lane, how)).collect(),
-            Place::Disk(disk) => disk.take_lanes(algorithm, hosted, how, may_move),
+        match &self.backing {
+            Backing::Memory(memory) => {
+                hosted.map(|lane| memory.take_lane(algorithm, lane, options)).collect()
+            }
+            Backing::Disk(disk) => disk.take_lanes(algorithm, hosted, options, may_migrate),
         }
     }
 
-    /// The `hosted` lanes with their share of the columns of all rows; the rows stay here for the others.
+    /// Builds the `hosted` lanes from their share of the columns of all rows. The rows stay in the pool for
+    /// other lanes.
     pub(super) fn take_columns(
         &self,
-        algorithm: &dyn Learner,
+        algorithm: &dyn DynAlgorithm,
         hosted: Range<usize>,
-        how: &How,
+        options: &ClaimOptions,
         shape: &Shape,
     ) -> Result<Vec<Lane>> {
-        match &self.place {
-            Place::Memory(memory) => {
-                hosted.map(|lane| memory.take_columns(algorithm, lane, how, shape.columns)).collect()
+        match &self.backing {
+            Backing::Memory(memory) => {
+                hosted.map(|lane| memory.take_columns(algorithm, lane, options, shape.columns)).collect()
             }
-            Place::Disk(_) => Err(Error::Usage("data that stay on disk cannot be cut by columns".into())),
+            Backing::Disk(_) => Err(Error::Usage("on-disk data cannot be partitioned by columns".into())),
         }
     }
 
-    /// Drops the blocks that nobody took, unless another run may want them.
+    /// Drops unclaimed blocks, unless the pool is reusable.
     pub(super) fn forget(&self) {
-        match &self.place {
-            Place::Memory(memory) => memory.forget(),
-            Place::Disk(disk) => disk.forget(),
+        match &self.backing {
+            Backing::Memory(memory) => memory.forget(),
+            Backing::Disk(disk) => disk.forget(),
         }
     }
 }
@@ -225,13 +234,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn elsewhere() -> Error {
-    Error::Usage("validation data are where the training data are: in memory, or on disk".into())
+fn mixed_storage_error() -> Error {
+    Error::Usage("validation data and training data must both be in memory or both be on disk".into())
 }
 
-/// What is said if blocks are not there.
-fn taken() -> Error {
-    let text =
-        "an earlier run has taken the data of this source; make a new one for every run, or one that is kept";
+/// Returns the error for blocks that were already consumed.
+fn consumed_error() -> Error {
+    let text = "an earlier run consumed the data of this source; create a new source for each run, or make it \
+         reusable with Source::reusable";
     Error::Usage(text.into())
 }

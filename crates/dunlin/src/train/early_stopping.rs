@@ -1,27 +1,28 @@
-//! What evaluations are for beside being told: a metric that ends the run, and the best model, which is kept.
+//! Metric-based stop criteria, and retention of the best model.
 //!
-//! All ranks hear of the same metrics and so agree on which evaluation is the best. Rank 0 then has the tables as they would be saved if the run
-//! ended there; they are in its checkpoints, and are put back in the end.
+//! All ranks receive the same metrics and therefore agree on the best evaluation. Rank 0 keeps the tables of
+//! that evaluation in serialized form, includes them in its checkpoints and restores them at the end of the
+//! run.
 
-use super::{Worker, is_spread};
-use crate::checkpoint::Found;
-use crate::run::best_model::{Best, Named, watched};
-use crate::strategy::Whole;
+use super::{Worker, is_partitioned};
+use crate::checkpoint::VerifiedCheckpoint;
+use crate::run::best_model::{Best, MetricValues, monitored_metric};
+use crate::strategy::GatherTarget;
 use crate::table::io;
 use crate::table::{Params, Storage};
 use crate::{Error, Result, Sums};
 use dunlin_comm::{Buffer, Message};
 use std::sync::Arc;
 
-/// The best evaluation so far, and, at rank 0, the tables of then as they are saved.
+/// The best evaluation so far and, on rank 0, its serialized tables.
 #[derive(Clone, Default)]
-pub(super) struct Kept {
+pub(super) struct BestModel {
     pub(super) best: Option<Best>,
     pub(super) tables: Option<Arc<Vec<u8>>>,
 }
 
 impl Worker<'_> {
-    /// The metrics that the run asks for by name, each with what asked.
+    /// Returns the metrics that the run refers to by name, each with the option that names it.
     fn wanted_metrics(&self) -> impl Iterator<Item = (String, &String)> {
         let until = self.run.stop.until.iter().map(|until| (format!("--until {until}"), &until.metric));
         let patience = self.run.patience.iter();
@@ -30,116 +31,121 @@ impl Worker<'_> {
         until.chain(patience)
     }
 
-    /// True if the metrics that are asked for are among those that the model has whatever the data are. Otherwise it takes an evaluation to
-    /// know: better before the first epoch than after.
-    pub(super) fn knows_targets(&self) -> bool {
+    /// Returns whether the model reports all requested metrics regardless of the data. If not, an evaluation
+    /// before the first epoch must check the names.
+    pub(super) fn are_metrics_known(&self) -> bool {
         if self.wanted_metrics().next().is_none() {
             return true;
         }
         let none = Sums::default();
-        let held_out = self.source.stock.held_out().map(|there| there.then_some(&none));
-        let names = self.named(&none, held_out).metrics;
+        let held_out = self.source.pool.held_out().map(|there| there.then_some(&none));
+        let names = self.compute_metrics(&none, held_out).metrics;
         self.wanted_metrics().all(|(_, metric)| names.contains_key(metric))
     }
 
+    /// Checks that all requested metrics exist.
+    ///
     /// # Errors
-    /// [`Error::Usage`] if a metric that is asked for is not among `named`.
-    pub(super) fn check_targets(&self, named: &Named) -> Result<()> {
-        let missing = self.wanted_metrics().find(|(_, metric)| !named.contains_key(*metric));
-        let Some((asked, metric)) = missing else { return Ok(()) };
-        let names: Vec<String> = named.keys().cloned().collect();
-        let near = crate::util::humanize::did_you_mean(metric, &names);
-        let others = match self.source.stock.held_out() {
-            [false, false] => "; those of test data need --test, those of validation data --validation",
-            [false, true] => "; those of test data need --test",
-            [true, false] => "; those of validation data need --validation",
+    /// Returns [`Error::Usage`] if one is missing from `metrics`.
+    pub(super) fn check_targets(&self, metrics: &MetricValues) -> Result<()> {
+        let missing = self.wanted_metrics().find(|(_, metric)| !metrics.contains_key(*metric));
+        let Some((option, metric)) = missing else { return Ok(()) };
+        let names: Vec<String> = metrics.keys().cloned().collect();
+        let suggestion = crate::util::humanize::did_you_mean(metric, &names);
+        let others = match self.source.pool.held_out() {
+            [false, false] => "; test metrics need --test, validation metrics need --validation",
+            [false, true] => "; test metrics need --test",
+            [true, false] => "; validation metrics need --validation",
             [true, true] => "",
         };
         let names = names.join(", ");
-        Err(Error::Usage(format!("{asked}: no such metric here{near} (there is {names}{others})")))
+        Err(Error::Usage(format!("{option}: no such metric{suggestion} (available: {names}{others})")))
     }
 
-    /// Refuses to compare evaluations where nothing tells, and to keep a model that is nowhere whole.
+    /// Checks that evaluations can be compared and that the best model can be retained.
     ///
     /// # Errors
-    /// [`Error::Usage`] with what would do.
+    /// Returns [`Error::Usage`] if there is no metric to compare or the model is never fully in memory.
     pub(super) fn check_comparing(&self) -> Result<()> {
         let run = self.run;
-        let asked = match &run.patience {
+        let option = match &run.patience {
             Some(patience) => format!("--patience {patience}"),
             None => "--keep best".into(),
         };
         let is_named = run.patience.as_ref().is_some_and(|patience| patience.metric.is_some());
-        if run.compares() && !is_named && self.source.stock.held_out() == [false, false] {
+        if run.compares() && !is_named && self.source.pool.held_out() == [false, false] {
             return Err(Error::Usage(format!(
-                "{asked}: there are no data to see by whether it gets better; add --validation 0.1 or --test, or name a metric, such as \
-                 --patience 3,train_objective"
+                "{option}: there is no held-out data to measure improvement on; add --validation 0.1 or \
+                 --test, or name a metric, such as --patience 3,train_objective"
             )));
         }
-        if run.keeps_best() && run.is_limited() && is_spread(run, &*self.algorithm) {
+        if run.keeps_best() && run.has_memory_limit() && is_partitioned(run, &*self.algorithm) {
             return Err(Error::Usage(format!(
-                "{asked} with --memory and --strategy {}: the model is written once, at the end, as it is nowhere whole; add --keep last, \
-                 or use another strategy, such as bsp",
+                "{option} with --memory and --strategy {}: the model is partitioned across workers and \
+                 written only once, at the end; add --keep last, or use another strategy, such as bsp",
                 run.strategy
             )));
         }
         Ok(())
     }
 
-    /// Takes in the metrics of an evaluation, and keeps the model if it is the best.
+    /// Records an evaluation, and retains the model if it is the best so far.
     ///
     /// # Blocking
-    /// On all workers, if it is.
-    pub(super) fn compare(&mut self, named: &Named) -> Result<()> {
-        let about = self.algorithm.model().details;
-        let watched = if self.run.compares() { watched(self.run, about, named) } else { None };
-        let Some(watched) = watched else { return Ok(()) };
-        match Best::hear(&mut self.kept.best, watched, self.at.epochs, named) && self.run.keeps_best() {
-            true => self.keep_tables(),
+    /// Waits for all workers if the model is retained.
+    pub(super) fn compare(&mut self, metrics: &MetricValues) -> Result<()> {
+        let info = self.algorithm.model().details;
+        let monitored = if self.run.compares() { monitored_metric(self.run, info, metrics) } else { None };
+        let Some(monitored) = monitored else { return Ok(()) };
+        match Best::record(&mut self.best_model.best, monitored, self.position.epochs, metrics)
+            && self.run.keeps_best()
+        {
+            true => self.retain_best_tables(),
             false => Ok(()),
         }
     }
 
-    /// True if the run has waited long enough for a better evaluation.
+    /// Returns whether the metric has not improved for `--patience` evaluations.
     pub(super) fn is_out_of_patience(&self) -> bool {
-        let since = self.kept.best.as_ref().map_or(0, |best| best.since);
+        let since = self.best_model.best.as_ref().map_or(0, |best| best.since);
         self.run.patience.as_ref().is_some_and(|patience| since >= patience.evaluations)
     }
 
-    fn keep_tables(&mut self) -> Result<()> {
+    fn retain_best_tables(&mut self) -> Result<()> {
         if !self.is_model_wanted()? {
             return Ok(());
         }
         self.gather_own_rows()?;
-        let is_spread = is_spread(self.run, &*self.algorithm);
-        if is_spread {
-            let clock = self.clock_of(self.at) + self.measured;
-            self.strategy.meet(self.comm, &mut self.params, clock, Whole::Rank0)?;
+        let is_partitioned = is_partitioned(self.run, &*self.algorithm);
+        if is_partitioned {
+            let clock = self.clock_of(self.position) + self.evaluation_clocks;
+            self.strategy.meet(self.comm, &mut self.params, clock, GatherTarget::Rank0)?;
         }
         if self.comm.rank() == 0 {
             let tables = io::to_bytes(&self.params, |replica| replica.spec.saved)?;
-            self.kept.tables = Some(Arc::new(tables));
+            self.best_model.tables = Some(Arc::new(tables));
         }
-        if is_spread {
-            // While training, no rank has more of them than visits it, and nobody goes on before rank 0 has all.
-            let spread = self.params.replicas.iter_mut().filter(|replica| replica.spec.axis.rotates());
-            spread.for_each(|replica| replica.values = Storage::zeroed(replica.spec.element, 0));
+        if is_partitioned {
+            // Release the gathered tables, since a rank holds only visiting rows during training. No rank
+            // continues until rank 0 has received all rows.
+            let partitioned = self.params.replicas.iter_mut().filter(|replica| replica.spec.axis.rotates());
+            partitioned.for_each(|replica| replica.values = Storage::zeroed(replica.spec.element, 0));
             self.comm.barrier()?;
         }
         Ok(())
     }
 
-    /// True on all ranks if somebody has a use for the model.
+    /// Returns, on all ranks, whether the observer on rank 0 wants the trained model.
     pub(super) fn is_model_wanted(&mut self) -> Result<bool> {
         let is_wanted = self.comm.rank() == 0 && self.observer.wants_model();
         Ok(self.comm.broadcast(0, Message::new(&is_wanted, Buffer::new()))?.head()?)
     }
 
-    /// Brings rows together at rank 0 that stay with their lane.
+    /// Gathers the rows of example-axis tables, which stay with their lanes, on rank 0.
     pub(super) fn gather_own_rows(&mut self) -> Result<()> {
         let mut own: Vec<(u16, u64, Vec<u8>)> = Vec::new();
         for lane in &self.lanes {
-            self.packer().own_rows(lane, &mut |table, first, bytes| {
+            self.serializer().own_rows(lane, &mut |table, first, bytes| {
                 own.push((table, first, bytes.to_vec()));
                 Ok(())
             })?;
@@ -154,33 +160,34 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// What a checkpoint knows of the evaluations before it.
-    pub(super) fn restore_kept(&mut self, found: &Found) -> Result<()> {
-        // Of a run that kept none there is none to go back to.
-        let is_lost = self.run.keeps_best() && self.run.out.is_some() && !found.has_best();
-        let best = found.manifest.best.clone().filter(|_| !is_lost);
-        // Those that an earlier run has kept are not of the best that this one finds.
-        let is_wanted = self.comm.rank() == 0 && self.run.keeps_best() && found.has_best();
-        let tables = if is_wanted { Some(found.best_tables()?) } else { None };
-        self.kept = Kept { best, tables: tables.map(Arc::new) };
+    /// Restores the best evaluation from a checkpoint.
+    pub(super) fn restore_best_model(&mut self, checkpoint: &VerifiedCheckpoint) -> Result<()> {
+        // If the earlier run did not retain its best model, there is nothing to revert to.
+        let is_best_missing = self.run.keeps_best() && self.run.out.is_some() && !checkpoint.has_best();
+        let best = checkpoint.manifest.best.clone().filter(|_| !is_best_missing);
+        // Load the retained tables only if this run maintains them; otherwise they would become stale.
+        let is_wanted = self.comm.rank() == 0 && self.run.keeps_best() && checkpoint.has_best();
+        let tables = if is_wanted { Some(checkpoint.best_tables()?) } else { None };
+        self.best_model = BestModel { best, tables: tables.map(Arc::new) };
         Ok(())
     }
 
-    /// True if the run goes on from where it was saved but not yet evaluated.
+    /// Returns whether the run resumes from a checkpoint that was written just before an evaluation.
     pub(super) fn lacks_evaluation(&self) -> bool {
-        let is_due =
-            self.at.epochs.is_multiple_of(self.run.eval_every) || self.at.epochs == self.run.stop.epochs;
-        let is_seen = self.kept.best.as_ref().is_some_and(|best| best.seen >= self.at.epochs);
-        self.run.compares() && self.at.epochs > 0 && self.at.clock == 0 && is_due && !is_seen
+        let is_due = self.position.epochs.is_multiple_of(self.run.eval_every)
+            || self.position.epochs == self.run.stop.epochs;
+        let is_evaluated =
+            self.best_model.best.as_ref().is_some_and(|best| best.seen >= self.position.epochs);
+        self.run.compares() && self.position.epochs > 0 && self.position.clock == 0 && is_due && !is_evaluated
     }
 }
 
-/// Sets the saved tables of `params` to those that were kept.
+/// Replaces the saved tables of `params` with the retained ones.
 ///
 /// # Errors
-/// [`Error::Damaged`] if they are not there or do not fit; a bug of ours.
-pub(super) fn put_back(tables: Option<Arc<Vec<u8>>>, params: &mut Params) -> Result<()> {
-    let tables = tables.ok_or_else(|| Error::Damaged("the best model was not kept".into()))?;
+/// Returns [`Error::Damaged`] if they are missing or do not match, which indicates a bug.
+pub(super) fn restore_best_tables(tables: Option<Arc<Vec<u8>>>, params: &mut Params) -> Result<()> {
+    let tables = tables.ok_or_else(|| Error::Damaged("the best model was not retained".into()))?;
     for replica in params.replicas.iter_mut().filter(|replica| replica.spec.saved) {
         let length = replica.spec.rows * replica.spec.stride();
         replica.first = 0;

@@ -1,4 +1,4 @@
-//! Training for programs that want the model in their hands: data in memory go in, a model that predicts comes out.
+//! In-process training that returns the trained model.
 
 use crate::model::{Model, SavedModel};
 use crate::run::Run;
@@ -10,47 +10,53 @@ use dunlin_comm::Cluster;
 use std::sync::{Mutex, PoisonError};
 
 impl Model {
-    /// Trains `run` on a cluster within this process. Gives what came out and the model; `watch` is told what happens.
+    /// Trains `run` on an in-process cluster and returns the outcome and the model. `on_event` receives every
+    /// event.
     ///
     /// # Blocking
-    /// Until the run has ended.
+    /// Blocks until the run ends.
     ///
     /// # Errors
-    /// The first error of any rank.
+    /// Returns the first error of any rank.
     pub fn fit(
         &self,
         cluster: &Cluster,
         run: &Run,
         source: &Source,
-        watch: &mut (dyn FnMut(&Event) + Send),
+        on_event: &mut (dyn FnMut(&Event) + Send),
     ) -> Result<(Outcome, SavedModel)> {
         self.check_strategy(run.strategy.kind())?;
         self.check_copies(run, source.shape(), source.names())?;
-        let keeper = Mutex::new(Keeper { model: self, run, watch, trained: None });
+        let collector = Mutex::new(ModelCollector { model: self, run, on_event, trained: None });
         let outcomes = cluster.run_closure(|comm| match comm.rank() {
             0 => {
-                let mut keeper = keeper.lock().unwrap_or_else(PoisonError::into_inner);
-                Ok(self.train(run, source, comm, &mut *keeper)?)
+                let mut collector = collector.lock().unwrap_or_else(PoisonError::into_inner);
+                Ok(self.train(run, source, comm, &mut *collector)?)
             }
             _ => Ok(self.train(run, source, comm, &mut ())?),
         })?;
-        let keeper = keeper.into_inner().unwrap_or_else(PoisonError::into_inner);
-        let nothing = || Error::Usage("with a limit of memory the model is in the run folder alone".into());
-        Ok((outcomes.into_iter().next().unwrap_or_default(), keeper.trained.ok_or_else(nothing)?))
+        let collector = collector.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let no_model = || {
+            Error::Usage(
+                "with a memory limit, the model is only written to the run directory; load it from there"
+                    .into(),
+            )
+        };
+        Ok((outcomes.into_iter().next().unwrap_or_default(), collector.trained.ok_or_else(no_model)?))
     }
 }
 
-/// Keeps the model.
-struct Keeper<'a> {
+/// An observer that captures the trained model.
+struct ModelCollector<'a> {
     model: &'a Model,
     run: &'a Run,
-    watch: &'a mut (dyn FnMut(&Event) + Send),
+    on_event: &'a mut (dyn FnMut(&Event) + Send),
     trained: Option<SavedModel>,
 }
 
-impl Observer for Keeper<'_> {
+impl Observer for ModelCollector<'_> {
     fn event(&mut self, event: &Event) {
-        (self.watch)(event);
+        (self.on_event)(event);
     }
 
     fn finished(&mut self, params: Option<&Params>, source: &Source) -> Result<()> {

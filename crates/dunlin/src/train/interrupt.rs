@@ -1,9 +1,9 @@
-//! What becomes of a run that is asked to stop.
+//! Handling of stop requests.
 //!
-//! Where all lanes have done the clock that they are at, the run is saved, and only then evaluated. Who asks may not wait
-//! for long: clouds take a machine away half a minute after they have said so. So a run whose clocks or evaluations last
-//! saves itself now and then before them (`train/synchronise.rs`), and whoever hears the signal may [`give_up`] a clock
-//! that takes too long: what is lost is that clock.
+//! Once all lanes finish their current clock, the run is checkpointed and only then evaluated. The requester
+//! may not be able to wait long: cloud providers preempt an instance about 30 seconds after the notice. A run
+//! with long clocks or evaluations therefore checkpoints before them (`train/checkpointing.rs`), and a signal
+//! handler can call [`give_up`] to abandon a clock that takes too long, losing only that clock.
 
 use super::Worker;
 use crate::checkpoint::{self, Manifest, Position};
@@ -12,10 +12,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Set once the user has asked to stop: all ranks end the run after the clock that they are at.
+/// Set when the user interrupts the process. All ranks then end the run after their current clock.
 pub static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// A wish that one run end after the clock that it is at, whoever has it; [`INTERRUPTED`] is for all runs of this process.
+/// A shareable handle that stops one run after its current clock. [`INTERRUPTED`] stops all runs in the
+/// process.
 ///
 /// # Examples
 /// ```
@@ -29,40 +30,40 @@ pub static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 pub struct StopToken(Arc<AtomicBool>);
 
 impl StopToken {
-    /// Asks the run to end.
+    /// Requests that the run stop.
     pub fn stop(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
-    /// True once the run, or all of them, have been asked to end.
+    /// Returns whether a stop was requested for this run or for the whole process.
     pub fn is_stopped(&self) -> bool {
         self.0.load(Ordering::Relaxed) || INTERRUPTED.load(Ordering::Relaxed)
     }
 }
 
-/// Set while other ranks want to join: rank 0 has the run saved after the clock that it is at, and all end it with
-/// [`Lost::JOINING`](dunlin_comm::Lost::JOINING), to be started again with them.
+/// Set while workers are waiting to join. The run is checkpointed after its current clock and ends on all
+/// ranks with [`Lost::JOINING`](dunlin_comm::Lost::JOINING), so that it can restart with the new workers.
 pub static JOINING: AtomicBool = AtomicBool::new(false);
 
-/// The run of this process.
-static PHASE: Mutex<Phase> = Mutex::new(Phase::Before);
+/// The phase of the run in this process.
+static PHASE: Mutex<Phase> = Mutex::new(Phase::NotStarted);
 
 enum Phase {
-    Before,
-    Trains(Box<Kept>),
-    Over,
+    NotStarted,
+    Training(Box<SavedProgress>),
+    Finished,
 }
 
-/// What is there of a run if it ends now.
-struct Kept {
+/// The state that would remain if the run were abandoned now.
+struct SavedProgress {
     out: Option<PathBuf>,
-    /// True if checkpoints are written without an interrupt, so that the last is recent.
-    is_kept_up: bool,
-    /// Rank 0: the checkpoint of its start, which can be written at any time.
+    /// Whether periodic checkpoints are enabled, so that the last one is recent.
+    has_periodic_checkpoints: bool,
+    /// On rank 0: the manifest of the initial checkpoint, which can be written at any time.
     start: Option<Manifest>,
-    /// The last whole checkpoint.
+    /// The latest complete checkpoint.
     last: Option<Position>,
-    /// What was asked for is being done: all that is to be saved is on its way.
+    /// Whether the final state is already being saved.
     is_saving: bool,
 }
 
@@ -70,90 +71,97 @@ fn phase() -> MutexGuard<'static, Phase> {
     PHASE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// True once a run trains in this process, or has.
+/// Returns whether training has started in this process.
 pub fn has_begun() -> bool {
-    !matches!(*phase(), Phase::Before)
+    !matches!(*phase(), Phase::NotStarted)
 }
 
-/// Ends the wait for a run that was asked to stop some seconds ago: `None` if it is saved or about to be, or keeps no
-/// checkpoints that could stand for it; else what to say. Then a checkpoint is there to go on from, if there is a folder,
-/// and the program may end at once.
+/// Decides whether to abandon a run that has not stopped within a few seconds of the request.
+///
+/// Returns `None` if the caller should keep waiting, because the run is being saved or has no periodic
+/// checkpoints to fall back on. Otherwise returns a message for the user, and the process may exit
+/// immediately. If the run has a directory, it then contains a checkpoint to resume from.
 pub fn give_up() -> Option<String> {
     let phase = phase();
-    let Phase::Trains(kept) = &*phase else { return None };
-    let Kept { out, is_kept_up, start, last, is_saving } = &**kept;
+    let Phase::Training(progress) = &*phase else { return None };
+    let SavedProgress { out, has_periodic_checkpoints, start, last, is_saving } = &**progress;
     if *is_saving {
         return None;
     }
-    let Some(out) = out else { return Some("interrupted; without --out nothing is kept".into()) };
-    if !is_kept_up {
+    let Some(out) = out else {
+        return Some("interrupted; nothing was saved because --out is not set".into());
+    };
+    if !has_periodic_checkpoints {
         return None;
     }
     let Some(start) = start else {
         let out = out.display();
-        return Some(format!("interrupted; a long clock is given up; go on with --out {out} --resume"));
+        return Some(format!(
+            "interrupted; abandoned a long-running clock; resume with --out {out} --resume"
+        ));
     };
     if last.is_none()
         && let Err(error) = checkpoint::write_start(out, start)
     {
         return Some(format!("interrupted; there is no checkpoint: {error}"));
     }
-    let at = last.unwrap_or_default().words();
+    let at = last.unwrap_or_default().describe();
     let out = out.display();
     Some(format!(
-        "interrupted after {at}; a long clock begun since is given up; go on with --out {out} --resume"
+        "interrupted after {at}; abandoned a long-running clock that started later; resume with --out \
+         {out} --resume"
     ))
 }
 
-/// For as long as a run trains.
-pub(super) struct Watch {
-    is_ours: bool,
+/// A guard that publishes the state of a run for [`give_up`] while it trains.
+pub(super) struct InterruptGuard {
+    is_registered: bool,
 }
 
-impl Watch {
-    /// Of the worker that speaks for this process.
-    pub(super) fn begin(worker: &Worker) -> Watch {
+impl InterruptGuard {
+    /// Registers the run if `worker` represents this process.
+    pub(super) fn begin(worker: &Worker) -> InterruptGuard {
         let (run, rank) = (worker.run, worker.comm.rank());
-        let is_ours = rank == 0 || !worker.comm.place().is_one_process();
-        if is_ours {
+        let is_registered = rank == 0 || !worker.comm.place().is_one_process();
+        if is_registered {
             let start = || {
                 Manifest::new(run, &worker.source.fingerprint, Position::default(), worker.clocks_per_epoch)
             };
-            *phase() = Phase::Trains(Box::new(Kept {
+            *phase() = Phase::Training(Box::new(SavedProgress {
                 out: run.out.clone(),
-                is_kept_up: keeps_up(run),
+                has_periodic_checkpoints: writes_periodic_checkpoints(run),
                 start: (rank == 0).then(start),
                 last: worker.complete,
                 is_saving: false,
             }));
         }
-        Watch { is_ours }
+        InterruptGuard { is_registered }
     }
 
-    /// The state that was asked for is being saved.
-    pub(super) fn saves() {
-        if let Phase::Trains(kept) = &mut *phase() {
-            kept.is_saving = true;
+    /// Records that the final state is being saved.
+    pub(super) fn mark_saving() {
+        if let Phase::Training(progress) = &mut *phase() {
+            progress.is_saving = true;
         }
     }
 
-    /// The checkpoint of `at` is whole.
+    /// Records that the checkpoint at `at` is complete.
     pub(super) fn saved(at: Position) {
-        if let Phase::Trains(kept) = &mut *phase() {
-            kept.last = Some(at);
+        if let Phase::Training(progress) = &mut *phase() {
+            progress.last = Some(at);
         }
     }
 }
 
-impl Drop for Watch {
+impl Drop for InterruptGuard {
     fn drop(&mut self) {
-        if self.is_ours {
-            *phase() = Phase::Over;
+        if self.is_registered {
+            *phase() = Phase::Finished;
         }
     }
 }
 
-/// True if checkpoints of `run` are written without an interrupt.
-pub(super) fn keeps_up(run: &Run) -> bool {
+/// Returns whether `run` writes periodic checkpoints.
+pub(super) fn writes_periodic_checkpoints(run: &Run) -> bool {
     run.out.is_some() && run.checkpoint.seconds.is_some()
 }

@@ -1,67 +1,68 @@
-//! What a lane is made of beside its data: told once, for checkpoints, for lanes that move, and for the model that is saved.
+//! Serialization of a lane's state, shared by checkpoints, migration and model saving.
 
 use super::Worker;
 use super::lane::Lane;
 use crate::Result;
 use crate::checkpoint::LaneState;
-use crate::model::Learner;
+use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::strategy::Strategy;
 use crate::table::{Axis, Params};
 use serde::{Deserialize, Serialize};
 
-/// A part of a lane's state; the numbers come beside it.
+/// The header of one part of a lane's state. The bytes are passed separately.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Part {
-    /// The local state of a block, as the model packs it.
+    /// The local state of a block, as serialized by the model.
     Local { block: u32 },
-    /// Rows of a table that is nowhere whole, on the example axis or spread, from this one on, with padding.
+    /// Padded rows of an example-axis or partitioned table, starting at row `first`.
     Rows { table: u16, first: u64 },
-    /// What rounding has left of the lane's updates of a table, with padding.
-    Carry { table: u16 },
+    /// The lane's padded quantization residuals or replica of a table.
+    Residuals { table: u16 },
 }
 
-/// What takes the parts of a lane, one after the other.
-pub(super) type Take<'a> = &'a mut dyn FnMut(Part, &[u8]) -> Result<()>;
+/// A callback that receives the parts of a lane in order.
+pub(super) type VisitPart<'a> = &'a mut dyn FnMut(Part, &[u8]) -> Result<()>;
 
-/// What takes rows of tables that are nowhere whole: table, first row, numbers with padding.
-pub(super) type TakeRows<'a> = &'a mut dyn FnMut(u16, u64, &[u8]) -> Result<()>;
+/// A callback that receives a table index, a first row and padded rows.
+pub(super) type VisitRows<'a> = &'a mut dyn FnMut(u16, u64, &[u8]) -> Result<()>;
 
-/// All places where parts of lanes are.
-pub(super) struct Packer<'a> {
-    algorithm: &'a dyn Learner,
+/// A view of everything that holds lane state.
+pub(super) struct LaneSerializer<'a> {
+    algorithm: &'a dyn DynAlgorithm,
     params: &'a Params,
     strategy: &'a dyn Strategy,
 }
 
-impl<'a> Packer<'a> {
+impl<'a> LaneSerializer<'a> {
     pub(super) fn new(
-        algorithm: &'a dyn Learner,
+        algorithm: &'a dyn DynAlgorithm,
         params: &'a Params,
         strategy: &'a dyn Strategy,
-    ) -> Packer<'a> {
-        Packer { algorithm, params, strategy }
+    ) -> LaneSerializer<'a> {
+        LaneSerializer { algorithm, params, strategy }
     }
 
-    /// Everything.
-    pub(super) fn all(&self, lane: &Lane, take: Take) -> Result<()> {
+    /// Visits all parts of the lane's state.
+    pub(super) fn all(&self, lane: &Lane, visit: VisitPart) -> Result<()> {
         for (block, local) in lane.locals_by_block() {
-            take(Part::Local { block }, &self.algorithm.pack(local)?)?;
+            visit(Part::Local { block }, &self.algorithm.pack(local)?)?;
         }
-        self.rows(lane, &mut |table, first, bytes| take(Part::Rows { table, first }, bytes))?;
+        self.rows(lane, &mut |table, first, bytes| visit(Part::Rows { table, first }, bytes))?;
         let mut carries = self.strategy.keep(lane.number).carries.into_iter();
-        carries.try_for_each(|(table, bytes)| take(Part::Carry { table }, bytes))
+        carries.try_for_each(|(table, bytes)| visit(Part::Residuals { table }, bytes))
     }
 
-    /// The rows alone: what a model has of it.
-    pub(super) fn rows(&self, lane: &Lane, take: TakeRows) -> Result<()> {
-        self.own_rows(lane, take)?;
-        let mut spread = self.strategy.keep(lane.number).rows.into_iter();
-        spread.try_for_each(|(table, first, bytes)| take(table as u16, first as u64, bytes))
+    /// Visits only the lane's table rows, which are its share of the model.
+    pub(super) fn rows(&self, lane: &Lane, visit: VisitRows) -> Result<()> {
+        self.own_rows(lane, visit)?;
+        let mut partitioned = self.strategy.keep(lane.number).rows.into_iter();
+        partitioned.try_for_each(|(table, first, bytes)| visit(table as u16, first as u64, bytes))
     }
 
-    /// Those that always stay with the lane. In as many parts as there are blocks: as little at a time as the data.
-    pub(super) fn own_rows(&self, lane: &Lane, take: TakeRows) -> Result<()> {
+    /// Visits the lane's example-axis rows in one range per block, so that each range is about as small as a
+    /// block.
+    pub(super) fn own_rows(&self, lane: &Lane, visit: VisitRows) -> Result<()> {
         let parts = lane.locals.len().max(1);
         for (table, replica) in self.params.replicas.iter().enumerate() {
             if replica.spec.axis != Axis::Example {
@@ -71,7 +72,7 @@ impl<'a> Packer<'a> {
                 (0..parts).map(|part| share(lane.rows.len(), parts, part)).filter(|part| !part.is_empty())
             {
                 let rows = lane.rows.start + part.start..lane.rows.start + part.end;
-                take(table as u16, rows.start as u64, replica.row_bytes(rows))?;
+                visit(table as u16, rows.start as u64, replica.row_bytes(rows))?;
             }
         }
         Ok(())
@@ -79,19 +80,19 @@ impl<'a> Packer<'a> {
 }
 
 impl Worker<'_> {
-    pub(super) fn packer(&self) -> Packer<'_> {
-        Packer::new(&*self.algorithm, &self.params, &*self.strategy)
+    pub(super) fn serializer(&self) -> LaneSerializer<'_> {
+        LaneSerializer::new(&*self.algorithm, &self.params, &*self.strategy)
     }
 
-    /// The state of `lane`, as a checkpoint has it.
+    /// Returns the state of `lane` in checkpoint form.
     pub(super) fn lane_state(&self, lane: &Lane) -> Result<LaneState> {
         let mut state = LaneState { locals: Vec::new(), rows: Vec::new(), carries: Vec::new() };
-        self.packer().all(lane, &mut |part, bytes| {
+        self.serializer().all(lane, &mut |part, bytes| {
             let bytes = bytes.to_vec();
             match part {
                 Part::Local { block } => state.locals.push((block, bytes)),
                 Part::Rows { table, first } => state.rows.push((table, first, bytes)),
-                Part::Carry { table } => state.carries.push((table, bytes)),
+                Part::Residuals { table } => state.carries.push((table, bytes)),
             }
             Ok(())
         })?;

@@ -1,19 +1,19 @@
-//! The beginning of a run and its end: what it goes on from, what is said of it, what came out.
+//! The start and end of a run: resuming from a checkpoint, the start event, saving the model and the outcome.
 
-use super::early_stopping::{Kept, put_back};
+use super::early_stopping::{BestModel, restore_best_tables};
 use super::evaluate::Evaluation;
-use super::interrupt::Watch;
-use super::lane_state::Packer;
-use super::sync::Gathered;
+use super::interrupt::InterruptGuard;
+use super::lane_state::LaneSerializer;
+use super::sync::ClusterStatus;
 use super::tables::has_replicas;
-use super::{Worker, is_spread};
+use super::{Worker, is_partitioned};
 use crate::algorithm::StrategyKind;
-use crate::checkpoint::{Found, Position};
+use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Run;
 use crate::run::best_model::Best;
 use crate::run::event::{EPOCHS_USED_UP, Event, KeptBy, Outcome, peak_rss_mb};
 use crate::strategy::async_rotation::order;
-use crate::strategy::{Whole, scheduled};
+use crate::strategy::{GatherTarget, scheduled};
 use crate::table::io::{self, TablesFile};
 use crate::table::{Axis, Params, Replica, TableSpec};
 use crate::util::channel::CONTROL;
@@ -26,128 +26,138 @@ use std::time::Duration;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl Worker<'_> {
-    /// The number of blocks, which has its default from lanes and strategy, if it is another than in the run `then`.
-    fn other_blocks(&self, then: &Run) -> String {
-        match then.read.blocks == self.run.read.blocks {
+    /// Returns a hint if the block count differs from that of the run `previous`. Its default depends on the
+    /// lanes and the strategy.
+    fn block_count_hint(&self, previous: &Run) -> String {
+        match previous.read.blocks == self.run.read.blocks {
             true => String::new(),
-            false => format!(" (--blocks {}; now {})", then.read.blocks, self.run.read.blocks),
+            false => format!(" (--blocks {}; now {})", previous.read.blocks, self.run.read.blocks),
         }
     }
 
-    pub(super) fn restore(&mut self, found: &Found) -> Result<()> {
-        let before = &found.manifest;
-        let settings = self.algorithm.model().as_meant(&before.run.settings, before.is_old());
-        let then = &Run { settings, ..before.run.clone() };
-        let place = found.folder().display();
+    pub(super) fn restore(&mut self, checkpoint: &VerifiedCheckpoint) -> Result<()> {
+        let before = &checkpoint.manifest;
+        let settings = self.algorithm.model().migrate_settings(&before.run.settings, before.is_old());
+        let previous = &Run { settings, ..before.run.clone() };
+        let dir = checkpoint.folder().display();
         let is_scheduled = |run: &Run| run.strategy.kind() == StrategyKind::Scheduled;
-        if then.strategy != self.run.strategy && (is_scheduled(then) || is_scheduled(self.run)) {
+        if previous.strategy != self.run.strategy && (is_scheduled(previous) || is_scheduled(self.run)) {
             return Err(Error::Usage(format!(
-                "--resume: --strategy {}; {place} was written under --strategy {}, and what schedulers know is of use to the \
-                 same alone; go on with that",
-                self.run.strategy, then.strategy
+                "--resume: cannot use --strategy {}; {dir} was written with --strategy {}, and \
+                 scheduler state cannot be converted; resume with that strategy",
+                self.run.strategy, previous.strategy
             )));
         }
         // A library caller may pass a serialized `Config`, which lacks the settings that were added after its release.
-        let settings = self.algorithm.model().as_meant(&self.run.settings, false);
+        let settings = self.algorithm.model().migrate_settings(&self.run.settings, false);
         let current = Run { settings, ..self.run.clone() };
-        if let Some((what, now, then)) = current.first_difference(then) {
+        if let Some((what, now, previous)) = current.first_difference(previous) {
             return Err(Error::Usage(format!(
-                "--resume: {what} of this run: {now}; {place} was written with {then}; go on with the same"
+                "--resume: {what} of this run: {now}; {dir} was written with {previous}; resume with the \
+                 same value"
             )));
         }
-        self.check_position(found)?;
-        if found.manifest.data != self.source.fingerprint {
+        self.check_position(checkpoint)?;
+        if checkpoint.manifest.data != self.source.fingerprint {
             return Err(Error::Usage(format!(
-                "--resume: {} and how it is read make other training data than those of {place} ({}); go on with the same{}",
+                "--resume: the training data from {} differs from that of {dir} ({}); resume with the \
+                 same data and read options{}",
                 self.run.train,
-                then.train,
-                self.other_blocks(then)
+                previous.train,
+                self.block_count_hint(previous)
             )));
         }
-        if found.is_start() {
+        if checkpoint.is_start() {
             return Ok(());
         }
         if let Some(plan) = &self.schedule {
             scheduled::add_table(&mut self.params, plan);
         }
-        self.restore_tables(found)?;
-        self.restore_lanes(found)?;
-        self.restore_kept(found)?;
-        self.at = found.manifest.position;
-        (self.saved, self.complete) = (self.at, Some(self.at));
+        self.restore_tables(checkpoint)?;
+        self.restore_lanes(checkpoint)?;
+        self.restore_best_model(checkpoint)?;
+        self.position = checkpoint.manifest.position;
+        (self.saved, self.complete) = (self.position, Some(self.position));
         Ok(())
     }
 
-    /// Local states, and rows that are nowhere whole.
-    fn restore_lanes(&mut self, found: &Found) -> Result<()> {
-        let place = found.folder().display();
-        let is_cut_so = found.manifest.run.strategy == self.run.strategy;
-        let takes_own = self.takes_what_lanes_had(found);
+    /// Restores local states and the rows that belong to individual lanes.
+    fn restore_lanes(&mut self, checkpoint: &VerifiedCheckpoint) -> Result<()> {
+        let dir = checkpoint.folder().display();
+        let has_same_layout = checkpoint.manifest.run.strategy == self.run.strategy;
+        let restores_strategy_state = self.restores_strategy_state(checkpoint);
         for lane in &mut self.lanes {
-            let (params, spread) = (&mut self.params, &mut self.found_rows);
-            let state = found.load_lane(lane.number, |table, first, bytes| {
+            let (params, restored_rows) = (&mut self.params, &mut self.restored_rows);
+            let state = checkpoint.load_lane(lane.number, |table, first, bytes| {
                 let Some(replica) = params.replicas.get_mut(table) else { return false };
                 if replica.spec.axis.rotates() {
-                    if is_cut_so {
-                        spread.insert((table, first), bytes);
+                    if has_same_layout {
+                        restored_rows.insert((table, first), bytes);
                     }
                     return true;
                 }
                 replica.set_row_bytes(first, &bytes)
             })?;
-            if takes_own {
-                self.found_carries.insert(lane.number, state.carries);
+            if restores_strategy_state {
+                self.restored_carries.insert(lane.number, state.carries);
             }
             let ids: Vec<u32> = lane.locals_by_block().map(|(block, _)| block).collect();
             for (index, block) in ids.into_iter().enumerate() {
                 let bytes = state.locals.iter().find(|(id, _)| *id == block).map(|(_, bytes)| bytes);
                 let local = bytes.and_then(|bytes| self.algorithm.unpack(bytes)).flatten();
-                let missing = || Error::Damaged(format!("{place}: no local state of block {block}"));
+                let missing =
+                    || Error::Damaged(format!("{dir}: the local state of block {block} is missing"));
                 lane.locals[index] = Some(local.ok_or_else(missing)?);
             }
         }
         Ok(())
     }
 
-    /// True unless lanes had parameters for themselves, or are to have them, under another strategy: then all go on from the mean.
-    fn takes_what_lanes_had(&self, found: &Found) -> bool {
-        let then = &found.manifest.run;
-        let is_own = [then, self.run].into_iter().any(|run| has_replicas(run, &*self.algorithm));
-        then.strategy == self.run.strategy || !is_own
+    /// Returns whether per-lane strategy state is restored. It is not if the strategy changes to or from one
+    /// with replicas; all lanes then continue from the mean.
+    fn restores_strategy_state(&self, checkpoint: &VerifiedCheckpoint) -> bool {
+        let previous = &checkpoint.manifest.run;
+        let uses_replicas = [previous, self.run].into_iter().any(|run| has_replicas(run, &*self.algorithm));
+        previous.strategy == self.run.strategy || !uses_replicas
     }
 
-    /// The shared tables, which a run under another strategy may have kept whole, or spread over its lanes.
-    fn restore_tables(&mut self, found: &Found) -> Result<()> {
-        let (was_spread, is_spread) =
-            (is_spread(&found.manifest.run, &*self.algorithm), is_spread(self.run, &*self.algorithm));
-        let is_cut_so = was_spread && found.manifest.run.strategy == self.run.strategy;
-        found.load_tables(&mut self.params, |axis| !((was_spread || is_spread) && axis.rotates()))?;
-        if is_spread && !is_cut_so {
+    /// Restores the shared tables, converting between complete and partitioned tables if the strategy has
+    /// changed.
+    fn restore_tables(&mut self, checkpoint: &VerifiedCheckpoint) -> Result<()> {
+        let (was_partitioned, is_partitioned) = (
+            is_partitioned(&checkpoint.manifest.run, &*self.algorithm),
+            is_partitioned(self.run, &*self.algorithm),
+        );
+        let has_same_layout = was_partitioned && checkpoint.manifest.run.strategy == self.run.strategy;
+        checkpoint
+            .load_tables(&mut self.params, |axis| !((was_partitioned || is_partitioned) && axis.rotates()))?;
+        if is_partitioned && !has_same_layout {
             let specs = self.params.replicas.iter().map(|replica| Replica::new(replica.spec.clone(), false));
-            let mut whole = Params { replicas: specs.collect(), lanes: 1 };
-            match was_spread {
-                true => Self::load_spread(found, self.run.lanes, &mut whole)?,
-                false => found.load_tables(&mut whole, Axis::rotates)?,
+            let mut assembled = Params { replicas: specs.collect(), lanes: 1 };
+            match was_partitioned {
+                true => Self::load_partitioned(checkpoint, self.run.lanes, &mut assembled)?,
+                false => checkpoint.load_tables(&mut assembled, Axis::rotates)?,
             }
-            let turning = whole.replicas.iter().enumerate().filter(|(_, table)| table.spec.axis.rotates());
-            for (table, replica) in turning {
+            let rotating =
+                assembled.replicas.iter().enumerate().filter(|(_, table)| table.spec.axis.rotates());
+            for (table, replica) in rotating {
                 for rows in self.row_blocks.iter().filter(|rows| !rows.is_empty()) {
                     let bytes = replica.row_bytes(rows.clone()).to_vec();
-                    self.found_rows.insert((table, rows.start), bytes);
+                    self.restored_rows.insert((table, rows.start), bytes);
                 }
             }
         }
-        if was_spread && !is_spread {
-            Self::load_spread(found, self.run.lanes, &mut self.params)?;
+        if was_partitioned && !is_partitioned {
+            Self::load_partitioned(checkpoint, self.run.lanes, &mut self.params)?;
         }
         self.params.replicas.iter_mut().for_each(Replica::rebase);
         Ok(())
     }
 
-    /// Rows of rotating tables that the lanes of a checkpoint have, brought together.
-    fn load_spread(found: &Found, lanes: usize, params: &mut Params) -> Result<()> {
+    /// Assembles the rotating tables from the lane files of a checkpoint.
+    fn load_partitioned(checkpoint: &VerifiedCheckpoint, lanes: usize, params: &mut Params) -> Result<()> {
         for lane in 0..lanes {
-            found.load_lane(lane, |table, first, bytes| match params.replicas.get_mut(table) {
+            checkpoint.load_lane(lane, |table, first, bytes| match params.replicas.get_mut(table) {
                 Some(replica) if replica.spec.axis.rotates() => replica.set_row_bytes(first, &bytes),
                 replica => replica.is_some(),
             })?;
@@ -155,36 +165,37 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Is there a way on to where this run is to end?
-    fn check_position(&self, found: &Found) -> Result<()> {
-        let (at, then, place) = (found.manifest.position, &found.manifest.run, found.folder().display());
-        let (last, clocks) = (self.run.stop.epochs, found.manifest.clocks_per_epoch);
-        if at.epochs > last || (at.epochs == last && at.clock > 0) {
+    /// Checks that this run can continue from the checkpoint's position.
+    fn check_position(&self, checkpoint: &VerifiedCheckpoint) -> Result<()> {
+        let (position, previous, dir) =
+            (checkpoint.manifest.position, &checkpoint.manifest.run, checkpoint.folder().display());
+        let (last, clocks) = (self.run.stop.epochs, checkpoint.manifest.clocks_per_epoch);
+        if position.epochs > last || (position.epochs == last && position.clock > 0) {
             return Err(Error::Usage(format!(
-                "--resume: --epochs {last}, but {place} is at {} already (of {}); give more --epochs, or start afresh in \
-                 another --out",
-                at.words(),
-                then.stop.epochs
+                "--resume: --epochs {last}, but {dir} is already at {} (of {}); increase --epochs, or \
+                 start a new run in another --out",
+                position.describe(),
+                previous.stop.epochs
             )));
         }
-        if at.clock > 0 && self.run.rotates() {
+        if position.clock > 0 && self.run.rotates() {
             return Err(Error::Usage(format!(
-                "--resume: --strategy {} goes on at the end of an epoch; {place} was written within one, under \
-                 --strategy {}; go on with that",
-                self.run.strategy, then.strategy
+                "--resume: --strategy {} can only resume at the end of an epoch; {dir} was written \
+                 within an epoch, with --strategy {}; resume with that strategy",
+                self.run.strategy, previous.strategy
             )));
         }
-        if at.clock > 0 && clocks != self.clocks_per_epoch {
+        if position.clock > 0 && clocks != self.clocks_per_epoch {
             return Err(Error::Usage(format!(
-                "--resume: {} clocks an epoch; {place} was written within an epoch of {clocks}; go on with \
-                 --clocks-per-epoch {clocks}",
+                "--resume: this run has {} clocks per epoch, but {dir} was written within an epoch of \
+                 {clocks}; resume with --clocks-per-epoch {clocks}",
                 self.clocks_per_epoch
             )));
         }
         Ok(())
     }
 
-    pub(super) fn announce(&mut self, resumed: bool, complaints: &[String]) {
+    pub(super) fn announce(&mut self, resumed: bool, skipped_checkpoints: &[String]) {
         if self.comm.rank() != 0 {
             return;
         }
@@ -200,9 +211,9 @@ impl Worker<'_> {
             resumed_clock: if resumed { clock % self.clocks_per_epoch } else { 0 },
         };
         self.observer.event(&event);
-        for complaint in complaints {
-            let at = self.at.words();
-            let text = format!("{complaint}; going on from an older checkpoint, of {at}");
+        for problem in skipped_checkpoints {
+            let position = self.position.describe();
+            let text = format!("{problem}; resuming from an older checkpoint, of {position}");
             self.observer.event(&Event::Warning { text });
         }
         if let Some(text) = self.warning.take() {
@@ -210,23 +221,23 @@ impl Worker<'_> {
         }
     }
 
-    /// Rank 0 saves the model, if anybody wants it: the one that was `kept`, or that of now, of whole tables or, where these may be larger than
-    /// a worker, row by row.
-    fn save_model(&mut self, kept: Option<Kept>) -> Result<()> {
+    /// Passes the model to the observer on rank 0 if it is wanted: the best model if one was retained,
+    /// otherwise the current one. Tables that may exceed a worker's memory are streamed to disk.
+    fn save_model(&mut self, retained: Option<BestModel>) -> Result<()> {
         if !self.is_model_wanted()? {
             return Ok(());
         }
-        match kept {
+        match retained {
             Some(_) if self.comm.rank() > 0 => return Ok(()),
-            Some(kept) => put_back(kept.tables, &mut self.params)?,
-            None if is_spread(self.run, &*self.algorithm) && self.run.is_limited() => {
+            Some(retained) => restore_best_tables(retained.tables, &mut self.params)?,
+            None if is_partitioned(self.run, &*self.algorithm) && self.run.has_memory_limit() => {
                 return self.stream_model();
             }
             None => {
-                // Those that go round are brought together by the strategy.
+                // The strategy gathers the rotating tables.
                 self.gather_own_rows()?;
-                let clock = self.clock_of(self.at) + self.measured;
-                self.strategy.meet(self.comm, &mut self.params, clock, Whole::Rank0)?;
+                let clock = self.clock_of(self.position) + self.evaluation_clocks;
+                self.strategy.meet(self.comm, &mut self.params, clock, GatherTarget::Rank0)?;
             }
         }
         match self.comm.rank() {
@@ -235,7 +246,7 @@ impl Worker<'_> {
         }
     }
 
-    /// Writes down the order of visits, if that was asked for.
+    /// Writes the visit order if `--log-order` is set.
     fn write_order(&mut self) -> Result<()> {
         let Some(path) = &self.run.log_order else { return Ok(()) };
         let mut visits = Vec::new();
@@ -248,29 +259,30 @@ impl Worker<'_> {
         }
     }
 
-    /// What an order of visits of this run is of.
+    /// Returns the header that identifies this run in a visit log.
     pub(super) fn order_head(&self) -> order::Head<'_> {
         let (lanes, row_blocks, seed) = (self.run.lanes, self.row_blocks.len(), self.run.seed);
         order::Head { lanes, row_blocks, seed, data: &self.source.fingerprint }
     }
 
-    /// Gives `take` all rows that are here and nowhere whole: table, first row, numbers with padding.
+    /// Calls `visit` with the table, first row and padded bytes of every row range that belongs to a local
+    /// lane.
     fn each_row_part(
         &mut self,
-        mut take: impl FnMut(&mut Comm, u16, u64, &[u8]) -> Result<()>,
+        mut visit: impl FnMut(&mut Comm, u16, u64, &[u8]) -> Result<()>,
     ) -> Result<()> {
-        let packer = Packer::new(&*self.algorithm, &self.params, &*self.strategy);
+        let serializer = LaneSerializer::new(&*self.algorithm, &self.params, &*self.strategy);
         for lane in &self.lanes {
-            packer.rows(lane, &mut |table, first, bytes| take(self.comm, table, first, bytes))?;
+            serializer.rows(lane, &mut |table, first, bytes| visit(self.comm, table, first, bytes))?;
         }
         Ok(())
     }
 
-    /// Every worker in turn sends rank 0 its rows, piece by piece as it is asked for them, so that no pieces gather; they go
-    /// straight into the file.
+    /// Streams the model to its file. Rank 0 requests one row range at a time from each worker in turn, so
+    /// that none accumulate in memory.
     fn stream_model(&mut self) -> Result<()> {
         if self.comm.rank() > 0 {
-            let turn = "its turn to hand over its rows of the model";
+            let turn = "the request for this worker's rows of the model";
             self.each_row_part(|comm, table, first, bytes| {
                 comm.recv(CONTROL, Some(0), turn)?;
                 Ok(comm.send(0, CONTROL, Message::new(&Some((table, first)), Buffer::from(bytes)))?)
@@ -304,8 +316,8 @@ impl Worker<'_> {
         self.observer.finished(None, self.source)
     }
 
-    /// Peak memory of every process, in MB.
-    fn peaks(&mut self) -> Result<Vec<f64>> {
+    /// Returns the peak memory of every process, in MB.
+    fn gather_peak_memory(&mut self) -> Result<Vec<f64>> {
         let is_simulated = self.comm.place() == Place::Simulator;
         let own = (self.times.process, if is_simulated { 0.0 } else { peak_rss_mb() });
         let mut processes = BTreeMap::<u32, f64>::new();
@@ -318,35 +330,36 @@ impl Worker<'_> {
         Ok(processes.into_values().collect())
     }
 
-    /// Saves the model, and says what came out; `reason` is "epochs" if all are done.
+    /// Saves the model and returns the outcome. `reason` is "epochs" if the epoch limit was reached.
     pub(super) fn finish(&mut self, reason: String) -> Result<Outcome> {
-        Watch::saves(); // what is left to do is to keep what came out
-        self.halt.close();
-        self.settle_checkpoint()?;
-        // Nothing has changed since the last evaluation; there is none if the run was over before it began.
+        InterruptGuard::mark_saving(); // Only saving remains, so an interrupt must not abandon the run.
+        self.stop_protocol.close();
+        self.wait_for_checkpoint()?;
+        // Reuse the last evaluation, since nothing has changed. There is none if a resumed run was already
+        // finished.
         let last = match self.metrics.take() {
             Some(metrics) => metrics,
             None => {
                 let Evaluation { metrics, converged } = self.evaluate()?;
-                self.by_epochs = ended_by_epochs(converged);
+                self.epoch_limit_reason = epoch_limit_reason(converged);
                 metrics
             }
         };
-        let kept = Some(std::mem::take(&mut self.kept)).filter(|_| self.run.keeps_best());
-        let kept = kept.filter(|kept| kept.best.is_some());
-        let best = kept.as_ref().and_then(|kept| kept.best.clone());
+        let retained = Some(std::mem::take(&mut self.best_model)).filter(|_| self.run.keeps_best());
+        let retained = retained.filter(|retained| retained.best.is_some());
+        let best = retained.as_ref().and_then(|retained| retained.best.clone());
         let metrics = best.as_ref().map_or(last, |best| best.metrics.clone());
         let kept_by = best.map(|Best { epochs, metric, .. }| KeptBy { epochs, metric });
-        let reason = if reason == "epochs" { self.by_epochs.to_string() } else { reason };
-        let Gathered { report, bytes_sent, .. } = self.gather_times()?;
-        self.save_model(kept)?;
+        let reason = if reason == "epochs" { self.epoch_limit_reason.to_string() } else { reason };
+        let ClusterStatus { report, bytes_sent, .. } = self.gather_status()?;
+        self.save_model(retained)?;
         if self.comm.rank() > 0 {
             self.comm.waits.stall_timeout = self.comm.waits.stall_timeout.max(SAVE_TIMEOUT);
             self.comm.waits.warn = None;
         }
         self.write_order()?;
-        let peak_rss_mb_per_process = self.peaks()?;
-        let Position { epochs, clock, seconds, evaluation_seconds } = self.at;
+        let peak_rss_mb_per_process = self.gather_peak_memory()?;
+        let Position { epochs, clock, seconds, evaluation_seconds } = self.position;
         let passes = epochs as f64 + clock as f64 / self.clocks_per_epoch as f64;
         let outcome = Outcome {
             data: self.source.facts(),
@@ -395,8 +408,8 @@ fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Outcome) -> O
     })
 }
 
-/// Why a run has ended whose epochs are done: did the model want more?
-pub(super) fn ended_by_epochs(converged: Option<bool>) -> &'static str {
+/// Returns the stop reason for a run that reached its epoch limit, given whether the model has converged.
+pub(super) fn epoch_limit_reason(converged: Option<bool>) -> &'static str {
     match converged {
         Some(true) => "converged",
         Some(false) => EPOCHS_USED_UP,

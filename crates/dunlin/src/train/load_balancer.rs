@@ -1,141 +1,151 @@
-//! Whether lanes should move: rank 0 compares how quick workers are with how many lanes they have.
+//! Load balancing: rank 0 compares worker speeds with lane counts and decides when lanes migrate.
 //!
-//! What is measured is computing alone, by lane, in the time of the cluster. An interval lasts from one synchronisation
-//! point to another and takes the slowest worker [`LEAST_SECONDS`] at least. Lanes move only if the new cuts would have made
-//! each of the last two intervals shorter by [`LEAST_GAIN`]: a worker that stood still once is no slow worker. No worker is dealt
-//! more lanes than it has memory for (`--memory`); if that leaves nothing to gain, the user is told once.
+//! Only compute time is measured, per lane and by the cluster's clock. A measurement interval spans
+//! synchronization points and lasts at least [`MIN_INTERVAL_SECONDS`] on the slowest worker. Lanes migrate
+//! only if the new placement would have shortened each of the last two intervals by [`MIN_GAIN`], so that a
+//! single pause does not mark a worker as slow. No worker is assigned more lanes than fit in `--memory`. If
+//! that limit leaves nothing to gain, the user gets one warning.
 
-use crate::placement::Hosting;
+use crate::placement::Placement;
 use serde::{Deserialize, Serialize};
 
-/// Seconds of computing that the slowest worker has in an interval: shorter ones tell of noise.
-const LEAST_SECONDS: f64 = 0.05;
+/// Minimum compute time of the slowest worker per interval. Shorter intervals are dominated by noise.
+const MIN_INTERVAL_SECONDS: f64 = 0.05;
 
-/// How much shorter a lap must become for the first move, and how much more for each that follows: where speeds change from one
-/// moment to the next, lanes come to rest.
-const LEAST_GAIN: f64 = 0.05;
+/// Relative reduction in lap time required for the first migration. The requirement grows by this amount with
+/// each migration, so that the placement stabilizes when speeds fluctuate.
+const MIN_GAIN: f64 = 0.05;
 
-/// The most that is asked for.
-const MOST_GAIN: f64 = 0.4;
+/// Upper limit on the required gain.
+const MAX_REQUIRED_GAIN: f64 = 0.4;
 
-/// What a lane took since it was hosted where it is.
+/// Work done by a lane since it was placed on its current worker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Pace {
-    /// Seconds of computing.
+pub(super) struct LaneLoad {
+    /// Compute time in seconds.
     pub(super) seconds: f64,
-    /// Samples that were worked on.
+    /// Samples processed.
     pub(super) samples: f64,
 }
 
-/// Rank 0's part.
+/// The load balancer, which runs on rank 0.
 #[derive(Debug, Default)]
-pub(super) struct Dealer {
-    /// What lanes had taken when this interval began, by lane; empty for nothing.
-    begun: Vec<Pace>,
+pub(super) struct LoadBalancer {
+    /// Per-lane counters at the start of the current interval; empty means zero.
+    baseline: Vec<LaneLoad>,
     earlier: Option<Interval>,
-    /// Lanes that a worker has memory for, if that is limited.
-    most: Option<usize>,
-    /// How often lanes have moved.
+    /// Maximum number of lanes per worker, if memory is limited.
+    max_lanes: Option<usize>,
+    /// Number of migrations so far.
     moves: usize,
-    /// A slow worker whose lanes nobody has memory for.
-    stuck: Option<Stuck>,
+    /// A straggler whose lanes fit on no other worker.
+    blocked: Option<BlockedStraggler>,
 }
 
-/// A slow worker that keeps its lanes.
+/// A straggler that must keep its lanes.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Stuck {
-    /// How many times slower than the fastest it is.
-    Found { worker: usize, slower: f64 },
-    /// The user knows.
-    Told,
+enum BlockedStraggler {
+    /// Not reported yet. `slower` is its slowdown factor relative to the fastest worker.
+    Detected { worker: usize, slower: f64 },
+    /// The warning has been emitted.
+    Reported,
 }
 
-/// Work of each lane in samples, speed of each worker in samples a second.
+/// One interval's measurements: samples per lane, and samples per second per worker.
 #[derive(Clone, Debug)]
 struct Interval {
     work: Vec<f64>,
     speeds: Vec<f64>,
 }
 
-/// New cuts, and the worker that they are for most.
+/// A new placement, and the worker that it affects most.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Deal {
-    /// Of the new [`Hosting`].
+pub(super) struct Rebalance {
+    /// Boundaries of the new [`Placement`].
     pub(super) cuts: Vec<usize>,
     /// The worker whose number of lanes changes most.
     pub(super) worker: usize,
-    /// How many times slower than the fastest it is.
+    /// That worker's slowdown factor relative to the fastest worker.
     pub(super) slower: f64,
 }
 
-impl Dealer {
-    /// Of workers with memory for `most` lanes each.
-    pub(super) fn limited(most: usize) -> Dealer {
-        Dealer { most: Some(most), ..Dealer::default() }
+impl LoadBalancer {
+    /// Creates a load balancer for workers that hold at most `max_lanes` lanes each.
+    pub(super) fn with_max_lanes(max_lanes: usize) -> LoadBalancer {
+        LoadBalancer { max_lanes: Some(max_lanes), ..LoadBalancer::default() }
     }
 
-    /// Says, once in a run, that a worker is slow and nobody has memory for its lanes.
-    pub(super) fn complaint(&mut self, budget: &str) -> Option<String> {
-        let Some(Stuck::Found { worker, slower }) = self.stuck else { return None };
-        self.stuck = Some(Stuck::Told);
+    /// Returns a warning, at most once per run, if memory limits keep a straggler's lanes from migrating.
+    pub(super) fn take_warning(&mut self, budget: &str) -> Option<String> {
+        let Some(BlockedStraggler::Detected { worker, slower }) = self.blocked else { return None };
+        self.blocked = Some(BlockedStraggler::Reported);
         Some(format!(
-            "worker {worker} is {slower:.1} x slower, but within --memory {budget} no other has room for enough of its lanes: \
-             lanes stay where they are"
+            "worker {worker} is {slower:.1} x slower, but within --memory {budget} no other worker has \
+             room for enough of its lanes; lanes will not be migrated"
         ))
     }
 
-    /// At a synchronisation point: what each lane of each worker has taken by now, as they are hosted. New cuts, if the
-    /// lanes should move.
-    pub(super) fn look(&mut self, paces: &[Vec<Pace>], hosting: &Hosting) -> Option<Deal> {
-        let now: Vec<Pace> = paces.iter().flatten().copied().collect();
-        if now.len() != hosting.lanes() || paces.len() != hosting.workers() {
+    /// Records the lane counters of each worker at a synchronization point, and returns a new placement if
+    /// lanes should migrate.
+    pub(super) fn rebalance(
+        &mut self,
+        lane_loads: &[Vec<LaneLoad>],
+        placement: &Placement,
+    ) -> Option<Rebalance> {
+        let now: Vec<LaneLoad> = lane_loads.iter().flatten().copied().collect();
+        if now.len() != placement.lanes() || lane_loads.len() != placement.workers() {
             return None;
         }
-        let interval = self.interval(&now, hosting)?;
-        self.begun = now;
+        let interval = self.interval(&now, placement)?;
+        self.baseline = now;
         let earlier = self.earlier.replace(interval.clone())?;
         let speeds: Vec<f64> =
             interval.speeds.iter().zip(&earlier.speeds).map(|(now, then)| 0.5 * (now + then)).collect();
-        let least = (LEAST_GAIN * (1 + self.moves) as f64).min(MOST_GAIN);
-        let gains = |dealt: &Hosting| {
+        let required_gain = (MIN_GAIN * (1 + self.moves) as f64).min(MAX_REQUIRED_GAIN);
+        let gains = |balanced: &Placement| {
             let shorter = |interval: &Interval| {
-                let lap = |hosting: &Hosting| hosting.lap(&interval.work, &interval.speeds);
-                lap(dealt) < (1.0 - least) * lap(hosting)
+                let lap = |placement: &Placement| placement.lap(&interval.work, &interval.speeds);
+                lap(balanced) < (1.0 - required_gain) * lap(placement)
             };
             shorter(&interval) && shorter(&earlier)
         };
-        let best = Some(Hosting::dealt(&interval.work, &speeds)).filter(gains)?;
-        let dealt = match self.most {
+        let best = Some(Placement::balanced(&interval.work, &speeds)).filter(gains)?;
+        let balanced = match self.max_lanes {
             None => Some(best.clone()),
-            Some(most) => Hosting::dealt_within(&interval.work, &speeds, most).filter(gains),
+            Some(max_lanes) => Placement::balanced_within(&interval.work, &speeds, max_lanes).filter(gains),
         };
         let fastest = speeds.iter().copied().fold(0.0, f64::max);
-        let to = dealt.as_ref().unwrap_or(&best);
-        let change = |worker: &usize| to.lanes_of(*worker).len().abs_diff(hosting.lanes_of(*worker).len());
-        // Of several, the slowest.
+        let to = balanced.as_ref().unwrap_or(&best);
+        let change = |worker: &usize| to.lanes_of(*worker).len().abs_diff(placement.lanes_of(*worker).len());
+        // Break ties in favor of the slowest worker.
         let order = |a: &usize, b: &usize| change(a).cmp(&change(b)).then(speeds[*b].total_cmp(&speeds[*a]));
         let worker = (0..speeds.len()).max_by(order)?;
         let slower = fastest / speeds[worker];
-        let Some(dealt) = dealt else {
-            self.stuck.get_or_insert(Stuck::Found { worker, slower });
+        let Some(balanced) = balanced else {
+            self.blocked.get_or_insert(BlockedStraggler::Detected { worker, slower });
             return None;
         };
-        *self = Dealer { most: self.most, stuck: self.stuck, moves: self.moves + 1, ..Dealer::default() };
-        Some(Deal { cuts: dealt.cuts().to_vec(), worker, slower })
+        *self = LoadBalancer {
+            max_lanes: self.max_lanes,
+            blocked: self.blocked,
+            moves: self.moves + 1,
+            ..LoadBalancer::default()
+        };
+        Some(Rebalance { cuts: balanced.cuts().to_vec(), worker, slower })
     }
 
-    /// What lanes and workers did in this interval, if it is long enough.
-    fn interval(&self, now: &[Pace], hosting: &Hosting) -> Option<Interval> {
-        let begun = |lane: usize| self.begun.get(lane).copied().unwrap_or_default();
+    /// Returns the measurements of the current interval if it is long enough.
+    fn interval(&self, now: &[LaneLoad], placement: &Placement) -> Option<Interval> {
+        let baseline = |lane: usize| self.baseline.get(lane).copied().unwrap_or_default();
         let work: Vec<f64> =
-            now.iter().enumerate().map(|(lane, now)| now.samples - begun(lane).samples).collect();
+            now.iter().enumerate().map(|(lane, now)| now.samples - baseline(lane).samples).collect();
         let of_worker = |worker: usize| {
-            let lanes = hosting.lanes_of(worker);
-            let seconds: f64 = lanes.clone().map(|lane| now[lane].seconds - begun(lane).seconds).sum();
+            let lanes = placement.lanes_of(worker);
+            let seconds: f64 = lanes.clone().map(|lane| now[lane].seconds - baseline(lane).seconds).sum();
             (work[lanes].iter().sum::<f64>(), seconds)
         };
-        let workers: Vec<(f64, f64)> = (0..hosting.workers()).map(of_worker).collect();
-        let is_long = workers.iter().any(|(_, seconds)| *seconds >= LEAST_SECONDS);
+        let workers: Vec<(f64, f64)> = (0..placement.workers()).map(of_worker).collect();
+        let is_long = workers.iter().any(|(_, seconds)| *seconds >= MIN_INTERVAL_SECONDS);
         let speeds: Vec<f64> = workers.iter().map(|(samples, seconds)| samples / seconds).collect();
         let are_known = speeds.iter().all(|speed| speed.is_finite() && *speed > 0.0);
         (is_long && are_known).then_some(Interval { work, speeds })
@@ -146,72 +156,98 @@ impl Dealer {
 mod tests {
     use super::*;
 
-    /// Paces after `laps` laps of lanes with 100 samples each; `seconds(worker, lap)` is what a lane took there.
-    fn paces(hosting: &Hosting, laps: usize, seconds: impl Fn(usize, usize) -> f64) -> Vec<Vec<Pace>> {
-        let of = |worker: usize| Pace {
+    /// Returns the counters after `laps` laps with 100 samples per lane. `seconds(worker, lap)` is the time
+    /// per lane.
+    fn lane_loads(
+        placement: &Placement,
+        laps: usize,
+        seconds: impl Fn(usize, usize) -> f64,
+    ) -> Vec<Vec<LaneLoad>> {
+        let counters = |worker: usize| LaneLoad {
             seconds: (0..laps).map(|lap| seconds(worker, lap)).sum(),
             samples: 100.0 * laps as f64,
         };
-        (0..hosting.workers()).map(|worker| vec![of(worker); hosting.lanes_of(worker).len()]).collect()
+        (0..placement.workers())
+            .map(|worker| vec![counters(worker); placement.lanes_of(worker).len()])
+            .collect()
     }
 
     #[test]
-    fn who_is_slow_twice_loses_lanes_and_who_stood_still_once_does_not() {
-        let hosting = Hosting::even(24, 4);
+    fn persistent_straggler_loses_lanes_but_one_pause_is_ignored() {
+        let placement = Placement::even(24, 4);
         let slow = |worker: usize, _: usize| if worker == 1 { 0.2 } else { 0.1 };
-        let mut dealer = Dealer::default();
-        assert_eq!(dealer.look(&paces(&hosting, 1, slow), &hosting), None);
-        let deal = dealer.look(&paces(&hosting, 2, slow), &hosting).unwrap();
-        assert_eq!((deal.cuts, deal.worker), (vec![0, 7, 10, 17, 24], 1));
-        assert!((deal.slower - 2.0).abs() < 1e-9);
+        let mut load_balancer = LoadBalancer::default();
+        assert_eq!(load_balancer.rebalance(&lane_loads(&placement, 1, slow), &placement), None);
+        let rebalance = load_balancer.rebalance(&lane_loads(&placement, 2, slow), &placement).unwrap();
+        assert_eq!((rebalance.cuts, rebalance.worker), (vec![0, 7, 10, 17, 24], 1));
+        assert!((rebalance.slower - 2.0).abs() < 1e-9);
         let once = |worker: usize, lap: usize| if (worker, lap) == (1, 1) { 1.0 } else { 0.1 };
-        let mut dealer = Dealer::default();
-        assert!((1..9).all(|laps| dealer.look(&paces(&hosting, laps, once), &hosting).is_none()));
+        let mut load_balancer = LoadBalancer::default();
+        assert!(
+            (1..9).all(|laps| load_balancer
+                .rebalance(&lane_loads(&placement, laps, once), &placement)
+                .is_none())
+        );
     }
 
     #[test]
-    fn nobody_is_dealt_more_lanes_than_it_has_memory_for_and_that_is_told_once() {
-        let hosting = Hosting::even(24, 4);
+    fn memory_limit_caps_lanes_and_warns_once() {
+        let placement = Placement::even(24, 4);
         let slow = |worker: usize, _: usize| if worker == 1 { 0.2 } else { 0.1 };
-        let looked = |dealer: &mut Dealer| {
-            (1..7).find_map(|laps| dealer.look(&paces(&hosting, laps, slow), &hosting)).map(|deal| deal.cuts)
+        let decisions = |load_balancer: &mut LoadBalancer| {
+            (1..7)
+                .find_map(|laps| load_balancer.rebalance(&lane_loads(&placement, laps, slow), &placement))
+                .map(|rebalance| rebalance.cuts)
         };
-        assert_eq!(looked(&mut Dealer::limited(7)), Some(vec![0, 7, 10, 17, 24]));
-        // 7 lanes were best; with 6 for the others, the slow one has all that it had.
-        for most in [0, 5, 6] {
-            let mut dealer = Dealer::limited(most);
-            assert_eq!((looked(&mut dealer), dealer.stuck.is_some()), (None, true), "{most}");
-            let words = dealer.complaint("40 MB").unwrap();
-            assert!(words.starts_with("worker 1 is 2.0 x slower, but within --memory 40 MB"), "{words}");
-            assert_eq!((looked(&mut dealer), dealer.complaint("40 MB")), (None, None));
+        assert_eq!(decisions(&mut LoadBalancer::with_max_lanes(7)), Some(vec![0, 7, 10, 17, 24]));
+        // The optimum is 7 lanes per fast worker. With room for at most 6, the straggler keeps all of its
+        // lanes.
+        for max_lanes in [0, 5, 6] {
+            let mut load_balancer = LoadBalancer::with_max_lanes(max_lanes);
+            assert_eq!(
+                (decisions(&mut load_balancer), load_balancer.blocked.is_some()),
+                (None, true),
+                "{max_lanes}"
+            );
+            let warning = load_balancer.take_warning("40 MB").unwrap();
+            assert!(warning.starts_with("worker 1 is 2.0 x slower, but within --memory 40 MB"), "{warning}");
+            assert_eq!((decisions(&mut load_balancer), load_balancer.take_warning("40 MB")), (None, None));
         }
-        let mut dealer = Dealer::limited(6);
-        assert!((1..7).all(|laps| dealer.look(&paces(&hosting, laps, |_, _| 0.1), &hosting).is_none()));
-        assert_eq!(dealer.complaint(""), None, "nobody is slow");
+        let mut load_balancer = LoadBalancer::with_max_lanes(6);
+        assert!((1..7).all(|laps| {
+            load_balancer.rebalance(&lane_loads(&placement, laps, |_, _| 0.1), &placement).is_none()
+        }));
+        assert_eq!(load_balancer.take_warning(""), None, "no worker is slow");
     }
 
     #[test]
-    fn lanes_come_back_to_a_worker_that_is_quick_again() {
-        let hosting = Hosting::from_cuts(vec![0, 7, 10, 17, 24], 24, 4).unwrap();
-        let mut dealer = Dealer::default();
-        let looked = [1, 2].map(|laps| dealer.look(&paces(&hosting, laps, |_, _| 0.1), &hosting));
-        let [None, Some(deal)] = looked else { panic!("{looked:?}") };
-        assert_eq!((deal.cuts.as_slice(), deal.worker), (Hosting::even(24, 4).cuts(), 1));
+    fn lanes_return_to_a_worker_that_speeds_up() {
+        let placement = Placement::from_cuts(vec![0, 7, 10, 17, 24], 24, 4).unwrap();
+        let mut load_balancer = LoadBalancer::default();
+        let decisions =
+            [1, 2].map(|laps| load_balancer.rebalance(&lane_loads(&placement, laps, |_, _| 0.1), &placement));
+        let [None, Some(rebalance)] = decisions else { panic!("{decisions:?}") };
+        assert_eq!((rebalance.cuts.as_slice(), rebalance.worker), (Placement::even(24, 4).cuts(), 1));
     }
 
     #[test]
-    fn noise_and_short_intervals_move_nothing() {
-        let hosting = Hosting::even(16, 4);
-        let mut dealer = Dealer::default();
+    fn noise_and_short_intervals_cause_no_migration() {
+        let placement = Placement::even(16, 4);
+        let mut load_balancer = LoadBalancer::default();
         let short = |worker: usize, _: usize| if worker == 0 { 0.002 } else { 0.001 };
-        assert!((1..6).all(|laps| dealer.look(&paces(&hosting, laps, short), &hosting).is_none()));
+        assert!(
+            (1..6).all(|laps| load_balancer
+                .rebalance(&lane_loads(&placement, laps, short), &placement)
+                .is_none())
+        );
         for seed in 0..50 {
-            let mut dealer = Dealer::default();
+            let mut load_balancer = LoadBalancer::default();
             let noise = |worker: usize, lap: usize| {
                 0.1 + 0.01 * crate::rng::stream(seed, "noise", &[worker as u64, lap as u64]).unit()
             };
-            let looked = (1..9).find_map(|laps| dealer.look(&paces(&hosting, laps, noise), &hosting));
-            assert_eq!(looked, None, "seed {seed}");
+            let decisions = (1..9)
+                .find_map(|laps| load_balancer.rebalance(&lane_loads(&placement, laps, noise), &placement));
+            assert_eq!(decisions, None, "seed {seed}");
         }
     }
 }

@@ -1,39 +1,39 @@
-//! Who watches a run.
+//! Callbacks for monitoring a run.
 
 use super::Source;
 use crate::Result;
 use crate::run::event::Event;
 use crate::table::Params;
 
-/// What rank 0 of a run tells the outside.
+/// A receiver of the events and the result of a run. It is called on rank 0.
 pub trait Observer {
-    /// Something happened.
+    /// Handles an event.
     fn event(&mut self, event: &Event);
 
-    /// Asked at every synchronisation point whether what happens can still be recorded.
+    /// Checks at every synchronization point that the run's output can still be recorded.
     ///
     /// # Errors
-    /// If going on would be in vain: ends the run.
+    /// An error ends the run.
     fn check(&mut self) -> Result<()> {
         Ok(())
     }
 
-    /// Asked once training has ended well: is there a use for the model? If not, it is not brought together.
+    /// Returns whether the trained model is needed. If not, it is not gathered from the workers.
     fn wants_model(&self) -> bool {
         true
     }
 
-    /// Training has ended well, and the model is wanted. The tables are complete, or, `None`, have been written to the run folder already, because
-    /// they may not fit in memory. Called before [`Event::Ended`].
+    /// Receives the trained model after a successful run, before [`Event::Ended`]. The tables are complete.
+    /// They are `None` if they were already streamed to the run directory because they may not fit in memory.
     ///
     /// # Errors
-    /// If the model cannot be saved.
+    /// Returns an error if the model cannot be saved.
     fn finished(&mut self, _params: Option<&Params>, _source: &Source) -> Result<()> {
         Ok(())
     }
 }
 
-/// Tells nobody.
+/// Ignores all events.
 impl Observer for () {
     fn event(&mut self, _: &Event) {}
 }

@@ -1,88 +1,91 @@
-//! What a process has left of a run that lost a rank, for the run that goes on in it: nothing is read again, and lanes that have
-//! parameters for themselves go on from where they were (`left/halfway.rs`).
+//! In-memory state that survives a worker failure.
+//!
+//! After a failure the surviving processes form a new cluster and restart the run. They keep the data of
+//! their lanes, so nothing is read again. Lanes with their own replicas continue from their current state
+//! (`recovery/replicas.rs`); other models resume from a checkpoint, as with `--resume`.
 
-mod halfway;
+mod replicas;
 
 use super::Worker;
-use super::block_cache::Laid;
+use super::block_cache::Detached;
 use super::lane::Lane;
 use super::plan::Plan;
 use super::source::Source;
 use crate::checkpoint::Manifest;
-use crate::model::Learner;
-use crate::placement::Hosting;
+use crate::model::DynAlgorithm;
+use crate::placement::Placement;
 use crate::run::Run;
 use crate::{Error, Result};
 use dunlin_comm::{Comm, Lost};
-pub(super) use halfway::{Halfway, Way};
+pub(super) use replicas::{RecoveryPlan, ReplicaSnapshot};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Beside the data of a source: what its last run has left.
+/// The state that the last run preserved in its source.
 #[derive(Default)]
-pub(super) struct Left(Mutex<Inner>);
+pub(super) struct RecoveryState(Mutex<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    work: Option<Work>,
-    /// How far the lanes were, until the next run has begun.
-    state: Option<Arc<Halfway>>,
+    work: Option<PreservedLanes>,
+    /// Replica state of the lanes, kept until the next run has started.
+    state: Option<Arc<ReplicaSnapshot>>,
 }
 
-/// How data were cut, and the lanes of a worker.
-pub(super) type Cut = (Plan, Vec<Lane>);
+/// The plan of a run and a worker's lanes.
+pub(super) type PlannedLanes = (Plan, Vec<Lane>);
 
-/// The lanes of this worker: those of the last run in this process, or taken from the data, for a run that goes on with the one of the
-/// manifest `before`, if there was one.
+/// Returns this worker's lanes: those preserved from the last run, or else new ones claimed from `source`.
+/// `resumed` is the manifest of the checkpoint that the run resumes from.
 ///
 /// # Blocking
-/// On the other ranks.
-pub(super) fn cut(
-    work: Option<Cut>,
-    algorithm: &dyn Learner,
+/// Waits for the other ranks.
+pub(super) fn planned_lanes(
+    work: Option<PlannedLanes>,
+    algorithm: &dyn DynAlgorithm,
     run: &Run,
     source: &Source,
     comm: &mut Comm,
-    before: Option<&Manifest>,
-) -> Result<Cut> {
+    resumed: Option<&Manifest>,
+) -> Result<PlannedLanes> {
     if let Some(work) = work {
-        return source.let_others_take(comm, algorithm).map(|()| work);
+        return source.join_claim_barriers(comm, algorithm).map(|()| work);
     }
-    let plan = Plan::new(algorithm, run, source, before)?;
-    let cells = plan.cuts_data.then_some(&plan.row_blocks[..]);
-    let hosted = Hosting::even(run.lanes, run.workers).lanes_of(comm.rank());
+    let plan = Plan::new(algorithm, run, source, resumed)?;
+    let cells = plan.splits_data.then_some(&plan.row_blocks[..]);
+    let hosted = Placement::even(run.lanes, run.workers).lanes_of(comm.rank());
     let lanes = source.take_lanes(comm, algorithm, run, hosted, cells)?;
     Ok((plan, lanes))
 }
 
-/// The model as it was made for these data, how they were cut, and the lanes that were here.
-pub(super) struct Work {
-    pub(super) algorithm: Box<dyn Learner>,
+/// The algorithm instance, the plan and the lanes preserved from the last run.
+pub(super) struct PreservedLanes {
+    pub(super) algorithm: Box<dyn DynAlgorithm>,
     pub(super) plan: Plan,
     lanes: Vec<LaneData>,
 }
 
-/// A lane without what was learned on it.
+/// A lane without its learned state.
 struct LaneData {
     number: usize,
-    blocks: [Laid; 2],
+    blocks: [Detached; 2],
     cells: [usize; 2],
     count: usize,
     rows: Range<usize>,
 }
 
-impl std::fmt::Debug for Left {
+impl std::fmt::Debug for RecoveryState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Left")
+        f.write_str("RecoveryState")
     }
 }
 
-impl Work {
-    /// The lanes again, as if they had just been taken from the data.
-    pub(super) fn into_lanes(self) -> (Box<dyn Learner>, Cut) {
+impl PreservedLanes {
+    /// Rebuilds the lanes as if they had just been claimed from the source.
+    pub(super) fn into_lanes(self) -> (Box<dyn DynAlgorithm>, PlannedLanes) {
         let lane = |lane: LaneData| {
             let LaneData { number, blocks: [blocks, test], cells: [cells, test_cells], count, rows } = lane;
-            let (blocks, test, locals) = (blocks.take_up(), test.take_up(), (0..count).map(|_| None));
+            let (blocks, test, locals) = (blocks.attach(), test.attach(), (0..count).map(|_| None));
             Lane {
                 number,
                 blocks,
@@ -91,62 +94,62 @@ impl Work {
                 test,
                 test_cells,
                 rows,
-                pace: Default::default(),
+                load: Default::default(),
             }
         };
         (self.algorithm, (self.plan, self.lanes.into_iter().map(lane).collect()))
     }
 }
 
-impl Left {
+impl RecoveryState {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// True if all lanes are here that rank `rank` of `run` is to have.
+    /// Returns whether the preserved lanes are exactly those that `rank` hosts in `run`.
     pub(super) fn has_lanes(&self, run: &Run, rank: usize) -> bool {
-        let wanted = Hosting::even(run.lanes, run.workers).lanes_of(rank);
+        let wanted = Placement::even(run.lanes, run.workers).lanes_of(rank);
         self.lock().work.as_ref().is_some_and(|work| work.lanes.iter().map(|lane| lane.number).eq(wanted))
     }
 
-    /// The work that was left, if it is what rank `rank` of `run` is to have.
-    pub(super) fn take_work(&self, run: &Run, rank: usize) -> Option<Work> {
-        let is_it = self.has_lanes(run, rank);
-        self.lock().work.take().filter(|_| is_it)
+    /// Takes the preserved lanes, and returns them if `rank` hosts exactly those in `run`.
+    pub(super) fn take_lanes(&self, run: &Run, rank: usize) -> Option<PreservedLanes> {
+        let is_match = self.has_lanes(run, rank);
+        self.lock().work.take().filter(|_| is_match)
     }
 
     pub(super) fn forget_lanes(&self) {
         self.lock().work = None;
     }
 
-    /// The run has begun: how far the lanes were is of no more use.
-    pub(super) fn forget_state(&self) {
+    /// Drops the replica state once the next run has started.
+    pub(super) fn clear_state(&self) {
         self.lock().state = None;
     }
 
-    /// Takes over how far the lanes were on other data of the same run.
-    pub(super) fn go_on_from(&self, earlier: &Left) {
+    /// Adopts the replica state from another source of the same run.
+    pub(super) fn recover_from(&self, earlier: &RecoveryState) {
         self.lock().state = earlier.lock().state.clone();
     }
 
-    /// How many clocks the lanes had done that were furthest, if they can go on from there.
+    /// Returns the clock of the most advanced lane, if the lanes can continue from memory.
     pub(super) fn clock(&self) -> Option<u64> {
         self.lock().state.as_ref().and_then(|state| state.clock())
     }
 }
 
-/// True if those that are left begin the run again after `error`.
-fn goes_on_after(error: &Error) -> bool {
+/// Returns whether the surviving workers restart the run after `error`.
+fn is_recoverable(error: &Error) -> bool {
     [Lost::GONE, Lost::JOINING].contains(&error.status())
 }
 
 impl Worker<'_> {
-    /// Leaves to the source what the next run in this process can go on with, if `error` is the loss of another rank.
-    pub(super) fn leave_after(mut self, error: &Error) {
-        if !goes_on_after(error) || self.comm.place().is_one_process() {
+    /// Preserves state in the source for the next run in this process, if `error` is recoverable.
+    pub(super) fn preserve_after(mut self, error: &Error) {
+        if !is_recoverable(error) || self.comm.place().is_one_process() {
             return;
         }
-        let state = self.halfway();
+        let state = self.snapshot_replicas();
         let plan = Plan {
             clocks_per_epoch: self.clocks_per_epoch,
             row_blocks: self.row_blocks,
@@ -155,26 +158,32 @@ impl Worker<'_> {
         };
         let lane = |lane: Lane| LaneData {
             number: lane.number,
-            blocks: [lane.blocks.lay_down(), lane.test.lay_down()],
+            blocks: [lane.blocks.detach(), lane.test.detach()],
             cells: [lane.cells, lane.test_cells],
             count: lane.locals.len(),
             rows: lane.rows,
         };
         let lanes = self.lanes.into_iter().map(lane).collect();
-        let mut left = self.source.left.lock();
-        left.work = Some(Work { algorithm: self.algorithm, plan, lanes });
-        left.state = state.map(Arc::new).or(left.state.take()); // of a run that has not begun: that before
+        let mut preserved = self.source.recovery.lock();
+        preserved.work = Some(PreservedLanes { algorithm: self.algorithm, plan, lanes });
+        // If this run never started, keep the state of the previous one.
+        preserved.state = state.map(Arc::new).or(preserved.state.take());
     }
 }
 
-/// How the lanes of `run` go on that was broken off, if rank 0 was in it and they can.
+/// Agrees with all workers on how to continue an aborted run. Returns `None` unless rank 0 took part in it
+/// and its lanes can continue from memory.
 ///
 /// # Blocking
-/// On all workers.
+/// Waits for all workers.
 ///
 /// # Errors
-/// A loss or a time-out.
-pub(super) fn way_on(comm: &mut Comm, run: &Run, left: &Left) -> Result<Option<Way>> {
-    let state = left.lock().state.clone();
-    Way::agree(comm, run, state.as_deref())
+/// Returns an error on a worker failure or timeout.
+pub(super) fn plan_recovery(
+    comm: &mut Comm,
+    run: &Run,
+    preserved: &RecoveryState,
+) -> Result<Option<RecoveryPlan>> {
+    let state = preserved.lock().state.clone();
+    RecoveryPlan::agree(comm, run, state.as_deref())
 }

@@ -1,4 +1,4 @@
-//! Rounds of variables, under the strategy `scheduled`: push, pull and apply, on the blocks of this worker's lanes.
+//! The push, pull and apply phases of a `scheduled` round, run on the blocks of this worker's lanes.
 
 use super::Worker;
 use super::lane::Lane;
@@ -13,26 +13,27 @@ use dunlin_comm::{Buffer, Place};
 use std::sync::Arc;
 
 impl Worker<'_> {
-    /// The part of `lane` in a round.
+    /// Runs the part of the current round that belongs to `lane`.
     pub(super) fn round(&mut self, lane: usize) -> Result<Sums> {
-        let place = lane - self.clocks.hosted.start;
+        let index = lane - self.clocks.hosted.start;
         let (Some(model), Some(rounds)) = (self.algorithm.scheduled(), self.strategy.rounds()) else {
             return Ok(Sums::default());
         };
-        prepare(&*model, rounds, &mut self.lanes[place], &self.params)?;
+        prepare(&*model, rounds, &mut self.lanes[index], &self.params)?;
         let (round, _) = rounds.current();
-        // Columns that are looked at: of variables, and of candidates, of whom n make up n²/2 pairs.
+        // Columns read in this round: one per picked variable, and one per candidate (n candidates form n²/2
+        // pairs).
         let columns = round.picks.len() as f64 + (2.0 * round.pairs.len() as f64).sqrt();
         if self.run.lanes == 1 {
-            one_by_one(&*model, rounds, &mut self.lanes[place], &mut self.params)?;
+            run_sequentially(&*model, rounds, &mut self.lanes[index], &mut self.params)?;
         } else {
-            push(&*model, rounds, &mut self.lanes[place], &self.params)?;
+            push(&*model, rounds, &mut self.lanes[index], &self.params)?;
         }
         let variables = model.variables().max(1) as f64;
         drop(model);
         let mut samples = 0;
         if self.comm.place() == Place::Simulator {
-            self.lanes[place].each_block(|block, _| {
+            self.lanes[index].each_block(|block, _| {
                 samples += block.samples();
                 Ok(())
             })?;
@@ -41,7 +42,7 @@ impl Worker<'_> {
         Ok(Sums::default())
     }
 
-    /// Applies the rule to the sums of a round, if there are any.
+    /// Applies the model's update rule to the sums of a round. Returns false if no sums are pending.
     pub(super) fn pull(&mut self) -> bool {
         let (Some(model), Some(rounds)) = (self.algorithm.scheduled(), self.strategy.rounds()) else {
             return false;
@@ -58,7 +59,8 @@ impl Worker<'_> {
         true
     }
 
-    /// At a synchronisation point: what the model wants to know of all variables, summed over all lanes along their tree.
+    /// Computes the model's statistics over all variables at a synchronization point, reduced along the lane
+    /// tree.
     pub(super) fn survey(&mut self) -> Result<Option<Arc<Buffer>>> {
         let (Some(model), Some(rounds)) = (self.algorithm.scheduled(), self.strategy.rounds()) else {
             return Ok(None);
@@ -81,8 +83,8 @@ impl Worker<'_> {
         Ok(Some(self.comm.all_reduce_tree::<f64>(all.into_parts(), self.run.lanes, numbers, Op::Sum)?))
     }
 
-    /// At a synchronisation point: no block lacks a change.
-    pub(super) fn apply_rest(&mut self) -> Result<()> {
+    /// Applies all pending changes to every block at a synchronization point.
+    pub(super) fn apply_pending_changes(&mut self) -> Result<()> {
         let (Some(model), Some(rounds)) = (self.algorithm.scheduled(), self.strategy.rounds()) else {
             return Ok(());
         };
@@ -94,13 +96,13 @@ impl Worker<'_> {
                     Ok(())
                 })?;
             }
-            rounds.all_told();
+            rounds.clear_changes();
         }
         Ok(())
     }
 }
 
-/// Before anything else is asked of a lane: makes what a checkpoint does not hold.
+/// Rebuilds the local state that checkpoints omit, on the first use of a lane.
 fn prepare(
     model: &dyn Scheduled<State>,
     rounds: &mut Rounds,
@@ -113,7 +115,7 @@ fn prepare(
     }
 }
 
-/// Brings a lane's blocks up to date, then adds up their shares of the round's sums.
+/// Applies pending changes to a lane's blocks, then accumulates their partial sums for the round.
 fn push(model: &dyn Scheduled<State>, rounds: &mut Rounds, lane: &mut Lane, params: &Params) -> Result<()> {
     let [own, products] = rounds.numbers();
     let (round, changes) = rounds.current();
@@ -138,8 +140,8 @@ fn push(model: &dyn Scheduled<State>, rounds: &mut Rounds, lane: &mut Lane, para
     Ok(())
 }
 
-/// With one lane nobody waits for anybody: each variable of the round sees what became of those before it.
-fn one_by_one(
+/// Runs a round sequentially for a single lane, so that each variable sees the updates of those before it.
+fn run_sequentially(
     model: &dyn Scheduled<State>,
     rounds: &mut Rounds,
     lane: &mut Lane,
@@ -165,6 +167,6 @@ fn one_by_one(
         }
     }
     rounds.end(&[], &changes);
-    rounds.all_told();
+    rounds.clear_changes();
     Ok(())
 }

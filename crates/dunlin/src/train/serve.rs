@@ -1,9 +1,9 @@
-//! Ranks that have a shard of the parameter server and no lanes.
+//! Dedicated parameter-server ranks, which host shards but no lanes.
 
 use super::tables::make_tables;
 use crate::Result;
-use crate::checkpoint::Found;
-use crate::model::Learner;
+use crate::checkpoint::VerifiedCheckpoint;
+use crate::model::DynAlgorithm;
 use crate::run::Run;
 use crate::run::event::Outcome;
 use crate::strategy::ps::{install_shards, place_shards};
@@ -11,17 +11,17 @@ use crate::util::channel::CONTROL;
 use dunlin_comm::{Comm, Message};
 use std::time::Duration;
 
-/// A dedicated server rank: is told from which clock the run goes on, answers until it has ended.
+/// Receives the starting clock from rank 0, then serves requests until the run ends.
 pub(super) fn serve(
-    algorithm: &dyn Learner,
+    algorithm: &dyn DynAlgorithm,
     run: &Run,
     comm: &mut Comm,
-    found: Option<(Found, Vec<String>)>,
+    checkpoint: Option<(VerifiedCheckpoint, Vec<String>)>,
 ) -> Result<Outcome> {
     let clock: u64 = comm.recv(CONTROL, Some(0), "the start of the run")?.head()?;
     let mut params = make_tables(algorithm, run, 0..0);
-    if let Some((found, _)) = found.filter(|(found, _)| !found.is_start()) {
-        found.load_tables(&mut params, |_| true)?;
+    if let Some((checkpoint, _)) = checkpoint.filter(|(checkpoint, _)| !checkpoint.is_start()) {
+        checkpoint.load_tables(&mut params, |_| true)?;
     }
     let shards = place_shards(&params, run.workers..comm.size());
     install_shards(&run.strategy, comm, &params, run.workers, run.lanes, &shards, clock);

@@ -1,15 +1,15 @@
 //! The data of a run, shared by the ranks of a process.
 
-use super::block_pool::{self, Head, How, Stock};
+use super::block_pool::{self, BlockPool, ClaimOptions, Head};
 use super::fingerprint::fingerprint_of;
 use super::interrupt::StopToken;
 use super::lane::Lane;
-use super::migration::may_move;
-use super::recovery::Left;
-use super::tables::is_spread;
+use super::migration::may_migrate;
+use super::recovery::RecoveryState;
+use super::tables::is_partitioned;
 use crate::algorithm::Cut;
 use crate::data::{Block, Data, Names, Schema, Scratch, Shape, Store, Understood, mix, mix_on_disk};
-use crate::model::Learner;
+use crate::model::DynAlgorithm;
 use crate::run::Run;
 use crate::run::event::DataFacts;
 use crate::{Error, Result};
@@ -17,90 +17,98 @@ use dunlin_comm::{Buffer, Comm, Message};
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
-/// Training and test data as they were read, to be shared by the ranks of a process: each takes its blocks. So a source is
-/// good for one run, unless it is kept ([`Source::kept`]).
+/// Training and held-out data, shared by the ranks of a process.
+///
+/// Each rank moves its blocks out of the source, so a source serves one run unless it is made reusable with
+/// [`Source::reusable`].
 #[derive(Debug)]
 pub struct Source {
     pub(super) shape: Shape,
     pub(super) names: Names,
-    pub(super) stock: Stock,
+    pub(super) pool: BlockPool,
     pub(super) fingerprint: String,
     understood: Understood,
     schema: Schema,
-    /// What a run that lost a rank has left.
-    pub(super) left: Left,
+    /// State preserved from a run that was aborted by a worker failure.
+    pub(super) recovery: RecoveryState,
     pub(super) stop: StopToken,
 }
 
 impl Source {
-    /// From data that were read. Labelled training rows are mixed, always in the same way: files are often sorted
-    /// by class, and lanes that see some of the classes only make slow progress together.
+    /// Creates a source from in-memory data.
+    ///
+    /// Labeled training rows are shuffled deterministically, because files are often sorted by class and
+    /// lanes that each see only some classes converge slowly.
     pub fn new(train: Data, test: Option<Data>) -> Source {
         let train = mix(train);
         let all = |hash: &mut dyn FnMut(&Block)| -> Result<()> {
             train.blocks.iter().for_each(hash);
             Ok(())
         };
-        let fingerprint = fingerprint_of(all).unwrap_or_default(); // blocks in memory do not fail
-        Source::mixed(train, test, fingerprint)
+        let fingerprint = fingerprint_of(all).unwrap_or_default(); // Hashing in-memory blocks cannot fail.
+        Source::from_shuffled(train, test, fingerprint)
     }
 
-    /// As [`Source::new`], for a run within this process that writes no run folder: nobody will ask whether other data are the same, so
-    /// that they need no [`fingerprint`](Source::fingerprint), which takes longer than to mix them.
-    pub fn in_passing(train: Data, test: Option<Data>) -> Source {
-        Source::mixed(mix(train), test, String::new())
+    /// Creates a source like [`Source::new`], but skips the [`fingerprint`](Source::fingerprint), which takes
+    /// longer than the shuffle. Use it only for in-process runs without a run directory, where nothing
+    /// compares fingerprints.
+    pub fn without_fingerprint(train: Data, test: Option<Data>) -> Source {
+        Source::from_shuffled(mix(train), test, String::new())
     }
 
-    fn mixed(train: Data, test: Option<Data>, fingerprint: String) -> Source {
+    fn from_shuffled(train: Data, test: Option<Data>, fingerprint: String) -> Source {
         let (shape, names) = (train.shape.clone(), train.names.clone());
-        let stock = Stock::in_memory(train, test);
-        let (understood, left, stop) = (Understood::default(), Left::default(), StopToken::default());
-        Source { shape, names, stock, fingerprint, understood, schema: Schema::default(), left, stop }
+        let pool = BlockPool::in_memory(train, test);
+        let (understood, recovery, stop) =
+            (Understood::default(), RecoveryState::default(), StopToken::default());
+        Source { shape, names, pool, fingerprint, understood, schema: Schema::default(), recovery, stop }
     }
 
-    /// From data that are on disk ([`crate::data::read_to_disk`]), in files of `scratch`. As [`Source::new`]: the same
-    /// rows in the same blocks.
+    /// Creates a source from on-disk data ([`crate::data::read_to_disk`]), using files in `scratch`. The
+    /// blocks contain the same rows as with [`Source::new`].
     ///
     /// # Errors
-    /// [`Error::Io`] and [`Error::Damaged`] with the place of a scratch file.
+    /// Returns [`Error::Io`] or [`Error::Damaged`] if a scratch file cannot be used.
     pub fn on_disk(
         (train, store): (Data, Store),
         test: Option<(Data, Store)>,
         scratch: &Scratch,
     ) -> Result<Source> {
         let (Data { shape, names, .. }, store) = mix_on_disk(train, store, scratch)?;
-        let stock = Stock::on_disk(store, test.map(|(_, store)| store), scratch);
+        let pool = BlockPool::on_disk(store, test.map(|(_, store)| store), scratch);
         let fingerprint = fingerprint_of(|hash| {
-            stock.each(0..stock.blocks(), &mut |block| {
+            pool.each(0..pool.blocks(), &mut |block| {
                 hash(block);
                 ControlFlow::Continue(())
             })
         })?;
-        let (understood, left, stop) = (Understood::default(), Left::default(), StopToken::default());
-        Ok(Source { shape, names, stock, fingerprint, understood, schema: Schema::default(), left, stop })
+        let (understood, recovery, stop) =
+            (Understood::default(), RecoveryState::default(), StopToken::default());
+        Ok(Source { shape, names, pool, fingerprint, understood, schema: Schema::default(), recovery, stop })
     }
 
-    /// The same with validation data, such as [`hold_out`](crate::data::hold_out) takes out of the training data: runs tell their metrics
-    /// beside those of test data, as `validation_...`.
+    /// Adds validation data, for example from [`hold_out`](crate::data::hold_out). Runs report its metrics as
+    /// `validation_...`, next to the test metrics.
     ///
     /// # Errors
-    /// [`Error::Usage`] if the training data are on disk.
+    /// Returns [`Error::Usage`] if the training data is on disk.
     pub fn validated_on(self, data: Data) -> Result<Source> {
-        Ok(Source { stock: self.stock.with_validation(data)?, ..self })
+        Ok(Source { pool: self.pool.with_validation(data)?, ..self })
     }
 
-    /// The same for data that are on disk.
+    /// Adds on-disk validation data.
     ///
     /// # Errors
-    /// [`Error::Usage`] if the training data are in memory.
+    /// Returns [`Error::Usage`] if the training data is in memory.
     pub fn validated_on_disk(self, store: Store) -> Result<Source> {
-        Ok(Source { stock: self.stock.with_validation_on_disk(store)?, ..self })
+        Ok(Source { pool: self.pool.with_validation_on_disk(store)?, ..self })
     }
 
-    /// Writes what [`Source::new`] would hold to the file `path`, with test data and validation data, from which other processes train: each reads what its own lanes need.
+    /// Serializes the shuffled training data and the test and validation data to `path`. Other processes can
+    /// train from that file, each reading only the blocks of its own lanes.
     ///
     /// # Errors
-    /// [`Error::Io`] with the file.
+    /// Returns [`Error::Io`] if the file cannot be written.
     pub fn pack(train: Data, held_out: [Option<Data>; 2], path: &Path) -> Result<()> {
         Source::pack_with_schema(train, held_out, &Schema::default(), path)
     }
@@ -108,7 +116,7 @@ impl Source {
     /// Writes the same file as [`Source::pack`], including the schema of the training data.
     ///
     /// # Errors
-    /// [`Error::Io`] with the file.
+    /// Returns [`Error::Io`] if the file cannot be written.
     pub fn pack_with_schema(
         train: Data,
         held_out: [Option<Data>; 2],
@@ -118,19 +126,21 @@ impl Source {
         block_pool::write(train, held_out, schema, path)
     }
 
-    /// What [`Source::pack`] has written; `None` if `path` is another kind of file, or none.
+    /// Opens a file written by [`Source::pack`]. Returns `None` if `path` is missing or has another format.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Damaged`] with the file.
+    /// Returns [`Error::Io`] if reading fails, or [`Error::Damaged`] if the file is corrupt.
     pub fn packed(path: &Path) -> Result<Option<Source>> {
-        let Some((Head { shape, names, fingerprint, schema, .. }, stock)) = Stock::packed(path)? else {
+        let Some((Head { shape, names, fingerprint, schema, .. }, pool)) = BlockPool::packed(path)? else {
             return Ok(None);
         };
-        let (understood, left, stop) = (Understood::default(), Left::default(), StopToken::default());
-        Ok(Some(Source { shape, names, stock, fingerprint, understood, schema, left, stop }))
+        let (understood, recovery, stop) =
+            (Understood::default(), RecoveryState::default(), StopToken::default());
+        Ok(Some(Source { shape, names, pool, fingerprint, understood, schema, recovery, stop }))
     }
 
-    /// The same, with how the training data's text was understood, for the [`Outcome`](crate::run::event::Outcome).
+    /// Attaches the detected format of the training data, which is reported in the
+    /// [`Outcome`](crate::run::event::Outcome).
     pub fn read_as(self, understood: Understood) -> Source {
         Source { understood, ..self }
     }
@@ -145,36 +155,39 @@ impl Source {
         &self.schema
     }
 
-    /// The same; runs on it end once `token` says so.
+    /// Attaches a token that stops runs on this source.
     pub fn stopped_by(self, token: &StopToken) -> Source {
         Source { stop: token.clone(), ..self }
     }
 
-    /// The same, good for any number of runs: each works on a copy of its own, so that the data are in memory twice. Data on
-    /// disk are good for one run all the same.
-    pub fn kept(self) -> Source {
-        Source { stock: self.stock.kept(), ..self }
+    /// Makes the source reusable for any number of runs. Each run works on a copy, which doubles the memory
+    /// used by the data. On-disk data still serves only one run.
+    pub fn reusable(self) -> Source {
+        Source { pool: self.pool.reusable(), ..self }
     }
 
-    /// True if `run`, which lost a rank or others, can begin again on this source as rank `rank`: the last one has left all that it needs.
+    /// Returns whether the aborted previous run preserved all lanes that `rank` needs to restart `run` on
+    /// this source.
     pub fn has_lanes(&self, run: &Run, rank: usize) -> bool {
-        self.left.has_lanes(run, rank)
+        self.recovery.has_lanes(run, rank)
     }
 
-    /// The same data, read again: lanes go on from where they were on the `earlier` source, if they can.
-    pub fn go_on_from(self, earlier: &Source) -> Source {
-        self.left.go_on_from(&earlier.left);
+    /// Adopts the lane state preserved in `earlier`, which must hold the same data, so that lanes continue
+    /// where they stopped if possible.
+    pub fn recover_from(self, earlier: &Source) -> Source {
+        self.recovery.recover_from(&earlier.recovery);
         self
     }
 
-    /// Frees the memory of lanes that the next run will not have here.
+    /// Frees the preserved lanes, for use when the next run will not host them here.
     pub fn forget_lanes(&self) {
-        self.left.forget_lanes();
+        self.recovery.forget_lanes();
     }
 
-    /// How many clocks the lanes here had done when the last run lost a rank; `None` if they go on from a checkpoint, or begin again.
-    pub fn left_at(&self) -> Option<u64> {
-        self.left.clock()
+    /// Returns the number of clocks that the local lanes had completed when a worker failed, or `None` if
+    /// they will resume from a checkpoint or from scratch.
+    pub fn recovered_clock(&self) -> Option<u64> {
+        self.recovery.clock()
     }
 
     pub(super) fn facts(&self) -> DataFacts {
@@ -186,37 +199,37 @@ impl Source {
         DataFacts { rows, columns, classes, labels, header, label, encoding, remarks }
     }
 
-    /// The training data's shape.
+    /// Returns the shape of the training data.
     pub fn shape(&self) -> &Shape {
         &self.shape
     }
 
-    /// The training data's names.
+    /// Returns the names in the training data.
     pub fn names(&self) -> &Names {
         &self.names
     }
 
-    /// A number in hexadecimal that differs if the training data, or the blocks that they are cut into, do; empty for data
-    /// [in passing](Source::in_passing).
+    /// Returns a hexadecimal hash of the training data and its partitioning into blocks. It is empty for a
+    /// source created by [`Source::without_fingerprint`].
     pub fn fingerprint(&self) -> &str {
         &self.fingerprint
     }
 
-    /// Number of training blocks.
+    /// Returns the number of training blocks.
     pub fn blocks(&self) -> usize {
-        self.stock.blocks()
+        self.pool.blocks()
     }
 
-    /// Bytes of the largest block, if the blocks are on disk.
+    /// Returns the size of the largest block in bytes, if the blocks are on disk.
     pub fn largest_block(&self) -> Option<usize> {
-        self.stock.largest()
+        self.pool.largest()
     }
 
-    /// Refuses to train where ranks that read for themselves have read other data than rank 0.
+    /// Checks that ranks that load their own data have read the same data as rank 0.
     ///
     /// # Errors
-    /// [`Error::Usage`] at rank 0 with the first such rank and its host.
-    pub(super) fn check_same(&self, comm: &mut Comm, run: &Run) -> Result<()> {
+    /// Returns [`Error::Usage`] on rank 0, naming the first rank that differs and its host.
+    pub(super) fn check_same_data(&self, comm: &mut Comm, run: &Run) -> Result<()> {
         if comm.place().is_one_process() || comm.rank() >= run.workers {
             return Ok(());
         }
@@ -225,8 +238,8 @@ impl Source {
             let (fingerprint, host): (String, String) = message.head()?;
             if fingerprint != self.fingerprint {
                 return Err(Error::Usage(format!(
-                    "rank {} on the host {host} has read other training data from {} than rank 0; every host needs the same copy \
-                     under the same path",
+                    "the training data that rank {} on host {host} read from {} differs from that of \
+                     rank 0; every host needs an identical copy at the same path",
                     message.from, run.train
                 )));
             }
@@ -234,38 +247,44 @@ impl Source {
         Ok(())
     }
 
-    /// Where others take their lanes, and this worker has them.
+    /// Joins the barriers of [`Source::take_lanes`] on a worker that already has its lanes.
     ///
     /// # Blocking
-    /// As [`Source::take_lanes`].
-    pub(super) fn let_others_take(&self, comm: &mut Comm, algorithm: &dyn Learner) -> Result<()> {
+    /// Waits for all other ranks.
+    pub(super) fn join_claim_barriers(&self, comm: &mut Comm, algorithm: &dyn DynAlgorithm) -> Result<()> {
         comm.barrier()?;
         if algorithm.plan().cut == Cut::Columns { Ok(comm.barrier()?) } else { Ok(()) }
     }
 
-    /// Takes the lanes `hosted` for this worker, their blocks cut into cells along the columns `cells`, if there are any.
+    /// Takes the blocks of the `hosted` lanes. If `cells` is given, splits them into cells along those column
+    /// ranges.
     ///
     /// # Blocking
-    /// On the other ranks: those of one process share the blocks.
+    /// Waits for the other ranks, because ranks in one process share the blocks.
     pub(super) fn take_lanes(
         &self,
         comm: &mut Comm,
-        algorithm: &dyn Learner,
+        algorithm: &dyn DynAlgorithm,
         run: &Run,
         hosted: Range<usize>,
         cells: Option<&[Range<usize>]>,
     ) -> Result<Vec<Lane>> {
-        comm.barrier()?; // nobody takes blocks before all have counted
-        let how = How { lanes: run.lanes, seed: run.seed, cells, cuts_test: is_spread(run, algorithm) };
+        comm.barrier()?; // All ranks must finish planning before any takes its blocks.
+        let options = ClaimOptions {
+            lanes: run.lanes,
+            seed: run.seed,
+            cells,
+            splits_held_out: is_partitioned(run, algorithm),
+        };
         if algorithm.plan().cut == Cut::Columns {
-            let lanes = self.stock.take_columns(algorithm, hosted, &how, &self.shape)?;
-            comm.barrier()?; // all have copied their columns
-            self.stock.forget();
+            let lanes = self.pool.take_columns(algorithm, hosted, &options, &self.shape)?;
+            comm.barrier()?; // All ranks have copied their columns.
+            self.pool.forget();
             return Ok(lanes);
         }
-        let lanes = self.stock.take_lanes(algorithm, hosted, &how, may_move(run))?;
+        let lanes = self.pool.take_lanes(algorithm, hosted, &options, may_migrate(run))?;
         if !comm.place().is_one_process() {
-            self.stock.forget();
+            self.pool.forget();
         }
         Ok(lanes)
     }
@@ -282,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn data_come_back_as_they_were() {
+    fn packed_data_round_trips() {
         let path = place("whole");
         let pairs = ReadOptions { pairing: Pairing::Adjacent, blocks: 7, ..ReadOptions::default() };
         let plain = ReadOptions { blocks: 7, ..ReadOptions::default() };
@@ -298,54 +317,54 @@ mod tests {
             let (shape, names) = (data.shape.clone(), data.names.clone());
             Source::pack(data.clone(), [Some(test), None], &path).unwrap();
             let fingerprint = Source::new(data, None).fingerprint;
-            let found = Source::packed(&path).unwrap().unwrap();
-            assert_eq!((&found.shape, &found.names, &found.fingerprint), (&shape, &names, &fingerprint));
+            let loaded = Source::packed(&path).unwrap().unwrap();
+            assert_eq!((&loaded.shape, &loaded.names, &loaded.fingerprint), (&shape, &names, &fingerprint));
             let blocks = fingerprint_of(|hash| {
-                found.stock.each(0..found.blocks(), &mut |block| {
+                loaded.pool.each(0..loaded.blocks(), &mut |block| {
                     hash(block);
                     ControlFlow::Continue(())
                 })
             });
-            assert_eq!((blocks.unwrap(), found.stock.held_out()), (fingerprint, [true, false]), "{source}");
+            assert_eq!((blocks.unwrap(), loaded.pool.held_out()), (fingerprint, [true, false]), "{source}");
         }
         std::fs::remove_file(&path).unwrap();
     }
 
     #[test]
-    fn what_is_no_such_file_is_left_to_others_and_damage_is_told() {
+    fn other_formats_are_skipped_and_corruption_is_reported() {
         let path = place("half");
         assert!(Source::packed(&path).unwrap().is_none());
         std::fs::write(&path, "1 2 3\n").unwrap();
         assert!(Source::packed(&path).unwrap().is_none());
         Source::pack(read("sample:digits", &ReadOptions::default(), None).unwrap(), [None, None], &path)
             .unwrap();
-        let whole = std::fs::read(&path).unwrap();
-        std::fs::write(&path, &whole[..whole.len() - 100]).unwrap();
+        let original = std::fs::read(&path).unwrap();
+        std::fs::write(&path, &original[..original.len() - 100]).unwrap();
         assert!(Source::packed(&path).unwrap_err().to_string().contains("half"));
-        let mut changed = whole;
+        let mut changed = original;
         changed[1000] ^= 1;
         std::fs::write(&path, changed).unwrap();
         let source = Source::packed(&path).unwrap().unwrap();
-        let read = source.stock.each(0..source.blocks(), &mut |_| ControlFlow::Continue(()));
+        let read = source.pool.each(0..source.blocks(), &mut |_| ControlFlow::Continue(()));
         assert!(read.unwrap_err().to_string().contains("checksum"));
         std::fs::remove_file(&path).unwrap();
     }
 
-    /// As a program has written them that knew no weights.
+    /// The expected values come from a release without sample weights.
     #[test]
-    fn data_without_weights_have_the_number_that_they_always_had() {
+    fn fingerprint_of_unweighted_data_is_stable() {
         let sparse = "synth:softmax?n=300&columns=50&nonzeros=5&classes=4";
-        for (source, pairing, wanted) in [
+        for (source, pairing, expected) in [
             ("sample:digits", Pairing::None, "4180950f9b609555"),
             ("sample:digits", Pairing::Adjacent, "ecb3d96d160ae361"),
             (sparse, Pairing::None, "2189b6ada07e3769"),
         ] {
             let options = ReadOptions { blocks: 3, pairing, ..ReadOptions::default() };
             let mut data = read(source, &options, None).unwrap();
-            assert_eq!(Source::new(data.clone(), None).fingerprint(), wanted, "{source}");
+            assert_eq!(Source::new(data.clone(), None).fingerprint(), expected, "{source}");
             if let Contents::Dense(rows) = &mut data.blocks[0].contents {
                 rows.weights = vec![1.0; rows.classes.len()];
-                assert_ne!(Source::new(data, None).fingerprint(), wanted, "{source}");
+                assert_ne!(Source::new(data, None).fingerprint(), expected, "{source}");
             }
         }
     }

@@ -1,77 +1,87 @@
-//! Data that only rank 0 has: ranks hand the files on to each other, so that every connection carries them once.
+//! Staging of input files that exist only on rank 0.
+//!
+//! Ranks forward the files along a chain, so that each connection carries them once. Files are copied rather
+//! than blocks because a model may inspect all data before lanes take their blocks.
 //!
 //! ```text
-//! rank 0 ── piece ──▶ rank 2 ── piece ──▶ rank 3 ── piece ──▶ ...        each writes it down, passes it on, and says so
+//! rank 0 ── chunk ──▶ rank 2 ── chunk ──▶ rank 3 ── chunk ──▶ ...    each rank forwards, writes and acknowledges
 //! ```
 
 use crate::data::{Pairing, below, files_of};
 use crate::run::Run;
-use crate::util::channel::BRING;
-use crate::util::humanize::in_words;
-use crate::util::temp_dir::Passing;
+use crate::util::channel::STAGING;
+use crate::util::humanize::format_bytes;
+use crate::util::temp_dir::TempDir;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
-/// Bytes of a piece.
-const PIECE: u64 = 4 << 20;
-/// Pieces that are on their way to the next rank at most.
-const AHEAD: usize = 8;
+/// Size of a chunk in bytes.
+const CHUNK_BYTES: u64 = 4 << 20;
+/// Maximum number of unacknowledged chunks.
+const MAX_IN_FLIGHT: usize = 8;
 
-/// Files that were brought, for as long as this lives.
+/// Staged input files, which are deleted when this value is dropped.
 #[derive(Debug)]
-pub struct Brought {
-    /// The run, as it finds them here.
+pub struct StagedInputs {
+    /// The run, with its paths pointing to the staged files.
     pub run: Run,
-    folder: Passing,
+    dir: TempDir,
 }
 
-/// Brings what `run` reads to those ranks that lack any of it; `wants` is false where it will not be read. Called on all ranks. `tell` hears on
-/// rank 0 how much that is.
+/// Copies the input files of `run` to the ranks that lack any of them. All ranks must call this; a rank that
+/// will not read the data passes false for `needs_data`. On rank 0, `log` receives a message with the amount of
+/// data.
 ///
 /// # Blocking
-/// On rank 0 and on the rank before this one.
+/// Waits for rank 0 and for the preceding rank in the chain.
 ///
 /// # Errors
-/// [`Error::Data`] at rank 0 for a file that is not there; [`Error::Io`] naming the file; a loss.
-pub fn bring(comm: &mut Comm, run: &Run, wants: bool, tell: impl FnOnce(&str)) -> Result<Option<Brought>> {
+/// Returns [`Error::Data`] on rank 0 if a file is missing, [`Error::Io`] if a file cannot be read or written,
+/// or an error if a worker fails.
+pub fn stage_inputs(
+    comm: &mut Comm,
+    run: &Run,
+    needs_data: bool,
+    log: impl FnOnce(&str),
+) -> Result<Option<StagedInputs>> {
     let rank = comm.rank();
     let own = if rank == 0 { files(run)? } else { Vec::new() };
     let names: Vec<String> = own.iter().map(|path| path.to_string_lossy().into_owned()).collect();
     let names: Vec<String> = comm.broadcast(0, Message::new(&names, Buffer::new()))?.head()?;
-    let lacks = rank > 0 && wants && names.iter().any(|name| !Path::new(name).exists());
+    let lacks = rank > 0 && needs_data && names.iter().any(|name| !Path::new(name).exists());
     let mut chain = vec![0];
     for message in comm.all_gather(Message::new(&lacks, Buffer::new()))? {
         chain.extend(message.head::<bool>()?.then_some(message.from));
     }
-    let Some(at) = chain.iter().position(|other| *other == rank).filter(|_| chain.len() > 1) else {
+    let Some(position) = chain.iter().position(|other| *other == rank).filter(|_| chain.len() > 1) else {
         return Ok(None);
     };
-    let mut next = Next { rank: chain.get(at + 1).copied(), waiting: 0 };
-    if at == 0 {
+    let mut next = Downstream { rank: chain.get(position + 1).copied(), in_flight: 0 };
+    if position == 0 {
         let bytes = own.iter().map(|path| std::fs::metadata(path).map_or(0, |file| file.len())).sum::<u64>();
         let ranks = match chain.len() - 1 {
-            1 => "a rank that lacks them".to_string(),
-            ranks => format!("{ranks} ranks that lack them"),
+            1 => "1 rank that lacks the files".to_string(),
+            ranks => format!("{ranks} ranks that lack the files"),
         };
-        tell(&format!("bringing {} of data to {ranks}", in_words(bytes as f64)));
+        log(&format!("copying {} of data to {ranks}", format_bytes(bytes as f64)));
         own.iter().try_for_each(|path| next.send_file(comm, path))?;
         return next.wait(comm, 0).map(|()| None);
     }
-    let folder = Passing::new("data")?;
-    let brought = Brought { run: elsewhere(run, folder.path()), folder };
+    let dir = TempDir::new("data")?;
+    let staged = StagedInputs { run: with_staged_paths(run, dir.path()), dir };
     for name in &names {
-        next.receive_file(comm, chain[at - 1], &brought.folder.path().join(below(Path::new(name))))?;
+        next.receive_file(comm, chain[position - 1], &staged.dir.path().join(below(Path::new(name))))?;
     }
-    next.wait(comm, 0).map(|()| Some(brought))
+    next.wait(comm, 0).map(|()| Some(staged))
 }
 
-/// All files that `run` reads.
+/// Returns all files that `run` reads.
 ///
 /// # Errors
-/// [`Error::Data`] for one that is not there.
+/// Returns [`Error::Data`] if a file is missing.
 pub fn files(run: &Run) -> Result<Vec<PathBuf>> {
     let mut files = files_of(&run.train, &run.read)?;
     if let Some(test) = &run.test {
@@ -82,71 +92,71 @@ pub fn files(run: &Run) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// `run` where its files lie below `folder`.
-fn elsewhere(run: &Run, folder: &Path) -> Run {
+/// Returns `run` with its input paths moved under `dir`.
+fn with_staged_paths(run: &Run, dir: &Path) -> Run {
     let is_file = |line: &str| !line.starts_with("synth:") && !line.starts_with("sample:");
-    let there = |path: &Path| folder.join(below(path));
+    let staged_path = |path: &Path| dir.join(below(path));
     let line = |line: &str| match is_file(line) {
-        true => there(Path::new(line)).to_string_lossy().into_owned(),
+        true => staged_path(Path::new(line)).to_string_lossy().into_owned(),
         false => line.into(),
     };
     let lines = |source: &String| source.split('\n').map(line).collect::<Vec<_>>().join("\n");
     let mut run = Run { train: lines(&run.train), test: run.test.as_ref().map(lines), ..run.clone() };
-    run.read.vocabulary = run.read.vocabulary.as_deref().map(there);
+    run.read.vocabulary = run.read.vocabulary.as_deref().map(staged_path);
     if let Pairing::File(list) = &run.read.pairing {
-        run.read.pairing = Pairing::File(there(list));
+        run.read.pairing = Pairing::File(staged_path(list));
     }
     run
 }
 
-/// The rank that files are passed on to, if there is one.
-struct Next {
+/// The next rank in the chain, if any.
+struct Downstream {
     rank: Option<usize>,
-    /// Pieces that it has not written down yet.
-    waiting: usize,
+    /// Number of unacknowledged chunks.
+    in_flight: usize,
 }
 
-impl Next {
-    /// Waits until no more than `most` pieces are on their way.
-    fn wait(&mut self, comm: &mut Comm, most: usize) -> Result<()> {
-        while let Some(rank) = self.rank.filter(|_| self.waiting > most) {
-            comm.recv(BRING, Some(rank), "files that are passed on")?;
-            self.waiting -= 1;
+impl Downstream {
+    /// Waits until at most `limit` chunks are unacknowledged.
+    fn wait(&mut self, comm: &mut Comm, limit: usize) -> Result<()> {
+        while let Some(rank) = self.rank.filter(|_| self.in_flight > limit) {
+            comm.recv(STAGING, Some(rank), "acknowledgment of a staged chunk")?;
+            self.in_flight -= 1;
         }
         Ok(())
     }
 
-    /// An empty piece ends a file.
-    fn send(&mut self, comm: &mut Comm, piece: Message) -> Result<()> {
-        self.wait(comm, AHEAD)?;
-        self.waiting += 1;
-        self.rank.map_or(Ok(()), |rank| Ok(comm.send(rank, BRING, piece)?))
+    /// Forwards a chunk. An empty chunk marks the end of a file.
+    fn send(&mut self, comm: &mut Comm, chunk: Message) -> Result<()> {
+        self.wait(comm, MAX_IN_FLIGHT)?;
+        self.in_flight += 1;
+        self.rank.map_or(Ok(()), |rank| Ok(comm.send(rank, STAGING, chunk)?))
     }
 
     fn send_file(&mut self, comm: &mut Comm, path: &Path) -> Result<()> {
-        let cannot = || Error::io(format!("cannot read {}", path.display()));
-        let mut file = File::open(path).map_err(cannot())?;
+        let io_error = || Error::io(format!("cannot read {}", path.display()));
+        let mut file = File::open(path).map_err(io_error())?;
         loop {
-            let mut piece = Vec::new();
-            (&mut file).take(PIECE).read_to_end(&mut piece).map_err(cannot())?;
-            self.send(comm, Message::new(&(), Buffer::from(&piece[..])))?;
-            if piece.is_empty() {
+            let mut chunk = Vec::new();
+            (&mut file).take(CHUNK_BYTES).read_to_end(&mut chunk).map_err(io_error())?;
+            self.send(comm, Message::new(&(), Buffer::from(&chunk[..])))?;
+            if chunk.is_empty() {
                 return Ok(());
             }
         }
     }
 
     fn receive_file(&mut self, comm: &mut Comm, from: usize, path: &Path) -> Result<()> {
-        let cannot = || Error::io(format!("cannot write {}", path.display()));
-        let folder = path.parent().unwrap_or(path);
-        std::fs::create_dir_all(folder).map_err(cannot())?;
-        let mut file = File::create(path).map_err(cannot())?;
+        let io_error = || Error::io(format!("cannot write {}", path.display()));
+        let dir = path.parent().unwrap_or(path);
+        std::fs::create_dir_all(dir).map_err(io_error())?;
+        let mut file = File::create(path).map_err(io_error())?;
         loop {
-            let piece = comm.recv(BRING, Some(from), "data that only rank 0 has")?;
-            self.send(comm, piece.clone())?;
-            file.write_all(piece.body.bytes()).map_err(cannot())?;
-            comm.send(from, BRING, Message::default())?;
-            if piece.body.is_empty() {
+            let chunk = comm.recv(STAGING, Some(from), "input files from rank 0")?;
+            self.send(comm, chunk.clone())?;
+            file.write_all(chunk.body.bytes()).map_err(io_error())?;
+            comm.send(from, STAGING, Message::default())?;
+            if chunk.body.is_empty() {
                 return Ok(());
             }
         }

@@ -1,36 +1,36 @@
-//! The work of a lane, clock by clock: where the strategy, the model and the data meet.
+//! The inner loop, which runs the model on a lane's data one clock at a time as the strategy directs.
 
 use super::Worker;
 use super::interrupt::JOINING;
 use super::lane::Lane;
-use super::stop_protocol::Leave;
+use super::stop_protocol::ClockLimit;
 use crate::Result;
 use crate::Sums;
 use crate::algorithm::Unit;
 use crate::placement::{Due, block_order, due};
 use crate::run::event::Event;
 use crate::strategy::async_rotation::order::Visit;
-use crate::strategy::{Task, Whole};
+use crate::strategy::{GatherTarget, Task};
 use dunlin_comm::Place;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 impl Worker<'_> {
-    /// Works until all lanes of the run have done `until` clocks, or as many as they agree on if there is a reason to
-    /// stop before, and the tables are complete; gives the clocks done.
+    /// Trains until all lanes have completed `until` clocks, or fewer if the workers agree to stop earlier,
+    /// and then completes the tables. Returns the number of clocks completed.
     pub(super) fn run_to(&mut self, until: u64) -> Result<u64> {
-        let mut until = until + self.measured;
+        let mut until = until + self.evaluation_clocks;
         loop {
-            self.look_around()?;
+            self.poll_between_clocks()?;
             let start = self.comm.now();
             let mut bound = until;
             if let Some((_, clock)) = self.clocks.slowest().filter(|(_, clock)| *clock < until) {
                 let furthest = self.strategy.furthest(&self.clocks).min(until - 1);
-                match self.halt.leave(self.comm, clock, furthest)? {
-                    Leave::Free => {}
-                    Leave::UpTo(begun) => bound = begun.min(until),
-                    Leave::Stop(stop) => (until, bound) = (stop.min(until), stop.min(until)),
+                match self.stop_protocol.limit(self.comm, clock, furthest)? {
+                    ClockLimit::Free => {}
+                    ClockLimit::UpTo(begun) => bound = begun.min(until),
+                    ClockLimit::Stop(stop) => (until, bound) = (stop.min(until), stop.min(until)),
                 }
             }
             let blocked = self.strategy.report().blocked_seconds;
@@ -39,7 +39,7 @@ impl Worker<'_> {
             self.times.exchange_seconds += self.comm.now().since(start).as_secs_f64() - waited;
             match task {
                 Task::Work { lane, row_block, clock, visit } => {
-                    self.note(visit);
+                    self.record_visit(visit);
                     self.work(lane, row_block, clock)?;
                 }
                 Task::EndClock(_) if self.pull() => {}
@@ -52,40 +52,41 @@ impl Worker<'_> {
                 Task::Reached => break,
             }
         }
-        self.strategy.meet(self.comm, &mut self.params, until, Whole::Everywhere)?;
-        self.apply_rest()?;
-        Ok(until - self.measured)
+        self.strategy.meet(self.comm, &mut self.params, until, GatherTarget::Everywhere)?;
+        self.apply_pending_changes()?;
+        Ok(until - self.evaluation_clocks)
     }
 
-    /// Remembers a visit, if the order is to be written down.
-    pub(super) fn note(&mut self, visit: Option<Visit>) {
+    /// Records a visit if `--log-order` is set.
+    pub(super) fn record_visit(&mut self, visit: Option<Visit>) {
         if self.run.log_order.is_some() {
             self.visits.extend(visit);
         }
     }
 
-    /// Between two clocks: is there a reason to stop, and is a checkpoint complete?
-    fn look_around(&mut self) -> Result<()> {
+    /// Requests a stop if one is needed and advances the checkpoint in progress. Called between clocks.
+    fn poll_between_clocks(&mut self) -> Result<()> {
         if let Some((_, clock)) = self.clocks.slowest() {
-            self.stretch.look(clock, self.comm.now());
+            self.stretch.record_clock(clock, self.comm.now());
         }
         let is_timed = self.run.stop.seconds.is_some() || self.run.checkpoint.seconds.is_some();
-        let is_late = is_timed && self.comm.rank() == 0 && {
-            let seconds = self.at.seconds + self.comm.now().since(self.running_since).as_secs_f64();
+        let is_time_up = is_timed && self.comm.rank() == 0 && {
+            let seconds = self.position.seconds + self.comm.now().since(self.running_since).as_secs_f64();
             let limit = self.run.stop.seconds.is_some_and(|limit| seconds >= limit);
             limit || self.is_checkpoint_due(seconds, false)
         };
-        let is_begun = self.clocks.slowest().is_some_and(|(_, clock)| clock - self.measured >= self.rounds);
-        let is_asked = self.source.stop.is_stopped() || JOINING.load(Ordering::Relaxed);
-        if is_begun && (is_late || is_asked) {
-            self.halt.ask(self.comm)?;
+        let is_initialized =
+            self.clocks.slowest().is_some_and(|(_, clock)| clock - self.evaluation_clocks >= self.rounds);
+        let is_requested = self.source.stop.is_stopped() || JOINING.load(Ordering::Relaxed);
+        if is_initialized && (is_time_up || is_requested) {
+            self.stop_protocol.request(self.comm)?;
         }
-        self.look_after_checkpoint()
+        self.poll_checkpoint()
     }
 
-    /// Clock `begun` of `lane`, as the strategy counts.
-    fn work(&mut self, lane: usize, row_block: usize, begun: u64) -> Result<()> {
-        let clock = begun - self.measured;
+    /// Runs one clock of `lane`. `strategy_clock` is the strategy's count, which includes evaluation laps.
+    fn work(&mut self, lane: usize, row_block: usize, strategy_clock: u64) -> Result<()> {
+        let clock = strategy_clock - self.evaluation_clocks;
         let start = self.comm.now();
         let rows = match self.row_blocks.len() {
             0 => String::new(),
@@ -95,38 +96,38 @@ impl Worker<'_> {
         let sums = match clock.checked_sub(self.rounds) {
             None => self.begin(lane, row_block, clock as usize)?,
             Some(_) if self.schedule.is_some() => self.round(lane)?,
-            Some(clock) => self.step(lane, row_block, clock as usize, begun)?,
+            Some(clock) => self.step(lane, row_block, clock as usize, strategy_clock)?,
         };
         let worked = self.comm.now().since(start).as_secs_f64();
-        self.slow_down(clock, worked);
+        self.inject_delay(clock, worked);
         let end = self.comm.now();
         let seconds = end.since(start).as_secs_f64();
         self.times.compute_seconds += seconds;
         if clock >= self.rounds {
-            self.lanes[lane - self.clocks.hosted.start].pace.seconds += seconds;
+            self.lanes[lane - self.clocks.hosted.start].load.seconds += seconds;
         }
-        self.strategy.wrote(self.comm, &mut self.params, lane, begun, Some(sums))?;
+        self.strategy.wrote(self.comm, &mut self.params, lane, strategy_clock, Some(sums))?;
         *self.clocks.clock_mut(lane) += 1;
         self.times.exchange_seconds += self.comm.now().since(end).as_secs_f64();
-        self.progress(clock);
+        self.report_progress(clock);
         Ok(())
     }
 
     pub(super) fn begin(&mut self, lane: usize, row_block: usize, clock: usize) -> Result<Sums> {
-        let place = lane - self.clocks.hosted.start;
+        let slot = lane - self.clocks.hosted.start;
         let visits = self.row_blocks.len().max(1);
         let (round, visit) = (clock / visits, clock % visits);
-        let all: Vec<usize> = (0..self.lanes[place].locals.len()).collect();
-        self.read_ahead(place, row_block, clock, &all);
+        let all: Vec<usize> = (0..self.lanes[slot].locals.len()).collect();
+        self.prefetch(slot, row_block, clock, &all);
         for index in all {
             let (lanes, seed) = (self.run.lanes, self.run.seed);
-            let Lane { blocks, locals, cells, .. } = &mut self.lanes[place];
+            let Lane { blocks, locals, cells, .. } = &mut self.lanes[slot];
             let block = blocks.get(index * *cells + row_block % *cells)?;
-            let at = Unit { epoch: round, clock: round, lane, lanes, seed, ..Unit::alone(&block) };
-            let unit = Unit { row_block, visit, visits, ..at };
+            let base = Unit { epoch: round, clock: round, lane, lanes, seed, ..Unit::alone(&block) };
+            let unit = Unit { row_block, visit, visits, ..base };
             let local = locals[index].take();
             locals[index] = Some(self.algorithm.begin(&unit, &mut self.params, local)?);
-            // Models that go by parts of blocks have nothing to do before the first.
+            // Models that step through parts of blocks do no work during initialization.
             let samples = if self.algorithm.plan().in_parts { 0 } else { block.samples() };
             drop(block);
             self.charge(samples as f64)?;
@@ -134,40 +135,40 @@ impl Worker<'_> {
         Ok(Sums::default())
     }
 
-    fn step(&mut self, lane: usize, row_block: usize, clock: usize, begun: u64) -> Result<Sums> {
-        let place = lane - self.clocks.hosted.start;
+    fn step(&mut self, lane: usize, row_block: usize, clock: usize, strategy_clock: u64) -> Result<Sums> {
+        let slot = lane - self.clocks.hosted.start;
         let (epoch, part) = (clock / self.clocks_per_epoch, clock % self.clocks_per_epoch);
         let mut sums = Sums::default();
-        let blocks = self.lanes[place].locals.len();
+        let blocks = self.lanes[slot].locals.len();
         let order = block_order(self.run.seed, lane, epoch, blocks);
         let Due { blocks: due, visits: [visit, visits] } = self.due(blocks, part);
-        self.read_ahead(place, row_block, clock, &order[due.clone()]);
+        self.prefetch(slot, row_block, clock, &order[due.clone()]);
         let last = due.end.wrapping_sub(1);
         for (number, index) in due.clone().zip(order[due].iter().copied()) {
             let (lanes, seed) = (self.run.lanes, self.run.seed);
-            let Lane { blocks, locals, cells, .. } = &mut self.lanes[place];
+            let Lane { blocks, locals, cells, .. } = &mut self.lanes[slot];
             let block = blocks.get(index * *cells + row_block % *cells)?;
-            let at = Unit { epoch, clock, lane, lanes, seed, ..Unit::alone(&block) };
-            let unit = Unit { row_block, visit, visits, ..at };
+            let base = Unit { epoch, clock, lane, lanes, seed, ..Unit::alone(&block) };
+            let unit = Unit { row_block, visit, visits, ..base };
             let Some(local) = &mut locals[index] else { continue };
             let mut work = |unit: &Unit| self.algorithm.step(unit, &mut self.params, local, &mut sums);
             match self.strategy.ahead(self.comm).filter(|_| number == last) {
-                Some(ahead) => ahead.beside(|leaving| work(&Unit { leaving: Some(leaving), ..unit }))?,
+                Some(ahead) => ahead.run(|leaving| work(&Unit { leaving: Some(leaving), ..unit }))?,
                 None => work(&unit)?,
             }
             let parts = if self.row_blocks.is_empty() { visits } else { 1 };
             let samples = block.samples() as f64 / parts as f64;
             drop(block);
-            self.lanes[place].pace.samples += samples;
+            self.lanes[slot].load.samples += samples;
             self.charge(samples)?;
             if number < last {
-                self.strategy.wrote(self.comm, &mut self.params, lane, begun, None)?;
+                self.strategy.wrote(self.comm, &mut self.params, lane, strategy_clock, None)?;
             }
         }
         Ok(sums)
     }
 
-    /// What a lane with so many blocks has to do in clock `part` of an epoch.
+    /// Returns the work of a lane with `blocks` blocks in clock `part` of an epoch.
     fn due(&self, blocks: usize, part: usize) -> Due {
         match self.row_blocks.len() {
             0 => due(blocks, self.clocks_per_epoch, part, self.algorithm.plan().in_parts),
@@ -175,7 +176,7 @@ impl Worker<'_> {
         }
     }
 
-    /// After a unit of work: charges virtual time, and lets this rank's shard answer.
+    /// Charges virtual time for a unit of work and lets this rank's service handle pending messages.
     pub(super) fn charge(&mut self, samples: f64) -> Result<()> {
         if self.comm.place() == Place::Simulator {
             self.comm.pause(Duration::from_nanos((samples * self.run.compute_ns) as u64));
@@ -186,7 +187,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    fn slow_down(&mut self, clock: u64, worked: f64) {
+    fn inject_delay(&mut self, clock: u64, worked: f64) {
         let (rank, workers, seed) = (self.comm.rank(), self.run.workers, self.run.seed);
         let extra = |slow: &crate::run::Slow| slow.extra_seconds(rank, workers, clock, worked, seed);
         let extra: f64 = self.run.slow.iter().map(extra).sum();
@@ -195,26 +196,26 @@ impl Worker<'_> {
         }
     }
 
-    fn progress(&mut self, clock: u64) {
+    fn report_progress(&mut self, clock: u64) {
         let now = self.comm.now();
         if self.comm.rank() != 0 || now.since(self.last_progress.0) < Duration::from_millis(200) {
             return;
         }
         let epochs = (clock + 1).saturating_sub(self.rounds) as f64 / self.clocks_per_epoch as f64;
-        let seconds = self.at.seconds + now.since(self.running_since).as_secs_f64();
+        let seconds = self.position.seconds + now.since(self.running_since).as_secs_f64();
         let rate = (epochs - self.last_progress.1).max(0.0) * self.source.shape.samples as f64
             / now.since(self.last_progress.0).as_secs_f64();
         self.last_progress = (now, epochs);
         self.observer.event(&Event::Progress { seconds, epochs, samples_per_second: rate });
     }
 
-    /// Has the blocks of this step read ahead, and then those of the step that comes next if lanes take turns.
-    pub(super) fn read_ahead(&self, place: usize, row_block: usize, clock: usize, due: &[usize]) {
-        let Some((library, start)) = self.lanes[place].blocks.keys() else { return };
-        let cells = self.lanes[place].cells;
+    /// Prefetches the blocks of this step, followed by those of the next step in round-robin lane order.
+    pub(super) fn prefetch(&self, slot: usize, row_block: usize, clock: usize, due: &[usize]) {
+        let Some((cache, start)) = self.lanes[slot].blocks.keys() else { return };
+        let cells = self.lanes[slot].cells;
         let mut keys: VecDeque<usize> =
             due.iter().map(|index| start + index * cells + row_block % cells).collect();
-        let next = (place + 1) % self.lanes.len();
+        let next = (slot + 1) % self.lanes.len();
         let clock = clock + usize::from(next == 0);
         let (epoch, part) = (clock / self.clocks_per_epoch, clock % self.clocks_per_epoch);
         let Lane { number, blocks, locals, .. } = &self.lanes[next];
@@ -224,14 +225,14 @@ impl Worker<'_> {
             0 => (0, self.due(locals.len(), part).blocks),
             _ => {
                 let per_lane = row_blocks / self.run.lanes;
-                let ahead = per_lane * (number + self.run.lanes - self.lanes[place].number);
-                ((row_block + ahead + usize::from(next == 0)) % row_blocks, 0..locals.len())
+                let offset = per_lane * (number + self.run.lanes - self.lanes[slot].number);
+                ((row_block + offset + usize::from(next == 0)) % row_blocks, 0..locals.len())
             }
         };
         if let Some((_, start)) = blocks.keys() {
             let key = |index: &usize| start + index * cells + row_block % cells;
-            keys.extend(order[due].iter().take(crate::run::memory::AHEAD).map(key));
+            keys.extend(order[due].iter().take(crate::run::memory::PREFETCH_BLOCKS).map(key));
         }
-        library.plan(keys);
+        cache.plan(keys);
     }
 }

@@ -1,14 +1,17 @@
-//! How all lanes come to stop at one clock, while they are at different ones and wait for each other.
+//! The protocol by which all lanes agree to stop at a common clock while they are at different clocks and
+//! waiting for each other.
 //!
-//! A rank that has a reason asks rank 0. Rank 0 has every rank hold: a rank that is told begins no clock beyond the
-//! latest that it has begun, and says which that is. The latest of all is where they stop: rank 0 tells them, and they
-//! go on up to it. Nobody waits for longer than it takes a message to every rank and back, because all of it is
-//! answered where the shard's messages are: also by a rank that is in the middle of waiting for another.
+//! A rank that needs to stop sends a request to rank 0, which tells every rank to hold. A holding rank starts
+//! no clock beyond the latest that it has already started, and reports that clock. Rank 0 broadcasts the
+//! maximum, and all ranks continue up to it. The protocol takes only one round trip to every rank, because
+//! its messages are handled by the rank's service, like shard messages, even while the rank is blocked on a
+//! peer.
 //!
 //! ```text
-//! rank 2 ── Ask ──▶ rank 0 ── Hold ──▶ all ── Begun(clock) ──▶ rank 0 ── Stop(latest) ──▶ all
+//! rank 2 ── Request ──▶ rank 0 ── Hold ──▶ all ── Started(clock) ──▶ rank 0 ── Stop(latest) ──▶ all
 //! ```
-//! A synchronisation point, planned or asked for, does for all that was asked before it: rank 0 ends the round there.
+//! Any synchronization point, scheduled or requested, satisfies all earlier requests: rank 0 ends the round
+//! there.
 
 use crate::Result;
 use crate::util::channel::WAKE;
@@ -16,126 +19,133 @@ use dunlin_comm::{Buffer, Channel, Comm, Message, Outbox, Place, Service};
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// First byte of these messages; no message to a shard starts with it.
-const MARK: u8 = 0xff;
+/// First byte of protocol messages. No shard message starts with it.
+const MESSAGE_TAG: u8 = 0xff;
 
-/// What ranks tell each other.
+/// A message of the stop protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-enum Word {
-    /// To rank 0: there is a reason to stop.
-    Ask,
-    /// From rank 0: begin no further clock.
+enum StopMessage {
+    /// To rank 0: the sender needs to stop.
+    Request,
+    /// From rank 0: do not start another clock.
     Hold { round: u64 },
-    /// To rank 0: so many clocks are begun here.
-    Begun { round: u64, clocks: u64 },
-    /// From rank 0: all stop once they have done so many clocks.
+    /// To rank 0: the sender has started `clocks` clocks.
+    Started { round: u64, clocks: u64 },
+    /// From rank 0: stop after completing `clocks` clocks.
     Stop { round: u64, clocks: u64 },
 }
 
-impl Word {
+impl StopMessage {
     fn message(self) -> Message {
-        Message::new(&(MARK, self), Buffer::new())
+        Message::new(&(MESSAGE_TAG, self), Buffer::new())
     }
 }
 
-/// What a rank knows.
+/// The protocol state of one rank.
 #[derive(Debug, Default)]
 struct State {
-    /// Clocks that this rank has begun, on its fastest lane.
-    begun: u64,
-    /// The round in which it was told to hold, and where to stop once that is known.
+    /// Number of clocks that this rank's fastest lane has started.
+    started: u64,
+    /// The round in which this rank is holding, and the stop clock once it is known.
     held: Option<(u64, Option<u64>)>,
-    /// Rounds up to this one are over.
-    over: u64,
-    /// The first clock at which a stop is possible, and how many lie between two of them.
+    /// The latest round that has ended.
+    ended_round: u64,
+    /// The first clock at which a stop is possible, and the distance between such clocks.
     stops: (u64, u64),
-    /// Rank 0: the latest round, and in the middle of it what each rank has said.
+    /// On rank 0: the latest round and, while it is open, each rank's reported clock.
     round: u64,
-    begun_by: Option<Vec<Option<u64>>>,
+    started_by: Option<Vec<Option<u64>>>,
 }
 
 impl State {
-    fn hear(&mut self, word: Word, from: usize, workers: usize) -> Vec<(usize, Word)> {
-        match word {
-            Word::Ask if self.begun_by.is_none() => {
+    fn handle(
+        &mut self,
+        stop_message: StopMessage,
+        from: usize,
+        workers: usize,
+    ) -> Vec<(usize, StopMessage)> {
+        match stop_message {
+            StopMessage::Request if self.started_by.is_none() => {
                 self.round += 1;
-                self.begun_by = Some(vec![None; workers]);
-                (0..workers).map(|worker| (worker, Word::Hold { round: self.round })).collect()
+                self.started_by = Some(vec![None; workers]);
+                (0..workers).map(|worker| (worker, StopMessage::Hold { round: self.round })).collect()
             }
-            Word::Hold { round } if round > self.over => {
+            StopMessage::Hold { round } if round > self.ended_round => {
                 self.held = Some((round, None));
-                vec![(0, Word::Begun { round, clocks: self.begun })]
+                vec![(0, StopMessage::Started { round, clocks: self.started })]
             }
-            Word::Begun { round, clocks } if round == self.round => self.collect(from, clocks),
-            Word::Stop { round, clocks } if round > self.over => {
+            StopMessage::Started { round, clocks } if round == self.round => self.collect(from, clocks),
+            StopMessage::Stop { round, clocks } if round > self.ended_round => {
                 self.held = Some((round, Some(clocks)));
                 Vec::new()
             }
-            _ => Vec::new(), // of a round that is over
+            _ => Vec::new(), // The message belongs to a round that has ended.
         }
     }
 
-    /// As [`Halt::leave`]; nothing while it must hold.
-    fn leave(&mut self, slowest: u64, furthest: u64) -> Option<Leave> {
+    /// Implements [`StopProtocol::limit`]. Returns `None` while the rank must wait.
+    fn limit(&mut self, slowest: u64, furthest: u64) -> Option<ClockLimit> {
         match self.held {
             None => {
-                self.begun = self.begun.max(furthest + 1);
-                Some(Leave::Free)
+                self.started = self.started.max(furthest + 1);
+                Some(ClockLimit::Free)
             }
-            Some((_, None)) => (slowest < self.begun).then_some(Leave::UpTo(self.begun)),
+            Some((_, None)) => (slowest < self.started).then_some(ClockLimit::UpTo(self.started)),
             Some((_, Some(stop))) => {
-                self.begun = self.begun.max((furthest + 1).min(stop));
-                Some(Leave::Stop(stop))
+                self.started = self.started.max((furthest + 1).min(stop));
+                Some(ClockLimit::Stop(stop))
             }
         }
     }
 
-    /// Rank 0: once all have said what they have begun, the latest of it is where they stop.
-    fn collect(&mut self, from: usize, clocks: u64) -> Vec<(usize, Word)> {
-        let Some(begun_by) = &mut self.begun_by else { return Vec::new() };
-        if let Some(place) = begun_by.get_mut(from) {
-            *place = Some(clocks);
+    /// Records a report on rank 0. Once all ranks have reported, returns the stop messages.
+    fn collect(&mut self, from: usize, clocks: u64) -> Vec<(usize, StopMessage)> {
+        let Some(started_by) = &mut self.started_by else { return Vec::new() };
+        if let Some(slot) = started_by.get_mut(from) {
+            *slot = Some(clocks);
         }
-        let Some(all) = begun_by.iter().copied().collect::<Option<Vec<u64>>>() else { return Vec::new() };
+        let Some(all) = started_by.iter().copied().collect::<Option<Vec<u64>>>() else { return Vec::new() };
         let (first, step) = self.stops;
         let latest = all.iter().copied().max().unwrap_or(0);
         let clocks = first + latest.saturating_sub(first).next_multiple_of(step.max(1));
-        let word = Word::Stop { round: self.round, clocks };
-        (0..all.len()).map(|worker| (worker, word)).collect()
+        let stop_message = StopMessage::Stop { round: self.round, clocks };
+        (0..all.len()).map(|worker| (worker, stop_message)).collect()
     }
 }
 
-/// How far the lanes of a rank may go.
+/// The limit up to which the lanes of a rank may advance.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Leave {
-    /// As far as is planned.
+pub(super) enum ClockLimit {
+    /// Up to the next scheduled synchronization point.
     Free,
-    /// To clock so many, until it is known where all stop.
+    /// Up to this clock, until the stop clock is known.
     UpTo(u64),
-    /// All stop once they have done so many clocks.
+    /// Up to this clock, where all ranks stop.
     Stop(u64),
 }
 
-/// Stands before the shard of a rank, if it has one, and answers what is not for it.
-struct Doorman {
+/// A service that handles protocol messages and forwards all others to the rank's shards.
+struct StopService {
     rank: usize,
     workers: usize,
     state: Arc<Mutex<State>>,
     shard: Option<Box<dyn Service>>,
 }
 
-impl Service for Doorman {
+impl Service for StopService {
     fn handle(&mut self, message: Message, out: &mut Outbox) -> dunlin_comm::Result<()> {
-        if message.head.first() != Some(&MARK) {
+        if message.head.first() != Some(&MESSAGE_TAG) {
             return match &mut self.shard {
                 Some(shard) => shard.handle(message, out),
-                None => Err(message.bad("a message for a shard; there is none here")),
+                None => Err(message.bad("a shard message, but this rank has no shard")),
             };
         }
-        let (_, word): (u8, Word) = message.head()?;
-        let answers = lock(&self.state).hear(word, message.from, self.workers);
-        out.extend(answers.into_iter().map(|(to, word)| (to, Channel::SERVICE, word.message())));
-        if matches!(word, Word::Stop { .. }) {
+        let (_, stop_message): (u8, StopMessage) = message.head()?;
+        let replies = lock(&self.state).handle(stop_message, message.from, self.workers);
+        out.extend(
+            replies.into_iter().map(|(to, stop_message)| (to, Channel::SERVICE, stop_message.message())),
+        );
+        if matches!(stop_message, StopMessage::Stop { .. }) {
             out.push((self.rank, WAKE, Message::default()));
         }
         Ok(())
@@ -146,80 +156,83 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A worker's part in it.
+/// A worker's handle to the stop protocol.
 #[derive(Debug, Default)]
-pub(super) struct Halt {
+pub(super) struct StopProtocol {
     state: Arc<Mutex<State>>,
-    has_asked: bool,
+    has_requested: bool,
 }
 
-impl Halt {
-    /// Puts the doorman before whatever service this rank has; the run goes on from clock `begun`. A stop is possible
-    /// from the first of `stops` on at every so many clocks as the second says.
-    pub(super) fn install(comm: &mut Comm, workers: usize, begun: u64, stops: (u64, u64)) -> Halt {
-        let state = Arc::new(Mutex::new(State { begun, stops, ..State::default() }));
+impl StopProtocol {
+    /// Wraps the rank's service with the protocol handler, for a run that starts at clock `started`. Stops are
+    /// possible at clock `stops.0` and every `stops.1` clocks after it.
+    pub(super) fn install(comm: &mut Comm, workers: usize, started: u64, stops: (u64, u64)) -> StopProtocol {
+        let state = Arc::new(Mutex::new(State { started, stops, ..State::default() }));
         let (rank, own) = (comm.rank(), state.clone());
-        comm.install(|shard| Box::new(Doorman { rank, workers, state: own, shard }));
-        Halt { state, has_asked: false }
+        comm.install(|shard| Box::new(StopService { rank, workers, state: own, shard }));
+        StopProtocol { state, has_requested: false }
     }
 
-    /// Asks that all stop soon; once until the next synchronisation point.
+    /// Requests a stop. Further calls have no effect until the next synchronization point.
     ///
     /// # Errors
-    /// A loss.
-    pub(super) fn ask(&mut self, comm: &mut Comm) -> Result<()> {
-        if std::mem::replace(&mut self.has_asked, true) {
+    /// Returns an error if a worker has failed.
+    pub(super) fn request(&mut self, comm: &mut Comm) -> Result<()> {
+        if std::mem::replace(&mut self.has_requested, true) {
             return Ok(());
         }
-        Ok(comm.send(0, Channel::SERVICE, Word::Ask.message())?)
+        Ok(comm.send(0, Channel::SERVICE, StopMessage::Request.message())?)
     }
 
-    /// How far lanes may go here, of which the slowest has done `slowest` clocks and the fastest `furthest`. A strategy
-    /// may choose any of them next, so that a further clock of the fastest counts as begun.
+    /// Returns how far the local lanes may advance, given that the slowest has completed `slowest` clocks and
+    /// the fastest `furthest`. The strategy may pick any lane next, so the fastest lane's next clock counts
+    /// as started.
     ///
     /// # Blocking
-    /// On all workers' answers, if this rank was told to hold and has done what it had begun.
+    /// Waits for the stop clock if this rank is holding and has finished the clocks that it started.
     ///
     /// # Errors
-    /// A loss or a time-out.
-    pub(super) fn leave(&self, comm: &mut Comm, slowest: u64, furthest: u64) -> Result<Leave> {
+    /// Returns an error on a worker failure or timeout.
+    pub(super) fn limit(&self, comm: &mut Comm, slowest: u64, furthest: u64) -> Result<ClockLimit> {
         if comm.place() == Place::Threads {
-            comm.poll()?; // elsewhere the loop looks after every block
+            comm.poll()?; // Other backends poll after every block.
         }
         loop {
-            let leave = lock(&self.state).leave(slowest, furthest);
-            match leave {
-                Some(leave) => return Ok(leave),
-                None => drop(comm.recv(WAKE, None, "the clock at which all stop")?),
+            let limit = lock(&self.state).limit(slowest, furthest);
+            match limit {
+                Some(limit) => return Ok(limit),
+                None => drop(comm.recv(WAKE, None, "the common stop clock")?),
             }
         }
     }
 
-    /// All lanes of all ranks do clocks up to `clock`, whatever is asked meanwhile: none stops before.
-    pub(super) fn pass(&self, clock: u64) {
+    /// Marks clocks up to `clock` as started, so that no request can stop the run earlier. All ranks must
+    /// call this.
+    pub(super) fn run_through(&self, clock: u64) {
         let mut state = lock(&self.state);
-        state.begun = state.begun.max(clock);
+        state.started = state.started.max(clock);
     }
 
-    /// Rank 0, at a synchronisation point: the round that is over with it.
+    /// Ends the current round at a synchronization point and returns its number. Called on rank 0.
     pub(super) fn end_round(&self) -> u64 {
         let mut state = lock(&self.state);
-        state.begun_by = None;
+        state.started_by = None;
         state.round
     }
 
-    /// At a synchronisation point: rounds up to `round` are over.
-    pub(super) fn is_over(&mut self, round: u64) {
+    /// Records at a synchronization point that rounds up to `round` have ended.
+    pub(super) fn finish_round(&mut self, round: u64) {
         let mut state = lock(&self.state);
-        state.over = round;
+        state.ended_round = round;
         state.held = state.held.filter(|(held, _)| *held > round);
-        self.has_asked = false;
+        self.has_requested = false;
     }
 
-    /// At the end of the run: whoever asks now is not heard, and nothing is sent to ranks that may have left.
+    /// Ignores all further requests at the end of the run, so that nothing is sent to ranks that may have
+    /// exited.
     pub(super) fn close(&self) {
         let mut state = lock(&self.state);
-        (state.over, state.begun_by) = (u64::MAX, Some(Vec::new()));
+        (state.ended_round, state.started_by) = (u64::MAX, Some(Vec::new()));
     }
 }
 
@@ -228,46 +241,58 @@ mod tests {
     use super::*;
     use crate::rng::stream;
 
-    /// Messages travel in any order between any two ranks, clocks pass in between: all stop at one clock that nobody
-    /// has gone past.
+    /// Messages are delivered in random order while clocks advance. All ranks must stop at one clock that
+    /// none has passed.
     #[test]
-    fn whatever_the_order_all_stop_at_one_clock() {
+    fn ranks_stop_at_one_clock_under_any_message_order() {
         for seed in 0..2000 {
             let mut rng = stream(seed, "halt", &[]);
             let workers = 1 + rng.below(5);
             let mut states: Vec<State> = (0..workers).map(|_| State::default()).collect();
-            states.iter_mut().for_each(|state| state.begun = rng.below(6) as u64);
-            let mut flying = vec![(rng.below(workers), 0, Word::Ask), (rng.below(workers), 0, Word::Ask)];
-            while !flying.is_empty() {
-                let (from, to, word) = flying.swap_remove(rng.below(flying.len()));
-                let answers = states[to].hear(word, from, workers);
-                flying.extend(answers.into_iter().map(|(receiver, word)| (to, receiver, word)));
-                let walker = rng.below(workers);
-                let state = &mut states[walker];
+            states.iter_mut().for_each(|state| state.started = rng.below(6) as u64);
+            let mut in_flight = vec![
+                (rng.below(workers), 0, StopMessage::Request),
+                (rng.below(workers), 0, StopMessage::Request),
+            ];
+            while !in_flight.is_empty() {
+                let (from, to, stop_message) = in_flight.swap_remove(rng.below(in_flight.len()));
+                let replies = states[to].handle(stop_message, from, workers);
+                in_flight
+                    .extend(replies.into_iter().map(|(receiver, stop_message)| (to, receiver, stop_message)));
+                let advancing = rng.below(workers);
+                let state = &mut states[advancing];
                 match state.held {
-                    None => state.begun += 1,
-                    Some((_, Some(stop))) if state.begun < stop => state.begun += 1,
+                    None => state.started += 1,
+                    Some((_, Some(stop))) if state.started < stop => state.started += 1,
                     _ => {}
                 }
             }
             let stops: Vec<_> = states.iter().map(|state| state.held).collect();
             assert!(stops.iter().all(|stop| *stop == stops[0]), "seed {seed}: {stops:?}");
             let Some((1, Some(stop))) = stops[0] else { panic!("seed {seed}: {stops:?}") };
-            assert!(states.iter().all(|state| state.begun <= stop), "seed {seed}: {states:?}");
+            assert!(states.iter().all(|state| state.started <= stop), "seed {seed}: {states:?}");
         }
     }
 
     #[test]
-    fn what_is_left_of_a_round_that_is_over_is_ignored() {
-        let mut state = State { over: 3, begun: 7, ..State::default() };
-        assert_eq!(state.hear(Word::Hold { round: 3 }, 0, 2), []);
-        assert_eq!(state.hear(Word::Stop { round: 3, clocks: 9 }, 0, 2), []);
+    fn messages_of_ended_rounds_are_ignored() {
+        let mut state = State { ended_round: 3, started: 7, ..State::default() };
+        assert_eq!(state.handle(StopMessage::Hold { round: 3 }, 0, 2), []);
+        assert_eq!(state.handle(StopMessage::Stop { round: 3, clocks: 9 }, 0, 2), []);
         assert_eq!(state.held, None);
-        assert_eq!(state.hear(Word::Hold { round: 4 }, 0, 2), [(0, Word::Begun { round: 4, clocks: 7 })]);
-        let halt = Halt { state: Arc::new(Mutex::new(state)), has_asked: false };
-        halt.close();
-        let mut closed = lock(&halt.state);
-        let late = [Word::Ask, Word::Hold { round: 5 }, Word::Begun { round: 0, clocks: 1 }];
-        late.into_iter().for_each(|word| assert_eq!(closed.hear(word, 1, 2), [], "{word:?}"));
+        assert_eq!(
+            state.handle(StopMessage::Hold { round: 4 }, 0, 2),
+            [(0, StopMessage::Started { round: 4, clocks: 7 })]
+        );
+        let stop_protocol = StopProtocol { state: Arc::new(Mutex::new(state)), has_requested: false };
+        stop_protocol.close();
+        let mut closed = lock(&stop_protocol.state);
+        let late = [
+            StopMessage::Request,
+            StopMessage::Hold { round: 5 },
+            StopMessage::Started { round: 0, clocks: 1 },
+        ];
+        late.into_iter()
+            .for_each(|stop_message| assert_eq!(closed.handle(stop_message, 1, 2), [], "{stop_message:?}"));
     }
 }

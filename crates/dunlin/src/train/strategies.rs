@@ -1,20 +1,20 @@
-//! Which strategy the word of a run stands for.
+//! Construction of the strategy that a run specifies.
 
 use super::tables::has_replicas;
-use super::{Worker, is_spread};
+use super::{Worker, is_partitioned};
 use crate::algorithm::{Replicated, StrategyKind};
-use crate::model::Learner;
-use crate::replica::{self, Agree, Post, ReplicaSpec};
+use crate::model::DynAlgorithm;
+use crate::replica::{self, Mailbox, ReplicaSpec, ReplicaSync};
 use crate::run::Run;
 use crate::strategy::allreduce::AllReduce;
-use crate::strategy::async_rotation::Tokens;
+use crate::strategy::async_rotation::AsyncRotation;
 use crate::strategy::async_rotation::order::Script;
 use crate::strategy::ps::{ParameterServer, place_shards};
 use crate::strategy::replicas::Replicas;
 use crate::strategy::rotation::{MakeRows, Rotation};
 use crate::strategy::scheduled::Scheduled;
 use crate::strategy::solo::Solo;
-use crate::strategy::sparse_transfer::{Reach, Touched};
+use crate::strategy::sparse_transfer::{FeatureUsage, TouchedFeatures};
 use crate::strategy::{Strategy, StrategySpec};
 use crate::table::Storage;
 use crate::util::channel::CONTROL;
@@ -22,8 +22,9 @@ use crate::{Error, Result};
 use dunlin_comm::{Buffer, Message, Place};
 use std::ops::Range;
 
-/// Refuses what `algorithm`, as it was made, has not: variables to be scheduled, or a table with a staleness of its own.
-pub(super) fn check(run: &Run, algorithm: &dyn Learner) -> Result<()> {
+/// Checks that `algorithm` supports variable scheduling if the run needs it, and has every table named in a
+/// staleness bound.
+pub(super) fn check(run: &Run, algorithm: &dyn DynAlgorithm) -> Result<()> {
     let strategy = &run.strategy;
     if run.strategy.kind() == StrategyKind::Scheduled && algorithm.scheduled().is_none() {
         let model = algorithm.model().name;
@@ -36,10 +37,10 @@ pub(super) fn check(run: &Run, algorithm: &dyn Learner) -> Result<()> {
     match staleness.tables.keys().find(|table| !names.contains(table)) {
         None => Ok(()),
         Some(table) => {
-            let near = crate::util::humanize::did_you_mean(table, &names);
+            let suggestion = crate::util::humanize::did_you_mean(table, &names);
             let names = names.join(", ");
             Err(Error::Usage(format!(
-                "--strategy {strategy}: {} has no table {table}{near} (it has {names})",
+                "--strategy {strategy}: {} has no table {table}{suggestion} (it has {names})",
                 algorithm.model().name
             )))
         }
@@ -47,10 +48,10 @@ pub(super) fn check(run: &Run, algorithm: &dyn Learner) -> Result<()> {
 }
 
 impl Worker<'_> {
-    /// The strategy that the run asks for, with what a checkpoint had of it.
+    /// Creates the run's strategy, including any restored strategy state.
     ///
     /// # Errors
-    /// A loss or a time-out; [`Error::Damaged`] for rows that do not fit.
+    /// Returns an error on a worker failure or timeout, or [`Error::Damaged`] if restored rows do not match.
     pub(super) fn make_strategy(&mut self) -> Result<Box<dyn Strategy>> {
         let run = self.run;
         if let (Some(plan), Some(model)) = (&self.schedule, self.algorithm.scheduled()) {
@@ -92,12 +93,13 @@ impl Worker<'_> {
         )
         .with_transfer(&run.transfer, &self.params)
         .with_budget(run.bandwidth, run.workers);
-        for (lane, carries) in std::mem::take(&mut self.found_carries) {
+        for (lane, carries) in std::mem::take(&mut self.restored_carries) {
             for (table, bytes) in carries {
                 if !strategy.carry_mut(lane).set(table, &bytes) {
                     let bytes = bytes.len();
                     return Err(Error::Damaged(format!(
-                        "checkpoint: lane {lane} carries {bytes} bytes for table {table}, which do not fit"
+                        "checkpoint: the {bytes} bytes of quantization residuals in lane {lane} do not \
+                         match table {table}"
                     )));
                 }
             }
@@ -105,47 +107,47 @@ impl Worker<'_> {
         Ok(Box::new(strategy))
     }
 
-    /// The strategy for lanes that have these tables for themselves.
+    /// Creates the strategy for lanes that each hold a replica of `tables`.
     fn make_replicas(&mut self, tables: Replicated) -> Result<Replicas> {
-        let agree: Box<dyn Agree> = match &self.run.strategy {
-            StrategySpec::Replicas(spec) => spec.agree(),
+        let sync: Box<dyn ReplicaSync> = match &self.run.strategy {
+            StrategySpec::Replicas(spec) => spec.build(),
             _ => Box::new(replica::AllReduce),
         };
-        let replicas = Replicas::new(agree, tables, &self.params, &self.clocks, self.run.seed);
+        let replicas = Replicas::new(sync, tables, &self.params, &self.clocks, self.run.seed);
         let replicas = replicas.after(self.rounds).with_format(self.run.transfer.format);
         let mut replicas = match &self.run.strategy {
             StrategySpec::AllReduce if self.run.transfer.is_exact() => {
-                replicas.all_the_same().with_post(Post::new(self.comm, &self.clocks.hosting)?)
+                replicas.identical().with_mailbox(Mailbox::new(self.comm, &self.clocks.hosting)?)
             }
-            StrategySpec::Replicas(spec) if spec.is_free() => replicas.without_waiting(),
+            StrategySpec::Replicas(spec) if spec.is_asynchronous() => replicas.without_waiting(),
             StrategySpec::Replicas(ReplicaSpec::Backup { count }) => {
                 let replicas = replicas.with_backup(*count);
-                if self.run.transfer.is_exact() { replicas.all_the_same() } else { replicas }
+                if self.run.transfer.is_exact() { replicas.identical() } else { replicas }
             }
             _ => replicas,
         };
         let first = self.clocks.hosted.start;
-        for (lane, kept) in std::mem::take(&mut self.found_carries) {
-            kept.iter().try_for_each(|(table, bytes)| replicas.restore(lane - first, *table, bytes))?;
+        for (lane, state) in std::mem::take(&mut self.restored_carries) {
+            state.iter().try_for_each(|(table, bytes)| replicas.restore(lane - first, *table, bytes))?;
         }
-        for (lane, is_copy) in std::mem::take(&mut self.renewed) {
+        for (lane, is_copy) in std::mem::take(&mut self.recovered_lanes) {
             replicas.renew(lane - first, is_copy);
         }
         Ok(replicas)
     }
 
-    /// The strategy under which row blocks go round, lanes having done `clock` clocks.
+    /// Creates a rotation strategy for lanes that have completed `clock` clocks.
     fn make_rotation(&mut self, clock: u64) -> Result<Box<dyn Strategy>> {
-        let reach = self.reach()?;
+        let usage = self.feature_usage()?;
         let asynchronous = self.run.strategy == StrategySpec::RotationAsync;
         let order = self.run.replay.as_deref().filter(|_| asynchronous);
         let script = order.map(|path| Script::read(path, &self.order_head())).transpose()?;
-        let (params, found) = (&self.params, &mut self.found_rows);
+        let (params, restored) = (&self.params, &mut self.restored_rows);
         let mut start = |table: usize, rows: Range<usize>| {
             let spec = &params.replicas[table].spec;
-            // An empty row block may begin where the next one does.
-            let there = if rows.is_empty() { None } else { found.remove(&(table, rows.start)) };
-            match there {
+            // An empty row block may start at the same row as the next one.
+            let saved = if rows.is_empty() { None } else { restored.remove(&(table, rows.start)) };
+            match saved {
                 None => Ok(spec.started(table, self.run.seed, rows)),
                 Some(bytes) if bytes.len() == rows.len() * spec.bytes_per_row() => {
                     Ok(Storage::from_buffer(spec.element, Buffer::from(&bytes[..])))
@@ -159,21 +161,22 @@ impl Worker<'_> {
                 ))),
             }
         };
-        let spread: Option<MakeRows> =
-            if is_spread(self.run, &*self.algorithm) { Some(&mut start) } else { None };
+        let partitioned: Option<MakeRows> =
+            if is_partitioned(self.run, &*self.algorithm) { Some(&mut start) } else { None };
         let (run, row_blocks) = (self.run, self.row_blocks.clone());
         if run.strategy == StrategySpec::Rotation {
             let paced = self.comm.place() != Place::Threads;
-            let rotation = Rotation::new(params, &self.clocks, row_blocks, clock, spread)?;
-            return Ok(Box::new(rotation.with_pace(paced).with_reach(reach)));
+            let rotation = Rotation::new(params, &self.clocks, row_blocks, clock, partitioned)?;
+            return Ok(Box::new(rotation.with_backpressure(paced).with_sparse_transfer(usage)));
         }
         let interleaves = self.algorithm.model().interleaves_passes;
-        let tokens = Tokens::new(params, run, &self.clocks, row_blocks, interleaves, script, spread)?;
-        Ok(Box::new(tokens.with_reach(reach)))
+        let tokens =
+            AsyncRotation::new(params, run, &self.clocks, row_blocks, interleaves, script, partitioned)?;
+        Ok(Box::new(tokens.with_sparse_transfer(usage)))
     }
 
-    /// What the data of each worker touch of the tables that rotate, if row blocks are to travel in pieces.
-    fn reach(&mut self) -> Result<Option<Reach>> {
+    /// Exchanges the features that each worker's data uses. Returns `None` if row blocks are sent in full.
+    fn feature_usage(&mut self) -> Result<Option<FeatureUsage>> {
         if self.run.workers == 1
             || self.comm.place() == Place::Threads
             || !self.algorithm.plan().keeps_to_its_features
@@ -181,16 +184,16 @@ impl Worker<'_> {
             return Ok(None);
         }
         let tables = 0..self.params.replicas.len();
-        let goes_round = |table: &usize| self.params.replicas[*table].spec.axis.rotates();
-        let rotating: Vec<usize> = tables.filter(goes_round).collect();
-        let mut touched = Touched::new(&self.params, &rotating, self.source.shape.columns);
+        let rotates = |table: &usize| self.params.replicas[*table].spec.axis.rotates();
+        let rotating: Vec<usize> = tables.filter(rotates).collect();
+        let mut touched = TouchedFeatures::new(&self.params, &rotating, self.source.shape.columns);
         for blocks in self.lanes.iter().flat_map(|lane| [&lane.blocks, &lane.test]) {
             blocks.plan(0..blocks.len());
-            for at in 0..blocks.len() {
-                touched.add(&*blocks.get(at)?);
+            for index in 0..blocks.len() {
+                touched.add(&*blocks.get(index)?);
             }
         }
         let counts = (self.run.workers, self.row_blocks.len());
-        Reach::agree(self.comm, &self.params, &rotating, touched, counts)
+        FeatureUsage::exchange(self.comm, &self.params, &rotating, touched, counts)
     }
 }

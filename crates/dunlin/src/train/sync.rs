@@ -1,10 +1,10 @@
-//! Where all lanes have done the same clock: evaluate, tell, save, decide.
+//! Synchronization points: evaluation, reporting, checkpointing and the decision to stop.
 
 use super::Worker;
 use super::evaluate::Evaluation;
-use super::interrupt::{JOINING, Watch};
-use super::lifecycle::ended_by_epochs;
-use super::load_balancer::{Deal, Pace};
+use super::interrupt::{InterruptGuard, JOINING};
+use super::lifecycle::epoch_limit_reason;
+use super::load_balancer::{LaneLoad, Rebalance};
 use crate::checkpoint::{self, Position};
 use crate::run::Until;
 use crate::run::event::{Event, WorkerTimes, peak_rss_mb};
@@ -16,89 +16,102 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 impl Worker<'_> {
-    /// All lanes are at `self.at`: saves what is due, evaluates, tells, and says why to end, if so.
-    pub(super) fn synchronise(&mut self) -> Result<Option<String>> {
-        self.at.seconds += self.comm.now().since(self.running_since).as_secs_f64();
-        let mut gathered = self.gather_times()?;
-        self.at.seconds = gathered.seconds;
-        let paces = std::mem::take(&mut gathered.paces);
-        let is_late = self.run.stop.seconds.is_some_and(|limit| self.at.seconds >= limit);
-        let is_stopped = gathered.is_interrupted || is_late;
+    /// Processes the synchronization point that all lanes have reached: writes any checkpoint that is due,
+    /// evaluates and reports. Returns the stop reason if the run ends.
+    pub(super) fn synchronize(&mut self) -> Result<Option<String>> {
+        self.position.seconds += self.comm.now().since(self.running_since).as_secs_f64();
+        let mut status = self.gather_status()?;
+        self.position.seconds = status.seconds;
+        let lane_loads = std::mem::take(&mut status.lane_loads);
+        let is_out_of_time = self.run.stop.seconds.is_some_and(|limit| self.position.seconds >= limit);
+        let is_stopped = status.is_interrupted || is_out_of_time;
         if self.comm.rank() == 0 {
             self.observer.check()?;
         }
-        self.save_first(&gathered, is_stopped)?;
-        // Within an epoch all have met to save, or to end: only the end is worth the time of an evaluation.
-        let decision = match self.at.clock == 0 || is_stopped {
+        self.save_first(&status, is_stopped)?;
+        // A point within an epoch exists only to checkpoint or to stop, and only a stop justifies an
+        // evaluation.
+        let decision = match self.position.clock == 0 || is_stopped {
             true => {
-                let converged = self.evaluate_and_tell(gathered)?;
+                let converged = self.evaluate_and_report(status)?;
                 self.decide(converged, is_stopped)?
             }
             false => Decision::default(),
         };
-        let looks = self.comm.rank() == 0 && self.may_rehost() && decision.end.is_none();
-        let deal = if looks { self.dealer.look(&paces, &self.clocks.hosting) } else { None };
-        let budget = crate::util::humanize::in_words(self.run.memory.unwrap_or(0) as f64);
-        if let Some(text) = self.dealer.complaint(&budget) {
+        let may_rebalance = self.comm.rank() == 0 && self.may_migrate_now() && decision.end.is_none();
+        let rebalance = if may_rebalance {
+            self.load_balancer.rebalance(&lane_loads, &self.clocks.hosting)
+        } else {
+            None
+        };
+        let budget = crate::util::humanize::format_bytes(self.run.memory.unwrap_or(0) as f64);
+        if let Some(text) = self.load_balancer.take_warning(&budget) {
             self.observer.event(&Event::Warning { text });
         }
-        let decision = Decision { deal, over: self.halt.end_round(), complete: self.complete, ..decision };
+        let decision = Decision {
+            rebalance,
+            stop_round: self.stop_protocol.end_round(),
+            complete: self.complete,
+            ..decision
+        };
         let decision: Decision = self.comm.broadcast(0, Message::new(&decision, Buffer::new()))?.head()?;
-        self.halt.is_over(decision.over);
+        self.stop_protocol.finish_round(decision.stop_round);
         self.complete = decision.complete;
         if decision.end.is_some() {
-            Watch::saves();
+            InterruptGuard::mark_saving();
         }
         if decision.checkpoint {
             self.save(decision.end.as_deref())?;
         }
-        if let Some(deal) = decision.deal {
-            self.rehost(deal)?;
+        if let Some(rebalance) = decision.rebalance {
+            self.migrate(rebalance)?;
         }
         self.running_since = self.comm.now();
         self.last_progress.0 = self.running_since;
         let clock = self.clocks.slowest().map_or(0, |(_, clock)| clock);
         self.stretch.begin(self.stretch.clocks, clock, self.running_since);
-        (self.synced, self.kept_then) = (self.at, self.kept.clone());
+        (self.last_sync, self.best_model_at_last_sync) = (self.position, self.best_model.clone());
         Ok(decision.end)
     }
 
-    /// Saves what is due before anything that may take long, and gives up if others have come to join.
-    fn save_first(&mut self, gathered: &Gathered, is_stopped: bool) -> Result<()> {
-        let is_joined = gathered.is_joined && !is_stopped && self.run.out.is_some();
-        let is_kept = self.run.out.is_some() && (gathered.is_interrupted || is_joined);
-        if is_kept || (self.run.keeps().is_some() && gathered.is_due) {
-            if gathered.is_interrupted {
-                Watch::saves();
+    /// Starts any checkpoint that is due before the potentially slow evaluation. Aborts the run if workers
+    /// are waiting to join.
+    fn save_first(&mut self, status: &ClusterStatus, is_stopped: bool) -> Result<()> {
+        let has_pending_join = status.has_pending_join && !is_stopped && self.run.out.is_some();
+        let must_save = self.run.out.is_some() && (status.is_interrupted || has_pending_join);
+        if must_save || (self.run.checkpoint_dir().is_some() && status.is_due) {
+            if status.is_interrupted {
+                InterruptGuard::mark_saving();
             }
-            if self.saved == Position::default() || !self.is_here(self.saved) {
+            if self.saved == Position::default() || !self.is_current_position(self.saved) {
                 self.save(None)?;
             }
-            if gathered.is_interrupted || is_joined {
-                self.settle_checkpoint()?;
+            if status.is_interrupted || has_pending_join {
+                self.wait_for_checkpoint()?;
             }
         }
-        if is_joined {
-            let text = format!("others joined after {}", self.at.words());
+        if has_pending_join {
+            let text = format!("new workers joined after {}", self.position.describe());
             return Err(dunlin_comm::Error::Failed { status: Lost::JOINING, text }.into());
         }
         Ok(())
     }
 
-    /// Whether the model says that it is done; see [`Measured`](crate::algorithm::Measured).
-    fn evaluate_and_tell(&mut self, gathered: Gathered) -> Result<Option<bool>> {
+    /// Evaluates the model, emits the events and returns whether it has converged; see
+    /// [`Measured`](crate::algorithm::Measured).
+    fn evaluate_and_report(&mut self, status: ClusterStatus) -> Result<Option<bool>> {
         let start = self.comm.now();
-        let Evaluation { metrics: named, converged } = self.evaluate()?;
+        let Evaluation { metrics: values, converged } = self.evaluate()?;
         self.stretch.evaluation = self.comm.now().since(start).as_secs_f64();
-        self.at.evaluation_seconds += self.stretch.evaluation;
+        self.position.evaluation_seconds += self.stretch.evaluation;
         if self.comm.rank() == 0 {
-            let Position { epochs, clock, seconds, evaluation_seconds } = self.at;
-            let Gathered { workers, report, bytes_sent, .. } = gathered;
+            let Position { epochs, clock, seconds, evaluation_seconds } = self.position;
+            let ClusterStatus { workers, report, bytes_sent, .. } = status;
             for text in &report.remarks[self.remarks.min(report.remarks.len())..] {
                 self.observer.event(&Event::Remark { text: text.clone() });
             }
             self.remarks = report.remarks.len();
-            let metrics = named.clone();
+            let metrics = values.clone();
             self.observer.event(&Event::Evaluated {
                 seconds,
                 epochs,
@@ -110,31 +123,33 @@ impl Worker<'_> {
                 bytes_sent,
             });
         }
-        self.check_divergence(&named)?;
-        self.compare(&named)?;
-        self.metrics = Some(named);
+        self.check_divergence(&values)?;
+        self.compare(&values)?;
+        self.metrics = Some(values);
         Ok(converged)
     }
 
-    pub(super) fn gather_times(&mut self) -> Result<Gathered> {
+    pub(super) fn gather_status(&mut self) -> Result<ClusterStatus> {
         let mut report = self.strategy.report().clone();
-        report.merge(&self.report_before);
+        report.merge(&self.earlier_report);
         self.times.blocked_seconds = report.blocked_seconds;
-        // What the system says of this process is no part of a simulated story, which replays to the byte.
+        // Omit process statistics in the simulator, whose output must be reproducible byte for byte.
         (self.times.process, self.times.peak_rss_mb) = match self.comm.place() {
             Place::Simulator => (0, 0.0),
             _ => (std::process::id(), peak_rss_mb()),
         };
-        (self.times.data_mb, self.times.model_mb) = self.held_mb();
+        (self.times.data_mb, self.times.model_mb) = self.memory_use_mb();
         let interrupted = self.source.stop.is_stopped();
-        let paces = if self.may_rehost() { self.paces() } else { Vec::new() };
+        let lane_loads = if self.may_migrate_now() { self.lane_loads() } else { Vec::new() };
         let joined = JOINING.load(Ordering::Relaxed);
-        let asked = [interrupted, joined, self.is_checkpoint_due(self.at.seconds, self.at.clock == 0)];
-        let own = (&self.times, &report, self.comm.counters().bytes_sent, asked, self.at.seconds, paces);
+        let flags =
+            [interrupted, joined, self.is_checkpoint_due(self.position.seconds, self.position.clock == 0)];
+        let own =
+            (&self.times, &report, self.comm.counters().bytes_sent, flags, self.position.seconds, lane_loads);
         let all = self.comm.all_gather(Message::new(&own, Buffer::new()))?;
-        let mut all_workers = Gathered::default();
+        let mut all_workers = ClusterStatus::default();
         for message in all {
-            let (times, report, sent, [interrupted, joined, is_due], seconds, paces): (
+            let (times, report, sent, [interrupted, joined, is_due], seconds, lane_loads): (
                 _,
                 Report,
                 u64,
@@ -146,23 +161,23 @@ impl Worker<'_> {
                 (all_workers.seconds, all_workers.is_due) = (seconds, is_due);
             }
             all_workers.workers.push(times);
-            all_workers.paces.push(paces);
+            all_workers.lane_loads.push(lane_loads);
             all_workers.report.merge(&report);
             all_workers.bytes_sent += sent;
             all_workers.is_interrupted |= interrupted;
-            all_workers.is_joined |= joined;
+            all_workers.has_pending_join |= joined;
         }
         Ok(all_workers)
     }
 
-    /// What this worker has in memory of the data and of the model, as counted, in MB.
-    fn held_mb(&self) -> (f64, f64) {
+    /// Returns the calculated memory use of this worker's data and model, in MB.
+    fn memory_use_mb(&self) -> (f64, f64) {
         let on_disk = self.source.largest_block().is_some();
         let blocks = self.lanes.iter().map(|lane| lane.blocks.bytes() + lane.test.bytes());
-        // Lanes take turns with the room that there is for blocks on disk.
+        // Lanes share one cache for on-disk blocks.
         let data = if on_disk { blocks.max() } else { Some(blocks.sum()) };
         let stored = |table: &Replica| match table.spec.axis {
-            // Of the others' rows, nothing has been written.
+            // Rows of other workers are never written, so they occupy no memory.
             Axis::Example => {
                 self.lanes.iter().map(|lane| lane.rows.len()).sum::<usize>() * table.spec.bytes_per_row()
             }
@@ -173,7 +188,8 @@ impl Worker<'_> {
         (mb(data.unwrap_or(0)), mb(tables + self.strategy.report().held_bytes))
     }
 
-    /// A loss that is no number, or a thousand times the first one and rising, ends the run on all ranks alike.
+    /// Fails the run on all ranks if a training metric is not finite or the objective exceeds 1,000 times its
+    /// first value.
     fn check_divergence(&mut self, metrics: &BTreeMap<String, f64>) -> Result<()> {
         let bad = metrics.iter().find(|(name, value)| name.starts_with("train") && !value.is_finite());
         let loss = metrics.get("train_objective").copied().unwrap_or(0.0);
@@ -184,41 +200,40 @@ impl Worker<'_> {
             (None, true) => ("train_objective", loss),
             (None, false) => return Ok(()),
         };
-        self.settle_checkpoint()?;
-        self.forget_diverged()?;
+        self.wait_for_checkpoint()?;
+        self.discard_diverged_checkpoint()?;
         Err(Error::Diverged(format!(
             "{} diverged in epoch {}: {name} is {value}; {}",
             self.algorithm.model().name,
-            self.at.epochs,
+            self.position.epochs,
             self.algorithm.model().diverged_advice
         )))
     }
 
-    /// Takes back the checkpoint of this very state, if there is one; what is left is told on all ranks alike.
-    fn forget_diverged(&mut self) -> Result<()> {
-        if self.complete.is_some_and(|at| self.is_here(at)) {
+    /// Deletes the checkpoint of the diverged state, if there is one, and broadcasts the latest remaining
+    /// checkpoint.
+    fn discard_diverged_checkpoint(&mut self) -> Result<()> {
+        if self.complete.is_some_and(|at| self.is_current_position(at)) {
             self.complete = self.complete_before;
-            if let (0, Some(out)) = (self.comm.rank(), self.run.keeps()) {
-                checkpoint::forget(out, self.at)?;
+            if let (0, Some(out)) = (self.comm.rank(), self.run.checkpoint_dir()) {
+                checkpoint::forget(out, self.position)?;
             }
         }
         self.complete = self.comm.broadcast(0, Message::new(&self.complete, Buffer::new()))?.head()?;
         Ok(())
     }
 
-    /// True if all lanes are at `position`.
-    fn is_here(&self, position: Position) -> bool {
-        (position.epochs, position.clock) == (self.at.epochs, self.at.clock)
+    /// Returns whether `position` is the current synchronization point.
+    fn is_current_position(&self, position: Position) -> bool {
+        (position.epochs, position.clock) == (self.position.epochs, self.position.clock)
     }
 
-    /// `error` with what is left of a run that diverged.
+    /// Extends a divergence error with the checkpoint that remains.
     pub(super) fn with_last_checkpoint(&self, error: Error) -> Error {
         match (error, self.complete.filter(|_| self.run.out.is_some())) {
-            (Error::Diverged(text), None) => {
-                Error::Diverged(format!("{text}; no checkpoint was written before"))
-            }
+            (Error::Diverged(text), None) => Error::Diverged(format!("{text}; no earlier checkpoint exists")),
             (Error::Diverged(text), Some(at)) => {
-                Error::Diverged(format!("{text}; the checkpoint of {} is kept", at.words()))
+                Error::Diverged(format!("{text}; the checkpoint of {} is kept", at.describe()))
             }
             (other, _) => other,
         }
@@ -226,11 +241,12 @@ impl Worker<'_> {
 
     fn decide(&mut self, converged: Option<bool>, is_stopped: bool) -> Result<Decision> {
         let stop = &self.run.stop;
-        let named = self.metrics.as_ref();
-        named.map_or(Ok(()), |named| self.check_targets(named))?;
-        let value = |until: &Until| named.and_then(|named| named.get(&until.metric).copied());
+        let metrics = self.metrics.as_ref();
+        metrics.map_or(Ok(()), |metrics| self.check_targets(metrics))?;
+        let value = |until: &Until| metrics.and_then(|metrics| metrics.get(&until.metric).copied());
         let reached = |until: &Until| value(until).is_some_and(|value| until.reached(value));
-        let is_stopped = is_stopped || self.source.stop.is_stopped(); // while it was evaluated
+        // A stop may have been requested during the evaluation.
+        let is_stopped = is_stopped || self.source.stop.is_stopped();
         let end = if stop.until.as_ref().is_some_and(reached) {
             Some("until")
         } else if converged == Some(true) {
@@ -238,52 +254,53 @@ impl Worker<'_> {
         } else if self.is_out_of_patience() {
             Some("patience")
         } else if is_stopped {
-            let is_late = stop.seconds.is_some_and(|limit| self.at.seconds >= limit);
-            Some(if is_late { "seconds" } else { "interrupted" })
+            let is_out_of_time = stop.seconds.is_some_and(|limit| self.position.seconds >= limit);
+            Some(if is_out_of_time { "seconds" } else { "interrupted" })
         } else {
             None
         };
         let policy = &self.run.checkpoint;
-        let due = policy.epochs > 0 && self.at.epochs >= self.saved.epochs + policy.epochs;
-        // Of a short run nobody misses it, unless somebody has asked for checkpoints.
-        let wanted = policy.is_asked() || policy.seconds.is_some_and(|every| self.at.seconds >= every);
-        self.by_epochs = ended_by_epochs(converged);
-        let last = end.is_some() || self.at.epochs >= stop.epochs;
-        let asked = end == Some("interrupted") || (wanted && last);
-        let is_saved = self.saved != Position::default() && self.is_here(self.saved);
-        let is_kept = self.run.out.is_some();
-        let checkpoint = !is_saved && ((is_kept && asked) || (self.run.keeps().is_some() && due));
+        let due = policy.epochs > 0 && self.position.epochs >= self.saved.epochs + policy.epochs;
+        // Short runs skip the final checkpoint unless the user requested checkpoints.
+        let wanted = policy.is_asked() || policy.seconds.is_some_and(|every| self.position.seconds >= every);
+        self.epoch_limit_reason = epoch_limit_reason(converged);
+        let last = end.is_some() || self.position.epochs >= stop.epochs;
+        let is_requested = end == Some("interrupted") || (wanted && last);
+        let is_saved = self.saved != Position::default() && self.is_current_position(self.saved);
+        let has_run_dir = self.run.out.is_some();
+        let checkpoint =
+            !is_saved && ((has_run_dir && is_requested) || (self.run.checkpoint_dir().is_some() && due));
         Ok(Decision { end: end.map(String::from), checkpoint, ..Decision::default() })
     }
 }
 
-/// What all workers together have to say at a synchronisation point.
+/// The status of all workers at a synchronization point.
 #[derive(Default)]
-pub(super) struct Gathered {
+pub(super) struct ClusterStatus {
     pub(super) workers: Vec<WorkerTimes>,
     pub(super) report: Report,
     pub(super) bytes_sent: u64,
-    /// Seconds of training, by rank 0's clock.
+    /// Training time in seconds, by rank 0's clock.
     seconds: f64,
-    /// What each worker's lanes took, if lanes may move.
-    paces: Vec<Vec<Pace>>,
-    /// The user has asked one of the processes to stop.
+    /// Lane counters of each worker, if lanes may migrate.
+    lane_loads: Vec<Vec<LaneLoad>>,
+    /// Whether any process was interrupted.
     is_interrupted: bool,
-    /// Others want to join the run.
-    is_joined: bool,
-    /// Rank 0 says that it is time for a checkpoint.
+    /// Whether workers are waiting to join.
+    has_pending_join: bool,
+    /// Whether a checkpoint is due according to rank 0.
     is_due: bool,
 }
 
-/// What rank 0 decides at a synchronisation point.
+/// The decision of rank 0 at a synchronization point.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Decision {
     end: Option<String>,
     checkpoint: bool,
-    /// Where lanes move to.
-    deal: Option<Deal>,
-    /// The round of asking all to stop that is over now.
-    over: u64,
-    /// The last checkpoint that is complete.
+    /// The new lane placement, if lanes migrate.
+    rebalance: Option<Rebalance>,
+    /// The round of the stop protocol that ends here.
+    stop_round: u64,
+    /// The latest complete checkpoint.
     complete: Option<Position>,
 }

@@ -1,13 +1,14 @@
-//! Blocks on disk: a worker writes those of its lanes to files of its own, as it works on them.
+//! The on-disk block pool. Each worker rewrites the blocks of its lanes to private files, in the form used
+//! for training.
 
-use super::{How, lock, taken};
+use super::{ClaimOptions, consumed_error, lock};
 use crate::Result;
 use crate::data::{Block, Scratch, Store};
-use crate::model::Learner;
+use crate::model::DynAlgorithm;
 use crate::placement::share;
-use crate::train::block_cache::{Blocks, Library};
+use crate::train::block_cache::{BlockCache, Blocks};
 use crate::train::lane::Lane;
-use crate::train::load_balancer::Pace;
+use crate::train::load_balancer::LaneLoad;
 use std::ops::{ControlFlow, Range};
 use std::rc::Rc;
 use std::sync::Mutex;
@@ -15,25 +16,25 @@ use std::sync::Mutex;
 /// Training blocks, test blocks and validation blocks.
 type Stores = (Store, [Option<Store>; 2]);
 
-/// Bytes of the largest block.
+/// Returns the size of the largest block in bytes.
 fn largest(store: &Store) -> usize {
-    (0..store.len()).map(|at| store.block_bytes(at)).max().unwrap_or(0)
+    (0..store.len()).map(|index| store.block_bytes(index)).max().unwrap_or(0)
 }
 
 /// The blocks of a source that are on disk.
 #[derive(Debug)]
 pub(in crate::train) struct OnDisk {
     scratch: Scratch,
-    /// Training blocks, and those of test and of validation data, until all lanes have taken theirs.
+    /// Training, test and validation blocks, kept until all lanes have claimed theirs.
     stores: Mutex<Option<Stores>>,
     /// Number of training blocks.
     pub(super) blocks: usize,
-    /// Whether there are test data, and validation data.
+    /// Whether test data and validation data exist.
     pub(super) held_out: [bool; 2],
-    /// Bytes of the largest block of all.
+    /// Size of the largest block in bytes.
     pub(super) largest: usize,
-    /// Lanes that have taken their blocks.
-    taken: Mutex<usize>,
+    /// Number of lanes that have claimed their blocks.
+    claimed: Mutex<usize>,
 }
 
 impl OnDisk {
@@ -44,7 +45,7 @@ impl OnDisk {
             held_out: [test.is_some(), false],
             largest: largest(&train).max(test.as_ref().map_or(0, largest)),
             stores: Mutex::new(Some((train, [test, None]))),
-            taken: Mutex::new(0),
+            claimed: Mutex::new(0),
         }
     }
 
@@ -56,19 +57,19 @@ impl OnDisk {
     }
 
     fn stores(&self) -> Result<Stores> {
-        lock(&self.stores).clone().ok_or_else(taken)
+        lock(&self.stores).clone().ok_or_else(consumed_error)
     }
 
-    /// Gives the training blocks of `range` to `take`, one after the other, until it has seen enough.
+    /// Calls `visit` on each training block in `range` until it breaks.
     pub(super) fn each(
         &self,
         range: Range<usize>,
-        take: &mut dyn FnMut(&Block) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(&Block) -> ControlFlow<()>,
     ) -> Result<()> {
         let (store, mut spare) = (self.stores()?.0, None);
-        for at in range {
-            let block = store.load(at, spare.take())?;
-            if take(&block).is_break() {
+        for index in range {
+            let block = store.load(index, spare.take())?;
+            if visit(&block).is_break() {
                 break;
             }
             spare = Some(block.contents);
@@ -76,69 +77,69 @@ impl OnDisk {
         Ok(())
     }
 
-    /// Nobody else in this process wants blocks.
+    /// Releases the pool's files once no rank in this process needs them.
     pub(super) fn forget(&self) {
         *lock(&self.stores) = None;
     }
 
-    /// For the blocks of a lane that comes.
+    /// Creates a store for the blocks of an incoming lane.
     pub(super) fn new_store(&self) -> Result<Store> {
         Store::new(&self.scratch)
     }
 
-    /// Takes the blocks of `hosted` lanes: arranges them, cuts them into cells, and writes them to a file of this
-    /// worker's own, or, if lanes may move, to a file for each lane, which goes when the lane does.
+    /// Claims the blocks of the `hosted` lanes, arranges them, splits them into cells and writes them to a
+    /// private file. If lanes may migrate, each gets its own file, which is deleted when the lane leaves.
     pub(super) fn take_lanes(
         &self,
-        algorithm: &dyn Learner,
+        algorithm: &dyn DynAlgorithm,
         hosted: Range<usize>,
-        how: &How,
-        may_move: bool,
+        options: &ClaimOptions,
+        may_migrate: bool,
     ) -> Result<Vec<Lane>> {
         let (train, held_out) = self.stores()?;
         let (mut own, mut written) = (Store::new(&self.scratch)?, Vec::new());
         for number in hosted.clone() {
-            if may_move && !own.is_empty() {
+            if may_migrate && !own.is_empty() {
                 own.begin_file(&self.scratch)?;
             }
-            let (from, range) = (own.len(), share(train.len(), how.lanes, number));
+            let (from, range) = (own.len(), share(train.len(), options.lanes, number));
             let rows = train.stub(range.start).first_row..train.stub(range.end - 1).end_row;
-            for at in range.clone() {
-                for mut cell in how.cells_of(train.load(at, None)?)? {
-                    algorithm.arrange(&mut cell, how.seed);
+            for index in range.clone() {
+                for mut cell in options.cells_of(train.load(index, None)?)? {
+                    algorithm.arrange(&mut cell, options.seed);
                     own.push(&cell)?;
                 }
             }
             let until = own.len();
             for store in held_out.iter().flatten() {
-                for at in share(store.len(), how.lanes, number) {
-                    let cells = how.test_cells_of(store.load(at, None)?)?;
+                for index in share(store.len(), options.lanes, number) {
+                    let cells = options.test_cells_of(store.load(index, None)?)?;
                     cells.iter().try_for_each(|cell| own.push(cell))?;
                 }
             }
             written.push((number, [from..until, until..own.len()], range.len(), rows));
         }
         drop((train, held_out));
-        self.count_taken(hosted.len(), how.lanes);
-        let library = Rc::new(Library::new(own));
+        self.count_claimed(hosted.len(), options.lanes);
+        let cache = Rc::new(BlockCache::new(own));
         let lane = |(number, [train, test], blocks, rows): (_, [_; 2], usize, _)| Lane {
             number,
-            blocks: Blocks::There(library.clone(), train),
-            cells: how.count(),
+            blocks: Blocks::Disk(cache.clone(), train),
+            cells: options.count(),
             locals: (0..blocks).map(|_| None).collect(),
-            test: Blocks::There(library.clone(), test),
-            test_cells: how.test_count(),
+            test: Blocks::Disk(cache.clone(), test),
+            test_cells: options.test_count(),
             rows,
-            pace: Pace::default(),
+            load: LaneLoad::default(),
         };
         Ok(written.into_iter().map(lane).collect())
     }
 
-    /// Frees the disk once all lanes have their own blocks.
-    fn count_taken(&self, hosted: usize, lanes: usize) {
-        let mut taken = lock(&self.taken);
-        *taken += hosted;
-        if *taken >= lanes {
+    /// Counts claimed lanes, and frees the disk space once all lanes have their blocks.
+    fn count_claimed(&self, hosted: usize, lanes: usize) {
+        let mut claimed = lock(&self.claimed);
+        *claimed += hosted;
+        if *claimed >= lanes {
             self.forget();
         }
     }

@@ -1,75 +1,76 @@
-//! Blocks in memory, or in a file until they are: lanes take them out, or copy them.
+//! The in-memory block pool. Lanes move or copy blocks out of it; blocks of a block file are loaded on
+//! demand.
 
-use super::packed::There;
-use super::{How, lock, taken};
+use super::packed::BlockRef;
+use super::{ClaimOptions, consumed_error, lock};
 use crate::Result;
 use crate::data::{Block, Data, join_columns};
-use crate::model::Learner;
+use crate::model::DynAlgorithm;
 use crate::placement::share;
 use crate::train::block_cache::Blocks;
 use crate::train::lane::Lane;
-use crate::train::load_balancer::Pace;
+use crate::train::load_balancer::LaneLoad;
 use std::ops::{ControlFlow, Range};
 use std::sync::Mutex;
 
-/// A place for a block.
+/// The storage of one block.
 #[derive(Clone, Debug)]
 enum Slot {
-    Here(Block),
-    /// It is read whenever somebody wants it.
-    There(There),
+    Memory(Block),
+    /// A block that is read from its file on every access.
+    Disk(BlockRef),
     Taken,
 }
 
 impl Slot {
-    /// Gives the block to `read`.
+    /// Calls `read` on the block.
     fn read<T>(&self, read: impl FnOnce(&Block) -> T) -> Result<T> {
         match self {
-            Slot::Here(block) => Ok(read(block)),
-            Slot::There(there) => Ok(read(&there.load()?)),
-            Slot::Taken => Err(taken()),
+            Slot::Memory(block) => Ok(read(block)),
+            Slot::Disk(block_ref) => Ok(read(&block_ref.load()?)),
+            Slot::Taken => Err(consumed_error()),
         }
     }
 
-    /// The block, unless it was taken.
+    /// Returns the block, or `None` if it was already claimed.
     fn block(self) -> Option<Result<Block>> {
         match self {
-            Slot::Here(block) => Some(Ok(block)),
-            Slot::There(there) => Some(there.load()),
+            Slot::Memory(block) => Some(Ok(block)),
+            Slot::Disk(block_ref) => Some(block_ref.load()),
             Slot::Taken => None,
         }
     }
 }
 
-type Shelf = Mutex<Vec<Slot>>;
+type Slots = Mutex<Vec<Slot>>;
 
 /// The blocks of a source that are in memory.
 #[derive(Debug)]
 pub(super) struct InMemory {
-    train: Shelf,
+    train: Slots,
     /// Test data and validation data.
-    held_out: [Option<Shelf>; 2],
-    /// True if lanes take copies.
-    pub(super) is_kept: bool,
+    held_out: [Option<Slots>; 2],
+    /// Whether lanes copy blocks instead of moving them.
+    pub(super) is_reusable: bool,
 }
 
-fn shelf(data: Data) -> Shelf {
-    Mutex::new(data.blocks.into_iter().map(Slot::Here).collect())
+fn list(data: Data) -> Slots {
+    Mutex::new(data.blocks.into_iter().map(Slot::Memory).collect())
 }
 
 impl InMemory {
     pub(super) fn new(train: Data, test: Option<Data>) -> InMemory {
-        InMemory { train: shelf(train), held_out: [test.map(shelf), None], is_kept: false }
+        InMemory { train: list(train), held_out: [test.map(list), None], is_reusable: false }
     }
 
     pub(super) fn set_validation(&mut self, data: Data) {
-        self.held_out[1] = Some(shelf(data));
+        self.held_out[1] = Some(list(data));
     }
 
-    /// Of blocks that a file has.
-    pub(super) fn packed(train: Vec<There>, held_out: [Option<Vec<There>>; 2]) -> InMemory {
-        let shelf = |blocks: Vec<There>| Mutex::new(blocks.into_iter().map(Slot::There).collect());
-        InMemory { train: shelf(train), held_out: held_out.map(|blocks| blocks.map(shelf)), is_kept: false }
+    /// Creates a pool of blocks that are stored in a block file.
+    pub(super) fn packed(train: Vec<BlockRef>, held_out: [Option<Vec<BlockRef>>; 2]) -> InMemory {
+        let list = |blocks: Vec<BlockRef>| Mutex::new(blocks.into_iter().map(Slot::Disk).collect());
+        InMemory { train: list(train), held_out: held_out.map(|blocks| blocks.map(list)), is_reusable: false }
     }
 
     pub(super) fn blocks(&self) -> usize {
@@ -93,13 +94,13 @@ impl InMemory {
         Ok(())
     }
 
-    /// The share of `lane` in the blocks of a shelf.
-    fn take(&self, shelf: &Shelf, lanes: usize, lane: usize) -> Result<Vec<Block>> {
+    /// Takes the share of `lane` from a list of blocks.
+    fn take(&self, list: &Slots, lanes: usize, lane: usize) -> Result<Vec<Block>> {
         let own: Vec<Slot> = {
-            let mut slots = lock(shelf);
+            let mut slots = lock(list);
             let range = share(slots.len(), lanes, lane);
             let own = slots[range].iter_mut();
-            match self.is_kept {
+            match self.is_reusable {
                 true => own.map(|slot| slot.clone()).collect(),
                 false => own.map(|slot| std::mem::replace(slot, Slot::Taken)).collect(),
             }
@@ -107,75 +108,82 @@ impl InMemory {
         own.into_iter().filter_map(Slot::block).collect()
     }
 
-    fn take_test(&self, lane: usize, how: &How) -> Result<Vec<Block>> {
+    fn take_test(&self, lane: usize, options: &ClaimOptions) -> Result<Vec<Block>> {
         let mut cells = Vec::new();
-        for shelf in self.held_out.iter().flatten() {
-            for block in self.take(shelf, how.lanes, lane)? {
-                cells.extend(how.test_cells_of(block)?);
+        for list in self.held_out.iter().flatten() {
+            for block in self.take(list, options.lanes, lane)? {
+                cells.extend(options.test_cells_of(block)?);
             }
         }
         Ok(cells)
     }
 
-    pub(super) fn take_lane(&self, algorithm: &dyn Learner, number: usize, how: &How) -> Result<Lane> {
-        let blocks = self.take(&self.train, how.lanes, number)?;
+    pub(super) fn take_lane(
+        &self,
+        algorithm: &dyn DynAlgorithm,
+        number: usize,
+        options: &ClaimOptions,
+    ) -> Result<Lane> {
+        let blocks = self.take(&self.train, options.lanes, number)?;
         let rows = blocks.first().map_or(0, |b| b.first_row)..blocks.last().map_or(0, |b| b.end_row);
         let (locals, mut cells) = (blocks.iter().map(|_| None).collect(), Vec::new());
         for block in blocks {
-            cells.extend(how.cells_of(block)?);
+            cells.extend(options.cells_of(block)?);
         }
-        cells.iter_mut().for_each(|cell| algorithm.arrange(cell, how.seed));
+        cells.iter_mut().for_each(|cell| algorithm.arrange(cell, options.seed));
         Ok(Lane {
             number,
-            blocks: Blocks::Here(cells),
-            cells: how.count(),
+            blocks: Blocks::Memory(cells),
+            cells: options.count(),
             locals,
-            test: Blocks::Here(self.take_test(number, how)?),
-            test_cells: how.test_count(),
+            test: Blocks::Memory(self.take_test(number, options)?),
+            test_cells: options.test_count(),
             rows,
-            pace: Pace::default(),
+            load: LaneLoad::default(),
         })
     }
 
-    /// The lane with its share of the `columns` columns of all rows, which stay here for the other lanes.
+    /// Builds a lane from its share of the `columns` columns of all rows. The rows stay in the pool for other
+    /// lanes.
     pub(super) fn take_columns(
         &self,
-        algorithm: &dyn Learner,
+        algorithm: &dyn DynAlgorithm,
         number: usize,
-        how: &How,
+        options: &ClaimOptions,
         columns: usize,
     ) -> Result<Lane> {
         let mut block = {
-            let (train, own, id) = (lock(&self.train), share(columns, how.lanes, number), number as u32);
-            // Of blocks in a file, nothing but these columns is held.
+            let (train, own, id) = (lock(&self.train), share(columns, options.lanes, number), number as u32);
+            // Keep only this lane's columns of blocks that are read from a file.
             let mut parts = Vec::new();
-            for slot in train.iter().filter(|slot| matches!(slot, Slot::There(_))) {
+            for slot in train.iter().filter(|slot| matches!(slot, Slot::Disk(_))) {
                 parts.push(slot.read(|block| join_columns(&[block], own.clone(), id))??);
             }
-            let here =
-                train.iter().filter_map(|slot| if let Slot::Here(block) = slot { Some(block) } else { None });
+            let resident = train
+                .iter()
+                .filter_map(|slot| if let Slot::Memory(block) = slot { Some(block) } else { None });
             match parts.is_empty() {
-                true => join_columns(&here.collect::<Vec<_>>(), own, id)?,
+                true => join_columns(&resident.collect::<Vec<_>>(), own, id)?,
                 false => join_columns(&parts.iter().collect::<Vec<_>>(), 0..own.len(), id)?,
             }
         };
-        algorithm.arrange(&mut block, how.seed);
+        algorithm.arrange(&mut block, options.seed);
         Ok(Lane {
             number,
             rows: block.first_row..block.end_row,
-            blocks: Blocks::Here(vec![block]),
+            blocks: Blocks::Memory(vec![block]),
             cells: 1,
             locals: vec![None],
-            test: Blocks::Here(self.take_test(number, how)?),
+            test: Blocks::Memory(self.take_test(number, options)?),
             test_cells: 1,
-            pace: Pace::default(),
+            load: LaneLoad::default(),
         })
     }
 
     pub(super) fn forget(&self) {
-        if !self.is_kept {
-            let shelves = self.held_out.iter().flatten().chain([&self.train]);
-            shelves.for_each(|shelf| lock(shelf).fill(Slot::Taken));
+        if !self.is_reusable {
+            let lists = self.held_out.iter().flatten().chain([&self.train]);
+            lists.for_each(|list| lock(list).fill(Slot::Taken));
         }
     }
 }

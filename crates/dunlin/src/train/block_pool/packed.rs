@@ -1,8 +1,8 @@
-//! Data in one file, as a run wants them: blocks that were read, mixed and cut. A process reads those of its own lanes and no others, so
-//! that all processes together hold the data once.
+//! A file of shuffled and partitioned blocks. Each process reads only the blocks of its own lanes, so all
+//! processes together hold one copy of the data.
 //!
 //! ```text
-//! MAGIC | blocks, each in postcard | Head and the schema as a JSON string, in postcard | its place, its length, its checksum: u64 each, little-endian
+//! MAGIC | blocks, each in postcard | Header and the schema as a JSON string, in postcard | its offset, length and checksum: u64 each, little-endian
 //! ```
 
 use super::VALIDATION;
@@ -17,142 +17,143 @@ use std::path::Path;
 use std::sync::Arc;
 use twox_hash::XxHash3_64;
 
-/// No text begins like this. The last byte is the version.
+/// A prefix that no text file has. The last byte is the format version.
 const MAGIC: [u8; 16] = *b"\0\0dunlin-blocks\x01";
-/// Bytes of the three numbers at the end.
-const TAIL: u64 = 24;
+/// Size of the footer in bytes.
+const FOOTER_BYTES: u64 = 24;
 
-/// Where something is in the file, and xxh3-64 of it.
+/// The location and xxh3-64 checksum of a record in the file.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Piece {
-    at: u64,
+struct Extent {
+    offset: u64,
     length: u64,
     checksum: u64,
 }
 
-/// All that is known without reading a block.
+/// The metadata available without reading a block.
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::train) struct Head {
     pub(in crate::train) shape: Shape,
     pub(in crate::train) names: Names,
     pub(in crate::train) fingerprint: String,
-    train: Vec<Piece>,
-    /// Of test data and of validation data.
-    held_out: [Option<Vec<Piece>>; 2],
+    train: Vec<Extent>,
+    /// Test blocks and validation blocks.
+    held_out: [Option<Vec<Extent>>; 2],
     /// Stored after the head; older files lack it.
     #[serde(skip)]
     pub(in crate::train) schema: Schema,
 }
 
 /// A file that is being written.
-struct Packing {
+struct FileWriter {
     file: BufWriter<File>,
-    place: String,
-    at: u64,
+    context: String,
+    offset: u64,
 }
 
-impl Packing {
-    fn write(&mut self, what: &impl Serialize) -> Result<Piece> {
-        let unfit = |error| Error::Damaged(format!("{}: {error}", self.place));
-        let bytes = postcard::to_stdvec(what).map_err(unfit)?;
-        self.file.write_all(&bytes).map_err(Error::io(&self.place))?;
-        let piece = Piece { at: self.at, length: bytes.len() as u64, checksum: XxHash3_64::oneshot(&bytes) };
-        self.at += piece.length;
-        Ok(piece)
+impl FileWriter {
+    fn write(&mut self, value: &impl Serialize) -> Result<Extent> {
+        let serialization_error = |error| Error::Damaged(format!("{}: {error}", self.context));
+        let bytes = postcard::to_stdvec(value).map_err(serialization_error)?;
+        self.file.write_all(&bytes).map_err(Error::io(&self.context))?;
+        let extent =
+            Extent { offset: self.offset, length: bytes.len() as u64, checksum: XxHash3_64::oneshot(&bytes) };
+        self.offset += extent.length;
+        Ok(extent)
     }
 }
 
-/// Writes data to the file `path`, with training rows mixed as [`mix`](crate::data::mix) does.
+/// Writes the data to `path`, shuffling the training rows like [`mix`](crate::data::mix).
 ///
 /// # Errors
-/// [`Error::Io`] with the file.
+/// Returns [`Error::Io`] if the file cannot be written.
 pub(in crate::train) fn write(
     train: Data,
     held_out: [Option<Data>; 2],
     schema: &Schema,
     path: &Path,
 ) -> Result<()> {
-    let place = format!("cannot write {}", path.display());
-    let file = BufWriter::new(File::create(path).map_err(Error::io(&place))?);
-    let mut packing = Packing { file, place: place.clone(), at: MAGIC.len() as u64 };
-    packing.file.write_all(&MAGIC).map_err(Error::io(&place))?;
-    let mut pieces = Vec::new();
+    let context = format!("cannot write {}", path.display());
+    let file = BufWriter::new(File::create(path).map_err(Error::io(&context))?);
+    let mut writer = FileWriter { file, context: context.clone(), offset: MAGIC.len() as u64 };
+    writer.file.write_all(&MAGIC).map_err(Error::io(&context))?;
+    let mut extents = Vec::new();
     let fingerprint = fingerprint_of(|take| {
         each_mixed(train.blocks, |block| {
             take(&block);
-            pieces.push(packing.write(&block));
+            extents.push(writer.write(&block));
         });
         Ok(())
     })?;
-    let train_pieces = pieces.into_iter().collect::<Result<_>>()?;
-    let mut pieces_of = |data: Option<Data>, mark: u32| {
+    let train_extents = extents.into_iter().collect::<Result<_>>()?;
+    let mut write_blocks = |data: Option<Data>, mark: u32| {
         let blocks =
             data.map(|data| data.blocks.into_iter().map(|block| Block { id: block.id | mark, ..block }));
-        blocks.map(|blocks| blocks.map(|block| packing.write(&block)).collect::<Result<_>>()).transpose()
+        blocks.map(|blocks| blocks.map(|block| writer.write(&block)).collect::<Result<_>>()).transpose()
     };
     let [test, validation] = held_out;
-    let held_out = [pieces_of(test, 0)?, pieces_of(validation, VALIDATION)?];
+    let held_out = [write_blocks(test, 0)?, write_blocks(validation, VALIDATION)?];
     let head = Head {
         shape: train.shape,
         names: train.names,
         fingerprint,
-        train: train_pieces,
+        train: train_extents,
         held_out,
         schema: Schema::default(),
     };
     let schema =
-        serde_json::to_string(schema).map_err(|error| Error::Damaged(format!("{place}: {error}")))?;
-    let Piece { at, length, checksum } = packing.write(&(head, schema))?;
-    let tail = [at, length, checksum].map(u64::to_le_bytes).concat();
-    let written = packing.file.write_all(&tail).and_then(|()| packing.file.flush());
-    written.map_err(Error::io(place))
+        serde_json::to_string(schema).map_err(|error| Error::Damaged(format!("{context}: {error}")))?;
+    let Extent { offset, length, checksum } = writer.write(&(head, schema))?;
+    let footer = [offset, length, checksum].map(u64::to_le_bytes).concat();
+    let written = writer.file.write_all(&footer).and_then(|()| writer.file.flush());
+    written.map_err(Error::io(context))
 }
 
-/// A file that was written so.
+/// An open block file.
 #[derive(Debug)]
-struct Packed {
+struct BlockFile {
     file: File,
     name: String,
-    /// Bytes of it.
+    /// File size in bytes.
     length: u64,
 }
 
-impl Packed {
-    fn read<T: for<'a> Deserialize<'a>>(&self, piece: Piece) -> Result<T> {
-        let Piece { at, length, checksum } = piece;
-        if at.checked_add(length).is_none_or(|end| end > self.length) {
-            return Err(self.damaged("it ends too soon"));
+impl BlockFile {
+    fn read<T: for<'a> Deserialize<'a>>(&self, extent: Extent) -> Result<T> {
+        let Extent { offset, length, checksum } = extent;
+        if offset.checked_add(length).is_none_or(|end| end > self.length) {
+            return Err(self.damaged("the file is truncated"));
         }
         let mut bytes = vec![0; length as usize];
-        self.file.read_exact_at(&mut bytes, at).map_err(Error::io(&self.name))?;
+        self.file.read_exact_at(&mut bytes, offset).map_err(Error::io(&self.name))?;
         if XxHash3_64::oneshot(&bytes) != checksum {
-            return Err(self.damaged("a checksum is another than when it was written"));
+            return Err(self.damaged("checksum mismatch"));
         }
         postcard::from_bytes(&bytes).map_err(|_| self.damaged("it was written by another version of dunlin"))
     }
 
     #[cold]
-    fn damaged(&self, what: &str) -> Error {
-        Error::Damaged(format!("{}: {what}; write it again", self.name))
+    fn damaged(&self, value: &str) -> Error {
+        Error::Damaged(format!("{}: {value}; write it again", self.name))
     }
 }
 
-/// A block in such a file.
+/// A reference to a block in a block file.
 #[derive(Clone, Debug)]
-pub(super) struct There {
-    file: Arc<Packed>,
+pub(super) struct BlockRef {
+    file: Arc<BlockFile>,
     shape: Arc<Shape>,
-    piece: Piece,
+    extent: Extent,
     is_test: bool,
 }
 
-impl There {
-    /// Reads it.
+impl BlockRef {
+    /// Reads and validates the block.
     ///
     /// # Errors
-    /// [`Error::Io`]; [`Error::Damaged`] for anything else than what was written.
+    /// Returns [`Error::Io`] if reading fails, or [`Error::Damaged`] if the block is corrupt.
     pub(super) fn load(&self) -> Result<Block> {
-        let block: Block = self.file.read(self.piece)?;
+        let block: Block = self.file.read(self.extent)?;
         match fault(&block, &self.shape, self.is_test) {
             None => Ok(block),
             Some(fault) => Err(self.file.damaged(&fault)),
@@ -160,7 +161,7 @@ impl There {
     }
 }
 
-/// What is wrong with a block, if anything is.
+/// Returns a description of the problem if the block is invalid.
 fn fault(block: &Block, shape: &Shape, is_test: bool) -> Option<String> {
     let Contents::Pairs(RowPairs { rows, pairs, similar }) = &block.contents else {
         return block.fault(shape, &(0..shape.columns), is_test);
@@ -170,46 +171,50 @@ fn fault(block: &Block, shape: &Shape, is_test: bool) -> Option<String> {
         Contents::Dense(rows) => rows.classes.len(),
         _ => 0,
     };
-    let is_sound = pairs.len() == similar.len() && pairs.iter().flatten().all(|row| (*row as usize) < count);
-    (!is_sound).then(|| format!("block {} whose pairs are of no rows", block.id))
+    let is_valid = pairs.len() == similar.len() && pairs.iter().flatten().all(|row| (*row as usize) < count);
+    (!is_valid).then(|| format!("block {} has pairs that refer to missing rows", block.id))
 }
 
-/// The head of such a file, its training blocks, and those of test data and of validation data, if there are any.
-type Found = (Head, Vec<There>, [Option<Vec<There>>; 2]);
+/// The header, training blocks, and optional test and validation blocks of a file.
+type OpenedFile = (Head, Vec<BlockRef>, [Option<Vec<BlockRef>>; 2]);
 
-/// Opens `path`; `None` if it is another kind of file, or none.
+/// Opens `path`. Returns `None` if it is missing or has another format.
 ///
 /// # Errors
-/// [`Error::Io`]; [`Error::Damaged`] for half a file, or one of another version.
-pub(super) fn open(path: &Path) -> Result<Option<Found>> {
+/// Returns [`Error::Io`] if reading fails, or [`Error::Damaged`] if the file is truncated or has another
+/// version.
+pub(super) fn open(path: &Path) -> Result<Option<OpenedFile>> {
     let (name, mut magic) = (path.display().to_string(), [0; MAGIC.len()]);
-    let Ok(file) = File::open(path) else { return Ok(None) }; // who reads it as another kind says why
+    let Ok(file) = File::open(path) else { return Ok(None) }; // The regular reader reports the error.
     if file.read_exact_at(&mut magic, 0).is_err() || magic[..15] != MAGIC[..15] {
         return Ok(None);
     }
     let length = file.metadata().map_err(Error::io(&name))?.len();
-    let file = Packed { file, name, length };
-    let mut tail = [[0; 8]; 3];
-    let read = length.checked_sub(TAIL).map(|at| file.file.read_exact_at(tail.as_flattened_mut(), at));
+    let file = BlockFile { file, name, length };
+    let mut footer = [[0; 8]; 3];
+    let read = length
+        .checked_sub(FOOTER_BYTES)
+        .map(|offset| file.file.read_exact_at(footer.as_flattened_mut(), offset));
     if magic != MAGIC || !matches!(read, Some(Ok(()))) {
-        return Err(file.damaged("it is not whole, or of another version of dunlin"));
+        return Err(file.damaged("the file is incomplete or was written by another version of dunlin"));
     }
-    let [at, length, checksum] = tail.map(u64::from_le_bytes);
-    let piece = Piece { at, length, checksum };
-    let head = match file.read::<(Head, String)>(piece) {
+    let [offset, length, checksum] = footer.map(u64::from_le_bytes);
+    let extent = Extent { offset, length, checksum };
+    let head = match file.read::<(Head, String)>(extent) {
         Ok((head, schema)) => Head {
             schema: serde_json::from_str(&schema).map_err(|_| file.damaged("its schema is invalid"))?,
             ..head
         },
-        Err(_) => file.read(piece)?,
+        Err(_) => file.read(extent)?,
     };
     let (file, shape) = (Arc::new(file), Arc::new(head.shape.clone()));
-    let places = |pieces: &Vec<Piece>, is_test| {
-        let there =
-            |piece: &Piece| There { file: file.clone(), shape: shape.clone(), piece: *piece, is_test };
-        pieces.iter().map(there).collect()
+    let block_refs = |extents: &Vec<Extent>, is_test| {
+        let block_ref =
+            |extent: &Extent| BlockRef { file: file.clone(), shape: shape.clone(), extent: *extent, is_test };
+        extents.iter().map(block_ref).collect()
     };
-    let held_out = head.held_out.each_ref().map(|pieces| pieces.as_ref().map(|pieces| places(pieces, true)));
-    let train = places(&head.train, false);
+    let held_out =
+        head.held_out.each_ref().map(|extents| extents.as_ref().map(|extents| block_refs(extents, true)));
+    let train = block_refs(&head.train, false);
     Ok(Some((head, train, held_out)))
 }

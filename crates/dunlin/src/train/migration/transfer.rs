@@ -1,137 +1,290 @@
-//! The pieces that a lane is made of, on their way from one worker to another.
+//! The protocol that transfers a lane between workers, and the assembly of incoming lanes.
 //!
 //! ```text
-//! old owner ── piece, piece, ... End ──▶ new owner
-//!           ◀── Taken, Taken, ... ──             with a limit of memory: word of every piece
+//! old owner ── chunk, chunk, ... End ──▶ new owner
+//!           ◀── Ack, Ack, ... ──             under a memory limit, one per chunk
 //! ```
-//! A piece is a block's data or a part of the lane's state: what is larger than [`PART_BYTES`] comes in several messages. With
-//! a limit of memory at most [`UNDER_WAY`] pieces wait on either side, however large the lane is; else all are sent at once.
+//! A chunk is a data block or a part of the lane's state. Chunks larger than [`MAX_MESSAGE_BYTES`] span several
+//! messages. Under a memory limit at most [`MAX_IN_FLIGHT`] chunks are in flight, regardless of the lane's size;
+//! otherwise all are sent at once.
 
-use super::super::lane_state::Part;
-use crate::Result;
-use crate::util::channel::MOVE;
+use crate::data::{Block, Store};
+use crate::model::State;
+use crate::placement::share;
+use crate::strategy::async_rotation::order;
+use crate::table::Axis;
+use crate::train::Worker;
+use crate::train::block_cache::{BlockCache, Blocks};
+use crate::train::lane::Lane;
+use crate::train::load_balancer::LaneLoad;
+use crate::{Error, Result};
+
+use crate::train::lane_state::Part;
+use crate::util::channel::MIGRATION;
 use dunlin_comm::{Buffer, Comm, Message};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use std::rc::Rc;
 
-/// Bytes of a message: far from the limit of a frame. What is larger comes in several.
-const PART_BYTES: usize = 64 << 20;
+/// Maximum message size in bytes, well below the frame limit.
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// Pieces that are sent before the first of them was taken in, with a limit of memory.
-const UNDER_WAY: usize = 2;
+/// Maximum number of unacknowledged chunks under a memory limit.
+const MAX_IN_FLIGHT: usize = 2;
 
-/// What a lane is made of.
+/// The kind of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) enum Piece {
-    /// The next part of its state.
+pub(super) enum Chunk {
+    /// The next part of the lane's state.
     State(Part),
     /// The next cell of its training blocks.
     Train,
     /// The next cell of its test blocks.
     Test,
-    /// Its visits of row blocks so far, where they are written down.
+    /// The lane's recorded row-block visits.
     Visits,
-    /// That was all.
+    /// The end of the transfer.
     End,
-    /// The answer to a piece: it was taken in.
-    Taken,
+    /// The acknowledgment of a chunk.
+    Ack,
 }
 
-/// What goes before a part of a piece on the wire.
+/// The header of a transfer message.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct Head {
     lane: u32,
-    piece: Piece,
-    /// More of this piece follows.
-    goes_on: bool,
+    chunk: Chunk,
+    /// Whether the chunk continues in the next message.
+    has_more: bool,
 }
 
-/// A lane that is on its way, as one of both workers sees it.
-pub(super) struct Way {
+/// One end of a lane transfer.
+pub(super) struct LaneTransfer {
     lane: usize,
-    other: usize,
-    /// True if every piece is answered.
-    is_limited: bool,
-    /// Pieces that were sent and not answered.
-    unanswered: usize,
+    peer: usize,
+    /// Whether every chunk is acknowledged.
+    has_memory_limit: bool,
+    /// Number of unacknowledged chunks.
+    unacknowledged: usize,
 }
 
-impl Way {
-    /// Of `lane`, to or from worker `other`; with a limit of memory or without, which both know.
-    pub(super) fn new(lane: usize, other: usize, is_limited: bool) -> Way {
-        Way { lane, other, is_limited, unanswered: 0 }
+impl LaneTransfer {
+    /// Starts a transfer of `lane` to or from worker `peer`. Both ends must agree on `has_memory_limit`.
+    pub(super) fn new(lane: usize, peer: usize, has_memory_limit: bool) -> LaneTransfer {
+        LaneTransfer { lane, peer, has_memory_limit, unacknowledged: 0 }
     }
 
-    /// Sends a piece.
+    /// Sends a chunk.
     ///
     /// # Blocking
-    /// With a limit of memory, on the other worker, until it has taken in the pieces before.
-    pub(super) fn send(&mut self, comm: &mut Comm, piece: Piece, bytes: &[u8]) -> Result<()> {
-        while self.unanswered >= UNDER_WAY {
+    /// Under a memory limit, waits until the peer has acknowledged earlier chunks.
+    pub(super) fn send(&mut self, comm: &mut Comm, chunk: Chunk, bytes: &[u8]) -> Result<()> {
+        while self.unacknowledged >= MAX_IN_FLIGHT {
             self.wait(comm)?;
         }
-        let parts = bytes.len().div_ceil(PART_BYTES).max(1);
+        let parts = bytes.len().div_ceil(MAX_MESSAGE_BYTES).max(1);
         for part in 0..parts {
-            let range = part * PART_BYTES..bytes.len().min((part + 1) * PART_BYTES);
-            let head = Head { lane: self.lane as u32, piece, goes_on: part + 1 < parts };
-            comm.send(self.other, MOVE, Message::new(&head, Buffer::from(&bytes[range])))?;
+            let range = part * MAX_MESSAGE_BYTES..bytes.len().min((part + 1) * MAX_MESSAGE_BYTES);
+            let head = Head { lane: self.lane as u32, chunk, has_more: part + 1 < parts };
+            comm.send(self.peer, MIGRATION, Message::new(&head, Buffer::from(&bytes[range])))?;
         }
-        self.unanswered += usize::from(self.is_limited);
+        self.unacknowledged += usize::from(self.has_memory_limit);
         Ok(())
     }
 
-    /// Says that this was all, and, with a limit of memory, waits until all of it was taken in.
+    /// Ends the transfer and, under a memory limit, waits for all acknowledgments.
     pub(super) fn end(mut self, comm: &mut Comm) -> Result<()> {
-        self.send(comm, Piece::End, &[])?;
-        while self.unanswered > 0 {
+        self.send(comm, Chunk::End, &[])?;
+        while self.unacknowledged > 0 {
             self.wait(comm)?;
         }
         Ok(())
     }
 
     fn wait(&mut self, comm: &mut Comm) -> Result<()> {
-        let what = format!("lane {} to be taken in where it moves to", self.lane);
-        let message = comm.recv(MOVE, Some(self.other), &what)?;
-        let Head { lane, piece, .. } = message.head()?;
-        if (lane as usize, piece) != (self.lane, Piece::Taken) {
-            return Err(message.bad(format!("{piece:?} of lane {lane}, not an answer")).into());
+        let what = format!("acknowledgment of migrating lane {}", self.lane);
+        let message = comm.recv(MIGRATION, Some(self.peer), &what)?;
+        let Head { lane, chunk, .. } = message.head()?;
+        if (lane as usize, chunk) != (self.lane, Chunk::Ack) {
+            return Err(message.bad(format!("{chunk:?} of lane {lane} instead of an acknowledgment")).into());
         }
-        self.unanswered -= 1;
+        self.unacknowledged -= 1;
         Ok(())
     }
 
-    /// The next piece, whole.
+    /// Receives the next complete chunk.
     ///
     /// # Blocking
-    /// On the other worker.
-    pub(super) fn receive(&mut self, comm: &mut Comm) -> Result<(Message, Piece)> {
-        let what = format!("lane {}, which moves here", self.lane);
+    /// Waits for the peer.
+    pub(super) fn receive(&mut self, comm: &mut Comm) -> Result<(Message, Chunk)> {
+        let what = format!("migrating lane {}", self.lane);
         let mut bytes: Option<Buffer> = None;
         loop {
-            let mut message = comm.recv(MOVE, Some(self.other), &what)?;
-            let Head { lane, piece, goes_on } = message.head()?;
+            let mut message = comm.recv(MIGRATION, Some(self.peer), &what)?;
+            let Head { lane, chunk, has_more } = message.head()?;
             if lane as usize != self.lane {
-                let wanted = self.lane;
-                let what = format!("a piece of lane {lane}, where lane {wanted} was to come");
+                let expected = self.lane;
+                let what = format!("a chunk of lane {lane} instead of lane {expected}");
                 return Err(message.bad(what).into());
             }
-            match (&mut bytes, goes_on) {
+            match (&mut bytes, has_more) {
                 (None, false) => {}
                 (None, true) => bytes = Some(Buffer::from(message.body.bytes())),
                 (Some(bytes), _) => drop(bytes.extend(message.body.bytes())),
             }
-            if goes_on {
+            if has_more {
                 continue;
             }
             if let Some(bytes) = bytes.take() {
                 message.body = bytes.into();
             }
-            if self.is_limited {
-                let head = Head { lane, piece: Piece::Taken, goes_on: false };
-                comm.send(self.other, MOVE, Message::new(&head, Buffer::new()))?;
+            if self.has_memory_limit {
+                let head = Head { lane, chunk: Chunk::Ack, has_more: false };
+                comm.send(self.peer, MIGRATION, Message::new(&head, Buffer::new()))?;
             }
-            return Ok((message, piece));
+            return Ok((message, chunk));
         }
     }
+}
+
+/// A partially received lane.
+struct IncomingLane {
+    number: usize,
+    /// The expected block IDs.
+    expected: Range<usize>,
+    /// Cells per training block and per held-out block.
+    cells: [usize; 2],
+    locals: Vec<Option<State>>,
+    /// The received cells; only stubs if their contents are in `store`.
+    train: Vec<Block>,
+    test: Vec<Block>,
+    store: Option<Store>,
+}
+
+impl IncomingLane {
+    fn add_block(&mut self, block: Block, is_test: bool) -> Result<()> {
+        let stored = match &mut self.store {
+            None => block,
+            Some(store) => {
+                store.push(&block)?;
+                store.stub(store.len() - 1).clone()
+            }
+        };
+        if is_test { &mut self.test } else { &mut self.train }.push(stored);
+        Ok(())
+    }
+
+    /// Returns the lane, or a description of what is missing.
+    fn lane(self) -> std::result::Result<Lane, String> {
+        let IncomingLane { number, expected, cells: [cells, test_cells], locals, train, test, store } = self;
+        let ids = train.iter().step_by(cells).map(|block| block.id as usize);
+        if !ids.eq(expected.clone())
+            || train.len() != expected.len() * cells
+            || locals.len() != expected.len()
+        {
+            let count = train.len();
+            return Err(format!("lane {number} with {count} cells that do not match blocks {expected:?}"));
+        }
+        let rows = train.first().map_or(0, |b| b.first_row)..train.last().map_or(0, |b| b.end_row);
+        let (blocks, test) = match store {
+            None => (Blocks::Memory(train), Blocks::Memory(test)),
+            Some(store) => {
+                let (middle, end) = (train.len(), store.len());
+                let cache = Rc::new(BlockCache::new(store));
+                (Blocks::Disk(Rc::clone(&cache), 0..middle), Blocks::Disk(cache, middle..end))
+            }
+        };
+        Ok(Lane { number, blocks, cells, locals, test, test_cells, rows, load: LaneLoad::default() })
+    }
+}
+
+impl Worker<'_> {
+    /// Receives lane `number`. Under a memory limit, its blocks are written to a per-lane file as they
+    /// arrive.
+    pub(super) fn receive_lane(&mut self, number: usize, from: usize) -> Result<Lane> {
+        let mut transfer = LaneTransfer::new(number, from, self.run.has_memory_limit());
+        let expected = share(self.source.blocks(), self.run.lanes, number);
+        let (cells, test_cells) = self.cells;
+        let mut lane = IncomingLane {
+            number,
+            expected,
+            cells: [cells, test_cells],
+            locals: Vec::new(),
+            train: Vec::new(),
+            test: Vec::new(),
+            store: self.source.pool.new_store()?,
+        };
+        loop {
+            let (message, chunk) = transfer.receive(self.comm)?;
+            match chunk {
+                Chunk::State(Part::Local { .. }) if lane.locals.len() < lane.expected.len() => {
+                    let local = self.algorithm.unpack(message.body.bytes());
+                    let bad = || {
+                        message.bad(format!("a local state of lane {number} that does not match this model"))
+                    };
+                    lane.locals.push(local.ok_or_else(bad)?);
+                }
+                Chunk::Train if lane.train.len() < lane.expected.len() * cells && lane.test.is_empty() => {
+                    let block = self.decode_block(&message, lane.train.len() % cells, cells, false)?;
+                    lane.add_block(block, false)?;
+                }
+                Chunk::Test => {
+                    let block =
+                        self.decode_block(&message, lane.test.len() % test_cells, test_cells, true)?;
+                    lane.add_block(block, true)?;
+                }
+                Chunk::State(Part::Rows { table, first }) => self.store_rows(&message, table, first)?,
+                Chunk::State(Part::Residuals { table }) => {
+                    let carries = self.restored_carries.entry(number).or_default();
+                    carries.push((table, message.body.bytes().to_vec()));
+                }
+                Chunk::Visits => self.visits.extend(order::from_body(&message)?),
+                Chunk::End => return Ok(lane.lane().map_err(|what| message.bad(what))?),
+                Chunk::State(Part::Local { .. }) | Chunk::Train | Chunk::Ack => {
+                    return Err(message
+                        .bad(format!("an unexpected extra part of lane {number}: {chunk:?}"))
+                        .into());
+                }
+            }
+        }
+    }
+
+    /// Decodes and validates one cell of a block.
+    fn decode_block(&self, message: &Message, cell: usize, cells: usize, is_test: bool) -> Result<Block> {
+        let block: Block = postcard::from_bytes(message.body.bytes())
+            .map_err(|e| message.bad(format!("an invalid data block: {e}")))?;
+        let shape = &self.source.shape;
+        let columns = if cells > 1 { self.row_blocks[cell].clone() } else { 0..shape.columns };
+        match block.fault(shape, &columns, is_test) {
+            None => Ok(block),
+            Some(fault) => Err(message.bad(fault).into()),
+        }
+    }
+
+    /// Stores received rows of an example-axis or partitioned table.
+    fn store_rows(&mut self, message: &Message, table: u16, first: u64) -> Result<()> {
+        let (table, first, bytes) = (usize::from(table), first as usize, message.body.bytes());
+        let fits = match self.params.replicas.get_mut(table) {
+            Some(replica) if replica.spec.axis == Axis::Example => replica.set_row_bytes(first, bytes),
+            Some(replica) if replica.spec.axis.rotates() => {
+                let of_block = self.row_blocks.iter().find(|rows| rows.start == first && !rows.is_empty());
+                of_block.is_some_and(|rows| rows.len() * replica.spec.bytes_per_row() == bytes.len())
+                    && self.restored_rows.insert((table, first), bytes.to_vec()).is_none()
+            }
+            _ => false,
+        };
+        match fits {
+            true => Ok(()),
+            false => {
+                Err(message.bad(format!("rows starting at {first} that do not fit table {table}")).into())
+            }
+        }
+    }
+}
+
+/// Returns a function that converts a serialization error for lane `number`.
+pub(super) fn serialization_error(number: usize) -> impl Fn(postcard::Error) -> Error {
+    move |error| Error::Damaged(format!("cannot serialize lane {number} for migration: {error}"))
 }
 
 #[cfg(test)]
@@ -141,54 +294,57 @@ mod tests {
     use dunlin_comm::{SimConfig, Time};
     use std::time::Duration;
 
-    const LOCAL: Piece = Piece::State(Part::Local { block: 2 });
-    const ROWS: Piece = Piece::State(Part::Rows { table: 3, first: 40 });
-    const PIECES: [Piece; 5] = [LOCAL, Piece::Train, Piece::Test, ROWS, Piece::Visits];
+    const LOCAL: Chunk = Chunk::State(Part::Local { block: 2 });
+    const ROWS: Chunk = Chunk::State(Part::Rows { table: 3, first: 40 });
+    const CHUNKS: [Chunk; 5] = [LOCAL, Chunk::Train, Chunk::Test, ROWS, Chunk::Visits];
 
     fn bytes(number: usize) -> Vec<u8> {
-        (0..number * 37 % 500).map(|at| (at * number) as u8).collect()
+        (0..number * 37 % 500).map(|index| (index * number) as u8).collect()
     }
 
-    /// With a limit no more than a few pieces are on their way to a slow receiver, and all of them come.
+    /// Under a memory limit, only a few chunks are in flight to a slow receiver, and all of them arrive.
     #[test]
-    fn pieces_come_in_their_order_and_a_sender_waits_for_a_slow_receiver() {
-        for is_limited in [false, true] {
+    fn chunks_arrive_in_order_with_backpressure() {
+        for has_memory_limit in [false, true] {
             let body = |comm: &mut Comm| -> dunlin_comm::Result<(Time, usize)> {
-                let mut way = Way::new(7, 1 - comm.rank(), is_limited);
+                let mut transfer = LaneTransfer::new(7, 1 - comm.rank(), has_memory_limit);
                 if comm.rank() == 0 {
-                    let mut most = 0;
+                    let mut max_in_flight = 0;
                     for number in 0..60 {
-                        way.send(comm, PIECES[number % 5], &bytes(number))?;
-                        most = most.max(way.unanswered);
+                        transfer.send(comm, CHUNKS[number % 5], &bytes(number))?;
+                        max_in_flight = max_in_flight.max(transfer.unacknowledged);
                     }
-                    way.end(comm)?;
-                    return Ok((comm.now(), most));
+                    transfer.end(comm)?;
+                    return Ok((comm.now(), max_in_flight));
                 }
                 for number in 0..60 {
                     comm.pause(Duration::from_millis(100));
-                    let (message, piece) = way.receive(comm)?;
-                    assert_eq!((message.body.bytes(), piece), (&bytes(number)[..], PIECES[number % 5]));
+                    let (message, chunk) = transfer.receive(comm)?;
+                    assert_eq!((message.body.bytes(), chunk), (&bytes(number)[..], CHUNKS[number % 5]));
                 }
-                assert_eq!(way.receive(comm)?.1, Piece::End);
+                assert_eq!(transfer.receive(comm)?.1, Chunk::End);
                 Ok((comm.now(), 0))
             };
             let ends = run_sim(&SimConfig::new(2, 5), body).0.unwrap();
-            let [(sent, most), (received, _)] = ends[..] else { panic!("two ranks") };
+            let [(sent, max_in_flight), (received, _)] = ends[..] else { panic!("two ranks") };
             let seconds = [sent, received].map(|end| end.since(Time(0)).as_secs_f64());
-            match is_limited {
-                true => assert!(most == UNDER_WAY && seconds[0] > 5.9, "{most} under way, {seconds:?}"),
+            match has_memory_limit {
+                true => assert!(
+                    max_in_flight == MAX_IN_FLIGHT && seconds[0] > 5.9,
+                    "{max_in_flight} in flight, {seconds:?}"
+                ),
                 false => assert!(seconds[0] < 1.0 && seconds[1] > 5.9, "{seconds:?}"),
             }
         }
     }
 
     #[test]
-    fn a_piece_where_an_answer_was_to_come_is_told() {
+    fn chunk_in_place_of_acknowledgment_is_rejected() {
         let body = |comm: &mut Comm| -> dunlin_comm::Result<()> {
-            let mut way = Way::new(7, 1 - comm.rank(), true);
-            Ok((0..9).try_for_each(|number| way.send(comm, LOCAL, &bytes(number)))?)
+            let mut transfer = LaneTransfer::new(7, 1 - comm.rank(), true);
+            Ok((0..9).try_for_each(|number| transfer.send(comm, LOCAL, &bytes(number)))?)
         };
         let error = run_sim(&SimConfig::new(2, 5), body).0.unwrap_err().to_string();
-        assert!(error.contains("of lane 7, not an answer"), "{error}");
+        assert!(error.contains("of lane 7 instead of an acknowledgment"), "{error}");
     }
 }
