@@ -1,8 +1,12 @@
-//! Strategies: how updates travel. An object chosen by a word; it knows lanes and tables, never a model.
+//! Synchronization strategies, which decide how lanes exchange updates. A strategy knows about lanes and
+//! tables, but not about models.
 //!
-//! The training loop asks [`Strategy::next`] what to do, which is the only place where it waits, does it, and
-//! reports [`Strategy::wrote`]. Clocks count units of work per lane from the start of the run, the rounds of
-//! `begin` included.
+//! The training loop calls [`Strategy::next`] for a task, performs it and reports back through
+//! [`Strategy::wrote`]. `next` is the only place where the loop waits. A *clock* counts a lane's units of
+//! work since the start of the run, including the initialization rounds of `Algorithm::begin`.
+//!
+//! Under rotation, a *lap* is one visit of every row block to every lane. A table is *partitioned* if its row
+//! blocks are distributed over the workers and no worker holds all of it.
 
 pub mod allreduce;
 pub mod async_rotation;
@@ -19,8 +23,8 @@ pub(crate) mod sparse_transfer;
 pub use crate::algorithm::strategy_spec::{DEFAULT_STALENESS, Staleness, StrategySpec};
 pub use crate::util::stats::{Managed, Report, mean_and_variance};
 
-use crate::placement::Hosting;
-use crate::replica::overlap::Ahead;
+use crate::placement::Placement;
+use crate::replica::overlap::OverlappedReduce;
 use crate::table::Params;
 use crate::{Result, Sums};
 use async_rotation::order::Visit;
@@ -28,119 +32,122 @@ use dunlin_comm::Comm;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// The lanes of a run and those that this rank hosts.
+/// The lanes of a run, and the progress of those on this rank.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lanes {
     /// Number of lanes in the run.
     pub total: usize,
-    /// Which worker hosts which.
-    pub hosting: Hosting,
-    /// The lanes hosted here.
+    /// The placement of lanes on workers.
+    pub hosting: Placement,
+    /// The lanes on this rank.
     pub hosted: Range<usize>,
-    /// How many clocks each hosted lane has done.
+    /// Number of clocks that each hosted lane has completed.
     pub clocks: Vec<u64>,
 }
 
 impl Lanes {
-    /// Those of worker `rank`, which have all done `clock` clocks.
-    pub fn new(hosting: Hosting, rank: usize, clock: u64) -> Lanes {
+    /// Creates the view of worker `rank`, with all of its lanes at `clock`.
+    pub fn new(hosting: Placement, rank: usize, clock: u64) -> Lanes {
         let hosted = hosting.lanes_of(rank);
         Lanes { total: hosting.lanes(), clocks: vec![clock; hosted.len()], hosted, hosting }
     }
 
-    /// The hosted lane that is furthest behind (the first of several) and its clock.
+    /// Returns the least advanced hosted lane and its clock. Ties go to the lowest lane.
     pub fn slowest(&self) -> Option<(usize, u64)> {
         self.hosted.clone().zip(self.clocks.iter().copied()).min_by_key(|(lane, clock)| (*clock, *lane))
     }
 
-    /// The clock of hosted lane `lane`.
+    /// Returns the clock of the hosted lane `lane`.
     pub fn clock_mut(&mut self, lane: usize) -> &mut u64 {
         &mut self.clocks[lane - self.hosted.start]
     }
 }
 
-/// What the training loop is to do next.
+/// The next action of the training loop.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Task {
-    /// The next clock of this lane.
+    /// Run the next clock of a lane.
     Work {
         /// A hosted lane.
         lane: usize,
-        /// The block of rows that is at hand; 0 where all rows are.
+        /// The visiting row block; 0 if all rows are available.
         row_block: usize,
-        /// Which clock it is: that many the lane has done before, in all or, where rows wander freely, in this lap
-        /// and those before it.
+        /// Number of clocks that the lane has completed. Under `rotation:async`, this counts the clocks of
+        /// earlier laps and the visits in this lap.
         clock: u64,
-        /// How the visit of this row block is written down, where it may come at another time in another run.
+        /// The entry for the visit log, under strategies whose order of visits varies between runs.
         visit: Option<Visit>,
     },
-    /// A clock has ended everywhere and the tables are combined, or it has ended for a lane that has tables of its own: call the
-    /// model's `end_clock` with these sums.
+    /// Call the model's `end_clock` with these sums. Either the clock has ended on all lanes and their
+    /// updates are combined, or it has ended for one lane that has its own replica.
     EndClock(Sums),
-    /// Nothing yet; ask again once it is known whether to go on.
+    /// No task is ready. Check for stop requests, then ask again.
     LookAround,
-    /// Others are there and the lanes here are behind: they leave out their clocks up to this one.
+    /// The hosted lanes have fallen behind the others and skip ahead to this clock.
     LeaveOut(u64),
-    /// All hosted lanes have reached the clock that was asked for.
+    /// All hosted lanes have reached the requested clock.
     Reached,
 }
 
-/// Where tables are complete once all workers have met.
+/// The ranks on which tables are complete after [`Strategy::meet`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whole {
-    /// On every worker, with the same bits; those that are spread over the workers for good stay so.
+pub enum GatherTarget {
+    /// Every worker, with bitwise identical values. Partitioned tables stay partitioned.
     Everywhere,
-    /// After that, on rank 0 those that are spread too.
+    /// Rank 0, including partitioned tables. Must follow a synchronization with `Everywhere`.
     Rank0,
 }
 
-/// How far a lane is in the middle of a run: more is further.
+/// The progress of a lane between synchronization points. Greater values are more advanced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Stage {
-    /// Clocks that it has done.
+pub struct LaneProgress {
+    /// Number of completed clocks.
     pub clock: u64,
-    /// It has also agreed with others on the last of them.
+    /// Whether the lane has also synchronized its parameters after the last clock.
     pub has_agreed: bool,
-    /// How often all lanes have come to a sum.
+    /// Number of completed reductions over all lanes.
     pub sums: u64,
 }
 
-/// What a strategy keeps for a lane.
+/// The state that a strategy holds for one lane.
 #[derive(Debug, Default)]
-pub struct Kept<'a> {
-    /// Rows of spread tables: table, first row, numbers with padding.
+pub struct StrategyState<'a> {
+    /// Rows of partitioned tables, as (table, first row, padded bytes).
     pub rows: Vec<(usize, usize, &'a [u8])>,
-    /// What rounding has left of the lane's updates, or what the lane has for itself: table, numbers with padding.
+    /// The lane's quantization residuals or its replica, as (table, padded bytes).
     pub carries: Vec<(u16, &'a [u8])>,
 }
 
-/// How updates travel between the lanes' views of the tables.
+/// A method of exchanging updates between the lanes' views of the tables.
 pub trait Strategy: Send {
-    /// The task that `next` gives next is no clock beyond the one after so many: by default the one of the hosted lane
-    /// that has gone furthest. All lanes can stop at a clock that none has gone beyond.
+    /// Returns an upper bound on the `clock` of the next task. The default is the clock of the most advanced
+    /// hosted lane. The stop protocol uses it to choose a clock that no lane has passed.
     fn furthest(&mut self, lanes: &Lanes) -> u64 {
         lanes.clocks.iter().copied().max().unwrap_or(0)
     }
 
-    /// What to do next so that all hosted lanes get to clock `until`.
+    /// Returns the next task that brings all hosted lanes to clock `until`.
     ///
     /// # Blocking
-    /// The only wait of the training loop: on other lanes, as far as this strategy's promise asks for it.
+    /// Waits for other lanes as the strategy's consistency guarantee requires. This is the only wait in the
+    /// training loop.
     ///
     /// # Errors
-    /// [`dunlin_comm::Error::Lost`], [`dunlin_comm::Error::Timeout`] naming whom it waited for.
+    /// Returns [`dunlin_comm::Error::Lost`], or [`dunlin_comm::Error::Timeout`] naming the awaited rank.
     fn next(&mut self, comm: &mut Comm, params: &mut Params, lanes: &Lanes, until: u64) -> Result<Task>;
 
-    /// What may be summed while the lane at work does its last unit of a clock.
-    fn ahead<'a>(&'a mut self, _comm: &'a mut Comm) -> Option<Ahead<'a>> {
+    /// Returns a reduction that may overlap with the current lane's last unit of work in a clock.
+    #[doc(alias = "overlap")]
+    fn ahead<'a>(&'a mut self, _comm: &'a mut Comm) -> Option<OverlappedReduce<'a>> {
         None
     }
 
-    /// Lane `lane` has written to the tables in its clock `clock`: updates may go out, and come in. With the sums of the clock once it
-    /// is done, `None` between two units of work. Never waits.
+    /// Notifies the strategy that `lane` has written to the tables in `clock`, so that it can send and
+    /// receive updates. `done` holds the clock's sums at the end of the clock and is `None` between units of
+    /// work. Never blocks.
     ///
     /// # Errors
-    /// As `next`.
+    /// Returns the same errors as [`Strategy::next`].
     fn wrote(
         &mut self,
         comm: &mut Comm,
@@ -150,38 +157,46 @@ pub trait Strategy: Send {
         done: Option<Sums>,
     ) -> Result<()>;
 
-    /// Called on all workers once their lanes have all done `clock` clocks: makes the tables complete, as `whole` says.
+    /// Synchronizes the workers and completes the tables on the ranks given by `target`. All workers call this
+    /// once their lanes have completed `clock` clocks.
     ///
     /// # Blocking
-    /// On all workers.
+    /// Waits for all workers.
     ///
     /// # Errors
-    /// As `next`.
-    fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, whole: Whole) -> Result<()>;
+    /// Returns the same errors as [`Strategy::next`].
+    #[doc(alias = "synchronize")]
+    fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, target: GatherTarget) -> Result<()>;
 
-    /// After [`Strategy::meet`]: what stays with hosted lane `lane` and is in no table.
-    fn keep(&self, _lane: usize) -> Kept<'_> {
-        Kept::default()
+    /// Returns the state of the hosted lane `lane` that is not in the tables. Valid after [`Strategy::meet`].
+    #[doc(alias = "lane_state")]
+    fn keep(&self, _lane: usize) -> StrategyState<'_> {
+        StrategyState::default()
     }
 
-    /// The run is broken off between two meetings: from now on [`Strategy::keep`] gives all that each hosted lane has. Says how far each is;
-    /// `None` if lanes have nothing to go on from by themselves.
-    fn break_off(&mut self, _params: &mut Params, _lanes: &Lanes) -> Option<Vec<Stage>> {
+    /// Aborts the run between synchronization points and returns the progress of each hosted lane. Afterwards
+    /// [`Strategy::keep`] returns each lane's full state. Returns `None` if lanes cannot continue from their
+    /// own state.
+    #[doc(alias = "abort")]
+    fn break_off(&mut self, _params: &mut Params, _lanes: &Lanes) -> Option<Vec<LaneProgress>> {
         None
     }
 
-    /// The rounds of variables, if this strategy has such: then a clock of a lane is its part of a round.
+    /// Returns the round state if this strategy schedules variables. A lane's clock is then its part of a
+    /// round.
     fn rounds(&mut self) -> Option<&mut scheduled::Scheduled> {
         None
     }
 
-    /// What was measured so far on this worker.
+    /// Returns the statistics collected on this worker so far.
     fn report(&self) -> &Report;
 }
 
-// Aliases for the paths of earlier releases.
+// Aliases for the names of earlier releases.
+#[doc(hidden)]
+pub use self::{GatherTarget as Whole, LaneProgress as Stage, StrategyState as Kept};
 
 #[doc(hidden)]
 pub mod tokens {
-    pub use crate::strategy::async_rotation::{Tokens, order, tokens_per_lane};
+    pub use crate::strategy::async_rotation::{AsyncRotation as Tokens, order, tokens_per_lane};
 }

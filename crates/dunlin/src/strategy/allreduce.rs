@@ -1,11 +1,12 @@
-//! `allreduce`: every worker keeps all tables; once a clock the updates of all lanes are added along the lane
-//! tree and everyone takes the same sum.
+//! `allreduce`: every worker holds all tables. Once per clock, the updates of all lanes are summed along the
+//! lane tree and every worker applies the same sum.
 //!
-//! Whole tables are reduced where lanes write much of them. Where they write little (some coefficients of many), updates
-//! travel as they are, to everyone, who adds them along the same tree: to the same bits.
+//! Dense updates are reduced as full tables. Sparse updates, such as a few coefficients out of many, are
+//! all-gathered instead, and every worker sums them along the same tree. Both paths give bitwise identical
+//! results.
 
 use super::ps::place_shards;
-use super::{Lanes, Report, Strategy, Task, Whole};
+use super::{GatherTarget, Lanes, Report, Strategy, Task};
 use crate::codec::update::Afterwards;
 use crate::codec::{Entry, Part, add_neighbours};
 use crate::table::{Axis, Element, Params, Replica};
@@ -15,13 +16,13 @@ use dunlin_comm::collective::{Folder, Node, Op};
 use dunlin_comm::{Buffer, Comm, Message};
 use std::sync::Arc;
 
-/// The state of the strategy on one worker.
+/// The per-worker state of the `allreduce` strategy.
 #[derive(Debug)]
 pub struct AllReduce {
     geometry: Vec<Geometry>,
     lanes: usize,
     hosted: usize,
-    /// Of hosted lanes in the current clock, in pieces as shards would get them: no part is too large.
+    /// Updates of the hosted lanes in the current clock, split as for shards so that no part is too large.
     updates: Vec<Vec<(Node, Part)>>,
     spare: Vec<Buffer>,
     sums: Vec<(Node, Sums)>,
@@ -30,7 +31,7 @@ pub struct AllReduce {
 }
 
 impl AllReduce {
-    /// For the tables `params` and `lanes` lanes, which have all done `clock` clocks.
+    /// Creates the strategy for lanes that have completed `clock` clocks.
     pub fn new(params: &Params, lanes: &Lanes, clock: u64) -> AllReduce {
         AllReduce {
             geometry: params.geometry(),
@@ -44,36 +45,36 @@ impl AllReduce {
         }
     }
 
-    /// Adds the updates of all lanes to the tables of this worker, and the sums of all lanes up.
+    /// Applies the updates of all lanes to this worker's tables, and returns the total of the model's sums.
     fn reduce(&mut self, comm: &mut Comm, params: &mut Params) -> Result<Sums> {
-        let mut pieces = Vec::new();
+        let mut groups = Vec::new();
         for updates in &mut self.updates {
             let updates = std::mem::take(updates);
-            pieces.push(add_neighbours(updates, self.lanes, &self.geometry, &mut self.spare));
+            groups.push(add_neighbours(updates, self.lanes, &self.geometry, &mut self.spare));
         }
-        // Bytes of updates, then whether there are any by table.
+        // The update size in bytes, followed by one flag per updated table.
         let mut own = vec![0; 1 + self.geometry.len()];
-        for (_, part) in pieces.iter().flatten() {
+        for (_, part) in groups.iter().flatten() {
             own[0] += part.body.len() as u64;
             part.entries.iter().for_each(|entry| own[1 + usize::from(entry.table)] = 1);
         }
         let (sums, sent) = gather_sums(comm, self.lanes, &(std::mem::take(&mut self.sums), own))?;
-        if FEWER * sent[0] <= dense_bytes(params, &sent[1..]) {
-            let parts = gather_parts(comm, pieces, &self.geometry)?;
+        if MIN_SPARSE_RATIO * sent[0] <= dense_bytes(params, &sent[1..]) {
+            let parts = gather_parts(comm, groups, &self.geometry)?;
             params.add(&parts, &self.geometry);
             return Ok(sums);
         }
         for (number, table) in self.geometry.iter().enumerate() {
-            // What no lane wrote to stays as it is: models keep what `end_clock` makes of the sums in tables too.
+            // Skip tables that no lane wrote. Models also use tables for the results of `end_clock`.
             if params.replicas[number].spec.axis == Axis::Example || sent[1 + number] == 0 {
                 continue;
             }
             with_type!(table.element, T => {
                 let length = params.replicas[number].spec.rows * table.stride;
-                let parts = flat::<T>(&pieces, number, length, &self.geometry);
+                let parts = densify::<T>(&groups, number, length, &self.geometry);
                 let total = comm.all_reduce_tree::<T>(parts, self.lanes, length, Op::Sum)?;
                 let Replica { values, base, left, .. } = &mut params.replicas[number];
-                left.clear(); // all of it is set
+                left.clear(); // Every row is overwritten below.
                 if let (Some(values), Some(base)) = (T::slot_mut(values), T::slot_mut(base)) {
                     let total = total.slice::<T>(0, length).unwrap_or_default();
                     let rows = values.as_mut_slice().iter_mut().zip(base.as_mut_slice()).zip(total);
@@ -84,30 +85,30 @@ impl AllReduce {
                 }
             });
         }
-        let parts = pieces.into_iter().flatten();
+        let parts = groups.into_iter().flatten();
         self.spare.extend(parts.filter_map(|(_, part)| Arc::into_inner(part.body)));
         Ok(sums)
     }
 }
 
-/// Bytes of all tables that are reduced: those that were `written` to, numbers that are not 0.
+/// Returns the total size of the shared tables whose entry in `written` is nonzero.
 fn dense_bytes(params: &Params, written: &[u64]) -> u64 {
     let shared = params.replicas.iter().zip(written);
     let shared = shared.filter(|(replica, written)| replica.spec.axis != Axis::Example && **written > 0);
     shared.map(|(replica, _)| (replica.spec.rows * replica.spec.bytes_per_row()) as u64).sum()
 }
 
-/// Updates go as they are if they have so many times fewer bytes than the tables: everyone gets all of them.
-const FEWER: u64 = 2;
+/// Updates are all-gathered if they are at least this many times smaller than the tables.
+const MIN_SPARSE_RATIO: u64 = 2;
 
-/// The updates of all lanes, in the order of lanes, from those of the lanes that are hosted here, in pieces.
+/// All-gathers the local updates and returns those of all lanes in lane order.
 fn gather_parts(
     comm: &mut Comm,
-    pieces: Vec<Vec<(Node, Part)>>,
+    groups: Vec<Vec<(Node, Part)>>,
     geometry: &[Geometry],
 ) -> Result<Vec<(Node, Part)>> {
     let (mut heads, mut body): (Vec<(Node, Vec<Entry>)>, _) = (Vec::new(), Buffer::new());
-    for (node, part) in pieces.into_iter().flatten() {
+    for (node, part) in groups.into_iter().flatten() {
         body.resize(body.len().next_multiple_of(8));
         let start = body.len() as u32;
         let moved = part.entries.iter().map(|entry| Entry { offset: entry.offset + start, ..*entry });
@@ -129,15 +130,15 @@ fn gather_parts(
     Ok(parts)
 }
 
-/// The numbers of table `number` as one flat array for each group of lanes, zero where their parts have nothing.
-fn flat<T: Element>(
-    pieces: &[Vec<(Node, Part)>],
+/// Returns the updates of table `number` as one dense array per group of lanes.
+fn densify<T: Element>(
+    groups: &[Vec<(Node, Part)>],
     number: usize,
     length: usize,
     geometry: &[Geometry],
 ) -> Vec<(Node, Buffer)> {
     let mut arrays: Vec<(Node, Buffer)> = Vec::new();
-    for (group, (node, part)) in pieces.iter().flat_map(|parts| parts.iter().enumerate()) {
+    for (group, (node, part)) in groups.iter().flat_map(|parts| parts.iter().enumerate()) {
         if arrays.len() == group {
             arrays.push((*node, Buffer::zeroed(length * size_of::<T>())));
         }
@@ -152,19 +153,19 @@ fn flat<T: Element>(
     arrays
 }
 
-/// The sums of all lanes, added along the lane tree; the same bits on every worker. Each worker gives those of
-/// the lanes it hosts, in order.
+/// Reduces the sums of all lanes along the lane tree. Each worker passes those of its lanes in order, and all
+/// get a bitwise identical result.
 ///
 /// # Blocking
-/// On all workers.
+/// Waits for all workers.
 ///
 /// # Errors
-/// A loss or a time-out.
+/// Returns an error on a worker failure or timeout.
 pub fn reduce_sums(comm: &mut Comm, lanes: usize, own: Vec<(Node, Sums)>) -> Result<Sums> {
     Ok(gather_sums(comm, lanes, &(own, Vec::new()))?.0)
 }
 
-/// The same, and the sums of the numbers that all workers give with them, as many each.
+/// Reduces the sums like [`reduce_sums`], and also adds up an equally long list of counters from each worker.
 fn gather_sums(
     comm: &mut Comm,
     lanes: usize,
@@ -180,12 +181,12 @@ fn gather_sums(
     Ok((fold_sums(lanes, all), totals))
 }
 
-/// Adds the sums of all `lanes` up along the lane tree.
+/// Adds the sums of all `lanes` along the lane tree.
 pub(super) fn fold_sums(lanes: usize, mut all: Vec<(Node, Sums)>) -> Sums {
     all.sort_by_key(|(node, _)| node.start);
-    let mut folder = Folder::new(lanes);
-    all.into_iter().for_each(|(node, sums)| folder.push(node, sums, |left, right| left.merge(&right)));
-    folder.into_parts().pop().map(|(_, sums)| sums).unwrap_or_default()
+    let mut reducer = Folder::new(lanes);
+    all.into_iter().for_each(|(node, sums)| reducer.push(node, sums, |left, right| left.merge(&right)));
+    reducer.into_parts().pop().map(|(_, sums)| sums).unwrap_or_default()
 }
 
 impl Strategy for AllReduce {
@@ -218,8 +219,8 @@ impl Strategy for AllReduce {
         Ok(())
     }
 
-    fn meet(&mut self, _: &mut Comm, _: &mut Params, _: u64, _: Whole) -> Result<()> {
-        Ok(()) // `next` says that the clock is reached only after the reduction
+    fn meet(&mut self, _: &mut Comm, _: &mut Params, _: u64, _: GatherTarget) -> Result<()> {
+        Ok(()) // `next` reports the clock as reached only after the reduction.
     }
 
     fn report(&self) -> &Report {

@@ -1,22 +1,23 @@
-//! `rotation:async`: the rows of the rotating tables are cut into R = t·V tokens of a few rows each, which wander over
-//! the V lanes with no barrier inside an epoch (NOMAD, Yun et al. 2014; the asynchronous DS-MLR, Raman et al. 2019).
+//! `rotation:async`: the rows of the rotating tables are split into R = t·V small row blocks, called
+//! *tokens*, that move between the V lanes without a barrier inside an epoch (NOMAD, Yun et al. 2014;
+//! asynchronous DS-MLR, Raman et al. 2019).
 //!
-//! A token carries its *lap* and the lanes that it has visited in it; from a lane it goes on to one that it has not,
-//! where few others wait. Once it has been everywhere it begins the next lap. So every (data block, row block) pair is
-//! visited exactly once a lap and no row is ever in two places, but in which order is a matter of who is quick: the
-//! result is that of *some* serial order, another one each time, except in the simulator. The order can be written
-//! down and gone through again ([`order`]).
+//! A token carries its lap number and the lanes that it has visited in that lap. It moves to an unvisited
+//! lane with a short queue, and starts the next lap once it has visited all lanes. Every (data block, row
+//! block) pair is therefore visited exactly once per lap, and no row is ever in two slots. The order depends
+//! on timing: the result equals that of *some* serial order, which differs between runs except in the
+//! simulator. The order can be logged and replayed ([`order`]).
 //!
-//! A lane may be one lap ahead of its slowest token, never two: tokens of lap k + 2 wait until it has had all of
-//! lap k. A token of the least lap never has to wait for another, so that nobody waits for ever. Models that gather
-//! something over all visits of a lap have lanes that are in one lap at a time.
+//! A lane may run one lap ahead of its slowest token, but never two: tokens of lap k + 2 wait until the lane
+//! has seen all of lap k. This bounds memory without a barrier. A token of the oldest lap never waits for
+//! another, which rules out deadlock. For models that accumulate state over the visits of a lap, a lane works
+//! on one lap at a time.
 //!
-//! At a *synchronisation point* all tokens of the laps before it have been everywhere, and those of the next have
-//! visited nobody: every worker sends the others a copy of what it holds. Tables that are never whole in one place have
-//! their tokens come home instead, to the lanes that they begin at (`tokens/home.rs`). Where the receiver's data touch only
-//! part of a token's rows, only that part travels (`tokens/pieces.rs`).
+//! At a synchronization point, all earlier laps are complete and no token has started the next. Every worker
+//! then sends the others a copy of the tokens that it holds. If tables are partitioned, tokens instead return
+//! to their home lanes (`async_rotation/sync.rs`). If the receiver's data touches only some of a token's
+//! rows, only those are sent (`async_rotation/sparse.rs`).
 
-mod home;
 pub mod order;
 mod receive;
 mod routing;
@@ -26,13 +27,13 @@ mod sync;
 mod tests;
 mod token;
 
-use super::index_set::Set;
+use super::index_set::IndexSet;
 use super::rotation::MakeRows;
-use super::row_blocks::{copies::Copies, merged::Merged, rows_of};
-use super::sparse_transfer::Reach;
-use super::{Kept, Lanes, Report, Strategy, Task, Whole};
+use super::row_blocks::{copies::Copies, merged::MergedTables, rows_of};
+use super::sparse_transfer::FeatureUsage;
+use super::{GatherTarget, Lanes, Report, Strategy, StrategyState, Task};
 use crate::codec::Entry;
-use crate::placement::{Hosting, share};
+use crate::placement::{Placement, share};
 use crate::run::Run;
 use crate::table::{Geometry, Params, Storage, TableSpec};
 use crate::util::channel::ROTATION;
@@ -40,106 +41,111 @@ use crate::{Result, Sums};
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Comm, Time};
 use order::{Script, Visit};
-use receive::Coming;
+use receive::PartialTokens;
 use serde::{Deserialize, Serialize};
-use sparse::Answer;
+use sparse::PendingFill;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use token::{Head, Token, Track};
+use token::{Head, Token, VisitHistory};
 
-/// Tokens per lane, where there are rows for as many: enough that a lane which is slow for a while leaves work to the
-/// others, and few enough that a visit is worth its message.
+/// Tokens per lane, if there are enough rows. There must be enough that a temporarily slow lane leaves work
+/// for the others, and few enough that a visit is worth its message.
 const TOKENS_PER_LANE: usize = 8;
 
-/// How many tokens there are per lane, if `lanes` lanes train these tables.
+/// Returns the number of tokens per lane when `lanes` lanes train these tables.
 pub fn tokens_per_lane(tables: &[TableSpec], lanes: usize) -> usize {
     let rows = tables.iter().filter(|table| table.axis.rotates()).map(|table| table.rows).max();
     let wanted = (rows.unwrap_or(0) / lanes.max(1)).clamp(1, TOKENS_PER_LANE);
-    wanted.max(super::rotation::least_per_lane(tables, lanes))
+    wanted.max(super::rotation::min_per_lane(tables, lanes))
 }
 
-/// What ranks tell each other.
+/// A message between workers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Packet {
-    /// The rows of some tokens in one of the rotating tables, those of the first table first, or pieces of them; and how
-    /// many tokens wait at each of the sender's lanes.
-    Visit { place: u16, tokens: Vec<Head>, waiting: Vec<u32>, entries: Vec<Entry> },
-    /// The updates of merged tables by `lanes` in `lap`.
+    /// The rows, or pieces, of some tokens in one rotating table, and the queue length of each of the
+    /// sender's lanes. Tables are sent in order.
+    Visit { slot: u16, tokens: Vec<Head>, waiting: Vec<u32>, entries: Vec<Entry> },
+    /// The updates of `lanes` to the merged tables in `lap`.
     Merge { lap: u64, lanes: Node, entries: Vec<Entry> },
-    /// A copy of a token's rows in a rotating table, as they are before `lap`.
-    Copy { lap: u64, token: u32, place: u16, entries: Vec<Entry> },
-    /// The tokens of the sender's lanes have come home before `lap`.
+    /// A copy of a token's rows in a rotating table, as of the start of `lap`.
+    Copy { lap: u64, token: u32, slot: u16, entries: Vec<Entry> },
+    /// All tokens of the sender's lanes have returned home before `lap`.
     Settled { lap: u64 },
-    /// To a token's home: it has gone to `lane`, whose worker touches nothing of this piece.
-    Rest { token: u32, lane: u32, place: u16, entries: Vec<Entry> },
-    /// From a token's home to where it has gone from rank `left`: what its worker touches and that one does not.
-    Fill { token: u32, left: u32, place: u16, entries: Vec<Entry> },
+    /// To a token's home: the token has moved to `lane`, whose worker does not touch these features.
+    Rest { token: u32, lane: u32, slot: u16, entries: Vec<Entry> },
+    /// From a token's home to its new holder: the features that the holder touches and the previous worker,
+    /// `left`, does not.
+    Fill { token: u32, left: u32, slot: u16, entries: Vec<Entry> },
 }
 
-/// The state of the strategy on one worker.
+/// The per-worker state of the `rotation:async` strategy.
 #[derive(Debug)]
-pub struct Tokens {
+pub struct AsyncRotation {
     seed: u64,
     lanes: usize,
     hosted: Range<usize>,
-    hosting: Hosting,
+    placement: Placement,
     row_blocks: Vec<Range<usize>>,
     rotating: Vec<usize>,
     geometry: Vec<Geometry>,
-    merged: Merged,
-    /// How many laps ahead of the first that it has not ended a lane may be: 0 or 1.
+    merged: MergedTables,
+    /// Number of laps, 0 or 1, that a lane may run ahead of its oldest unfinished lap.
     ahead: u64,
-    /// What each hosted lane has had.
-    tracks: Vec<Track>,
-    /// Tokens that wait here.
+    /// The tokens that each hosted lane has seen.
+    histories: Vec<VisitHistory>,
+    /// Tokens that are waiting on this worker.
     held: BTreeMap<u32, Token>,
-    /// Their order: lap, lanes visited, arrival. Who has a long way to go is first.
+    /// Their priority order, as (lap, lanes visited, arrival, token). The token with the most visits left
+    /// comes first.
     queue: BTreeSet<(u64, usize, u64, u32)>,
     arrivals: u64,
-    /// The token that is worked with, without its rows.
-    at_work: Option<(u32, Token)>,
-    /// By sender.
-    coming: BTreeMap<usize, Coming>,
-    /// What workers touch, if tokens travel in pieces.
-    reach: Option<Reach>,
-    /// If so, the tokens that are at home here and are away: where they are, and their rows, as far as they are not there.
+    /// The active token, whose rows are in the model's tables.
+    active: Option<(u32, Token)>,
+    /// Partially received tokens, by sender.
+    partial: BTreeMap<usize, PartialTokens>,
+    /// The features that each worker touches, if sparse transfer is enabled.
+    usage: Option<FeatureUsage>,
+    /// Under sparse transfer, this home's tokens that are elsewhere: their current worker, and the rows left
+    /// behind.
     away: BTreeMap<u32, (usize, Vec<Storage>)>,
-    /// Tokens that have come from a worker without what their home is to send.
+    /// Received tokens that are still waiting for their home's `Fill`.
     unfilled: BTreeMap<u32, (usize, Token)>,
-    /// What homes have sent of tokens on their way from a worker, by token and place of the table.
+    /// `Fill` messages received for incoming tokens, by token and rotating table.
     fills: BTreeMap<(u32, usize), (usize, Arc<Buffer>)>,
-    /// What is to be sent after tokens of this home that have gone on.
-    answers: Vec<Answer>,
-    /// By receiver.
+    /// `Fill` messages to send for this home's tokens.
+    pending_fills: Vec<PendingFill>,
+    /// Outgoing tokens, by receiver.
     outbox: Vec<Vec<(u32, Token)>>,
-    /// When all of it went out last.
+    /// The time of the last complete flush.
     flushed: Time,
-    /// How many tokens wait at each lane, as far as is known here.
+    /// The queue length of each lane, as last known here.
     waiting: Vec<u32>,
-    /// The last lap that may be begun without asking; see [`Strategy::furthest`].
-    declared: u64,
-    /// The lap that the run went on from.
+    /// The latest lap that may start without consulting the stop protocol; see [`Strategy::furthest`].
+    declared_lap: u64,
+    /// The lap at which this run started.
     first_lap: u64,
-    /// Other workers' tokens, for a synchronisation point.
+    /// Copies of other workers' tokens, for a synchronization point.
     copies: Copies,
-    /// The lap before which the last synchronisation point was.
-    drained: u64,
-    /// True while the tables are as a synchronisation point wants them.
-    whole: bool,
-    /// True if rotating tables are never whole in one place.
-    spread: bool,
-    /// The other workers whose tokens have come home before the lap that comes.
+    /// The lap that follows the last synchronization point.
+    synced_lap: u64,
+    /// Whether no work has been done since the last synchronization point.
+    is_synced: bool,
+    /// Whether the rotating tables are partitioned.
+    partitioned: bool,
+    /// The other workers whose tokens have returned home before the next lap.
     settled: BTreeSet<usize>,
     script: Option<Script>,
     report: Report,
 }
 
-impl Tokens {
-    /// For the tables `params` of a run whose lanes have all done as many clocks. `row_blocks` are the ranges of rows,
-    /// tokens_per_lane x lanes of them. Lanes may be in two laps at a time if the model `interleaves` them. With a
-    /// `script` this worker hosts all lanes and goes through that order. `spread` makes the rows that it is asked for, if
-    /// the rotating tables are not in `params`, and never are to be; `None` if they are, complete on every worker.
+impl AsyncRotation {
+    /// Creates the strategy for lanes that are all at the same clock.
+    ///
+    /// `row_blocks` holds [`tokens_per_lane`] x lanes row ranges. If `interleaves` is true, a lane may work
+    /// on two laps at once. With a `script`, this worker must host all lanes and replays that order. For
+    /// partitioned tables, `partitioned` creates the requested rows; pass `None` if `params` holds the complete
+    /// tables on every worker.
     pub fn new(
         params: &Params,
         run: &Run,
@@ -147,40 +153,40 @@ impl Tokens {
         row_blocks: Vec<Range<usize>>,
         interleaves: bool,
         script: Option<Script>,
-        mut spread: Option<MakeRows>,
-    ) -> Result<Tokens> {
+        mut partitioned: Option<MakeRows>,
+    ) -> Result<AsyncRotation> {
         let tokens = row_blocks.len();
         let lap = lanes.clocks.first().map_or(0, |clock| clock / tokens.max(1) as u64);
         let is_rotating = |table: &usize| params.replicas[*table].spec.axis.rotates();
-        let mut state = Tokens {
+        let mut state = AsyncRotation {
             seed: run.seed,
             lanes: lanes.total,
             hosted: lanes.hosted.clone(),
-            hosting: lanes.hosting.clone(),
+            placement: lanes.hosting.clone(),
             rotating: (0..params.replicas.len()).filter(is_rotating).collect(),
             geometry: params.geometry(),
-            merged: Merged::new(params, lanes, (lap, 1), script.is_some()),
+            merged: MergedTables::new(params, lanes, (lap, 1), script.is_some()),
             ahead: u64::from(interleaves),
-            tracks: lanes.hosted.clone().map(|_| Track::new(lap, tokens)).collect(),
+            histories: lanes.hosted.clone().map(|_| VisitHistory::new(lap, tokens)).collect(),
             held: BTreeMap::new(),
             queue: BTreeSet::new(),
             arrivals: 0,
-            at_work: None,
-            coming: BTreeMap::new(),
-            reach: None,
+            active: None,
+            partial: BTreeMap::new(),
+            usage: None,
             away: BTreeMap::new(),
             unfilled: BTreeMap::new(),
             fills: BTreeMap::new(),
-            answers: Vec::new(),
+            pending_fills: Vec::new(),
             outbox: (0..lanes.hosting.workers()).map(|_| Vec::new()).collect(),
             flushed: Time(0),
             waiting: (0..lanes.total).map(|lane| share(tokens, lanes.total, lane).len() as u32).collect(),
-            declared: 0,
+            declared_lap: 0,
             first_lap: lap,
             copies: Copies::default(),
-            drained: lap,
-            whole: true,
-            spread: spread.is_some(),
+            synced_lap: lap,
+            is_synced: true,
+            partitioned: partitioned.is_some(),
             settled: BTreeSet::new(),
             script,
             report: Report::default(),
@@ -189,9 +195,9 @@ impl Tokens {
         for lane in state.hosted.clone() {
             for token in share(tokens, state.lanes, lane) {
                 let rows = &state.row_blocks[token];
-                let make = |table: &usize| rows_of(params, &mut spread, *table, rows.clone());
+                let make = |table: &usize| rows_of(params, &mut partitioned, *table, rows.clone());
                 let values = state.rotating.iter().map(make).collect::<Result<_>>()?;
-                let visited = Set::new(state.lanes);
+                let visited = IndexSet::new(state.lanes);
                 state.hold(token as u32, Token { lap, visited, lane, values });
             }
         }
@@ -199,16 +205,16 @@ impl Tokens {
         Ok(state)
     }
 
-    /// The same with tokens that travel in pieces, on all workers alike.
-    pub fn with_reach(self, reach: Option<Reach>) -> Tokens {
-        Tokens { reach, ..self }
+    /// Enables sparse transfer. All workers must pass the same value.
+    pub fn with_sparse_transfer(self, usage: Option<FeatureUsage>) -> AsyncRotation {
+        AsyncRotation { usage, ..self }
     }
 
     fn recount(&mut self, lane: usize) {
         self.waiting[lane] = self.held.values().filter(|token| token.lane == lane).count() as u32;
     }
 
-    /// The workers apart from `rank`.
+    /// Returns all workers except `rank`.
     fn others(&self, rank: usize) -> impl Iterator<Item = usize> + use<> {
         (0..self.outbox.len()).filter(move |worker| *worker != rank)
     }
@@ -224,42 +230,43 @@ impl Tokens {
         clock / self.row_blocks.len().max(1) as u64
     }
 
-    /// True if a lane may begin with a token of `lap`, unless all are to stop before.
+    /// Returns whether `lane` may start a token of `lap`, disregarding stop requests.
     fn allows(&self, lane: usize, lap: u64) -> bool {
-        lap <= self.tracks[lane - self.hosted.start].lap + self.ahead && self.merged.allows(lap)
+        lap <= self.histories[lane - self.hosted.start].lap + self.ahead && self.merged.allows(lap)
     }
 
-    /// The first token in the queue that its lane may begin with now: its place in the queue.
+    /// Returns the queue entry of the first token that its lane may start now.
     fn first(&self, before: u64) -> Option<(u64, usize, u64, u32)> {
         let is_allowed = |(lap, _, _, number): &&(u64, usize, u64, u32)| {
             self.held.get(number).is_some_and(|token| self.allows(token.lane, *lap))
         };
-        self.queue.iter().take_while(|place| place.0 < before).find(is_allowed).copied()
+        self.queue.iter().take_while(|entry| entry.0 < before).find(is_allowed).copied()
     }
 
-    /// The next visit before lap `before`, and in a replay how many laps were merged when its view began.
-    fn take_next(&mut self, before: u64) -> Result<Option<(u32, Token, Option<u64>)>> {
-        let before = before.min(self.declared.saturating_add(1));
-        let (place, lane, merged) = match self.script.take() {
+    /// Dequeues the next visit before lap `before`. In a replay, also returns the number of laps that were
+    /// merged when its view was created.
+    fn dequeue(&mut self, before: u64) -> Result<Option<(u32, Token, Option<u64>)>> {
+        let before = before.min(self.declared_lap.saturating_add(1));
+        let (entry, lane, merged) = match self.script.take() {
             None => (self.first(before), None, None),
             Some(mut script) => {
-                let visit = script.take(|visit| self.may_follow(visit, before));
+                let visit = script.take(|visit| self.can_replay(visit, before));
                 self.script = Some(script);
                 let number = visit.map(|visit| visit.row_block as u32);
-                let place = self.queue.iter().find(|place| Some(place.3) == number).copied();
-                (place, visit.map(|visit| visit.lane), visit.map(|visit| visit.merged))
+                let entry = self.queue.iter().find(|entry| Some(entry.3) == number).copied();
+                (entry, visit.map(|visit| visit.lane), visit.map(|visit| visit.merged))
             }
         };
-        let Some(place) = place else { return Ok(None) };
-        self.queue.remove(&place);
-        let Some(mut token) = self.held.remove(&place.3) else { return Ok(None) };
+        let Some(entry) = entry else { return Ok(None) };
+        self.queue.remove(&entry);
+        let Some(mut token) = self.held.remove(&entry.3) else { return Ok(None) };
         self.waiting[token.lane] = self.waiting[token.lane].saturating_sub(1);
         token.lane = lane.unwrap_or(token.lane);
-        Ok(Some((place.3, token, merged)))
+        Ok(Some((entry.3, token, merged)))
     }
 
-    /// True if a visit of the script may come now.
-    fn may_follow(&self, visit: &Visit, before: u64) -> bool {
+    /// Returns whether a replayed visit can run now.
+    fn can_replay(&self, visit: &Visit, before: u64) -> bool {
         let Visit { lane, row_block, lap, hop, merged } = *visit;
         let is_there = self.held.get(&(row_block as u32)).is_some_and(|token| {
             token.lap == lap && token.visited.count() == hop && !token.visited.contains(lane)
@@ -270,9 +277,9 @@ impl Tokens {
         lap < before && is_there && is_merged && self.allows(lane, lap)
     }
 
-    /// Has lane and token meet: the task.
+    /// Moves the token's rows into the model's tables and returns the task.
     fn enter(&mut self, params: &mut Params, number: u32, mut token: Token, merged: Option<u64>) -> Task {
-        self.whole = false;
+        self.is_synced = false;
         let (lane, lap, row_block) = (token.lane, token.lap, number as usize);
         for (table, values) in self.rotating.iter().zip(std::mem::take(&mut token.values)) {
             let replica = &mut params.replicas[*table];
@@ -282,56 +289,57 @@ impl Tokens {
         let merged = self.merged.open(params, lane, lap, merged);
         self.merged.swap(params, lane, lap);
         let order = Visit { lane, row_block, lap, hop: token.visited.count(), merged };
-        let visit = self.tracks[lane - self.hosted.start].count(lap);
-        self.at_work = Some((number, token));
+        let visit = self.histories[lane - self.hosted.start].count(lap);
+        self.active = Some((number, token));
         let clock = lap * self.row_blocks.len() as u64 + visit as u64;
         Task::Work { lane, row_block, clock, visit: Some(order) }
     }
 
-    /// Waits for the next message and takes it in.
+    /// Waits for the next message and handles it.
     fn wait(&mut self, comm: &mut Comm, params: &mut Params, what: &str) -> Result<()> {
         let start = comm.now();
         let message = comm.recv(ROTATION, None, what);
         self.report.blocked_seconds += comm.now().since(start).as_secs_f64();
-        self.take_in(message?, params)?;
-        self.answer(comm)
+        self.handle_message(message?, params)?;
+        self.send_fills(comm)
     }
 
-    /// What the lane that is furthest behind waits for.
-    fn waits_for(&self, before: u64) -> String {
-        let tracks = self.hosted.clone().zip(&self.tracks);
-        let Some((lane, track)) = { tracks }.min_by_key(|(lane, track)| (track.lap, *lane)) else {
+    /// Describes what the least advanced lane is waiting for.
+    fn describe_wait(&self, before: u64) -> String {
+        let histories = self.hosted.clone().zip(&self.histories);
+        let Some((lane, history)) = { histories }.min_by_key(|(lane, history)| (history.lap, *lane)) else {
             return "nothing".into();
         };
-        let (lap, had, tokens) = (track.lap, track.count(track.lap), self.row_blocks.len());
+        let (lap, received, tokens) = (history.lap, history.count(history.lap), self.row_blocks.len());
         if lap >= before || self.held.values().any(|token| token.lane == lane && token.lap == lap) {
-            return self.merged.words();
+            return self.merged.describe_wait();
         }
-        let missing = (0..tokens).find(|token| !track.has(lap, *token)).unwrap_or(0);
+        let missing = (0..tokens).find(|token| !history.has(lap, *token)).unwrap_or(0);
         format!(
-            "row blocks for lane {lane} in lap {lap} ({had} of {tokens} have come; not yet row block {missing}, for one)"
+            "row blocks for lane {lane} in lap {lap} ({received} of {tokens} received; the first missing is \
+             row block {missing})"
         )
     }
 }
 
-impl Strategy for Tokens {
+impl Strategy for AsyncRotation {
     fn furthest(&mut self, _: &Lanes) -> u64 {
         let lap = match &self.script {
             Some(_) => u64::MAX / 2,
             None => self.first(u64::MAX).map_or(0, |(lap, ..)| lap),
         };
-        self.declared = self.declared.max(lap);
-        (self.declared + 1).saturating_mul(self.row_blocks.len() as u64) - 1
+        self.declared_lap = self.declared_lap.max(lap);
+        (self.declared_lap + 1).saturating_mul(self.row_blocks.len() as u64) - 1
     }
 
     fn next(&mut self, comm: &mut Comm, params: &mut Params, lanes: &Lanes, until: u64) -> Result<Task> {
         comm.poll()?;
         while let Some(message) = comm.recv_deadline(ROTATION, None, Time(0))? {
-            self.take_in(message, params)?;
+            self.handle_message(message, params)?;
         }
-        self.answer(comm)?;
+        self.send_fills(comm)?;
         let before = self.lap_of(until);
-        if let Some((number, token, merged)) = self.take_next(before)? {
+        if let Some((number, token, merged)) = self.dequeue(before)? {
             return Ok(self.enter(params, number, token, merged));
         }
         self.flush_all(comm)?;
@@ -339,10 +347,10 @@ impl Strategy for Tokens {
             return Ok(Task::Reached);
         }
         if let Some(script) = &self.script {
-            return Err(script.is_stuck());
+            return Err(script.stuck_error());
         }
-        let what = self.waits_for(before);
-        // Something may be here that may be begun only once it has been said.
+        let what = self.describe_wait(before);
+        // Do not block if a token is ready and only needs its lap declared through `furthest`.
         if self.first(before).is_none() {
             self.wait(comm, params, &what)?;
         }
@@ -357,7 +365,7 @@ impl Strategy for Tokens {
         clock: u64,
         done: Option<Sums>,
     ) -> Result<()> {
-        let Some((number, mut token)) = self.at_work.take_if(|_| done.is_some()) else { return Ok(()) };
+        let Some((number, mut token)) = self.active.take_if(|_| done.is_some()) else { return Ok(()) };
         for table in &self.rotating {
             let replica = &mut params.replicas[*table];
             let empty = Storage::zeroed(replica.spec.element, 0);
@@ -365,21 +373,21 @@ impl Strategy for Tokens {
         }
         self.merged.swap(params, lane, self.lap_of(clock));
         token.visited.insert(lane);
-        let place = lane - self.hosted.start;
-        self.tracks[place].enter(token.lap, number as usize);
+        let index = lane - self.hosted.start;
+        self.histories[index].enter(token.lap, number as usize);
         if token.visited.count() == self.lanes {
             token.visited.clear();
             token.lap += 1;
         }
-        self.pass_on(comm, number, token)?;
+        self.forward(comm, number, token)?;
         self.end_laps(comm, params, lane)
     }
 
-    fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, whole: Whole) -> Result<()> {
-        match whole {
-            Whole::Rank0 if self.spread => self.bring_together(comm, params, self.lap_of(clock)),
-            Whole::Rank0 => Ok(()),
-            Whole::Everywhere => {
+    fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, target: GatherTarget) -> Result<()> {
+        match target {
+            GatherTarget::Rank0 if self.partitioned => self.gather_on_rank0(comm, params, self.lap_of(clock)),
+            GatherTarget::Rank0 => Ok(()),
+            GatherTarget::Everywhere => {
                 self.complete(comm, params, clock)?;
                 self.report.held_bytes = self.held_bytes();
                 Ok(())
@@ -387,8 +395,8 @@ impl Strategy for Tokens {
         }
     }
 
-    fn keep(&self, lane: usize) -> Kept<'_> {
-        Kept { rows: self.rows_of(lane), ..Kept::default() }
+    fn keep(&self, lane: usize) -> StrategyState<'_> {
+        StrategyState { rows: self.rows_of(lane), ..StrategyState::default() }
     }
 
     fn report(&self) -> &Report {

@@ -1,34 +1,34 @@
-//! Sets of small numbers.
+//! A bit set of indices.
 
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
-/// Some of the numbers from 0 on, below a bound that both sides know.
+/// A set of indices below a bound that is known to all of its users.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Set(Vec<u64>);
+pub(crate) struct IndexSet(Vec<u64>);
 
-impl Set {
-    /// None of `bound` numbers.
-    pub(crate) fn new(bound: usize) -> Set {
-        Set(vec![0; bound.div_ceil(64)])
+impl IndexSet {
+    /// Returns the empty set.
+    pub(crate) fn new(bound: usize) -> IndexSet {
+        IndexSet(vec![0; bound.div_ceil(64)])
     }
 
-    /// All of `bound` numbers.
-    pub(crate) fn all(bound: usize) -> Set {
-        let mut set = Set(vec![u64::MAX; bound.div_ceil(64)]);
+    /// Returns the set of all indices below `bound`.
+    pub(crate) fn all(bound: usize) -> IndexSet {
+        let mut set = IndexSet(vec![u64::MAX; bound.div_ceil(64)]);
         if let Some(last) = set.0.last_mut().filter(|_| !bound.is_multiple_of(64)) {
             *last = (1 << (bound % 64)) - 1;
         }
         set
     }
 
-    pub(crate) fn contains(&self, number: usize) -> bool {
-        self.0.get(number / 64).is_some_and(|word| word >> (number % 64) & 1 == 1)
+    pub(crate) fn contains(&self, index: usize) -> bool {
+        self.0.get(index / 64).is_some_and(|word| word >> (index % 64) & 1 == 1)
     }
 
-    pub(crate) fn insert(&mut self, number: usize) {
-        if let Some(word) = self.0.get_mut(number / 64) {
-            *word |= 1 << (number % 64);
+    pub(crate) fn insert(&mut self, index: usize) {
+        if let Some(word) = self.0.get_mut(index / 64) {
+            *word |= 1 << (index % 64);
         }
     }
 
@@ -44,17 +44,17 @@ impl Set {
         self.0.fill(0);
     }
 
-    /// Those that are in `other` too.
-    pub(crate) fn and(&self, other: &Set) -> Set {
-        Set(self.0.iter().zip(&other.0).map(|(own, other)| own & other).collect())
+    /// Returns the intersection with `other`.
+    pub(crate) fn and(&self, other: &IndexSet) -> IndexSet {
+        IndexSet(self.0.iter().zip(&other.0).map(|(own, other)| own & other).collect())
     }
 
-    /// Those that are not in `other`.
-    pub(crate) fn without(&self, other: &Set) -> Set {
-        Set(self.0.iter().zip(&other.0).map(|(own, other)| own & !other).collect())
+    /// Returns the indices that are not in `other`.
+    pub(crate) fn without(&self, other: &IndexSet) -> IndexSet {
+        IndexSet(self.0.iter().zip(&other.0).map(|(own, other)| own & !other).collect())
     }
 
-    /// Those in `range`, as ranges of neighbours, in order.
+    /// Returns the indices within `range` as ascending runs of consecutive values.
     pub(crate) fn runs(&self, range: Range<usize>) -> Vec<Range<usize>> {
         let mut runs = Vec::new();
         let mut at = range.start;
@@ -66,21 +66,21 @@ impl Set {
         runs
     }
 
-    /// The first number from `start` on that is in the set, or is not.
+    /// Returns the first index at or after `start` whose membership equals `is_in`.
     fn next(&self, start: usize, is_in: bool) -> Option<usize> {
         let flip = if is_in { 0 } else { u64::MAX };
         let mut beyond = u64::MAX << (start % 64);
-        for (place, word) in self.0.iter().enumerate().skip(start / 64) {
+        for (word_index, word) in self.0.iter().enumerate().skip(start / 64) {
             let found = (word ^ flip) & beyond;
             if found != 0 {
-                return Some(place * 64 + found.trailing_zeros() as usize);
+                return Some(word_index * 64 + found.trailing_zeros() as usize);
             }
             beyond = u64::MAX;
         }
         None
     }
 
-    /// True for a set of numbers below `bound`, also if it came from elsewhere.
+    /// Returns whether this is a valid set for `bound`. Used to validate received sets.
     pub(crate) fn is_below(&self, bound: usize) -> bool {
         let beyond =
             self.0.last().map_or(0, |last| if bound.is_multiple_of(64) { 0 } else { last >> (bound % 64) });
@@ -93,26 +93,25 @@ mod tests {
     use super::*;
     use crate::rng::stream;
 
-    /// Against a list of flags.
     #[test]
-    fn sets_do_what_their_names_say() {
+    fn operations_match_a_boolean_vector() {
         for seed in 0..200 {
             let mut rng = stream(seed, "set", &[]);
             let bound = rng.below(300) + 1;
             let mut draw = || {
                 let rare = 1 + rng.below(5);
                 let flags: Vec<bool> = (0..bound).map(|_| rng.below(rare) == 0).collect();
-                let mut set = Set::new(bound);
+                let mut set = IndexSet::new(bound);
                 (0..bound).filter(|at| flags[*at]).for_each(|at| set.insert(at));
                 (flags, set)
             };
             let ((a, one), (b, other)) = (draw(), draw());
-            let is = |set: &Set, wanted: &dyn Fn(usize) -> bool| {
-                (0..bound).all(|at| set.contains(at) == wanted(at)) && set.is_below(bound)
+            let is = |set: &IndexSet, expected: &dyn Fn(usize) -> bool| {
+                (0..bound).all(|at| set.contains(at) == expected(at)) && set.is_below(bound)
             };
             assert!(is(&one, &|at| a[at]) && is(&one.and(&other), &|at| a[at] && b[at]), "seed {seed}");
             assert!(is(&one.without(&other), &|at| a[at] && !b[at]), "seed {seed}");
-            assert!(is(&Set::all(bound), &|_| true), "seed {seed}");
+            assert!(is(&IndexSet::all(bound), &|_| true), "seed {seed}");
             assert_eq!(one.count(), a.iter().filter(|flag| **flag).count(), "seed {seed}");
             assert_eq!(one.is_empty(), one.count() == 0, "seed {seed}");
             let start = rng.below(bound);

@@ -1,10 +1,12 @@
-//! The parameter server as a worker sees it: `bsp`, `ssp`, `essp`, `asp`.
+//! The worker side of the parameter server: `bsp`, `ssp`, `essp` and `asp`.
 //!
-//! A lane works a clock on the worker's tables; then its updates are taken and pushed to the shards that own
-//! the chunks. Under `bsp` the tables go back to what they were until the shards send the sum of all lanes.
-//! Under the others the worker keeps its own updates in view, holds on to those that a shard has not yet
-//! confirmed, and lays them over every value that arrives, so that a lane always reads its own writes. With a budget of
-//! bytes, updates go out and come in in the middle of a clock too (`early`).
+//! A lane computes a clock on the worker's tables, and its updates are then extracted and pushed to the
+//! shards that own the chunks. A worker keeps one copy of each table for all of its lanes. Under `bsp` that
+//! copy is reset after each lane, until the shards send the sum over all lanes. Under the other strategies
+//! the worker's updates stay applied, so its lanes see each other's writes early, which every staleness bound
+//! allows. Updates that a shard has not yet confirmed are reapplied on top of incoming values, so a lane
+//! always reads its own writes. With a bandwidth budget, updates are also exchanged in the middle of a clock
+//! (`ps/bandwidth.rs`).
 
 mod bandwidth;
 mod pull;
@@ -14,9 +16,9 @@ mod shards;
 pub use shards::{install_shards, place_shards};
 
 use super::allreduce::fold_sums;
-use super::{Kept, Lanes, Report, Strategy, StrategySpec, Task, Whole};
+use super::{GatherTarget, Lanes, Report, Strategy, StrategySpec, StrategyState, Task};
 use crate::codec::quantization::{Format, Transfer};
-use crate::codec::update::{Afterwards, Carry};
+use crate::codec::update::{Afterwards, ErrorFeedback};
 use crate::codec::{Part, add_neighbours};
 use crate::table::Geometry;
 use crate::table::{Axis, Params, Replica};
@@ -26,48 +28,49 @@ use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Comm};
 use std::sync::Arc;
 
-/// How reads are kept fresh.
+/// The consistency model of reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Reads {
-    /// Exactly the clocks before.
+    /// Reads contain exactly the earlier clocks.
     LockStep,
-    /// Pull what is too old.
+    /// Stale values are pulled.
     Pull,
-    /// Wait for what the shards push.
+    /// The worker waits for values that the shards push.
     Pushed,
-    /// Pull without waiting.
+    /// Values are pulled without waiting.
     Unbounded,
 }
 
-/// What this worker knows of one table at one shard.
+/// This worker's view of one table at one shard.
 #[derive(Clone, Debug)]
 struct View {
     version: u64,
     committed: Vec<u64>,
-    /// Early messages of the clock after those, by lane; empty if there are none.
+    /// Per lane, the number of early messages included from the first uncommitted clock; empty if there are
+    /// none.
     early: Vec<u32>,
-    asked: bool,
+    is_pull_pending: bool,
 }
 
-/// An update of a hosted lane that is on its way.
+/// An update of a hosted lane that its shard has not yet confirmed.
 #[derive(Debug)]
-struct Own {
+struct PendingUpdate {
     lane: usize,
     clock: u64,
-    /// Which of the clock's early messages to its shard it is; the last one of the clock has the largest number.
+    /// Sequence number among the clock's messages to that shard. The final message has the largest number.
     number: u32,
     part: Part,
 }
 
 impl View {
-    /// True if the values hold `own`.
-    fn has(&self, own: &Own) -> bool {
+    /// Returns whether this view includes `own`.
+    fn has(&self, own: &PendingUpdate) -> bool {
         let early = self.early.get(own.lane).copied().unwrap_or(0);
         (own.clock, own.number) < (self.committed[own.lane], early)
     }
 }
 
-/// The state of the strategy on one worker.
+/// The per-worker state of the parameter-server strategies.
 #[derive(Debug)]
 pub struct ParameterServer {
     reads: Reads,
@@ -75,32 +78,33 @@ pub struct ParameterServer {
     geometry: Vec<Geometry>,
     lanes: usize,
     shard_ranks: Vec<usize>,
-    /// Lock-step: updates of hosted lanes in the current clock, by shard.
+    /// In lockstep: updates of the hosted lanes in the current clock, by shard.
     updates: Vec<Vec<(Node, Part)>>,
-    /// Lock-step: what the model has summed up in it, first of hosted lanes, then of all.
+    /// In lockstep: the model's sums of the current clock, first from hosted lanes and later from all lanes.
     sums: Vec<(Node, Sums)>,
     hosted: std::ops::Range<usize>,
-    /// How updates travel, by table, and what rounding has left of them, by hosted lane.
+    /// The wire format of each table; `carries` holds each hosted lane's quantization residuals.
     formats: Vec<Format>,
-    carries: Vec<Carry>,
-    /// Lock-step: the first clock that is not yet in the tables, and the sums that arrived: clock, shard, lanes.
+    carries: Vec<ErrorFeedback>,
+    /// In lockstep: the first clock not yet applied to the tables; `combined` holds the received sums as
+    /// (clock, shard, lanes, update).
     ready: u64,
     combined: Vec<(u64, u16, Node, Part)>,
-    /// By shard, by table.
+    /// Indexed by shard, then by table.
     views: Vec<Vec<View>>,
-    /// By shard: own updates that are not yet in its values.
-    unconfirmed: Vec<Vec<Own>>,
-    /// If updates may go out early.
+    /// Per shard, the local updates that its values do not include yet.
+    unconfirmed: Vec<Vec<PendingUpdate>>,
+    /// The bandwidth budget for early updates, if enabled.
     budget: Option<Budget>,
     shared_tables: Vec<usize>,
-    /// Buffers to use again.
+    /// Reusable buffers.
     spare: Vec<Buffer>,
     report: Report,
 }
 
 impl ParameterServer {
-    /// Installs this rank's shards and returns the worker's side. `shard_ranks` are the ranks that have a
-    /// shard, in the order of shard numbers; `clock` is the clock from which the run goes on.
+    /// Installs this rank's shards and returns the worker side. `shard_ranks` holds the rank of each shard,
+    /// and `clock` is the clock at which the run starts.
     pub fn new(
         spec: &StrategySpec,
         comm: &mut Comm,
@@ -125,7 +129,12 @@ impl ParameterServer {
         };
         let name = |replica: &Replica| bound.map_or(u64::MAX, |bound| bound.of(&replica.spec.name));
         let shards = shard_ranks.len();
-        let view = View { version: 0, committed: vec![clock; lanes.total], early: Vec::new(), asked: false };
+        let view = View {
+            version: 0,
+            committed: vec![clock; lanes.total],
+            early: Vec::new(),
+            is_pull_pending: false,
+        };
         let shared = |table: &usize| params.replicas[*table].spec.axis != Axis::Example;
         ParameterServer {
             reads,
@@ -135,7 +144,7 @@ impl ParameterServer {
             sums: Vec::new(),
             hosted: lanes.hosted.clone(),
             formats: vec![Format::F32; geometry.len()],
-            carries: lanes.hosted.clone().map(|_| Carry::default()).collect(),
+            carries: lanes.hosted.clone().map(|_| ErrorFeedback::default()).collect(),
             ready: clock,
             combined: Vec::new(),
             views: vec![vec![view; geometry.len()]; shards],
@@ -149,29 +158,32 @@ impl ParameterServer {
         }
     }
 
-    /// The same, with updates that travel as `transfer` says.
+    /// Quantizes updates as specified by `transfer`.
     pub fn with_transfer(self, transfer: &Transfer, params: &Params) -> ParameterServer {
         let specs = || params.replicas.iter().map(|replica| &replica.spec);
         let formats = specs().map(|spec| transfer.of(spec)).collect();
-        let carries = self.hosted.clone().map(|_| Carry::new(transfer, specs())).collect();
+        let carries = self.hosted.clone().map(|_| ErrorFeedback::new(transfer, specs())).collect();
         ParameterServer { formats, carries, ..self }
     }
 
-    /// The same, with `bytes_per_second` that each of `workers` workers may send to have updates travel early.
+    /// Lets each of the `workers` workers send up to `bytes_per_second`, using spare bandwidth for early
+    /// updates.
     pub fn with_budget(self, bytes_per_second: Option<u64>, workers: usize) -> ParameterServer {
         let shards = self.shard_ranks.len();
-        // An update goes to its shard and on to all others; one of these ways is within a rank, if workers have shards.
+        // An update goes to its shard and from there to all other workers. If workers host the shards, one of
+        // these hops is local.
         let copies = if self.shard_ranks.iter().any(|rank| *rank < workers) { workers - 1 } else { workers };
         let budget = bytes_per_second.map(|bytes| Budget::new(bytes, copies, shards));
         ParameterServer { budget, ..self }
     }
 
-    /// The carry of a hosted lane.
-    pub fn carry_mut(&mut self, lane: usize) -> &mut Carry {
+    /// Returns the quantization residuals of a hosted lane.
+    pub fn carry_mut(&mut self, lane: usize) -> &mut ErrorFeedback {
         &mut self.carries[lane - self.hosted.start]
     }
 
-    /// Lock-step: once all shards have sent the sums of clock `ready`, adds them; gives what the model has summed up.
+    /// In lockstep: applies the updates of clock `ready` once all shards have sent them, and returns the
+    /// model's sums.
     fn advance(&mut self, params: &mut Params) -> Option<Sums> {
         let now = self.combined.iter().filter(|(clock, ..)| *clock == self.ready);
         let lanes: usize = now.map(|(_, _, lanes, _)| (lanes.end - lanes.start) as usize).sum();
@@ -184,8 +196,8 @@ impl ParameterServer {
         for shard in now.chunk_by_mut(|left, right| left.1 == right.1) {
             let parts: Vec<_> =
                 shard.iter_mut().map(|(_, _, lanes, part)| (*lanes, std::mem::take(part))).collect();
-            params.add(&parts, &self.geometry); // shards own different chunks: their order does not matter
-            // The last worker that lets go of a sum gets its memory for the next clock's updates.
+            params.add(&parts, &self.geometry); // Shards own disjoint chunks, so their order does not matter.
+            // The last worker to release a buffer reuses it for the next clock.
             let buffers = parts.into_iter().filter_map(|(_, part)| Arc::into_inner(part.body));
             self.spare.extend(buffers);
         }
@@ -194,8 +206,8 @@ impl ParameterServer {
         Some(fold_sums(self.lanes, std::mem::take(&mut self.sums)))
     }
 
-    /// Counts the staleness of what `lane` will read in `clock`.
-    fn observe(&mut self, lane: usize, clock: u64, params: &Params) {
+    /// Records the staleness of the values that `lane` reads in `clock`.
+    fn record_staleness(&mut self, lane: usize, clock: u64, params: &Params) {
         for table in &self.shared_tables {
             let name = &params.replicas[*table].spec.name;
             let histogram = self.report.staleness.entry(name.clone()).or_default();
@@ -211,15 +223,21 @@ impl ParameterServer {
         }
     }
 
-    /// Between two units of work of lane `lane`: sends early what the bandwidth has room for.
-    fn send_within(&mut self, comm: &mut Comm, params: &mut Params, lane: usize, clock: u64) -> Result<()> {
+    /// Sends as many early updates of `lane` as the budget allows. Called between units of work.
+    fn send_within_budget(
+        &mut self,
+        comm: &mut Comm,
+        params: &mut Params,
+        lane: usize,
+        clock: u64,
+    ) -> Result<()> {
         if self.budget.is_none() {
             return Ok(());
         }
-        self.look(comm, params)?;
+        self.poll_shards(comm, params)?;
         let Some(budget) = &mut self.budget else { return Ok(()) };
-        budget.look(comm);
-        match budget.worth() {
+        budget.refill(comm);
+        match budget.available() {
             Some(bytes) => self.send_early(comm, params, (lane, clock), bytes),
             None => Ok(()),
         }
@@ -244,23 +262,23 @@ impl Strategy for ParameterServer {
             }
             _ if clock >= until => return Ok(Task::Reached),
             Reads::Pull | Reads::Pushed => {
-                self.look(comm, params)?;
+                self.poll_shards(comm, params)?;
                 let bounds = self.staleness.clone();
                 let pull = self.reads == Reads::Pull;
                 self.wait_until_fresh(comm, params, pull, |table| clock.saturating_sub(bounds[table]))?;
             }
             Reads::Unbounded => {
-                self.look(comm, params)?;
+                self.poll_shards(comm, params)?;
                 for shard in 0..self.shard_ranks.len() {
                     for table in self.shared_tables.clone() {
                         self.pull(comm, shard, table, 0)?;
                     }
                 }
-                self.look(comm, params)?;
+                self.poll_shards(comm, params)?;
             }
         }
         self.budget.iter_mut().for_each(|budget| budget.begin(comm));
-        self.observe(lane, clock, params);
+        self.record_staleness(lane, clock, params);
         Ok(Task::Work { lane, row_block: 0, clock, visit: None })
     }
 
@@ -272,13 +290,13 @@ impl Strategy for ParameterServer {
         clock: u64,
         done: Option<Sums>,
     ) -> Result<()> {
-        let Some(sums) = done else { return self.send_within(comm, params, lane, clock) };
+        let Some(sums) = done else { return self.send_within_budget(comm, params, lane, clock) };
         let shards = self.shard_ranks.len();
         if self.reads != Reads::LockStep {
             let parts = self.take(params, lane, Afterwards::Keep);
             for (shard, part) in parts.into_iter().enumerate() {
                 self.send(comm, shard, (Node::leaf(lane), clock), Vec::new(), part.clone())?;
-                self.unconfirmed[shard].push(Own { lane, clock, number: u32::MAX, part });
+                self.unconfirmed[shard].push(PendingUpdate { lane, clock, number: u32::MAX, part });
             }
             return Ok(());
         }
@@ -299,26 +317,30 @@ impl Strategy for ParameterServer {
         Ok(())
     }
 
-    fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, _: Whole) -> Result<()> {
+    fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, _: GatherTarget) -> Result<()> {
         if let Some(budget) = &mut self.budget {
-            budget.rest(comm);
+            budget.reset(comm);
             let managed = &mut self.report.managed;
             [managed.budget_bytes, managed.used_bytes] = budget.totals;
         }
         if self.reads == Reads::LockStep {
-            return Ok(()); // `next` says that the clock is reached only when all sums have been added
+            return Ok(()); // `next` reports the clock as reached only after all updates are applied.
         }
-        // An answer that was asked for before may hold too little; it is taken in like any other.
+        // A reply to an earlier pull may be too stale. It is handled like any other, and the pull is
+        // repeated.
         self.wait_until_fresh(comm, params, true, |_| clock)?;
-        while self.views.iter().flatten().any(|view| view.asked) {
-            self.wait(comm, params, "answers to earlier pulls")?;
+        while self.views.iter().flatten().any(|view| view.is_pull_pending) {
+            self.wait(comm, params, "replies to earlier pulls")?;
         }
         self.unconfirmed.iter_mut().for_each(Vec::clear);
         Ok(comm.barrier()?)
     }
 
-    fn keep(&self, lane: usize) -> Kept<'_> {
-        Kept { carries: self.carries[lane - self.hosted.start].bytes().collect(), ..Kept::default() }
+    fn keep(&self, lane: usize) -> StrategyState<'_> {
+        StrategyState {
+            carries: self.carries[lane - self.hosted.start].bytes().collect(),
+            ..StrategyState::default()
+        }
     }
 
     fn report(&self) -> &Report {

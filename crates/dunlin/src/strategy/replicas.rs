@@ -1,142 +1,154 @@
-//! Replicas as the training loop sees them: every lane has all tables for itself, and a [`replica`](crate::replica) strategy brings the
-//! parameters to agree.
+//! The adapter between the training loop and the [`replica`](crate::replica) algorithms, under which every
+//! lane has its own copy of all tables.
 //!
-//! A worker goes step by step with all of its lanes: each has the gradient of its batch, then all gradients are agreed on, each applies its
-//! optimiser, then all parameters are agreed on. The tables of the lane at work are those that the model sees; the others' lie here. Where the
-//! workers meet, the model sees the mean of all lanes, which is evaluated and saved; training goes on from the lanes' own.
+//! A worker advances all of its lanes in step: each lane computes the gradient of its batch, the gradients
+//! are synchronized, each lane applies its optimizer, and the parameters are synchronized. The tables of the
+//! active lane are swapped into the model's [`Params`] while the others are stored here. At a synchronization
+//! point the model sees the mean over all lanes, which is evaluated and saved. Training then continues from
+//! each lane's own replica.
+//!
+//! Neural networks use replicas even under `allreduce`, where all are identical, because no base copy is then
+//! needed to compute updates.
 
 mod backup;
 mod progress;
 
 use super::scheduled::add;
-use super::{Kept, Lanes, Report, Stage, Strategy, Task, Whole};
+use super::{GatherTarget, LaneProgress, Lanes, Report, Strategy, StrategyState, Task};
 use crate::algorithm::Replicated;
 use crate::codec::quantization::Format;
-use crate::placement::Hosting;
-use crate::replica::overlap::Ahead;
-use crate::replica::{Agree, Flock, Post, Replica, settle};
+use crate::placement::Placement;
+use crate::replica::overlap::OverlappedReduce;
+use crate::replica::{LaneGroup, Mailbox, Replica, ReplicaSync, drain};
 use crate::table::{Element, Params, Storage, Type};
 use crate::util::stats::REPLICAS;
 use crate::{Error, Result, Sums};
 use backup::Backup;
 use dunlin_comm::collective::{Folder, Node, Op};
 use dunlin_comm::{Buffer, Comm};
-use progress::{Race, tell};
+use progress::{StragglerTracker, announce};
 
-/// What a lane has for itself.
+/// The replica and state of one lane.
 #[derive(Debug, Default)]
-struct Own {
-    /// All tables, unless the model sees them.
+struct LaneReplica {
+    /// All tables; empty while they are swapped into the model.
     tables: Vec<Storage>,
-    /// What the strategy keeps of it.
+    /// State of the synchronization algorithm.
     kept: Vec<f32>,
-    /// Of the clock that it has done last.
+    /// The sums of the lane's last clock.
     sums: Option<Sums>,
 }
 
-/// The state of the strategy on one worker.
+/// The per-worker state of a replica strategy.
 pub struct Replicas {
-    agree: Box<dyn Agree>,
+    sync: Box<dyn ReplicaSync>,
     tables: Replicated,
-    /// Numbers of both, without padding.
+    /// Unpadded lengths of the parameter and gradient tables.
     widths: [usize; 2],
-    hosting: Hosting,
-    own: Vec<Own>,
-    /// The first lane here.
+    placement: Placement,
+    own: Vec<LaneReplica>,
+    /// The first hosted lane.
     first: usize,
-    /// Whose tables the model sees; `None` where it sees the mean.
-    shown: Option<usize>,
+    /// The lane whose tables the model sees, or `None` if it sees the mean.
+    active: Option<usize>,
     /// Clocks before the first step.
     rounds: u64,
-    /// Lanes that have done the clock, and those whose optimisers have.
+    /// Number of lanes that have computed this clock; `ended` counts those that have applied their optimizer.
     worked: usize,
     ended: usize,
-    post: Post,
+    mailbox: Mailbox,
     seed: u64,
     format: Format,
-    /// If nobody waits for anybody: how the workers come to the next evaluation.
-    race: Option<Race>,
-    /// If the slowest are not waited for: how the workers come to the end of a step.
+    /// Straggler tracking for asynchronous algorithms.
+    stragglers: Option<StragglerTracker>,
+    /// Straggler tracking for `allreduce:backup`.
     backup: Option<Backup>,
-    /// False if all lanes are the same at any time: then a checkpoint needs no more than one.
-    differ: bool,
+    /// Whether replicas can differ. If not, a checkpoint needs only one.
+    may_differ: bool,
 }
 
 impl Replicas {
-    /// For lanes that all begin with the tables of `params`.
+    /// Creates the strategy, with every lane starting from the tables in `params`.
     pub fn new(
-        agree: Box<dyn Agree>,
+        sync: Box<dyn ReplicaSync>,
         tables: Replicated,
         params: &Params,
         lanes: &Lanes,
         seed: u64,
     ) -> Replicas {
         let start = || params.replicas.iter().map(|replica| replica.values.clone()).collect();
-        let own = lanes.hosted.clone().map(|_| Own { tables: start(), ..Own::default() }).collect();
+        let own =
+            lanes.hosted.clone().map(|_| LaneReplica { tables: start(), ..LaneReplica::default() }).collect();
         Replicas {
-            agree,
+            sync,
             tables,
             widths: [tables.parameters, tables.gradient].map(|table| params.replicas[table].spec.width),
-            hosting: lanes.hosting.clone(),
+            placement: lanes.hosting.clone(),
             own,
             first: lanes.hosted.start,
-            shown: None,
+            active: None,
             rounds: 0,
             worked: 0,
             ended: 0,
-            post: Post::default(),
+            mailbox: Mailbox::default(),
             seed,
             format: Format::F32,
-            race: None,
+            stragglers: None,
             backup: None,
-            differ: true,
+            may_differ: true,
         }
     }
 
-    /// The same where the first step comes after so many clocks.
+    /// Sets the number of initialization clocks before the first step.
     #[must_use]
     pub fn after(self, rounds: u64) -> Replicas {
         Replicas { rounds, ..self }
     }
 
-    /// The same where numbers travel in `format`.
+    /// Sets the wire format of the exchanged values.
     #[must_use]
     pub fn with_format(self, format: Format) -> Replicas {
         Replicas { format, ..self }
     }
 
-    /// The same where a lane that is far behind when most are there leaves out what it has not done.
+    /// Lets a straggler skip its remaining clocks once half of the workers have reached the synchronization
+    /// point.
     #[must_use]
     pub fn without_waiting(self) -> Replicas {
-        Replicas { race: Some(Race::default()), ..self }
+        Replicas { stragglers: Some(StragglerTracker::default()), ..self }
     }
 
-    /// The same where the `count` slowest workers of a step are not waited for: they leave out the lanes that they have not begun.
+    /// Stops waiting for the `count` slowest workers of each step. They skip the lanes that they have not
+    /// started.
     #[must_use]
     pub fn with_backup(self, count: usize) -> Replicas {
-        Replicas { backup: Some(Backup::new(self.hosting.workers(), count)), ..self }
+        Replicas { backup: Some(Backup::new(self.placement.workers(), count)), ..self }
     }
 
-    /// The same with `post`, which knows where the workers are.
+    /// Sets the messaging state, which knows whether workers share a host.
     #[must_use]
-    pub fn with_post(self, post: Post) -> Replicas {
-        Replicas { post, ..self }
+    pub fn with_mailbox(self, mailbox: Mailbox) -> Replicas {
+        Replicas { mailbox, ..self }
     }
 
-    /// The same where all lanes are the same at any time.
+    /// Declares that all replicas are always identical.
     #[must_use]
-    pub fn all_the_same(self) -> Replicas {
-        Replicas { differ: false, ..self }
+    pub fn identical(self) -> Replicas {
+        Replicas { may_differ: false, ..self }
     }
 
-    /// Sets what a checkpoint has of hosted lane `at`: what [`Strategy::keep`] gave.
+    /// Restores one entry of the state that [`Strategy::keep`] returned for the hosted lane at index `index`.
     ///
     /// # Errors
-    /// [`Error::Damaged`] for what does not fit.
-    pub fn restore(&mut self, at: usize, table: u16, bytes: &[u8]) -> Result<()> {
-        let wrong =
-            || Error::Damaged(format!("checkpoint: {} bytes for table {table} of a lane", bytes.len()));
-        let own = self.own.get_mut(at).ok_or_else(wrong)?;
+    /// Returns [`Error::Damaged`] if the entry does not match the tables.
+    pub fn restore(&mut self, index: usize, table: u16, bytes: &[u8]) -> Result<()> {
+        let mismatch = || {
+            Error::Damaged(format!(
+                "checkpoint: a lane's replica of table {table} has an unexpected size of {} bytes",
+                bytes.len()
+            ))
+        };
+        let own = self.own.get_mut(index).ok_or_else(mismatch)?;
         let tables = own.tables.len();
         match own.tables.get_mut(usize::from(table)) {
             Some(storage) if storage.bytes().len() == bytes.len() => {
@@ -145,92 +157,95 @@ impl Replicas {
             None if usize::from(table) == tables => {
                 own.kept = bytes.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect();
             }
-            _ => return Err(wrong()),
+            _ => return Err(mismatch()),
         }
         Ok(())
     }
 
-    /// Lanes were lost, and letters on their way: hosted lane `at` goes on from its own state, or, if `is_copy`, from that of another.
-    pub fn renew(&mut self, at: usize, is_copy: bool) {
-        if let Some(own) = self.own.get_mut(at) {
-            self.agree.renew(&mut own.kept, is_copy);
+    /// Resets the algorithm state of the hosted lane at index `index` after a worker failure, which drops all
+    /// messages in flight. `is_copy` is true if the lane adopted the state of another.
+    pub fn renew(&mut self, index: usize, is_copy: bool) {
+        if let Some(own) = self.own.get_mut(index) {
+            self.sync.renew(&mut own.kept, is_copy);
         }
     }
 
-    /// Has the model see the tables of hosted lane `at`.
-    fn show(&mut self, params: &mut Params, at: usize) {
-        if self.shown == Some(at) {
+    /// Swaps the tables of the hosted lane at index `index` into `params`.
+    fn activate(&mut self, params: &mut Params, index: usize) {
+        if self.active == Some(index) {
             return;
         }
-        self.put_away(params);
-        for (replica, own) in params.replicas.iter_mut().zip(&mut self.own[at].tables) {
-            let nothing = Storage::zeroed(replica.spec.element, 0);
-            replica.values = std::mem::replace(own, nothing);
+        self.deactivate(params);
+        for (replica, own) in params.replicas.iter_mut().zip(&mut self.own[index].tables) {
+            let empty = Storage::zeroed(replica.spec.element, 0);
+            replica.values = std::mem::replace(own, empty);
         }
-        self.shown = Some(at);
+        self.active = Some(index);
     }
 
-    /// Takes back the tables that the model sees.
-    fn put_away(&mut self, params: &mut Params) {
-        let Some(at) = self.shown.take() else { return };
-        for (replica, own) in params.replicas.iter_mut().zip(&mut self.own[at].tables) {
+    /// Swaps the active lane's tables out of `params`.
+    fn deactivate(&mut self, params: &mut Params) {
+        let Some(index) = self.active.take() else { return };
+        for (replica, own) in params.replicas.iter_mut().zip(&mut self.own[index].tables) {
             std::mem::swap(&mut replica.values, own);
         }
     }
 
-    /// Has the strategy do something with all lanes here.
-    fn with_all<T>(
+    /// Runs `work` on the replicas of all hosted lanes.
+    fn with_replicas<T>(
         &mut self,
         comm: &mut Comm,
         params: &mut Params,
-        work: impl FnOnce(&mut dyn Agree, &mut Flock, &mut [Replica]) -> Result<T>,
+        work: impl FnOnce(&mut dyn ReplicaSync, &mut LaneGroup, &mut [Replica]) -> Result<T>,
     ) -> Result<T> {
-        self.put_away(params);
+        self.deactivate(params);
         let first = self.first;
         let Replicated { parameters, gradient } = self.tables;
         let mut replicas = Vec::with_capacity(self.own.len());
-        for (at, own) in self.own.iter_mut().enumerate() {
+        for (index, own) in self.own.iter_mut().enumerate() {
             let tables = own.tables.get_disjoint_mut([parameters, gradient]);
             let Ok([Storage::F32(parameters), Storage::F32(gradient)]) = tables else {
-                return Err(Error::Usage("replicas have two tables of f32: parameters and gradient".into()));
+                return Err(Error::Usage(
+                    "replica strategies need two f32 tables: parameters and gradient".into(),
+                ));
             };
             let parameters = &mut parameters.as_mut_slice()[..self.widths[0]];
             let gradient = &mut gradient.as_mut_slice()[..self.widths[1]];
-            replicas.push(Replica { lane: first + at, parameters, gradient, kept: &mut own.kept });
+            replicas.push(Replica { lane: first + index, parameters, gradient, kept: &mut own.kept });
         }
-        let mut flock = Flock {
+        let mut group = LaneGroup {
             comm,
-            hosting: &self.hosting,
-            post: &mut self.post,
+            hosting: &self.placement,
+            post: &mut self.mailbox,
             seed: self.seed,
             format: self.format,
         };
-        work(&mut *self.agree, &mut flock, &mut replicas)
+        work(&mut *self.sync, &mut group, &mut replicas)
     }
 
-    /// The mean of table `table` of all lanes; the numbers themselves, to the bit, where all are the same.
+    /// Returns the mean of `table` over all lanes. It is bitwise equal to the replicas if they are identical.
     fn mean(&mut self, comm: &mut Comm, table: usize) -> Result<Storage> {
-        let mut all = Folder::new(self.hosting.lanes());
+        let mut all = Folder::new(self.placement.lanes());
         let mut length = 0;
-        for (at, own) in self.own.iter().enumerate() {
+        for (index, own) in self.own.iter().enumerate() {
             let values = f32::slot(&own.tables[table]).map_or(&[][..], |lines| lines.as_slice());
             length = values.len();
             let wide: Vec<f64> = values.iter().map(|value| f64::from(*value)).collect();
-            all.push(Node::leaf(self.first + at), Buffer::from(&wide[..]), add);
+            all.push(Node::leaf(self.first + index), Buffer::from(&wide[..]), add);
         }
-        let lanes = self.hosting.lanes();
+        let lanes = self.placement.lanes();
         let mean = comm.all_reduce_tree::<f64>(all.into_parts(), lanes, length, Op::Mean)?;
         let mean = mean.slice::<f64>(0, length).unwrap_or_default();
         let narrow: Vec<f32> = mean.iter().map(|value| *value as f32).collect();
         Ok(Storage::from_buffer(Type::F32, Buffer::from(&narrow[..])))
     }
 
-    /// Notes how far the lanes here are from `mean`.
-    fn measure(&mut self, mean: &Storage) {
+    /// Records the relative distance of each hosted replica from `mean`.
+    fn record_divergence(&mut self, mean: &Storage) {
         for own in &self.own {
-            let [apart, size] = own.tables[self.tables.parameters].distance(mean).unwrap_or_default();
-            let seen = self.post.report.merge_error.entry(REPLICAS.into()).or_default();
-            *seen = (seen.0 + apart / size.max(f64::MIN_POSITIVE), seen.1 + 1);
+            let [distance, size] = own.tables[self.tables.parameters].distance(mean).unwrap_or_default();
+            let seen = self.mailbox.report.merge_error.entry(REPLICAS.into()).or_default();
+            *seen = (seen.0 + distance / size.max(f64::MIN_POSITIVE), seen.1 + 1);
         }
     }
 }
@@ -241,48 +256,50 @@ impl Strategy for Replicas {
         if self.worked == self.own.len() {
             let step = clock.checked_sub(self.rounds + 1);
             if let (0, Some(step)) = (self.ended, step) {
-                self.with_all(comm, params, |agree, flock, all| agree.gradients(flock, step, all))?;
+                self.with_replicas(comm, params, |sync, group, all| sync.gradients(group, step, all))?;
             }
             if let Some(sums) = self.own.get_mut(self.ended).map(|own| own.sums.take()) {
-                self.show(params, self.ended);
+                self.activate(params, self.ended);
                 self.ended += 1;
                 return Ok(Task::EndClock(sums.unwrap_or_default()));
             }
             if let Some(step) = step {
-                self.with_all(comm, params, |agree, flock, all| agree.parameters(flock, step, all))?;
+                self.with_replicas(comm, params, |sync, group, all| sync.parameters(group, step, all))?;
             }
             (self.worked, self.ended) = (0, 0);
         }
-        if let Some(race) = self.race.as_mut().filter(|_| clock >= self.rounds && self.worked == 0)
-            && race.look(comm, self.hosting.workers(), clock, until)?
+        if let Some(stragglers) =
+            self.stragglers.as_mut().filter(|_| clock >= self.rounds && self.worked == 0)
+            && stragglers.should_skip(comm, self.placement.workers(), clock, until)?
         {
-            self.post.report.left_out += lanes.clocks.iter().map(|clock| until - clock).sum::<u64>();
+            self.mailbox.report.left_out += lanes.clocks.iter().map(|clock| until - clock).sum::<u64>();
             return Ok(Task::LeaveOut(until));
         }
         if clock >= until {
             return Ok(Task::Reached);
         }
         if let Some(backup) = &mut self.backup {
-            if clock > self.rounds && self.worked > 0 && backup.is_over(comm, clock + 1)? {
-                // The optimisers of all lanes are told the same.
+            if clock > self.rounds && self.worked > 0 && backup.should_skip(comm, clock + 1)? {
+                // Skipped lanes reuse a computed lane's sums, so that all optimizers get the same input.
                 let sums = self.own.iter().find_map(|own| own.sums.clone());
-                let left = self.own.iter_mut().filter(|own| own.sums.is_none());
-                self.post.report.left_out += left.map(|own| own.sums.clone_from(&sums)).count() as u64;
+                let skipped = self.own.iter_mut().filter(|own| own.sums.is_none());
+                self.mailbox.report.left_out += skipped.map(|own| own.sums.clone_from(&sums)).count() as u64;
                 self.worked = self.own.len();
                 return Ok(Task::LeaveOut(clock + 1));
             }
-            // Another lane is first each time, so that no data are always left out.
+            // Rotate the starting lane, so that the same data is not always skipped.
             let lane = backup.next(lanes, clock);
-            self.show(params, lane - lanes.hosted.start);
+            self.activate(params, lane - lanes.hosted.start);
             return Ok(Task::Work { lane, row_block: 0, clock, visit: None });
         }
-        self.show(params, lane - lanes.hosted.start);
+        self.activate(params, lane - lanes.hosted.start);
         Ok(Task::Work { lane, row_block: 0, clock, visit: None })
     }
 
-    fn ahead<'a>(&'a mut self, comm: &'a mut Comm) -> Option<Ahead<'a>> {
-        let all_sum = !self.differ && self.backup.is_none();
-        (all_sum && self.post.in_pieces).then_some(Ahead { comm, sums: &mut self.post.ahead })
+    fn ahead<'a>(&'a mut self, comm: &'a mut Comm) -> Option<OverlappedReduce<'a>> {
+        let all_sum = !self.may_differ && self.backup.is_none();
+        (all_sum && self.mailbox.uses_buckets)
+            .then_some(OverlappedReduce { comm, sums: &mut self.mailbox.reduced })
     }
 
     fn wrote(
@@ -298,13 +315,13 @@ impl Strategy for Replicas {
             self.worked += 1;
         }
         match &self.backup {
-            Some(_) if self.worked == self.own.len() => tell(comm, self.hosting.workers(), clock + 1),
+            Some(_) if self.worked == self.own.len() => announce(comm, self.placement.workers(), clock + 1),
             _ => Ok(()),
         }
     }
 
-    fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, _: Whole) -> Result<()> {
-        self.with_all(comm, params, settle)?;
+    fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, _: GatherTarget) -> Result<()> {
+        self.with_replicas(comm, params, drain)?;
         for (replica, own) in params.replicas.iter_mut().zip(&self.own[0].tables) {
             replica.values.clone_from(own);
         }
@@ -313,45 +330,45 @@ impl Strategy for Replicas {
                 replica.values = self.mean(comm, table)?;
             }
         }
-        if self.differ && clock > self.rounds {
-            self.measure(&params.replicas[self.tables.parameters].values);
+        if self.may_differ && clock > self.rounds {
+            self.record_divergence(&params.replicas[self.tables.parameters].values);
         }
-        self.post.meetings += 1;
-        self.race.iter_mut().for_each(Race::begin);
-        let bytes = |own: &Own| {
+        self.mailbox.meetings += 1;
+        self.stragglers.iter_mut().for_each(StragglerTracker::begin);
+        let bytes = |own: &LaneReplica| {
             own.tables.iter().map(|table| table.bytes().len()).sum::<usize>() + 4 * own.kept.len()
         };
-        self.post.report.held_bytes = self.own.iter().map(bytes).sum();
+        self.mailbox.report.held_bytes = self.own.iter().map(bytes).sum();
         Ok(())
     }
 
-    fn keep(&self, lane: usize) -> Kept<'_> {
-        let Some(own) = self.own.get(lane - self.first).filter(|_| self.differ) else {
-            return Kept::default();
+    fn keep(&self, lane: usize) -> StrategyState<'_> {
+        let Some(own) = self.own.get(lane - self.first).filter(|_| self.may_differ) else {
+            return StrategyState::default();
         };
         let tables = own.tables.iter().enumerate().filter(|(table, _)| *table != self.tables.gradient);
         let mut carries: Vec<(u16, &[u8])> =
             tables.map(|(table, storage)| (table as u16, storage.bytes())).collect();
         carries.push((own.tables.len() as u16, bytemuck::cast_slice(&own.kept)));
-        Kept { carries, ..Kept::default() }
+        StrategyState { carries, ..StrategyState::default() }
     }
 
-    fn break_off(&mut self, params: &mut Params, lanes: &Lanes) -> Option<Vec<Stage>> {
-        self.put_away(params);
-        self.differ = true;
+    fn break_off(&mut self, params: &mut Params, lanes: &Lanes) -> Option<Vec<LaneProgress>> {
+        self.deactivate(params);
+        self.may_differ = true;
         let (_, clock) = lanes.slowest()?;
-        // Of a clock that not all lanes here have done, nothing but gradients is there.
-        let is_whole = self.worked == self.own.len();
-        let done = clock - u64::from(is_whole && clock > 0);
-        let stage = |at| match is_whole && at < self.ended {
-            true => Stage { clock: done + 1, has_agreed: false, sums: self.post.sums },
-            false => Stage { clock: done, has_agreed: true, sums: self.post.sums },
+        // A clock that only some hosted lanes have computed has changed nothing but gradients.
+        let is_clock_computed = self.worked == self.own.len();
+        let done = clock - u64::from(is_clock_computed && clock > 0);
+        let stage = |index| match is_clock_computed && index < self.ended {
+            true => LaneProgress { clock: done + 1, has_agreed: false, sums: self.mailbox.sums },
+            false => LaneProgress { clock: done, has_agreed: true, sums: self.mailbox.sums },
         };
         Some((0..self.own.len()).map(stage).collect())
     }
 
     fn report(&self) -> &Report {
-        &self.post.report
+        &self.mailbox.report
     }
 }
 
@@ -361,28 +378,28 @@ mod tests {
     use crate::table::{Axis, Replica as Table, TableSpec};
     use dunlin_comm::Cluster;
 
-    /// Says how long the arrays are, and whether it was asked in the middle of a step.
-    struct Looks;
+    /// Checks the array lengths, and that the gradients belong to the current step.
+    struct LengthCheck;
 
-    impl Agree for Looks {
-        fn gradients(&mut self, _: &mut Flock, step: u64, replicas: &mut [Replica]) -> Result<()> {
+    impl ReplicaSync for LengthCheck {
+        fn gradients(&mut self, _: &mut LaneGroup, step: u64, replicas: &mut [Replica]) -> Result<()> {
             for replica in replicas {
                 assert_eq!((replica.parameters.len(), replica.gradient.len()), (18, 20), "without padding");
-                assert_eq!(replica.gradient[19], step as f32, "of this step");
+                assert_eq!(replica.gradient[19], step as f32, "gradient of the current step");
             }
             Ok(())
         }
     }
 
     #[test]
-    fn strategies_see_the_numbers_of_all_lanes_and_no_padding() {
+    fn algorithm_sees_all_replicas_without_padding() {
         let table = |name, width| Table::new(TableSpec::new(name, 1, width).axis(Axis::Whole), false);
         let run = |comm: &mut Comm| -> Result<()> {
             let replicas = vec![table("parameters", 18), table("gradient", 20)];
             let mut params = Params { replicas, lanes: 3 };
-            let mut lanes = Lanes::new(Hosting::even(3, 1), 0, 0);
+            let mut lanes = Lanes::new(Placement::even(3, 1), 0, 0);
             let tables = Replicated { parameters: 0, gradient: 1 };
-            let mut strategy = Replicas::new(Box::new(Looks), tables, &params, &lanes, 1);
+            let mut strategy = Replicas::new(Box::new(LengthCheck), tables, &params, &lanes, 1);
             let mut worked = Vec::new();
             loop {
                 match strategy.next(comm, &mut params, &lanes, 4)? {
@@ -397,9 +414,9 @@ mod tests {
                     _ => break,
                 }
             }
-            strategy.meet(comm, &mut params, 4, Whole::Everywhere)?;
+            strategy.meet(comm, &mut params, 4, GatherTarget::Everywhere)?;
             assert_eq!(params.table::<f32>(0).row(0)[0], 4.0, "the mean of 0, 4 and 8");
-            assert_eq!(worked, (0..12).map(|at| (at / 3, at as usize % 3)).collect::<Vec<_>>());
+            assert_eq!(worked, (0..12).map(|index| (index / 3, index as usize % 3)).collect::<Vec<_>>());
             Ok(())
         };
         let failed = |error: Error| dunlin_comm::Error::Body(error.to_string());

@@ -1,18 +1,22 @@
-//! `rotation`: the rows of the rotating tables are cut into R = m·V blocks that go round the V lanes (DSGD, Gemulla et al.
-//! 2011; the word rotation of STRADS, Lee et al. 2014).
+//! `rotation`: the rows of the rotating tables are split into R = m·V blocks that circulate around a ring of
+//! V lanes (DSGD, Gemulla et al. 2011; the word rotation of STRADS, Lee et al. 2014).
 //!
-//! At sub-step s lane l has row block (m·l + s) mod R and works on its entries of these columns; then the block goes
-//! to lane l − 1, which needs it at sub-step s + m. So every (data block, row block) pair is visited once an epoch of R
-//! sub-steps, no row is ever in two places, nothing is copied, and m − 1 blocks per lane are on their way while one is
-//! worked on. Between ranks that share memory a block moves as a pointer, else as one frame, or, where the receiver's data
-//! touch only part of it, in pieces (`strategy/reach.rs`); over a network counts go in their smallest form.
+//! At sub-step s, lane l holds row block (m·l + s) mod R and processes its data entries in the corresponding
+//! columns. The block then moves to lane l − 1, which needs it at sub-step s + m. Every (data block, row
+//! block) pair is thus visited once per epoch of R sub-steps. No row is ever in two slots, nothing is
+//! copied, and m − 1 blocks per lane are in transit while one is processed. Row blocks are row ranges with
+//! roughly equal numbers of entries.
 //!
-//! Tables on the example axis stay with their lane. The others (`Whole`) are merged once a lap (`row_blocks/merged.rs`): only
-//! they make lanes wait for each other at its end.
+//! Between ranks that share memory, a block moves as a pointer. Otherwise it moves as one frame, or in pieces
+//! if the receiver's data touches only part of it (`strategy/sparse_transfer.rs`). Over a network, counts use
+//! their most compact encoding.
 //!
-//! Where ranks do not share memory a lane may be m sub-steps ahead of the lane it sends to, and no more (`rotation/pace.rs`).
+//! Example-axis tables stay with their lane. Tables on the `Whole` axis are merged once per lap
+//! (`row_blocks/merged.rs`), and only they make lanes wait for each other at the end of a lap. Unless ranks
+//! share memory, a lane runs at most m sub-steps ahead of its receiver (`rotation/backpressure.rs`).
 //!
-//! The order in which the lanes visit a block does not depend on where they are hosted: same lanes, same bits.
+//! The order in which lanes visit a block does not depend on their placement, so the same number of lanes
+//! gives bitwise identical results.
 
 mod backpressure;
 mod receive;
@@ -22,11 +26,11 @@ mod sync;
 pub(super) mod tests;
 
 pub use super::row_blocks::MakeRows;
-use super::row_blocks::{copies::Copies, merged::Merged, outgoing, rows_of};
-use super::sparse_transfer::Reach;
-use super::{Kept, Lanes, Report, Strategy, Task, Whole};
+use super::row_blocks::{copies::Copies, merged::MergedTables, outgoing, rows_of};
+use super::sparse_transfer::FeatureUsage;
+use super::{GatherTarget, Lanes, Report, Strategy, StrategyState, Task};
 use crate::codec::{Entry, Part};
-use crate::placement::Hosting;
+use crate::placement::Placement;
 use crate::table::{Geometry, Params, Storage, TableSpec};
 use crate::util::channel::ROTATION;
 use crate::{Result, Sums};
@@ -37,116 +41,118 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Row blocks per lane: one is worked on while the other travels. The same on every kind of cluster, as it decides in
-/// which order entries are visited.
+/// Row blocks per lane: one is processed while the other is in transit. Threads could manage with one, but
+/// the count determines the visit order and must be the same on every backend.
 const BLOCKS_PER_LANE: usize = 2;
 
-/// Bytes that a row block has at most: far from the limit of a frame.
-const BLOCK_BYTES: usize = 128 << 20;
+/// Maximum size of a row block in bytes, well below the frame limit.
+const MAX_BLOCK_BYTES: usize = 128 << 20;
 
-/// How many row blocks there are per lane, if `lanes` lanes train these tables.
+/// Returns the number of row blocks per lane when `lanes` lanes train these tables.
 pub fn blocks_per_lane(tables: &[TableSpec], lanes: usize) -> usize {
-    BLOCKS_PER_LANE.max(least_per_lane(tables, lanes))
+    BLOCKS_PER_LANE.max(min_per_lane(tables, lanes))
 }
 
-/// How many there are at least, so that each fits into a frame.
-pub(super) fn least_per_lane(tables: &[TableSpec], lanes: usize) -> usize {
+/// Returns the minimum number of row blocks per lane for which each fits in a frame.
+pub(super) fn min_per_lane(tables: &[TableSpec], lanes: usize) -> usize {
     let rotating = tables.iter().filter(|table| table.axis.rotates());
     let bytes = rotating.map(|table| table.rows * table.bytes_per_row()).max();
-    bytes.unwrap_or(0).div_ceil(lanes.max(1) * BLOCK_BYTES)
+    bytes.unwrap_or(0).div_ceil(lanes.max(1) * MAX_BLOCK_BYTES)
 }
 
-/// What ranks tell each other. Rows without entries are written as they are ([`unpack_counts`](crate::codec::unpack_counts)).
+/// A message between workers. Empty `entries` mean unencoded rows
+/// ([`unpack_counts`](crate::codec::unpack_counts)).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Packet {
-    /// A row block of `table` for the visit of `lane` at `clock`, or a piece of one.
+    /// A row block of `table`, or a piece of one, for the visit to `lane` at `clock`.
     Visit { lane: u32, clock: u64, table: u16, entries: Vec<Entry> },
-    /// The updates of merged tables by `lanes` in `lap`.
+    /// The updates of `lanes` to the merged tables in `lap`.
     Merge { lap: u64, lanes: Node, entries: Vec<Entry> },
-    /// A copy of a row block of `table` as it is after `clock` clocks.
+    /// A copy of a row block of `table` after `clock` clocks.
     Copy { clock: u64, table: u16, row_block: u32, entries: Vec<Entry> },
-    /// `lane` has done `clock` clocks.
+    /// `lane` has completed `clock` clocks.
     Done { lane: u32, clock: u64 },
 }
 
 /// A part of a row block.
 #[derive(Clone, Debug)]
 struct Piece {
-    /// The worker that it comes from.
+    /// The sending worker.
     from: usize,
-    /// Place of its table in `rotating`.
-    place: usize,
+    /// Index of its table in `rotating`.
+    slot: usize,
     body: Arc<Buffer>,
 }
 
-/// The state of the strategy on one worker.
+/// The per-worker state of the `rotation` strategy.
 #[derive(Debug)]
 pub struct Rotation {
     lanes: usize,
     hosted: Range<usize>,
-    /// Clocks that each hosted lane has done.
+    /// Number of clocks that each hosted lane has completed.
     done: Vec<u64>,
-    hosting: Hosting,
+    placement: Placement,
     row_blocks: Vec<Range<usize>>,
-    /// m.
+    /// Row blocks per lane (m).
     per_lane: usize,
     rotating: Vec<usize>,
-    merged: Merged,
+    merged: MergedTables,
     geometry: Vec<Geometry>,
-    /// Row blocks at hand, by lane and clock of their visit: numbers by place in `rotating`, once they are there.
+    /// Local row blocks by the lane and clock of their visit, with one entry per rotating table once it has
+    /// arrived.
     held: BTreeMap<(usize, u64), Vec<Option<Storage>>>,
-    /// What workers touch, if row blocks travel in pieces.
-    reach: Option<Reach>,
-    /// Pieces that have arrived of row blocks that are not complete, by clock of their visit.
+    /// The features that each worker touches, if sparse transfer is enabled.
+    usage: Option<FeatureUsage>,
+    /// Received pieces of incomplete row blocks, by the clock of their visit.
     pieces: BTreeMap<u64, Vec<Piece>>,
-    /// Other workers' row blocks, for a synchronisation point.
+    /// Copies of other workers' row blocks, for a synchronization point.
     copies: Copies,
-    /// True while the tables are as a synchronisation point wants them.
-    drained: bool,
-    /// True if rotating tables are never whole in one place.
-    spread: bool,
-    /// Clocks that the lane before the first hosted one has done, as far as it has said so; `None` if lanes may be as far
-    /// ahead of others as the ring lets them.
-    taken: Option<u64>,
+    /// Whether no work has been done since the last synchronization point.
+    is_synced: bool,
+    /// Whether the rotating tables are partitioned.
+    partitioned: bool,
+    /// The last clock reported by the receiver of the first hosted lane; `None` if backpressure is disabled.
+    receiver_clock: Option<u64>,
     report: Report,
 }
 
 impl Rotation {
-    /// For the tables `params` of a run whose lanes have all done `clock` clocks. `row_blocks` are the ranges of rows,
-    /// blocks_per_lane x lanes of them. `spread` makes the rows that it is asked for, if the rotating tables are not in
-    /// `params`, and never are to be; `None` if they are, complete on every worker.
+    /// Creates the strategy for lanes that have completed `clock` clocks.
+    ///
+    /// `row_blocks` holds [`blocks_per_lane`] x lanes row ranges. For partitioned tables, `partitioned` creates
+    /// the requested rows; pass `None` if `params` holds the complete tables on every worker.
     pub fn new(
         params: &Params,
         lanes: &Lanes,
         row_blocks: Vec<Range<usize>>,
         clock: u64,
-        mut spread: Option<MakeRows>,
+        mut partitioned: Option<MakeRows>,
     ) -> Result<Rotation> {
         let per_lane = row_blocks.len() / lanes.total.max(1);
         let laps = clock / row_blocks.len().max(1) as u64;
-        let goes_round = |table: &usize| params.replicas[*table].spec.axis.rotates();
+        let rotates = |table: &usize| params.replicas[*table].spec.axis.rotates();
         let mut rotation = Rotation {
             lanes: lanes.total,
             hosted: lanes.hosted.clone(),
             done: vec![clock; lanes.hosted.len()],
-            hosting: lanes.hosting.clone(),
+            placement: lanes.hosting.clone(),
             row_blocks,
             per_lane,
             geometry: params.geometry(),
             held: BTreeMap::new(),
-            reach: None,
+            usage: None,
             pieces: BTreeMap::new(),
-            rotating: (0..params.replicas.len()).filter(goes_round).collect(),
-            merged: Merged::new(params, lanes, (laps, 0), false),
+            rotating: (0..params.replicas.len()).filter(rotates).collect(),
+            merged: MergedTables::new(params, lanes, (laps, 0), false),
             copies: Copies::default(),
-            drained: true,
-            spread: spread.is_some(),
-            taken: None,
+            is_synced: true,
+            partitioned: partitioned.is_some(),
+            receiver_clock: None,
             report: Report::default(),
         };
         for (lane, clock) in rotation.due(clock) {
             let rows = rotation.row_blocks[rotation.row_block(lane, clock)].clone();
-            let make = |table: &usize| rows_of(params, &mut spread, *table, rows.clone()).map(Some);
+            let make = |table: &usize| rows_of(params, &mut partitioned, *table, rows.clone()).map(Some);
             let held = rotation.rotating.iter().map(make);
             let held = held.collect::<Result<_>>()?;
             rotation.held.insert((lane, clock), held);
@@ -154,20 +160,20 @@ impl Rotation {
         Ok(rotation)
     }
 
-    /// The row block that `lane` visits at `clock`.
+    /// Returns the row block that visits `lane` at `clock`.
     fn row_block(&self, lane: usize, clock: u64) -> usize {
         (self.per_lane * lane + (clock % self.row_blocks.len() as u64) as usize) % self.row_blocks.len()
     }
 
-    /// The visits of hosted lanes whose row blocks are with them, or on their way, at `clock`.
+    /// Returns the visits of hosted lanes whose row blocks are present or in transit at `clock`.
     fn due(&self, clock: u64) -> Vec<(usize, u64)> {
         let ahead = clock..clock + self.per_lane as u64;
         self.hosted.clone().flat_map(|lane| ahead.clone().map(move |clock| (lane, clock))).collect()
     }
 
-    /// The workers apart from `rank`.
+    /// Returns all workers except `rank`.
     fn others(&self, rank: usize) -> impl Iterator<Item = usize> + use<> {
-        (0..self.hosting.workers()).filter(move |worker| *worker != rank)
+        (0..self.placement.workers()).filter(move |worker| *worker != rank)
     }
 
     fn is_held(&self, lane: usize, clock: u64) -> bool {
@@ -178,7 +184,7 @@ impl Rotation {
         clock / self.row_blocks.len() as u64
     }
 
-    /// The lane that can go on and is furthest behind.
+    /// Returns the least advanced lane that can proceed, and its clock.
     fn ready(&self, lanes: &Lanes, until: u64) -> Option<(usize, u64)> {
         let clocks = lanes.hosted.clone().zip(lanes.clocks.iter().copied());
         clocks
@@ -190,7 +196,7 @@ impl Rotation {
     }
 
     fn enter(&mut self, params: &mut Params, lane: usize, clock: u64) {
-        self.drained = false;
+        self.is_synced = false;
         let row_block = self.row_block(lane, clock);
         let held = self.held.remove(&(lane, clock)).unwrap_or_default();
         for (table, values) in self.rotating.iter().zip(held) {
@@ -203,50 +209,51 @@ impl Rotation {
         self.merged.swap(params, lane, lap);
     }
 
-    /// Sends the row block that `lane` has visited at `clock` on to the lane that needs it next.
-    fn pass_on(&mut self, comm: &mut Comm, params: &mut Params, lane: usize, clock: u64) -> Result<()> {
+    /// Forwards the row block that visited `lane` at `clock` to the next lane.
+    fn forward(&mut self, comm: &mut Comm, params: &mut Params, lane: usize, clock: u64) -> Result<()> {
         let next = self.receiver(lane);
-        let then = clock + self.per_lane as u64;
-        for (place, table) in self.rotating.clone().into_iter().enumerate() {
+        let next_clock = clock + self.per_lane as u64;
+        for (slot, table) in self.rotating.clone().into_iter().enumerate() {
             let replica = &mut params.replicas[table];
             let empty = Storage::zeroed(replica.spec.element, 0);
             let values = std::mem::replace(&mut replica.values, empty);
             if self.hosted.contains(&next) {
-                self.hold(next, then, place, values);
+                self.hold(next, next_clock, slot, values);
                 continue;
             }
             self.report.update_bytes[0] += values.bytes().len() as u64;
-            match self.reach {
-                None => self.send(comm, next, then, place, values.into_buffer().into())?,
-                Some(_) => self.send_pieces(comm, (lane, clock), place, &values)?,
+            match self.usage {
+                None => self.send(comm, next, next_clock, slot, values.into_buffer().into())?,
+                Some(_) => self.send_pieces(comm, (lane, clock), slot, &values)?,
             }
         }
         Ok(())
     }
 
-    /// Rows of the table at `place` for a visit of another worker's `lane`.
+    /// Sends rows of rotating table `slot` for a visit to another worker's `lane`.
     fn send(
         &mut self,
         comm: &mut Comm,
         lane: usize,
         clock: u64,
-        place: usize,
+        slot: usize,
         numbers: Arc<Buffer>,
     ) -> Result<()> {
-        let table = self.rotating[place];
+        let table = self.rotating[slot];
         let Part { entries, body } = outgoing(comm, self.geometry[table].element, numbers);
         self.report.update_bytes[1] += body.len() as u64;
         let head = Packet::Visit { lane: lane as u32, clock, table: table as u16, entries };
-        Ok(comm.send(self.hosting.owner(lane), ROTATION, Message::shared(&head, body))?)
+        Ok(comm.send(self.placement.owner(lane), ROTATION, Message::shared(&head, body))?)
     }
 
-    fn hold(&mut self, lane: usize, clock: u64, place: usize, values: Storage) {
+    fn hold(&mut self, lane: usize, clock: u64, slot: usize, values: Storage) {
         let count = self.rotating.len();
         let tables = self.held.entry((lane, clock)).or_insert_with(|| (0..count).map(|_| None).collect());
-        tables[place] = Some(values);
+        tables[slot] = Some(values);
     }
 
-    /// Lane `lane` has ended a lap: once all of this worker's have, their updates of merged tables go to all others.
+    /// Records that `lane` has finished a lap. Once all hosted lanes have, sends their merged-table updates
+    /// to the other workers.
     fn end_lap(&mut self, comm: &mut Comm, params: &mut Params, lane: usize, lap: u64) -> Result<()> {
         for (lanes, part) in self.merged.end_lap(params, &self.geometry, lane, lap) {
             let head = Packet::Merge { lap, lanes, entries: part.entries.clone() };
@@ -258,30 +265,30 @@ impl Rotation {
         Ok(())
     }
 
-    /// Waits for the next message and takes it in.
+    /// Waits for the next message and handles it.
     fn wait(&mut self, comm: &mut Comm, params: &mut Params, what: &str) -> Result<()> {
         let start = comm.now();
         let message = comm.recv(ROTATION, None, what);
         self.report.blocked_seconds += comm.now().since(start).as_secs_f64();
-        self.take_in(message?, params)
+        self.handle_message(message?, params)
     }
 
-    /// Whom the lane that is furthest behind waits for.
-    fn waits_for(&self, lanes: &Lanes) -> String {
+    /// Describes what the least advanced lane is waiting for.
+    fn describe_wait(&self, lanes: &Lanes) -> String {
         let Some((lane, clock)) = lanes.slowest() else { return "nothing".into() };
         if !self.is_held(lane, clock) {
-            return self.visit_words(lane, clock);
+            return self.describe_visit(lane, clock);
         }
         match self.has_room(lane, clock) {
-            true => self.merged.words(),
-            false => self.room_words(lane, clock),
+            true => self.merged.describe_wait(),
+            false => self.describe_backpressure(lane, clock),
         }
     }
 
-    /// The visit of `lane` at `clock`, for messages of a wait.
-    fn visit_words(&self, lane: usize, clock: u64) -> String {
+    /// Describes the wait for the visit to `lane` at `clock`.
+    fn describe_visit(&self, lane: usize, clock: u64) -> String {
         let from = (lane + 1) % self.lanes;
-        let (row_block, worker) = (self.row_block(lane, clock), self.hosting.owner(from));
+        let (row_block, worker) = (self.row_block(lane, clock), self.placement.owner(from));
         match self.missing(lane, clock) {
             Some(worker) => format!(
                 "a piece of row block {row_block} for lane {lane} at clock {clock}, from rank {worker}"
@@ -298,7 +305,7 @@ impl Strategy for Rotation {
         loop {
             comm.poll()?;
             while let Some(message) = comm.recv_deadline(ROTATION, None, Time(0))? {
-                self.take_in(message, params)?;
+                self.handle_message(message, params)?;
             }
             if let Some((lane, clock)) = self.ready(lanes, until) {
                 self.enter(params, lane, clock);
@@ -307,7 +314,7 @@ impl Strategy for Rotation {
             if lanes.clocks.iter().all(|clock| *clock >= until) {
                 return Ok(Task::Reached);
             }
-            let what = self.waits_for(lanes);
+            let what = self.describe_wait(lanes);
             self.wait(comm, params, &what)?;
         }
     }
@@ -323,9 +330,9 @@ impl Strategy for Rotation {
         if done.is_none() {
             return Ok(());
         }
-        self.pass_on(comm, params, lane, clock)?;
+        self.forward(comm, params, lane, clock)?;
         self.done[lane - self.hosted.start] = clock + 1;
-        self.tell(comm, lane, clock + 1)?;
+        self.report_clock(comm, lane, clock + 1)?;
         let lap = self.lap_of(clock);
         self.merged.swap(params, lane, lap);
         match self.lap_of(clock + 1) > lap {
@@ -334,16 +341,16 @@ impl Strategy for Rotation {
         }
     }
 
-    fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, whole: Whole) -> Result<()> {
-        match whole {
-            Whole::Everywhere => self.complete(comm, params, clock),
-            Whole::Rank0 if self.spread => self.collect(comm, params, clock),
-            Whole::Rank0 => Ok(()),
+    fn meet(&mut self, comm: &mut Comm, params: &mut Params, clock: u64, target: GatherTarget) -> Result<()> {
+        match target {
+            GatherTarget::Everywhere => self.complete(comm, params, clock),
+            GatherTarget::Rank0 if self.partitioned => self.collect(comm, params, clock),
+            GatherTarget::Rank0 => Ok(()),
         }
     }
 
-    fn keep(&self, lane: usize) -> Kept<'_> {
-        Kept { rows: self.rows_of(lane), ..Kept::default() }
+    fn keep(&self, lane: usize) -> StrategyState<'_> {
+        StrategyState { rows: self.rows_of(lane), ..StrategyState::default() }
     }
 
     fn report(&self) -> &Report {

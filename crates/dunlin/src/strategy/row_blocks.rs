@@ -1,6 +1,8 @@
-//! Blocks of rows that go from lane to lane: how they are made, and how they are written down. What is common to the ring
-//! (`rotation`), where it is known beforehand which lane a block visits when, and to blocks that go where there is work
-//! (`tokens`).
+//! Creation and encoding of the row blocks that move between lanes, shared by `rotation` and
+//! `rotation:async`.
+//!
+//! The two strategies have separate engines over these helpers. A common engine would lose what the ring
+//! knows in advance: which lane needs a piece next, and that lanes advance in step.
 
 pub(super) mod copies;
 pub(super) mod merged;
@@ -12,10 +14,10 @@ use dunlin_comm::{Buffer, Comm, Place};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Makes rows of a table that is nowhere whole.
+/// A function that creates the given rows of a partitioned table.
 pub type MakeRows<'a> = &'a mut dyn FnMut(usize, Range<usize>) -> Result<Storage>;
 
-/// Rows of a table by `make`, or, where the tables of `params` are whole, out of these.
+/// Returns rows of a table from `make`, or copies them from `params` if the table is complete.
 pub(super) fn rows_of(
     params: &Params,
     make: &mut Option<MakeRows>,
@@ -29,8 +31,11 @@ pub(super) fn rows_of(
     Ok(Storage::from_buffer(replica.spec.element, Buffer::from(replica.row_bytes(rows))))
 }
 
-/// Rows on their way to another rank: over a network in as few bytes as they need. On one host writing them down like
-/// that takes longer than copying them; ranks that share memory, which are on one host, hand over a pointer.
+/// Encodes rows for another rank.
+///
+/// Over a network, counts use their most compact encoding. Floats are sent unchanged, because the sparse
+/// encodings would lose a −0. Within a host, encoding is slower than copying: `lda` with 100 topics takes 1.3
+/// x the time of threads instead of 1.05 x. Ranks that share memory pass a pointer.
 pub(super) fn outgoing(comm: &Comm, element: Type, numbers: Arc<Buffer>) -> Part {
     match comm.place() {
         Place::Threads | Place::Host => Part { entries: Vec::new(), body: numbers },

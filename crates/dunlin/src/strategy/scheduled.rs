@@ -1,16 +1,18 @@
-//! `scheduled`: a clock is a round in which some variables are updated.
+//! `scheduled`: each clock is a round that updates a selection of variables.
 //!
-//! Every worker schedules for itself, from the same sums. Each lane adds the shares of its blocks to the partial sums of
-//! the round's variables; those of all lanes are added along the lane tree, and every worker applies the rule to the
-//! same sum. So no pick, value or change is ever sent: a round is one reduction of a few numbers a variable.
+//! Every worker runs the same deterministic scheduler on the same sums. Each lane computes partial sums for
+//! the round's variables over its blocks, these are added along the lane tree, and every worker applies the
+//! update rule to the total. Selections, values and changes are therefore never sent: a round is one
+//! reduction of a few numbers per variable. The correlations between candidates of a later round are part of
+//! the same reduction.
 //!
-//! With depth 1 that is an all-reduce a round. With depth d a worker sends its sums and goes on: it waits for those of
-//! round t − d only when it begins round t. The clocks of `begin` are those of `allreduce`. With one lane nothing is
-//! sent, and the variables of a round are updated one after the other.
+//! At depth 1 this is one all-reduce per round. At depth d a worker sends its sums and continues, waiting for
+//! those of round t − d only when it starts round t. The initialization clocks use `allreduce`. With one lane
+//! nothing is sent, and the variables of a round are updated sequentially.
 
 use super::allreduce::AllReduce;
 use super::solo::Solo;
-use super::{Lanes, Report, Strategy, Task, Whole};
+use super::{GatherTarget, Lanes, Report, Strategy, Task};
 use crate::schedule::{Change, Exchange, Pipeline, Plan, Round, Scheduler};
 use crate::table::{Params, Replica, Storage, TableSpec, Type};
 use crate::util::channel::SCHEDULE;
@@ -20,10 +22,10 @@ use dunlin_comm::{Buffer, Comm, Message};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// The table in which the state of the schedulers is checkpointed.
+/// Name of the table that stores the scheduler state in checkpoints.
 pub const TABLE: &str = "schedule";
 
-/// Adds the table of the schedulers' state to those of the model.
+/// Appends the scheduler state table to the model's tables, unless it is already present.
 pub fn add_table(params: &mut Params, plan: &Plan) {
     if params.replicas.last().is_none_or(|last| last.spec.name != TABLE) {
         let spec = TableSpec::new(TABLE, Scheduler::rows(plan), 2).element(Type::F64).working();
@@ -31,45 +33,45 @@ pub fn add_table(params: &mut Params, plan: &Plan) {
     }
 }
 
-/// Partial sums of a round by this worker's lanes, as far as they are added up.
+/// The partial sums of this worker's lanes for one round, reduced as far as the lane tree allows.
 type Parts = Vec<(Node, Arc<Buffer>)>;
 
-/// The state of the strategy on one worker.
+/// The per-worker state of the `scheduled` strategy.
 pub struct Scheduled {
     lanes: usize,
-    /// The last of the lanes of this worker.
+    /// The last hosted lane.
     last: usize,
     workers: usize,
-    /// Numbers that a variable's partial sums have.
+    /// Number of partial sums per variable.
     partials: usize,
     exchange: Option<Box<dyn Exchange>>,
     plan: Plan,
     pipeline: Pipeline,
-    /// The strategy of the clocks of `begin`, of which there are so many, and how many have ended.
+    /// The strategy for the `start_clocks` initialization clocks, of which `started` have ended.
     start: Box<dyn Strategy>,
     start_clocks: u64,
     started: u64,
-    is_settled: bool,
-    /// The clock of the round that is next.
+    is_initialized: bool,
+    /// The clock of the next round.
     next: u64,
-    /// Lanes that have not been in a round.
+    /// Lanes that have not yet taken part in a round.
     unprepared: Vec<usize>,
-    /// The round that lanes work on, and the numbers that they add up for its picks and pairs.
+    /// The current round; `numbers` holds the lengths of its sums for picks and for pairs.
     round: Round,
     numbers: [usize; 2],
     own: Folder<Buffer>,
-    /// This worker's sums of rounds on their way.
+    /// This worker's sums for the rounds in flight.
     sent: VecDeque<Parts>,
-    /// The sums of all lanes of the oldest round on its way, once they are there.
+    /// The total sums of the oldest round in flight, once received.
     sums: Option<Arc<Buffer>>,
-    /// What blocks are still to be told.
+    /// Changes not yet applied to the blocks.
     changes: Vec<Change>,
     report: Report,
 }
 
 impl Scheduled {
-    /// For the tables `params` and `lanes`, which have all done `clock` clocks, of which `start_clocks` are those of
-    /// `begin`. `partials` is the number of partial sums of a variable.
+    /// Creates the strategy for lanes that have completed `clock` clocks. The first `start_clocks` clocks of
+    /// the run are initialization. `partials` is the number of partial sums per variable.
     pub fn new(
         params: &Params,
         plan: &Plan,
@@ -99,7 +101,7 @@ impl Scheduled {
             start,
             start_clocks,
             started: clock.min(start_clocks),
-            is_settled: false,
+            is_initialized: false,
             next: clock.max(start_clocks),
             unprepared: lanes.hosted.clone().collect(),
             round: Round::default(),
@@ -112,14 +114,14 @@ impl Scheduled {
         }
     }
 
-    /// The same with what the model makes of the numbers of a round.
+    /// Sets the model's custom encoding of a round's sums.
     pub fn with_exchange(self, exchange: Option<Box<dyn Exchange>>) -> Scheduled {
         Scheduled { exchange, ..self }
     }
 
-    /// From here on all that is written is the same everywhere: no table needs a base.
-    fn settle(&mut self, params: &mut Params) {
-        (self.start, self.is_settled) = (Box::new(Solo::default()), true);
+    /// Ends initialization. From here on all workers write identical values, so no table needs a base copy.
+    fn end_initialization(&mut self, params: &mut Params) {
+        (self.start, self.is_initialized) = (Box::new(Solo::default()), true);
         for replica in &mut params.replicas {
             (replica.tracked, replica.left) = (false, Vec::new());
             replica.base = Storage::zeroed(replica.spec.element, 0);
@@ -127,19 +129,19 @@ impl Scheduled {
         add_table(params, &self.plan);
     }
 
-    /// The round that lanes work on, and what blocks are to be told before.
+    /// Returns the current round and the changes that must be applied to blocks before it.
     pub fn current(&self) -> (&Round, &[Change]) {
         (&self.round, &self.changes)
     }
 
-    /// True if the current round is the first that `lane` takes part in since the start of this program.
+    /// Returns true on the first call for `lane` since this strategy was created.
     pub fn is_first_of(&mut self, lane: usize) -> bool {
         let is_first = self.unprepared.contains(&lane);
         self.unprepared.retain(|other| *other != lane);
         is_first
     }
 
-    /// Numbers that lanes add up for the picks of the current round, and behind them for its pairs.
+    /// Returns the lengths of the current round's sums: first for its picks, then for its pairs.
     pub fn numbers(&self) -> [usize; 2] {
         self.numbers
     }
@@ -153,29 +155,31 @@ impl Scheduled {
         self.round.clone_from(round);
     }
 
-    /// Lane `lane` has worked out its partial sums of the current round.
+    /// Adds the partial sums of `lane` for the current round.
     pub fn push(&mut self, lane: usize, sums: Buffer) {
         self.own.push(Node::leaf(lane), sums, add);
     }
 
-    /// All blocks of this worker know of all changes.
-    pub fn all_told(&mut self) {
+    /// Records that all changes have been applied to this worker's blocks.
+    pub fn clear_changes(&mut self) {
         self.changes.clear();
     }
 
-    /// The oldest round on its way and the sums of all lanes, if they are there: the rule is to be applied to them.
+    /// Takes the oldest round in flight and its total sums, if they have arrived. The caller applies the
+    /// update rule.
     pub fn take_sums(&mut self) -> Option<(Round, Arc<Buffer>)> {
         let sums = self.sums.take()?;
         Some((self.pipeline.oldest().cloned().unwrap_or_default(), sums))
     }
 
-    /// The rule has been applied to the oldest round on its way, whose products are `products`.
+    /// Finishes the oldest round in flight, given its column products and the changes made by the update
+    /// rule.
     pub fn end(&mut self, products: &[f64], changes: &[Change]) {
         self.pipeline.end(products, changes);
         self.changes.extend(changes.iter().filter(|change| change.old != change.new));
     }
 
-    /// The sums of all lanes of the oldest round that was sent.
+    /// Receives the total sums of the oldest round in flight.
     fn receive(&mut self, comm: &mut Comm) -> Result<Arc<Buffer>> {
         let parts = self.sent.pop_front().unwrap_or_default();
         let number = self.pipeline.oldest().map_or(0, |round| round.number);
@@ -193,14 +197,14 @@ impl Scheduled {
             self.receive_from(comm, from, number, length, &mut all)?;
         }
         all.sort_by_key(|(node, _)| node.start);
-        let mut folder = Folder::new(self.lanes);
-        all.into_iter().for_each(|(node, sums)| folder.push(node, Arc::unwrap_or_clone(sums), add));
-        match folder.into_parts().pop() {
+        let mut reducer = Folder::new(self.lanes);
+        all.into_iter().for_each(|(node, sums)| reducer.push(node, Arc::unwrap_or_clone(sums), add));
+        match reducer.into_parts().pop() {
             Some((node, sums)) if node.start == 0 && node.end as usize == self.lanes => Ok(Arc::new(sums)),
             _ => Err(dunlin_comm::Error::BadMessage {
                 from: 0,
                 what: format!(
-                    "the partial sums of round {number} do not cover {} lanes once each",
+                    "the partial sums of round {number} do not cover each of the {} lanes exactly once",
                     self.lanes
                 ),
             }
@@ -208,7 +212,7 @@ impl Scheduled {
         }
     }
 
-    /// What the partial sums and products of the oldest round are, given what was added up over all lanes.
+    /// Decodes the reduced values of the oldest round into partial sums and products.
     fn unpack(&self, sums: Arc<Buffer>, params: &mut Params) -> Arc<Buffer> {
         let (Some(exchange), Some(round)) = (&self.exchange, self.pipeline.oldest()) else { return sums };
         let numbers = sums.slice(0, sums.len() / size_of::<f64>()).unwrap_or_default();
@@ -218,7 +222,7 @@ impl Scheduled {
         Arc::new(buffer)
     }
 
-    /// The parts of worker `from` of a round, which come in the order of rounds.
+    /// Receives the sums of worker `from` for round `number`. Rounds arrive in order.
     fn receive_from(
         &mut self,
         comm: &mut Comm,
@@ -242,7 +246,7 @@ impl Scheduled {
         Ok(())
     }
 
-    /// All lanes of this worker have done their part of the current round.
+    /// Sends this worker's sums once all of its lanes have finished the current round.
     fn send(&mut self, comm: &mut Comm) -> Result<()> {
         let own = std::mem::replace(&mut self.own, Folder::new(self.lanes)).into_parts();
         let own: Parts = own.into_iter().map(|(node, sums)| (node, Arc::new(sums))).collect();
@@ -260,7 +264,7 @@ impl Scheduled {
     }
 }
 
-/// left[k] += right[k], as numbers of 64 bits.
+/// Computes `left[k] += right[k]` on `f64` elements.
 pub(crate) fn add(left: &mut Buffer, right: Buffer) {
     let length = left.len() / size_of::<f64>();
     if let (Some(left), Some(right)) = (left.slice_mut::<f64>(0, length), right.slice::<f64>(0, length)) {
@@ -277,14 +281,14 @@ impl Strategy for Scheduled {
             self.started += u64::from(matches!(task, Task::EndClock(_)));
             return Ok(task);
         }
-        if !self.is_settled {
-            self.settle(params);
+        if !self.is_initialized {
+            self.end_initialization(params);
         }
         if clock < self.next {
             return Ok(Task::Work { lane, row_block: 0, clock, visit: None });
         }
         let number = clock - self.start_clocks;
-        if self.pipeline.on_their_way() > self.pipeline.most_before(number) {
+        if self.pipeline.rounds_in_flight() > self.pipeline.max_in_flight(number) {
             let start = comm.now();
             let sums = self.receive(comm);
             self.report.blocked_seconds += comm.now().since(start).as_secs_f64();
@@ -311,13 +315,13 @@ impl Strategy for Scheduled {
             return self.start.wrote(comm, params, lane, clock, done);
         }
         if done.is_some() && self.lanes > 1 && lane == self.last {
-            self.all_told();
+            self.clear_changes();
             self.send(comm)?;
         }
         Ok(())
     }
 
-    fn meet(&mut self, _: &mut Comm, params: &mut Params, clock: u64, _: Whole) -> Result<()> {
+    fn meet(&mut self, _: &mut Comm, params: &mut Params, clock: u64, _: GatherTarget) -> Result<()> {
         if clock < self.start_clocks || self.started < self.start_clocks {
             return Ok(());
         }

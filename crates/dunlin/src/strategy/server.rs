@@ -1,13 +1,17 @@
-//! A server shard: a state machine that owns some chunks of all tables. Threads, sockets and clocks stay
-//! outside it.
+//! A parameter-server shard: an I/O-free state machine that owns some chunks of every table.
 //!
-//! In lock-step (`bsp`) it keeps a clock's updates back until every lane has committed it, adds them up along
-//! the lane tree and sends the sum to all workers; it holds no values. A few workers that share memory with it get
-//! the updates as they are and add them up themselves, at the same time: nobody waits for the one who would. On arrival (`ssp`, `essp`, `asp`) it
-//! adds every update at once to the values it holds, remembers which lanes have committed which clocks, and
-//! answers pulls, or pushes, with the chunks that changed since the receiver last heard of them.
+//! In lockstep mode (`bsp`) a shard holds no values. It buffers a clock's updates until every lane has
+//! committed it, sums them along the lane tree and sends the sum to all workers, which add it to their own
+//! copies. This gives the same result as sending values, and counts can be sent as narrow integers. A few
+//! workers that share memory instead receive the raw updates and sum them in parallel, so that none waits for
+//! the shard.
 //!
-//! Updates are deduplicated by (lane, clock), early ones by their number within it too: a second copy changes nothing.
+//! In arrival mode (`ssp`, `essp`, `asp`) a shard applies each update to its values immediately and tracks
+//! which clocks each lane has committed. Its pull replies and pushes contain the chunks that changed since
+//! the receiver's version.
+//!
+//! Updates are deduplicated by (lane, clock), and early updates also by sequence number, so a duplicate has
+//! no effect.
 
 pub use crate::util::channel::FROM_SHARD;
 
@@ -20,111 +24,111 @@ use dunlin_comm::{Channel, Message, Outbox, Service};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What workers tell a shard.
+/// A message from a worker to a shard.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ToShard {
-    /// The updates of `lanes` in `clock`, already added up; commits that clock for them.
+    /// The summed updates of `lanes` in `clock`. Commits that clock for those lanes.
     Push {
         /// The shard that owns the chunks.
         shard: u16,
         /// A subtree of lanes.
         lanes: Node,
-        /// The clock that they have done, from 0.
+        /// The completed clock, counted from 0.
         clock: u64,
-        /// In lock-step, with one of a worker's messages: what the model has summed up, by lane.
+        /// In lockstep, the model's sums by lane. Only one of a worker's messages carries them.
         sums: Vec<(Node, Sums)>,
         /// The updates.
         entries: Vec<Entry>,
     },
-    /// Some updates of `lane` in `clock`, which goes on: under a budget, ahead of the rest (`strategy/ps/early.rs`).
+    /// Updates that `lane` sends before `clock` ends, under a bandwidth budget (`strategy/ps/bandwidth.rs`).
     Early {
         /// The shard that owns the chunks.
         shard: u16,
         /// The lane.
         lane: u32,
-        /// The clock that it is in.
+        /// The lane's current clock.
         clock: u64,
-        /// How many such messages of this clock went to this shard before.
+        /// Sequence number among this clock's early messages to this shard.
         number: u32,
         /// The updates.
         entries: Vec<Entry>,
     },
-    /// Asks for the chunks of `table` that changed after `version`, once every lane has committed `wanted`
-    /// clocks.
+    /// A request for the chunks of `table` that changed after `version`, answered once every lane has
+    /// committed `wanted` clocks.
     Pull {
-        /// The shard that is asked.
+        /// The receiving shard.
         shard: u16,
         /// Table number.
         table: u16,
-        /// Clocks that must be in the answer.
+        /// Number of clocks that the reply must include.
         wanted: u64,
         /// The version that the worker has.
         version: u64,
     },
 }
 
-/// What a shard tells workers.
+/// A message from a shard to a worker.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum FromShard {
     /// The sum of the updates of `lanes` in `clock`, which all lanes have committed.
     Combined {
-        /// Who says it.
+        /// The sending shard.
         shard: u16,
         /// The clock that has ended.
         clock: u64,
-        /// All lanes; where memory is shared, a subtree.
+        /// All lanes, or a subtree if workers share memory.
         lanes: Node,
-        /// In the first such message of a clock: what the model has summed up, by lane.
+        /// The model's sums by lane. Only the first message of a clock carries them.
         sums: Vec<(Node, Sums)>,
         /// The sum of the updates.
         entries: Vec<Entry>,
     },
     /// Values of `table`.
     Fresh {
-        /// Who says it.
+        /// The sending shard.
         shard: u16,
         /// Table number.
         table: u16,
-        /// To be given with the next pull.
+        /// The version to pass with the next pull.
         version: u64,
-        /// By lane: how many of its clocks are in these values.
+        /// Per lane, the number of clocks included in these values.
         committed: Vec<u64>,
-        /// By lane: how many early messages of its next clock are in them too; empty if no lane sends any.
+        /// Per lane, the number of included early messages of its next clock; empty if no lane sends any.
         early: Vec<u32>,
-        /// True if this answers a pull, false if the shard sent it unasked.
+        /// True for a reply to a pull, false for a push.
         answer: bool,
         /// The chunks that changed.
         entries: Vec<Entry>,
     },
     /// Updates that another worker has sent early.
     Early {
-        /// Who says it.
+        /// The sending shard.
         shard: u16,
-        /// The shard's version with them.
+        /// The shard's version after applying these updates.
         version: u64,
         /// The updates.
         entries: Vec<Entry>,
     },
 }
 
-/// How a shard treats updates.
+/// The way in which a shard applies updates.
 #[derive(Debug)]
 pub enum Mode {
-    /// Keep a clock back until all lanes have committed it; with `relay`, workers add the updates up.
+    /// Buffer a clock's updates until all lanes have committed it.
     LockStep {
-        /// Send updates as they came.
+        /// Forward the updates unsummed, so that the workers sum them.
         relay: bool,
     },
-    /// Add at once; with `eager`, push to all workers whenever the slowest lane moves on.
+    /// Apply updates immediately.
     Arrival {
-        /// Push unasked.
+        /// Push to all workers whenever the slowest lane advances.
         eager: bool,
     },
 }
 
-/// A pull that waits for lanes.
+/// A pull that is waiting for lanes to commit.
 #[derive(Debug)]
-struct Parked {
+struct PendingPull {
     worker: usize,
     table: u16,
     wanted: u64,
@@ -139,23 +143,23 @@ pub struct Shard {
     geometry: Vec<Geometry>,
     mode: Mode,
     committed: Vec<u64>,
-    /// By lane: early messages of the clock after those; empty if none ever came.
+    /// Per lane, the number of early messages in its first uncommitted clock; empty if none ever arrived.
     early: Vec<u32>,
     pending: BTreeMap<u64, Vec<(Node, Part)>>,
-    /// Lock-step: what came with the updates of the clock that is ending.
+    /// In lockstep: the model's sums for the current clock.
     sums: Vec<(Node, Sums)>,
     values: Option<Params>,
     /// Version of the last change, by table and chunk.
     changed: Vec<Vec<u64>>,
     version: u64,
-    /// Version that each worker was last pushed, by worker and table.
+    /// Version of the last push, by worker and table.
     pushed: Vec<Vec<u64>>,
-    parked: Vec<Parked>,
+    pending_pulls: Vec<PendingPull>,
 }
 
 impl Shard {
-    /// Shard `number` for `workers` workers and `lanes` lanes. `values` are the tables as they
-    /// start; shards in lock-step need none.
+    /// Creates shard `number` for `workers` workers and `lanes` lanes. `values` holds the initial tables,
+    /// which a lockstep shard does not need.
     pub fn new(
         number: usize,
         workers: usize,
@@ -166,7 +170,7 @@ impl Shard {
     ) -> Shard {
         let changed = geometry.iter().map(|table| vec![0; table.chunks]).collect();
         let pushed = vec![vec![0; geometry.len()]; workers];
-        let (committed, pending, parked) = (vec![0; lanes], BTreeMap::new(), Vec::new());
+        let (committed, pending, pending_pulls) = (vec![0; lanes], BTreeMap::new(), Vec::new());
         Shard {
             number,
             workers,
@@ -180,11 +184,11 @@ impl Shard {
             changed,
             version: 0,
             pushed,
-            parked,
+            pending_pulls,
         }
     }
 
-    /// Says that all lanes have done `clock` clocks already: a run goes on from a checkpoint.
+    /// Marks `clock` clocks as committed by all lanes, for a run that resumes from a checkpoint.
     pub fn start_at(&mut self, clock: u64) {
         self.committed.fill(clock);
     }
@@ -206,7 +210,7 @@ impl Shard {
             return Err(message.bad(format!("lanes {range:?} of {}", self.committed.len())).into());
         };
         if committed.iter().all(|committed| *committed > clock) {
-            return Ok(()); // a copy of what was added before
+            return Ok(()); // A duplicate.
         }
         if committed.iter().any(|committed| *committed != clock) {
             let what = format!("clock {clock} of lanes {range:?}, which have committed {committed:?} clocks");
@@ -227,7 +231,7 @@ impl Shard {
             Mode::Arrival { eager } => {
                 self.apply(&part);
                 if self.slowest() > before {
-                    self.answer_parked(out);
+                    self.answer_pending_pulls(out);
                     if eager {
                         self.push_all(out);
                     }
@@ -237,42 +241,45 @@ impl Shard {
         Ok(())
     }
 
-    /// Adds updates of a clock that goes on, and tells the other workers of them: they commit nothing.
-    fn hear_early(
+    /// Applies early updates and forwards them to the other workers. They commit no clock.
+    fn handle_early(
         &mut self,
         message: &mut Message,
         (lane, clock, number): (usize, u64, u32),
         entries: Vec<Entry>,
         out: &mut Outbox,
     ) -> Result<()> {
-        let wrong = |what: &str| {
+        let reject = |what: &str| {
             let what = format!("early update {number} of lane {lane} in clock {clock}: {what}");
             Err(message.bad(what).into())
         };
-        let Some(committed) = self.committed.get(lane) else { return wrong("there is no such lane") };
+        let Some(committed) = self.committed.get(lane) else { return reject("no such lane") };
         if self.values.is_none() {
-            return wrong("in lock-step there is none");
+            return reject("early updates are not allowed in lockstep");
         }
         self.early.resize(self.committed.len(), 0);
         let next = (*committed, self.early[lane]);
         if (clock, number) < next {
-            return Ok(()); // a copy of what was added before
+            return Ok(()); // A duplicate.
         }
         if (clock, number) != next {
-            return wrong(&format!("some are missing: the next is {} in clock {}", next.1, next.0));
+            return reject(&format!(
+                "earlier messages are missing; expected update {} in clock {}",
+                next.1, next.0
+            ));
         }
         let (from, body) = (message.from, message.body.clone());
         let part = Part::received(message, entries.clone(), &self.geometry)?;
         self.early[lane] += 1;
         self.apply(&part);
         let head = FromShard::Early { shard: self.number as u16, version: self.version, entries };
-        let told = Message::shared(&head, body);
+        let forwarded = Message::shared(&head, body);
         let others = (0..self.workers).filter(|worker| *worker != from);
-        out.extend(others.map(|worker| (worker, FROM_SHARD, told.clone())));
+        out.extend(others.map(|worker| (worker, FROM_SHARD, forwarded.clone())));
         Ok(())
     }
 
-    /// Lock-step: every lane has committed `clock`.
+    /// Sends the updates of `clock` to all workers, once every lane has committed it in lockstep.
     fn combine(&mut self, clock: u64, relay: bool, out: &mut Outbox) {
         let mut parts = self.pending.remove(&clock).unwrap_or_default();
         parts.sort_by_key(|(node, _)| node.start);
@@ -297,27 +304,33 @@ impl Shard {
         }
     }
 
-    fn answer_parked(&mut self, out: &mut Outbox) {
+    fn answer_pending_pulls(&mut self, out: &mut Outbox) {
         let slowest = self.slowest();
-        let (ready, parked) =
-            std::mem::take(&mut self.parked).into_iter().partition(|pull| pull.wanted <= slowest);
-        self.parked = parked;
-        ready
-            .into_iter()
-            .for_each(|pull: Parked| out.push(self.fresh(pull.worker, pull.table, pull.version, true)));
+        let (ready, pending_pulls) =
+            std::mem::take(&mut self.pending_pulls).into_iter().partition(|pull| pull.wanted <= slowest);
+        self.pending_pulls = pending_pulls;
+        ready.into_iter().for_each(|pull: PendingPull| {
+            out.push(self.changed_chunks(pull.worker, pull.table, pull.version, true))
+        });
     }
 
     fn push_all(&mut self, out: &mut Outbox) {
         for worker in 0..self.workers {
             for table in 0..self.geometry.len() {
                 let version = std::mem::replace(&mut self.pushed[worker][table], self.version);
-                out.push(self.fresh(worker, table as u16, version, false));
+                out.push(self.changed_chunks(worker, table as u16, version, false));
             }
         }
     }
 
-    /// The chunks of `table` that changed after `version`, for `worker`.
-    fn fresh(&self, worker: usize, table: u16, version: u64, answer: bool) -> (usize, Channel, Message) {
+    /// Returns a message for `worker` with the chunks of `table` that changed after `version`.
+    fn changed_chunks(
+        &self,
+        worker: usize,
+        table: u16,
+        version: u64,
+        answer: bool,
+    ) -> (usize, Channel, Message) {
         let number = usize::from(table);
         let newer = self.changed[number].iter().enumerate().filter(|(_, changed)| **changed > version);
         let wanted = newer.map(|(chunk, _)| (number, chunk));
@@ -329,26 +342,26 @@ impl Shard {
         (worker, FROM_SHARD, Message::shared(&head, body))
     }
 
-    /// Takes in one message of a worker; what it leads to goes to `out`.
+    /// Handles one message from a worker and appends any resulting messages to `out`.
     ///
     /// # Errors
-    /// Names the sender and what is wrong with the message.
+    /// Returns an error naming the sender if the message is invalid.
     pub fn handle(&mut self, to: ToShard, message: &mut Message, out: &mut Outbox) -> Result<()> {
         match to {
             ToShard::Push { lanes, clock, sums, entries, .. } => {
                 self.push(message, (lanes, clock), sums, entries, out)
             }
             ToShard::Early { lane, clock, number, entries, .. } => {
-                self.hear_early(message, (lane as usize, clock, number), entries, out)
+                self.handle_early(message, (lane as usize, clock, number), entries, out)
             }
             ToShard::Pull { table, wanted, version, .. } => {
                 if usize::from(table) >= self.geometry.len() || message.from >= self.workers {
-                    return Err(message.bad(format!("a pull of table {table}")).into());
+                    return Err(message.bad(format!("an invalid pull of table {table}")).into());
                 }
                 if wanted <= self.slowest() {
-                    out.push(self.fresh(message.from, table, version, true));
+                    out.push(self.changed_chunks(message.from, table, version, true));
                 } else {
-                    self.parked.push(Parked { worker: message.from, table, wanted, version });
+                    self.pending_pulls.push(PendingPull { worker: message.from, table, wanted, version });
                 }
                 Ok(())
             }
@@ -368,7 +381,9 @@ impl Shards {
         | ToShard::Pull { shard: number, .. }) = to;
         match self.0.iter_mut().find(|shard| shard.number == usize::from(number)) {
             Some(shard) => shard.handle(to, message, out),
-            None => Err(message.bad(format!("a message to shard {number}, which is not here")).into()),
+            None => {
+                Err(message.bad(format!("a message for shard {number}, which is not on this rank")).into())
+            }
         }
     }
 }

@@ -1,11 +1,11 @@
-//! One lane: the plain serial algorithm, in place; nothing is copied and nothing is sent.
+//! The single-lane strategy: the serial algorithm, run in place without copies or messages.
 
-use super::{Lanes, Report, Strategy, Task, Whole};
+use super::{GatherTarget, Lanes, Report, Strategy, Task};
 use crate::table::Params;
 use crate::{Result, Sums};
 use dunlin_comm::Comm;
 
-/// The strategy of runs with one lane, whatever was asked for.
+/// The strategy of every run with one lane, regardless of the requested strategy.
 #[derive(Debug, Default)]
 pub struct Solo {
     ended: Option<Sums>,
@@ -28,7 +28,7 @@ impl Strategy for Solo {
         Ok(())
     }
 
-    fn meet(&mut self, _: &mut Comm, _: &mut Params, _: u64, _: Whole) -> Result<()> {
+    fn meet(&mut self, _: &mut Comm, _: &mut Params, _: u64, _: GatherTarget) -> Result<()> {
         Ok(())
     }
 

@@ -1,55 +1,58 @@
-//! Row blocks of which only what is wanted travels.
+//! Sparse transfer of row blocks: a worker receives only the features that it uses.
 //!
-//! The data of a worker touch some features: the words of its pages, the items its users have rated. If the model
-//! promises that a visit leaves all others alone ([`crate::Algorithm::keeps_to_its_features`]), the rest of a row block
-//! need not come by. What a worker touches of it goes straight to the next worker that touches it too, so that a row
-//! block arrives in pieces, from several workers. One worker touches everything: its *home*, where it begins its lap and
-//! rests at synchronisation points, so that it is whole there, with the features that nobody touches.
+//! A worker's data touches only some features, such as the words of its documents or the items that its users
+//! rated. If the model guarantees that a visit leaves all other features alone
+//! ([`crate::algorithm::Plan::keeps_to_its_features`]), the rest of a row block can bypass that worker. Each
+//! feature goes directly to the next worker that uses it, so a row block arrives in pieces from several
+//! workers. Its *home* worker, where it starts each lap and rests at synchronization points, receives all
+//! features, including unused ones. The block is complete there, so synchronization, checkpoints and
+//! migration need not know about pieces.
 //!
-//! With P workers that touch a share t of the features each, 1 + (P − 1) t times the model travels a lap, not P times.
-//! Every feature meets the same lanes in the same order as it would in whole row blocks: the same bits.
+//! If each of P workers touches a fraction t of the features, a lap transfers 1 + (P − 1) t times the model
+//! size instead of P times. Every feature visits the same lanes in the same order as with full row blocks, so
+//! results are bitwise identical.
 //!
-//! A feature is a row of tables on the feature axis, and a column of those on the output axis, whose rows are classes.
-//! What lies beyond the features, a bias, everybody touches.
+//! A feature is a row of a feature-axis table, or a column of an output-axis table, whose rows are classes.
+//! Every worker touches the entries beyond the features, such as a bias.
 
-use super::index_set::Set;
+use super::index_set::IndexSet;
 use crate::Result;
 use crate::data::{Block, Contents};
 use crate::table::{Axis, Params, TableSpec};
-use crate::util::channel::REACH;
+use crate::util::channel::FEATURE_USAGE;
 use bytemuck::cast_slice;
 use dunlin_comm::{Buffer, Comm, Message, Place};
 use std::iter::once;
 use std::ops::Range;
 
-/// Above these shares of all features a worker takes row blocks as they are: between ranks on one host, where what is
-/// cut away must be worth more than the time to cut, and over a network.
-const MOST: [f64; 2] = [0.5, 0.75];
+/// The fraction of features above which a worker receives full row blocks: within one host, where extraction
+/// costs about as much as it saves, and over a network.
+const MAX_TOUCHED_FRACTION: [f64; 2] = [0.5, 0.75];
 
-/// Bytes of a row block, for each worker, below which pieces would be so small that it takes less time to send it whole.
-const LEAST_BYTES: usize = 1024;
+/// Minimum bytes of a row block per worker. Below this, sending the full block is faster than sending pieces.
+const MIN_BYTES_PER_WORKER: usize = 1024;
 
-/// Rows of which more than this share is padding are worth cutting over a network.
-const PADDING: f64 = 0.125;
+/// The fraction of padding above which stripping it is worthwhile over a network.
+const MAX_PADDING_FRACTION: f64 = 0.125;
 
-/// The unit in which rows are cut, in bytes: elements have one or two.
-const WORD: usize = 4;
+/// The unit of extraction in bytes. An element occupies one or two words.
+const WORD_BYTES: usize = 4;
 
-/// How the rows of a rotating table are cut.
+/// The memory layout of a rotating table.
 #[derive(Clone, Debug)]
 struct Layout {
-    /// True if features are its columns.
+    /// Whether features are columns rather than rows.
     by_columns: bool,
-    /// Words from one row to the next, and those of a row without its padding.
+    /// Words per row with padding; `width` excludes the padding.
     stride: usize,
     width: usize,
-    /// Words of an element.
+    /// Words per element.
     element: usize,
 }
 
 impl Layout {
     fn new(spec: &TableSpec) -> Layout {
-        let element = spec.element.bytes() / WORD;
+        let element = spec.element.bytes() / WORD_BYTES;
         let (stride, width) = (spec.stride() * element, spec.width * element);
         Layout { by_columns: spec.axis == Axis::Output, stride, width, element }
     }
@@ -59,75 +62,77 @@ impl Layout {
     }
 
     fn is_padded(&self) -> bool {
-        (self.stride - self.width) as f64 > PADDING * self.stride as f64
+        (self.stride - self.width) as f64 > MAX_PADDING_FRACTION * self.stride as f64
     }
 }
 
 /// The features that each worker's data touch.
 #[derive(Clone, Debug)]
-pub struct Reach {
-    /// By worker, below `bound`.
-    touched: Vec<Set>,
+pub struct FeatureUsage {
+    /// One set of features below `bound` per worker.
+    touched: Vec<IndexSet>,
     bound: usize,
-    /// By place among the rotating tables.
+    /// One layout per rotating table.
     layouts: Vec<Layout>,
 }
 
-/// The features that some blocks touch.
+/// The features that a set of blocks touches.
 #[derive(Debug)]
-pub(crate) struct Touched {
-    set: Set,
-    /// Features of the data; the columns beyond are everybody's.
+pub(crate) struct TouchedFeatures {
+    set: IndexSet,
+    /// Number of features in the data. Every worker touches the columns beyond them.
     features: usize,
     bound: usize,
 }
 
-impl Touched {
-    /// Of no block yet; `features` are the columns of the data.
-    pub(crate) fn new(params: &Params, rotating: &[usize], features: usize) -> Touched {
+impl TouchedFeatures {
+    /// Creates an empty set for data with `features` columns.
+    pub(crate) fn new(params: &Params, rotating: &[usize], features: usize) -> TouchedFeatures {
         let specs = rotating.iter().map(|table| &params.replicas[*table].spec);
         let bound = specs.map(|spec| Layout::new(spec).features(spec)).max().unwrap_or(0);
-        let mut set = Set::new(bound);
+        let mut set = IndexSet::new(bound);
         (features..bound).for_each(|beyond| set.insert(beyond));
-        Touched { set, features: features.min(bound), bound }
+        TouchedFeatures { set, features: features.min(bound), bound }
     }
 
-    /// Adds those of `block`.
+    /// Adds the features of `block`.
     pub(crate) fn add(&mut self, block: &Block) {
         let touched = match &block.contents {
             Contents::Sparse(rows) => &rows.columns,
             Contents::Ratings(ratings) => &ratings.items,
             Contents::Documents(documents) => &documents.words,
             Contents::Dense(_) | Contents::Pairs(_) => {
-                self.set = Set::all(self.bound);
+                self.set = IndexSet::all(self.bound);
                 return;
             }
         };
-        // In test data may be features that are in no row of the training data.
+        // Test data may contain features that the training data lacks.
         let known = touched.iter().map(|feature| *feature as usize).filter(|known| *known < self.features);
         known.for_each(|feature| self.set.insert(feature));
     }
 }
 
-impl Reach {
-    /// The workers tell each other what they touch; `None` if row blocks had better travel as they are.
+impl FeatureUsage {
+    /// Exchanges the touched features between all workers. Returns `None` if sending full row blocks is
+    /// better.
     ///
     /// # Blocking
-    /// On all workers.
+    /// Waits for all workers.
     ///
     /// # Errors
-    /// [`dunlin_comm::Error::Lost`], [`dunlin_comm::Error::Timeout`]; a message that is no such set.
-    pub(crate) fn agree(
+    /// Returns [`dunlin_comm::Error::Lost`] or [`dunlin_comm::Error::Timeout`], or an error if a received set
+    /// is invalid.
+    pub(crate) fn exchange(
         comm: &mut Comm,
         params: &Params,
         rotating: &[usize],
-        own: Touched,
+        own: TouchedFeatures,
         (workers, row_blocks): (usize, usize),
-    ) -> Result<Option<Reach>> {
+    ) -> Result<Option<FeatureUsage>> {
         let rank = comm.rank();
         let mut is_one_host = comm.place() == Place::Host;
         for other in (0..workers).filter(|other| *other != rank) {
-            comm.send(other, REACH, Message::new(&(&own.set, is_one_host), Buffer::new()))?;
+            comm.send(other, FEATURE_USAGE, Message::new(&(&own.set, is_one_host), Buffer::new()))?;
         }
         let mut touched = Vec::with_capacity(workers);
         for worker in 0..workers {
@@ -135,57 +140,64 @@ impl Reach {
                 touched.push(own.set.clone());
                 continue;
             }
-            let message = comm.recv(REACH, Some(worker), "the features that its data touch")?;
-            let (set, is_one): (Set, bool) = message.head()?;
+            let message = comm.recv(FEATURE_USAGE, Some(worker), "the features that its data touches")?;
+            let (set, is_peer_local): (IndexSet, bool) = message.head()?;
             if !set.is_below(own.bound) {
                 return Err(message.bad(format!("features that are not below {}", own.bound)).into());
             }
-            is_one_host &= is_one;
+            is_one_host &= is_peer_local;
             touched.push(set);
         }
         let specs: Vec<&TableSpec> = rotating.iter().map(|table| &params.replicas[*table].spec).collect();
         let bytes: usize = specs.iter().map(|spec| spec.rows * spec.bytes_per_row()).sum();
-        if bytes / row_blocks.max(1) < workers * LEAST_BYTES {
+        if bytes / row_blocks.max(1) < workers * MIN_BYTES_PER_WORKER {
             return Ok(None);
         }
-        Ok(Reach::new(touched, own.bound, &specs, is_one_host))
+        Ok(FeatureUsage::new(touched, own.bound, &specs, is_one_host))
     }
 
-    /// For these rotating tables; `None` if row blocks had better travel as they are.
-    fn new(mut touched: Vec<Set>, bound: usize, specs: &[&TableSpec], is_one_host: bool) -> Option<Reach> {
-        let most = MOST[usize::from(!is_one_host)];
+    /// Creates the usage map for the rotating tables `specs`. Returns `None` if sending full row blocks is
+    /// better.
+    fn new(
+        mut touched: Vec<IndexSet>,
+        bound: usize,
+        specs: &[&TableSpec],
+        is_one_host: bool,
+    ) -> Option<FeatureUsage> {
+        let max_fraction = MAX_TOUCHED_FRACTION[usize::from(!is_one_host)];
         let layouts: Vec<Layout> = specs.iter().map(|spec| Layout::new(spec)).collect();
-        let all = Set::all(bound);
+        let all = IndexSet::all(bound);
         for set in &mut touched {
-            if set.count() as f64 > most * bound as f64 {
+            if set.count() as f64 > max_fraction * bound as f64 {
                 set.clone_from(&all);
             }
         }
         let is_padded = !is_one_host && layouts.iter().any(Layout::is_padded);
         let is_useful = is_padded || touched.iter().any(|set| *set != all);
-        is_useful.then_some(Reach { touched, bound, layouts })
+        is_useful.then_some(FeatureUsage { touched, bound, layouts })
     }
 
     fn workers(&self) -> usize {
         self.touched.len()
     }
 
-    /// What `worker` takes of row blocks whose home is `home`.
-    pub(super) fn of(&self, worker: usize, home: usize) -> Set {
+    /// Returns the features that `worker` receives of row blocks whose home is `home`.
+    pub(super) fn features_for(&self, worker: usize, home: usize) -> IndexSet {
         match self.touched.get(worker) {
             Some(touched) if worker != home => touched.clone(),
-            _ => Set::all(self.bound),
+            _ => IndexSet::all(self.bound),
         }
     }
 
-    /// Where a row block of `home` goes from worker `from` on the ring, on which worker w sends to w − 1: the workers
-    /// and what each gets. The next one gets word in any case; `from` itself, last, if it is the home and keeps something.
-    pub(super) fn onward(&self, from: usize, home: usize) -> Vec<(usize, Set)> {
-        let (mut pieces, mut left, mut worker) = (Vec::new(), self.of(from, home), from);
+    /// Returns the workers to which `from` sends a row block of `home`, and the features for each. On the
+    /// ring, worker w sends to w − 1, which always gets a message even if it is empty. `from` itself comes
+    /// last if it is the home and keeps some features.
+    pub(super) fn receivers(&self, from: usize, home: usize) -> Vec<(usize, IndexSet)> {
+        let (mut pieces, mut remaining, mut worker) = (Vec::new(), self.features_for(from, home), from);
         loop {
             worker = (worker + self.workers() - 1) % self.workers();
-            let piece = left.and(&self.of(worker, home));
-            left = left.without(&piece);
+            let piece = remaining.and(&self.features_for(worker, home));
+            remaining = remaining.without(&piece);
             if pieces.is_empty() || !piece.is_empty() {
                 pieces.push((worker, piece));
             }
@@ -195,13 +207,14 @@ impl Reach {
         }
     }
 
-    /// From whom worker `to` gets what of a row block of `home`: the other side of [`Reach::onward`].
-    pub(super) fn senders(&self, to: usize, home: usize) -> Vec<(usize, Set)> {
-        let (mut pieces, mut left, mut worker) = (Vec::new(), self.of(to, home), to);
+    /// Returns the workers from which `to` receives a row block of `home`, and the features from each. This
+    /// is the inverse of [`FeatureUsage::receivers`].
+    pub(super) fn senders(&self, to: usize, home: usize) -> Vec<(usize, IndexSet)> {
+        let (mut pieces, mut remaining, mut worker) = (Vec::new(), self.features_for(to, home), to);
         loop {
             worker = (worker + 1) % self.workers();
-            let piece = left.and(&self.of(worker, home));
-            left = left.without(&piece);
+            let piece = remaining.and(&self.features_for(worker, home));
+            remaining = remaining.without(&piece);
             if pieces.is_empty() || !piece.is_empty() {
                 pieces.push((worker, piece));
             }
@@ -211,9 +224,10 @@ impl Reach {
         }
     }
 
-    /// The rows, from the first of `rows` on, and the words of each that belong to the features `set` of a row block.
-    fn cells(&self, place: usize, rows: &Range<usize>, set: &Set) -> [Vec<Range<usize>>; 2] {
-        let Layout { by_columns, width, element, .. } = self.layouts[place];
+    /// Returns the row ranges, relative to the start of `rows`, and the word ranges within each row that hold
+    /// the features `set`.
+    fn cells(&self, slot: usize, rows: &Range<usize>, set: &IndexSet) -> [Vec<Range<usize>>; 2] {
+        let Layout { by_columns, width, element, .. } = self.layouts[slot];
         if by_columns {
             let runs = set.runs(0..width / element);
             let words = runs.into_iter().map(|run| run.start * element..run.end * element);
@@ -223,18 +237,19 @@ impl Reach {
         [runs.map(|run| run.start - rows.start..run.end - rows.start).collect(), once(0..width).collect()]
     }
 
-    /// Bytes of the features `set` of `rows` of the table at `place`.
-    pub(super) fn bytes(&self, place: usize, rows: &Range<usize>, set: &Set) -> usize {
+    /// Returns the size in bytes of the features `set` in `rows` of rotating table `slot`.
+    pub(super) fn bytes(&self, slot: usize, rows: &Range<usize>, set: &IndexSet) -> usize {
         let length = |ranges: &[Range<usize>]| ranges.iter().map(Range::len).sum::<usize>();
-        let [rows, words] = self.cells(place, rows, set);
-        length(&rows) * length(&words) * WORD
+        let [rows, words] = self.cells(slot, rows, set);
+        length(&rows) * length(&words) * WORD_BYTES
     }
 
-    /// The features `set` out of `values`, which are `rows` of the table at `place`, without padding.
-    pub(super) fn cut(&self, place: usize, rows: &Range<usize>, set: &Set, values: &[u8]) -> Buffer {
-        let mut piece = Buffer::zeroed(self.bytes(place, rows, set));
+    /// Extracts the features `set`, without padding, from `values`, which holds `rows` of rotating table
+    /// `slot`.
+    pub(super) fn extract(&self, slot: usize, rows: &Range<usize>, set: &IndexSet, values: &[u8]) -> Buffer {
+        let mut piece = Buffer::zeroed(self.bytes(slot, rows, set));
         let (values, mut rest): (&[u32], _) = (cast_slice(values), words_mut(&mut piece));
-        self.each(place, rows, set, |start, length| {
+        self.for_each_run(slot, rows, set, |start, length| {
             let (own, others) = std::mem::take(&mut rest).split_at_mut(length);
             copy(own, &values[start..start + length]);
             rest = others;
@@ -242,29 +257,35 @@ impl Reach {
         piece
     }
 
-    /// Puts a piece that was cut like that where it belongs; it has as many bytes as [`Reach::bytes`] says.
+    /// Writes a piece from [`FeatureUsage::extract`] back into `values`. Its size must equal [`FeatureUsage::bytes`].
     pub(super) fn paste(
         &self,
-        place: usize,
+        slot: usize,
         rows: &Range<usize>,
-        set: &Set,
+        set: &IndexSet,
         piece: &Buffer,
         values: &mut [u8],
     ) {
         let (mut rest, values): (&[u32], &mut [u32]) =
             (cast_slice(piece.bytes()), bytemuck::cast_slice_mut(values));
-        self.each(place, rows, set, |start, length| {
+        self.for_each_run(slot, rows, set, |start, length| {
             let (own, others) = rest.split_at(length);
             copy(&mut values[start..start + length], own);
             rest = others;
         });
     }
 
-    /// Gives the first word and the number of words of every run of the features `set`, row by row.
+    /// Calls `run` with the offset and length in words of every run of the features `set`, row by row.
     #[inline(always)]
-    fn each(&self, place: usize, rows: &Range<usize>, set: &Set, mut run: impl FnMut(usize, usize)) {
-        let stride = self.layouts[place].stride;
-        let [rows, words] = self.cells(place, rows, set);
+    fn for_each_run(
+        &self,
+        slot: usize,
+        rows: &Range<usize>,
+        set: &IndexSet,
+        mut run: impl FnMut(usize, usize),
+    ) {
+        let stride = self.layouts[slot].stride;
+        let [rows, words] = self.cells(slot, rows, set);
         for row in rows.into_iter().flatten() {
             words.iter().for_each(|words| run(row * stride + words.start, words.len()));
         }
@@ -275,7 +296,7 @@ fn words_mut(buffer: &mut Buffer) -> &mut [u32] {
     bytemuck::cast_slice_mut(buffer.bytes_mut())
 }
 
-/// A copy of words of which there may be one or two, where a call would cost more than they do.
+/// Copies words, inline for short runs where a `memcpy` call would dominate.
 #[inline(always)]
 fn copy(to: &mut [u32], from: &[u32]) {
     match from.len() {

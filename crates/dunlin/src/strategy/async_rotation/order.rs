@@ -1,11 +1,12 @@
-//! The order of visits: written down by every rank, and gone through again by one.
+//! The visit log: recorded by every rank and replayed by a single worker.
 //!
-//! A visit is named by its place in the lane's sequence (that of the lines) and in the token's (lap, then hop). Any
-//! order that keeps both sequences, and has a view of merged tables begin after as many merges, gives the same bits.
+//! A visit has a position in its lane's sequence (the order of the lines) and in its token's sequence (lap,
+//! then hop). Any order that preserves both sequences, and creates each view of the merged tables after the
+//! same number of merges, gives a bitwise identical result.
 //!
 //! ```text
 //! dunlin order 2: 4 lanes, 32 row blocks, seed 7, data 0c5d17a2b3e4f601, 160 visits
-//! lane  row_block  lap  hop  merged                 (tabs between them; laps count those of `begin`)
+//! lane  row_block  lap  hop  merged                 (tab-separated; laps include those of `begin`)
 //! 0     3          0    0    0
 //! ```
 
@@ -23,15 +24,15 @@ pub struct Visit {
     pub lane: usize,
     /// The row block.
     pub row_block: usize,
-    /// Which time round it is.
+    /// The lap number.
     pub lap: u64,
-    /// Lanes that the row block had visited before in this lap.
+    /// Number of lanes that the row block had already visited in this lap.
     pub hop: usize,
-    /// Laps of merged tables that were in the lane's view when it began.
+    /// Number of laps that were merged when the lane's view of the merged tables was created.
     pub merged: u64,
 }
 
-/// The visits of a rank as a message.
+/// Encodes a rank's visits as a message.
 pub fn to_message(visits: &[Visit]) -> Message {
     let mut body = Buffer::new();
     for visit in visits {
@@ -40,19 +41,19 @@ pub fn to_message(visits: &[Visit]) -> Message {
     Message::new(&(visits.len() as u64), body)
 }
 
-/// The visits that [`to_message`] put into `message`.
+/// Decodes the visits of a message from [`to_message`].
 ///
 /// # Errors
-/// [`dunlin_comm::Error::BadMessage`] if they are not there.
+/// Returns [`dunlin_comm::Error::BadMessage`] if the message is malformed.
 pub fn from_message(message: &Message) -> Result<Vec<Visit>> {
     let count = message.head::<u64>()? as usize;
     Ok(from_numbers(message.numbers::<u64>(0, count.saturating_mul(5))?))
 }
 
-/// The visits of a body of [`to_message`] under another head.
+/// Decodes the body of a message from [`to_message`], ignoring its header.
 ///
 /// # Errors
-/// [`dunlin_comm::Error::BadMessage`] for a body of other numbers.
+/// Returns [`dunlin_comm::Error::BadMessage`] if the body is malformed.
 pub fn from_body(message: &Message) -> Result<Vec<Visit>> {
     Ok(from_numbers(message.numbers::<u64>(0, message.body.len() / 40 * 5)?))
 }
@@ -68,7 +69,7 @@ fn from_numbers(numbers: &[u64]) -> Vec<Visit> {
     numbers.chunks_exact(5).map(visit).collect()
 }
 
-/// What an order is of: it can be gone through where all of this is the same.
+/// The header of a visit log. A run can replay the log only if all fields match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head<'a> {
     /// Number of lanes.
@@ -82,17 +83,17 @@ pub struct Head<'a> {
 }
 
 impl Head<'_> {
-    /// The first line, but for the number of visits.
+    /// Returns the first line of the log, without the visit count.
     fn line(&self) -> String {
         let Head { lanes, row_blocks, seed, data } = self;
         format!("dunlin order 2: {lanes} lanes, {row_blocks} row blocks, seed {seed}, data {data}")
     }
 }
 
-/// Writes the visits of all lanes, each lane's in order.
+/// Writes the visits of all lanes. The visits of each lane must be in order.
 ///
 /// # Errors
-/// If the file cannot be written.
+/// Returns [`Error::Io`] if the file cannot be written.
 pub fn write(path: &Path, head: &Head, visits: &[Visit]) -> Result<()> {
     let (head, count) = (head.line(), visits.len());
     let mut text = format!("{head}, {count} visits\nlane\trow_block\tlap\thop\tmerged\n");
@@ -102,28 +103,28 @@ pub fn write(path: &Path, head: &Head, visits: &[Visit]) -> Result<()> {
     std::fs::write(path, text).map_err(Error::io(format!("writing {}", path.display())))
 }
 
-/// What is left of a recorded order.
+/// The remaining visits of a log that is being replayed.
 #[derive(Clone, Debug)]
 pub struct Script {
     lanes: Vec<VecDeque<Visit>>,
-    place: String,
-    /// To choose among what may come next: any choice gives the same bits.
+    file_name: String,
+    /// Chooses among the runnable visits. Every choice gives the same result.
     rng: Stream,
 }
 
 impl Script {
-    /// Reads the order of a run of which all that `head` says is true.
+    /// Reads a visit log whose header must match `head`.
     ///
     /// # Errors
-    /// [`Error::Usage`] or [`Error::Data`] with file, line and what is wrong.
+    /// Returns [`Error::Usage`] or [`Error::Data`] with the file, the line and the problem.
     pub fn read(path: &Path, head: &Head) -> Result<Script> {
-        let place = path.display().to_string();
-        let wrong = |what: String| Error::Data(format!("--replay {place}: {what}"));
-        let bytes = std::fs::read(path).map_err(|error| wrong(format!("cannot read it: {error}")))?;
+        let file_name = path.display().to_string();
+        let invalid = |what: String| Error::Data(format!("--replay {file_name}: {what}"));
+        let bytes = std::fs::read(path).map_err(|error| invalid(format!("cannot read it: {error}")))?;
         let text = String::from_utf8(bytes)
-            .map_err(|_| wrong("this is no text; give a file that --log-order wrote".into()))?;
+            .map_err(|_| invalid("not a text file; pass a file written by --log-order".into()))?;
         let mut lines = text.lines().enumerate();
-        let count = count_of(lines.next().map_or("", |(_, line)| line), &place, head)?;
+        let count = parse_header(lines.next().map_or("", |(_, line)| line), &file_name, head)?;
         let Head { lanes, row_blocks, seed, .. } = *head;
         let mut by_lane = vec![VecDeque::new(); lanes];
         for (line, text) in lines.skip(1) {
@@ -131,8 +132,8 @@ impl Script {
             let Some(visit) = visit else {
                 let given: String = text.chars().take(100).collect();
                 return Err(Error::Data(format!(
-                    "--replay {place}:{}: \"{given}\"; five whole numbers belong here, a lane below {lanes} and a row \
-                     block below {row_blocks} first",
+                    "--replay {file_name}:{}: \"{given}\"; expected five integers, starting with a lane \
+                     below {lanes} and a row block below {row_blocks}",
                     line + 1
                 )));
             };
@@ -140,49 +141,52 @@ impl Script {
         }
         let found: usize = by_lane.iter().map(VecDeque::len).sum();
         if found != count || !text.ends_with('\n') {
-            return Err(wrong(format!(
-                "it is cut or was changed: its first line says {count} visits, and {found} are there"
+            return Err(invalid(format!(
+                "the file is truncated or modified: its header declares {count} visits, but it contains \
+                 {found}"
             )));
         }
-        Ok(Script { lanes: by_lane, place, rng: crate::rng::stream(seed, "replay", &[]) })
+        Ok(Script { lanes: by_lane, file_name, rng: crate::rng::stream(seed, "replay", &[]) })
     }
 
-    /// Takes the next visit of some lane that may come now.
-    pub(super) fn take(&mut self, may_come: impl Fn(&Visit) -> bool) -> Option<Visit> {
+    /// Removes and returns the next visit of a random lane for which `is_runnable` is true.
+    pub(super) fn take(&mut self, is_runnable: impl Fn(&Visit) -> bool) -> Option<Visit> {
         let heads = self.lanes.iter().filter_map(VecDeque::front);
-        let ready: Vec<usize> = heads.filter(|visit| may_come(visit)).map(|visit| visit.lane).collect();
+        let ready: Vec<usize> = heads.filter(|visit| is_runnable(visit)).map(|visit| visit.lane).collect();
         let lane = *ready.get(self.rng.below(ready.len().max(1)))?;
         self.lanes[lane].pop_front()
     }
 
-    /// Why it cannot go on.
-    pub(super) fn is_stuck(&self) -> Error {
+    /// Returns the error for a replay that cannot proceed.
+    pub(super) fn stuck_error(&self) -> Error {
         let what = match self.lanes.iter().filter_map(VecDeque::front).min_by_key(|visit| visit.lap) {
-            None => "it ends before this run does; give fewer --epochs".to_string(),
+            None => "the log ends before this run does; use fewer --epochs".to_string(),
             Some(Visit { lane, row_block, lap, hop, .. }) => format!(
-                "lane {lane} is to have row block {row_block} next, in lap {lap} as number {} of its lanes, and that cannot \
-                 be; replay with the --eval-every of the run that wrote it",
+                "lane {lane} cannot receive row block {row_block} next, as visit {} of lap {lap}; \
+                 replay with the --eval-every of the run that wrote the log",
                 hop + 1
             ),
         };
-        Error::Usage(format!("--replay {}: {what}", self.place))
+        Error::Usage(format!("--replay {}: {what}", self.file_name))
     }
 }
 
-/// The number of visits that the first line of an order says, if the rest of it is `head`.
-fn count_of(first: &str, place: &str, head: &Head) -> Result<usize> {
+/// Checks the first line of a log against `head` and returns its visit count.
+fn parse_header(first: &str, file_name: &str, head: &Head) -> Result<usize> {
     if first.starts_with("dunlin order 1:") {
         return Err(Error::Usage(format!(
-            "--replay {place}:1: the format of an older dunlin, which does not say what data it is of; write the order again \
-             with --log-order"
+            "--replay {file_name}:1: the log is from an older dunlin and does not identify its data; record \
+             it again with --log-order"
         )));
     }
-    let wanted = head.line();
-    let count = first.strip_prefix(&wanted).and_then(|rest| rest.strip_prefix(", ")?.strip_suffix(" visits"));
+    let expected = head.line();
+    let count =
+        first.strip_prefix(&expected).and_then(|rest| rest.strip_prefix(", ")?.strip_suffix(" visits"));
     count.and_then(|count| count.parse().ok()).ok_or_else(|| {
         let given: String = first.chars().take(120).collect();
         Error::Usage(format!(
-            "--replay {place}:1: \"{given}\"; this run writes \"{wanted}\": replay with the same data, settings, lanes and seed"
+            "--replay {file_name}:1: found \"{given}\", but this run writes \"{expected}\"; replay with the \
+             same data, settings, lanes and seed"
         ))
     })
 }

@@ -1,7 +1,7 @@
-//! Where a token goes next, and how it gets there.
+//! Routing and batching of outgoing tokens.
 
 use super::token::{Head, Token};
-use super::{Packet, Tokens};
+use super::{AsyncRotation, Packet};
 use crate::Result;
 use crate::codec::Part;
 use crate::rng::stream;
@@ -11,19 +11,20 @@ use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message, Place};
 use std::time::Duration;
 
-/// Tokens that wait for others to the same worker at most, before they travel as one message.
+/// Maximum number of tokens batched into one message.
 const BATCH_TOKENS: usize = 4;
 
-/// How long they wait at most while this worker goes on: no longer than a few messages cost.
+/// Maximum batching delay while this worker is busy, about the cost of a few messages.
 const BATCH_WAIT: Duration = Duration::from_micros(200);
 
-/// Bytes of a message from which on another token would not make it cheaper.
+/// Message size above which further batching saves nothing.
 const BATCH_BYTES: usize = 64 << 10;
 
-impl Tokens {
-    /// Sends what `lane` has written to merged tables in the laps that it has ended, and merges what all have.
+impl AsyncRotation {
+    /// Sends the updates of `lane` to the merged tables for the laps that it has finished, and merges all
+    /// complete laps.
     pub(super) fn end_laps(&mut self, comm: &mut Comm, params: &mut Params, lane: usize) -> Result<()> {
-        while let Some(lap) = self.tracks[lane - self.hosted.start].end_lap(self.row_blocks.len()) {
+        while let Some(lap) = self.histories[lane - self.hosted.start].end_lap(self.row_blocks.len()) {
             for (lanes, part) in self.merged.end_lap(params, &self.geometry, lane, lap) {
                 let head = Packet::Merge { lap, lanes, entries: part.entries.clone() };
                 for worker in self.others(comm.rank()) {
@@ -35,15 +36,15 @@ impl Tokens {
         Ok(())
     }
 
-    /// The lane that `token` goes to next: one of those it has not visited in this lap. Within a lap it goes round the
-    /// lanes of this worker first, which costs no message; else to where the fewest wait, as far as is known here.
+    /// Chooses the next lane for `token` among those not yet visited in this lap. Within a lap, local lanes
+    /// come first because they need no message. Otherwise the shortest known queue wins.
     pub(super) fn next_lane(&self, number: u32, token: &Token) -> usize {
         let hops = token.visited.count() as u64;
         let first = stream(self.seed, "token", &[token.lap, u64::from(number), hops]).below(self.lanes);
-        let own = self.hosting.owner(self.hosted.start);
+        let own = self.placement.owner(self.hosted.start);
         let waiting = self.waiting_by_worker();
         let cost = |lane: &usize| {
-            let worker = self.hosting.owner(*lane);
+            let worker = self.placement.owner(*lane);
             let is_away = hops > 0 && worker != own;
             (is_away, waiting[worker], self.waiting[*lane], (lane + self.lanes - first) % self.lanes)
         };
@@ -51,20 +52,20 @@ impl Tokens {
         lanes.min_by_key(cost).unwrap_or(first)
     }
 
-    /// How many tokens wait at each worker, in 1/1024 for each of its lanes.
+    /// Returns the mean queue length per lane of each worker, in units of 1/1024.
     fn waiting_by_worker(&self) -> Vec<u64> {
         let mut waiting = vec![(0u64, 0u64); self.outbox.len()];
         for (lane, count) in self.waiting.iter().enumerate() {
-            let of_worker = &mut waiting[self.hosting.owner(lane)];
+            let of_worker = &mut waiting[self.placement.owner(lane)];
             *of_worker = (of_worker.0 + u64::from(*count), of_worker.1 + 1);
         }
         waiting.into_iter().map(|(tokens, lanes)| (tokens << 10) / lanes.max(1)).collect()
     }
 
-    /// Has `token` wait for its next lane, here or on its way there.
-    pub(super) fn pass_on(&mut self, comm: &mut Comm, number: u32, mut token: Token) -> Result<()> {
+    /// Queues `token` for its next lane, locally or in the outbox.
+    pub(super) fn forward(&mut self, comm: &mut Comm, number: u32, mut token: Token) -> Result<()> {
         token.lane = self.next_lane(number, &token);
-        let worker = self.hosting.owner(token.lane);
+        let worker = self.placement.owner(token.lane);
         if self.hosted.contains(&token.lane) {
             self.hold(number, token);
             return Ok(());
@@ -74,7 +75,7 @@ impl Tokens {
         let outbox = &mut self.outbox[worker];
         outbox.push((number, token));
         let bytes: usize = outbox.iter().flat_map(|(_, token)| &token.values).map(|v| v.bytes().len()).sum();
-        // Who has little to do is not kept waiting; who has enough may get several at once, where visits are short.
+        // Send immediately to a nearly idle worker. Batch for a busy one, which helps when visits are short.
         let is_due = comm.place() == Place::Threads || waiting < 3 || outbox.len() >= BATCH_TOKENS;
         let is_late = || comm.now().since(self.flushed) >= BATCH_WAIT;
         match is_due || bytes >= BATCH_BYTES {
@@ -84,13 +85,14 @@ impl Tokens {
         }
     }
 
-    /// Sends what waits for others, to all workers.
+    /// Sends all batched tokens.
     pub(super) fn flush_all(&mut self, comm: &mut Comm) -> Result<()> {
         self.flushed = comm.now();
         (0..self.outbox.len()).try_for_each(|worker| self.flush(comm, worker))
     }
 
-    /// Between ranks that share memory every token goes alone, as a pointer.
+    /// Sends the tokens batched for `worker`. Through shared memory, each token is passed separately as a
+    /// pointer.
     fn flush(&mut self, comm: &mut Comm, worker: usize) -> Result<()> {
         let mut tokens = std::mem::take(&mut self.outbox[worker]);
         if comm.place() == Place::Threads {
@@ -111,7 +113,7 @@ impl Tokens {
         Ok(())
     }
 
-    /// One message for each table that rotates.
+    /// Sends `tokens` with one message per rotating table.
     fn send(&mut self, comm: &mut Comm, worker: usize, mut tokens: Vec<(u32, Token)>) -> Result<()> {
         let head = |(number, token): &(u32, Token)| Head {
             token: *number,
@@ -121,15 +123,15 @@ impl Tokens {
         };
         let heads: Vec<Head> = tokens.iter().map(head).collect();
         let waiting = self.waiting[self.hosted.clone()].to_vec();
-        for place in 0..self.rotating.len() {
-            let element = self.geometry[self.rotating[place]].element;
+        for slot in 0..self.rotating.len() {
+            let element = self.geometry[self.rotating[slot]].element;
             let mut rows = Vec::with_capacity(tokens.len());
             for (number, token) in &mut tokens {
-                let values = std::mem::replace(&mut token.values[place], Storage::zeroed(element, 0));
+                let values = std::mem::replace(&mut token.values[slot], Storage::zeroed(element, 0));
                 self.report.update_bytes[0] += values.bytes().len() as u64;
-                rows.push(match self.reach {
+                rows.push(match self.usage {
                     None => values.into_buffer(),
-                    Some(_) => self.split_off(comm, (*number, token.lane), place, values)?,
+                    Some(_) => self.split_off(comm, (*number, token.lane), slot, values)?,
                 });
             }
             let body = match rows.len() {
@@ -142,7 +144,7 @@ impl Tokens {
             let Part { entries, body } = outgoing(comm, element, body.into());
             self.report.update_bytes[1] += body.len() as u64;
             let (tokens, waiting) = (heads.clone(), waiting.clone());
-            let head = Packet::Visit { place: place as u16, tokens, waiting, entries };
+            let head = Packet::Visit { slot: slot as u16, tokens, waiting, entries };
             comm.send(worker, ROTATION, Message::shared(&head, body))?;
         }
         Ok(())

@@ -1,42 +1,53 @@
-//! Synchronisation points: every worker sends the others a copy of what it holds.
+//! Synchronization points of `rotation:async`.
+//!
+//! Normally every worker sends the others a copy of the tokens that it holds.
+//!
+//! With partitioned tables or sparse transfer, every token first returns to its *home*, the lane where it
+//! would start after a resume. A worker that holds all tokens of its lanes notifies the others, and finishes
+//! once they have all notified it. Until then it may still receive a token that was forwarded before its
+//! sender knew about the synchronization point. Each lane then has exactly its own rows, ready to be
+//! checkpointed or migrated. A finished worker continues training, so a token that arrives with a visit
+//! already recorded belongs to the next lap, and waits.
 
-use super::{Packet, Tokens};
+use super::{AsyncRotation, Packet, Token};
 use crate::Result;
 use crate::codec::Part;
+use crate::placement::share;
 use crate::strategy::row_blocks::outgoing;
 use crate::table::Params;
 use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message};
 use std::collections::BTreeSet;
 
-impl Tokens {
-    /// Makes the tables that are not spread complete everywhere.
+impl AsyncRotation {
+    /// Completes all tables that are not partitioned on every worker.
     pub(super) fn complete(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
-        if self.whole {
-            return Ok(()); // nobody has done anything since
+        if self.is_synced {
+            return Ok(()); // Nothing has changed since the last synchronization.
         }
         let lap = self.lap_of(clock);
-        if self.gathers() {
-            self.come_home(comm, params, lap)?;
+        if self.returns_tokens_home() {
+            self.return_tokens_home(comm, params, lap)?;
         }
-        if !self.spread {
+        if !self.partitioned {
             let mut own = BTreeSet::new();
             loop {
                 self.copy_out(comm, lap, &mut own)?;
                 let wanted = (self.row_blocks.len() - own.len()) * self.rotating.len();
-                let there = self.copies.count(lap, |row_block| own.contains(&(row_block as u32)));
-                if self.merged.has(lap) && there >= wanted {
+                let received = self.copies.count(lap, |row_block| own.contains(&(row_block as u32)));
+                if self.merged.has(lap) && received >= wanted {
                     break;
                 }
-                self.wait(comm, params, "copies of row blocks at a synchronisation point")?;
+                self.wait(comm, params, "copies of row blocks at a synchronization point")?;
             }
-            self.put_together(params, &own)?;
+            self.assemble(params, &own)?;
         }
-        (self.drained, self.whole) = (lap, true);
+        (self.synced_lap, self.is_synced) = (lap, true);
         Ok(())
     }
 
-    /// Sends the others a copy of every token that waits here before `lap` and has not been copied.
+    /// Sends the other workers a copy of every held token that is at the start of `lap` and not yet in
+    /// `copied`.
     fn copy_out(&self, comm: &mut Comm, lap: u64, copied: &mut BTreeSet<u32>) -> Result<()> {
         let others: Vec<usize> = self.others(comm.rank()).collect();
         let held = self.held.iter().filter(|(_, token)| token.lap == lap && token.visited.count() == 0);
@@ -48,13 +59,13 @@ impl Tokens {
         Ok(())
     }
 
-    /// Sends `workers` a copy of a token that waits here before `lap`.
+    /// Sends `workers` a copy of a held token at the start of `lap`.
     fn send_copies(&self, comm: &mut Comm, workers: &[usize], number: u32, lap: u64) -> Result<()> {
         let values = self.held.get(&number).into_iter().flat_map(|token| &token.values);
-        for (place, values) in values.enumerate().filter(|_| !workers.is_empty()) {
+        for (slot, values) in values.enumerate().filter(|_| !workers.is_empty()) {
             let Part { entries, body } =
                 outgoing(comm, values.element(), Buffer::from(values.bytes()).into());
-            let head = Packet::Copy { lap, token: number, place: place as u16, entries };
+            let head = Packet::Copy { lap, token: number, slot: slot as u16, entries };
             for worker in workers {
                 comm.send(*worker, ROTATION, Message::shared(&head, body.clone()))?;
             }
@@ -62,34 +73,145 @@ impl Tokens {
         Ok(())
     }
 
-    /// Makes spread tables whole on rank 0, at a synchronisation point before `lap`.
-    pub(super) fn bring_together(&mut self, comm: &mut Comm, params: &mut Params, lap: u64) -> Result<()> {
+    /// Gathers the partitioned tables on rank 0, at the synchronization point before `lap`.
+    pub(super) fn gather_on_rank0(&mut self, comm: &mut Comm, params: &mut Params, lap: u64) -> Result<()> {
         let own: BTreeSet<u32> = self.held.keys().copied().collect();
         if comm.rank() > 0 {
             return own.iter().try_for_each(|number| self.send_copies(comm, &[0], *number, lap));
         }
         while self.copies.count(lap, |_| false) < (self.row_blocks.len() - own.len()) * self.rotating.len() {
-            self.wait(comm, params, "copies of row blocks, to be saved")?;
+            self.wait(comm, params, "copies of row blocks for saving the model")?;
         }
-        self.put_together(params, &own)
+        self.assemble(params, &own)
     }
 
-    /// Makes the rotating tables whole, of the tokens `own` and the copies of all others.
-    fn put_together(&mut self, params: &mut Params, own: &BTreeSet<u32>) -> Result<()> {
+    /// Assembles the rotating tables from the tokens `own` and the copies of all others.
+    fn assemble(&mut self, params: &mut Params, own: &BTreeSet<u32>) -> Result<()> {
         let mut copies = std::mem::take(&mut self.copies);
         let held = own.iter().filter_map(|number| Some((*number as usize, self.held.get(number)?)));
         let held = held.flat_map(|(number, token)| {
             let tables = token.values.iter().enumerate();
-            tables.map(move |(place, values)| (number, place, values.bytes()))
+            tables.map(move |(slot, values)| (number, slot, values.bytes()))
         });
-        copies.put_together(params, &self.rotating, &self.row_blocks, held)
+        copies.assemble(params, &self.rotating, &self.row_blocks, held)
     }
 
-    /// Bytes of rows that are held here and not in the tables.
+    /// Returns the bytes of rows held outside the model's tables.
     pub(super) fn held_bytes(&self) -> usize {
         let waiting = self.held.values().chain(self.unfilled.values().map(|(_, token)| token));
         let waiting = waiting.map(|token| &token.values);
         let rows = waiting.chain(self.away.values().map(|(_, values)| values)).flatten();
         rows.map(|values| values.bytes().len()).sum()
+    }
+}
+
+impl AsyncRotation {
+    /// Returns whether tokens return home at synchronization points.
+    pub(super) fn returns_tokens_home(&self) -> bool {
+        self.partitioned || self.usage.is_some()
+    }
+
+    /// Returns the home lane of `token`.
+    pub(super) fn home(&self, token: usize) -> usize {
+        let tokens = self.row_blocks.len();
+        (0..self.lanes).find(|lane| share(tokens, self.lanes, *lane).contains(&token)).unwrap_or(0)
+    }
+
+    /// Waits until all tokens are home at the start of `lap` and all earlier laps are merged.
+    pub(super) fn return_tokens_home(
+        &mut self,
+        comm: &mut Comm,
+        params: &mut Params,
+        lap: u64,
+    ) -> Result<()> {
+        let workers = self.outbox.len();
+        let mut has_notified = false;
+        loop {
+            self.send_home(comm)?;
+            if !has_notified && self.is_home(lap) {
+                for worker in self.others(comm.rank()) {
+                    comm.send(worker, ROTATION, Message::new(&Packet::Settled { lap }, Buffer::new()))?;
+                }
+                has_notified = true;
+            }
+            if has_notified && self.merged.has(lap) && self.settled.len() + 1 == workers {
+                break;
+            }
+            self.wait(comm, params, "row blocks to return home at a synchronization point")?;
+        }
+        self.settled.clear();
+        self.requeue_at_home();
+        Ok(())
+    }
+
+    /// Sends tokens that belong to other workers home.
+    fn send_home(&mut self, comm: &mut Comm) -> Result<()> {
+        for number in self.strays() {
+            let Some(token) = self.held.remove(&number) else { continue };
+            self.queue.retain(|slot| slot.3 != number);
+            let lane = self.home(number as usize);
+            self.outbox[self.placement.owner(lane)].push((number, Token { lane, ..token }));
+        }
+        self.flush_all(comm)
+    }
+
+    /// Returns the held tokens that belong to other workers and have not started their next lap.
+    pub(super) fn strays(&self) -> Vec<u32> {
+        let strays = self.held.iter().filter(|(number, token)| {
+            token.visited.is_empty() && !self.hosted.contains(&self.home(**number as usize))
+        });
+        strays.map(|(number, _)| *number).collect()
+    }
+
+    /// Returns whether all tokens of this worker's lanes are here at the start of `lap`.
+    pub(super) fn is_home(&self, lap: u64) -> bool {
+        let tokens = self.row_blocks.len();
+        let mut own = self.hosted.clone().flat_map(|lane| share(tokens, self.lanes, lane));
+        own.all(|token| {
+            let held = self.held.get(&(token as u32));
+            held.is_some_and(|token| token.lap == lap && token.visited.count() == 0)
+        })
+    }
+
+    /// Requeues all tokens at their home lanes, as at the start of a run, except those that have already
+    /// started the next lap.
+    pub(super) fn requeue_at_home(&mut self) {
+        self.queue.clear();
+        let tokens = self.row_blocks.len();
+        for (number, token) in std::mem::take(&mut self.held) {
+            let lane = if token.visited.is_empty() { self.home(number as usize) } else { token.lane };
+            self.hold(number, Token { lane, ..token });
+        }
+        self.waiting = (0..self.lanes).map(|lane| share(tokens, self.lanes, lane).len() as u32).collect();
+    }
+
+    /// Handles the notice that the sender's tokens are home.
+    pub(super) fn handle_settled(&mut self, message: &Message, lap: u64) -> Result<()> {
+        let first = self.histories.iter().map(|history| history.lap).min().unwrap_or(0);
+        let is_now = lap > self.synced_lap && lap.checked_sub(first).is_some_and(|ahead| ahead <= 1);
+        let is_worker = !self.lanes_of(message.from).is_empty();
+        match self.returns_tokens_home() && is_now && is_worker && self.settled.insert(message.from) {
+            true => Ok(()),
+            false => Err(message
+                .bad(format!("an unexpected notice that its row blocks are home before lap {lap}"))
+                .into()),
+        }
+    }
+
+    /// Returns (table, first row, bytes) for the tokens whose home is `lane`. Valid after a synchronization
+    /// point.
+    pub(super) fn rows_of(&self, lane: usize) -> Vec<(usize, usize, &[u8])> {
+        if !self.partitioned {
+            return Vec::new();
+        }
+        let own = share(self.row_blocks.len(), self.lanes, lane);
+        let held = own.filter_map(|number| Some((number, self.held.get(&(number as u32))?)));
+        let rows = held.flat_map(|(number, token)| {
+            let first = self.row_blocks[number].start;
+            let tables = self.rotating.iter().zip(&token.values);
+            tables.map(move |(table, values)| (*table, first, values.bytes()))
+        });
+        // An empty row block may start at the same row as the next one.
+        rows.filter(|(.., bytes)| !bytes.is_empty()).collect()
     }
 }

@@ -1,72 +1,72 @@
-//! A token, and what a lane knows of those that it has had.
+//! Tokens, and each lane's record of their visits.
 
-use crate::strategy::index_set::Set;
+use crate::strategy::index_set::IndexSet;
 use crate::table::Storage;
 use serde::{Deserialize, Serialize};
 
-/// A row block on its way round the lanes.
+/// A row block that circulates between the lanes.
 #[derive(Clone, Debug)]
 pub(super) struct Token {
-    /// Which time round it is, from 0 at the start of the run.
+    /// The lap number, counted from 0 at the start of the run.
     pub(super) lap: u64,
     /// Lanes that it has visited in this lap.
-    pub(super) visited: Set,
-    /// The lane that it waits for.
+    pub(super) visited: IndexSet,
+    /// The lane that it visits next.
     pub(super) lane: usize,
-    /// Its rows, by place of the table among those that rotate.
+    /// Its rows in each rotating table.
     pub(super) values: Vec<Storage>,
 }
 
-/// What goes before a token's rows on the wire.
+/// The wire header of a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) token: u32,
     pub(super) lane: u32,
     pub(super) lap: u64,
-    pub(super) visited: Set,
+    pub(super) visited: IndexSet,
 }
 
-/// What a lane has had: all tokens of the laps before `lap`, some of that one, and some of the next.
+/// The tokens that a lane has seen: all of the laps before `lap`, and some of that lap and the next.
 #[derive(Clone, Debug)]
-pub(super) struct Track {
-    /// The first lap of which it lacks a token.
+pub(super) struct VisitHistory {
+    /// The oldest unfinished lap.
     pub(super) lap: u64,
-    had: [Set; 2],
+    seen: [IndexSet; 2],
 }
 
-impl Track {
-    /// Of a lane that has done all laps before `lap`.
-    pub(super) fn new(lap: u64, tokens: usize) -> Track {
-        Track { lap, had: [Set::new(tokens), Set::new(tokens)] }
+impl VisitHistory {
+    /// Creates the record of a lane that has finished all laps before `lap`.
+    pub(super) fn new(lap: u64, tokens: usize) -> VisitHistory {
+        VisitHistory { lap, seen: [IndexSet::new(tokens), IndexSet::new(tokens)] }
     }
 
-    fn of(&self, lap: u64) -> Option<&Set> {
-        self.had.get(usize::try_from(lap.checked_sub(self.lap)?).ok()?)
+    fn seen_in(&self, lap: u64) -> Option<&IndexSet> {
+        self.seen.get(usize::try_from(lap.checked_sub(self.lap)?).ok()?)
     }
 
-    /// True if it has had `token` in `lap`.
+    /// Returns whether the lane has seen `token` in `lap`.
     pub(super) fn has(&self, lap: u64, token: usize) -> bool {
-        lap < self.lap || self.of(lap).is_some_and(|had| had.contains(token))
+        lap < self.lap || self.seen_in(lap).is_some_and(|seen| seen.contains(token))
     }
 
-    /// How many tokens of `lap`, this one or the next, it has had.
+    /// Returns the number of tokens seen in `lap`, which must be the current or the next lap.
     pub(super) fn count(&self, lap: u64) -> usize {
-        self.of(lap).map_or(0, Set::count)
+        self.seen_in(lap).map_or(0, IndexSet::count)
     }
 
-    /// Notes a visit in `lap`, this one or the next.
+    /// Records a visit in `lap`, which must be the current or the next lap.
     pub(super) fn enter(&mut self, lap: u64, token: usize) {
         let ahead = lap.saturating_sub(self.lap).min(1) as usize;
-        self.had[ahead].insert(token);
+        self.seen[ahead].insert(token);
     }
 
-    /// If all `tokens` of this lap have been here, goes on to the next and gives the one that is over.
+    /// Advances to the next lap if all `tokens` have been seen, and returns the finished lap.
     pub(super) fn end_lap(&mut self, tokens: usize) -> Option<u64> {
-        if self.had[0].count() < tokens {
+        if self.seen[0].count() < tokens {
             return None;
         }
-        self.had.swap(0, 1);
-        self.had[1].clear();
+        self.seen.swap(0, 1);
+        self.seen[1].clear();
         self.lap += 1;
         Some(self.lap - 1)
     }

@@ -1,12 +1,14 @@
-//! Managed communication: what a worker sends beyond what it must (Wei et al. 2015, Bösen).
+//! Managed communication (Bösen, Wei et al. 2015): sending updates early when bandwidth is available.
 //!
-//! Without it a worker says nothing until its lane's clock has ended. With a budget of bytes a second, it looks after
-//! each unit of work how much of the budget is left, and sends so much of what the lane has written, the most important
-//! rows first; the shard adds it and tells the other workers at once, in the middle of their clocks. What is left when
-//! the clock ends goes out then, whatever the budget: it is what the staleness bound counts on. Everything that the rank
-//! sends uses the budget up, the answers of its shard too, so that early updates take what nothing else needs.
+//! Without a budget, a worker sends nothing until a lane's clock ends. With a budget in bytes per second, it
+//! checks the remaining allowance after each unit of work and sends that much of the lane's updates, most
+//! important rows first. The shard applies them and forwards them to the other workers immediately. The
+//! remaining updates are sent at the end of the clock regardless of the budget, because the staleness bound
+//! depends on them. All traffic of the rank counts against the budget, including its shard's replies, so
+//! early updates use only spare bandwidth.
 //!
-//! Importance of a row: the mean over its numbers of |update / value|, or of |update| where the value is 0.
+//! The importance of a row is the mean of |update / value| over its elements, using |update| where the value
+//! is 0.
 
 use crate::codec::quantization::Format;
 use crate::table::with_type;
@@ -14,29 +16,29 @@ use crate::table::{Axis, Element, Merge, Params, Replica, Type};
 use dunlin_comm::{Comm, Place, Time};
 use dunlin_math::isa::{self, Kernel};
 
-/// Less is not worth a message.
-const LEAST_BYTES: f64 = 512.0;
+/// Minimum size of an early message.
+const MIN_MESSAGE_BYTES: f64 = 512.0;
 
-/// A worker's budget.
+/// A worker's bandwidth budget.
 #[derive(Debug)]
 pub(super) struct Budget {
     bytes_per_second: f64,
-    /// How often a byte that goes out early is sent in all: to its shard, and on to the other workers.
+    /// Number of times an early byte is transmitted: to its shard, and from there to the other workers.
     copies: f64,
-    /// Bytes that may go out now; below 0 while what had to go out is more than the budget.
+    /// Bytes that may be sent now; negative while mandatory traffic exceeds the budget.
     allowance: f64,
-    /// When the budget was last looked at, and the bytes sent until then; none since a synchronisation point.
+    /// The time and byte count at the last refill; `None` after a synchronization point.
     last: Option<(Time, u64)>,
-    /// Where ranks share memory and nothing is sent: bytes of updates that would have been.
+    /// Bytes of updates passed through shared memory, which count as if they had been sent.
     unsent_bytes: u64,
-    /// By shard: early messages of the clock that goes on.
+    /// Per shard, the number of early messages in the current clock.
     pub(super) numbers: Vec<u32>,
-    /// Bytes that the budget came to so far, and bytes sent meanwhile.
+    /// Total bytes granted and total bytes sent.
     pub(super) totals: [f64; 2],
 }
 
 impl Budget {
-    /// `copies`: how often a byte that goes out early is sent in all.
+    /// Creates a budget. `copies` is the number of times an early byte is transmitted.
     pub(super) fn new(bytes_per_second: u64, copies: usize, shards: usize) -> Budget {
         Budget {
             bytes_per_second: bytes_per_second as f64,
@@ -49,55 +51,56 @@ impl Budget {
         }
     }
 
-    /// Takes note of time and of bytes sent.
-    pub(super) fn look(&mut self, comm: &Comm) {
+    /// Updates the allowance from the elapsed time and the bytes sent.
+    pub(super) fn refill(&mut self, comm: &Comm) {
         let (now, sent) = (comm.now(), comm.counters().bytes_sent + self.unsent_bytes);
-        if let Some((then, before)) = self.last.replace((now, sent)) {
-            let earned = self.bytes_per_second * now.since(then).as_secs_f64();
+        if let Some((last_time, before)) = self.last.replace((now, sent)) {
+            let earned = self.bytes_per_second * now.since(last_time).as_secs_f64();
             let used = sent.saturating_sub(before) as f64;
-            // What a unit of work did not use is gone: saved up, it would come as a burst in the way of all that waits.
+            // Unused allowance expires. Saving it would cause bursts that delay other traffic.
             self.allowance = (self.allowance + earned - used).min(earned.max(self.burst()));
             self.totals[0] += earned;
             self.totals[1] += used;
         }
     }
 
-    /// A clock begins. While this worker waited for others the network had to do for them: nothing was saved up.
+    /// Starts a clock. Time spent waiting earns no allowance, because other workers were using the network.
     pub(super) fn begin(&mut self, comm: &Comm) {
         if self.last.is_some() {
-            self.look(comm);
+            self.refill(comm);
         }
         self.allowance = self.allowance.min(self.burst());
     }
 
-    /// Bytes that may be saved up from one look to the next: else a small budget would never come to a message.
+    /// Returns the allowance that may accumulate between refills, so that a small budget can still afford a
+    /// message.
     fn burst(&self) -> f64 {
-        2.0 * LEAST_BYTES * self.copies
+        2.0 * MIN_MESSAGE_BYTES * self.copies
     }
 
-    /// At a synchronisation point: what was saved up or overdrawn is forgotten.
-    pub(super) fn rest(&mut self, comm: &Comm) {
+    /// Clears any surplus or deficit at a synchronization point.
+    pub(super) fn reset(&mut self, comm: &Comm) {
         if self.last.is_some() {
-            self.look(comm);
+            self.refill(comm);
         }
         (self.allowance, self.last) = (0.0, None);
     }
 
-    /// `bytes` of updates have gone out.
+    /// Records that `bytes` of updates were sent.
     pub(super) fn spend(&mut self, comm: &Comm, bytes: usize) {
         if comm.place() == Place::Threads {
             self.unsent_bytes += bytes as u64;
         }
     }
 
-    /// Bytes of updates that may go out now, if they are worth a message.
-    pub(super) fn worth(&self) -> Option<f64> {
-        Some(self.allowance / self.copies).filter(|bytes| *bytes >= LEAST_BYTES)
+    /// Returns the bytes of updates that may be sent now, if that is enough for a message.
+    pub(super) fn available(&self) -> Option<f64> {
+        Some(self.allowance / self.copies).filter(|bytes| *bytes >= MIN_MESSAGE_BYTES)
     }
 }
 
-/// The rows, by table, whose updates are to go out within `bytes`: the most important of those written in this clock.
-/// Tables whose updates are averaged stay until the clock ends: a lane would lose sight of most of what it wrote.
+/// Returns, per table, the most important rows written in this clock whose updates fit in `bytes`. Averaged
+/// tables wait until the end of the clock, because a lane would otherwise lose most of its own writes.
 pub(super) fn most_important(params: &Params, formats: &[Format], bytes: f64) -> Vec<Vec<usize>> {
     let mut rows: Vec<(f32, usize, usize)> = Vec::new();
     for (table, replica) in params.replicas.iter().enumerate() {
@@ -113,11 +116,11 @@ pub(super) fn most_important(params: &Params, formats: &[Format], bytes: f64) ->
     let mut left = bytes;
     for (_, table, row) in rows {
         let spec = &params.replicas[table].spec;
-        let number = match (spec.element, formats[table]) {
+        let element_bytes = match (spec.element, formats[table]) {
             (Type::F32, Format::Bf16 | Format::F16) => 2,
             (element, _) => element.bytes(),
         };
-        left -= (spec.stride() * number) as f64;
+        left -= (spec.stride() * element_bytes) as f64;
         if left < 0.0 {
             break;
         }
@@ -126,8 +129,9 @@ pub(super) fn most_important(params: &Params, formats: &[Format], bytes: f64) ->
     chosen
 }
 
-/// Marks only `chosen` rows as written, so that only they are taken; gives the marks of all others.
-pub(super) fn set_aside(params: &mut Params, chosen: &[Vec<usize>]) -> Vec<Vec<u8>> {
+/// Marks only the `chosen` rows as written, so that only they are extracted, and returns the flags of the
+/// other rows.
+pub(super) fn select_rows(params: &mut Params, chosen: &[Vec<usize>]) -> Vec<Vec<u8>> {
     let tables = params.replicas.iter_mut().zip(chosen);
     let marks = tables.map(|(replica, chosen)| {
         let mut only = vec![0; replica.touched.len()];
@@ -139,7 +143,7 @@ pub(super) fn set_aside(params: &mut Params, chosen: &[Vec<usize>]) -> Vec<Vec<u
     marks.collect()
 }
 
-/// Appends the rows of a table that were written, with their importance.
+/// A kernel that appends the written rows of a table with their importance.
 struct Importance<'a, T> {
     replica: &'a Replica,
     table: usize,
@@ -156,8 +160,8 @@ impl<T: Element> Kernel for Importance<'_, T> {
         let (Some(values), Some(base)) = (T::slot(values), T::slot(base)) else { return };
         let (values, base, stride) = (values.as_slice(), base.as_slice(), spec.stride());
         for row in touched.iter().enumerate().filter(|(_, touched)| **touched == 1).map(|(row, _)| row) {
-            let place = row * stride..(row + 1) * stride;
-            let numbers = values[place.clone()].iter().zip(&base[place]);
+            let range = row * stride..(row + 1) * stride;
+            let numbers = values[range.clone()].iter().zip(&base[range]);
             let sum: f32 = numbers.fold(0.0, |sum, (value, base)| {
                 let (update, base) = (value.minus(*base).to_f64() as f32, base.to_f64() as f32);
                 sum + if base == 0.0 { update } else { update / base }.abs()
@@ -192,11 +196,12 @@ mod tests {
         }
         params.settle();
         for row in [1, 2, 4, 5] {
-            params.table_mut::<f32>(0).row_mut(row)[0] += row as f32; // 1, 2, 4, 5 tenths over 8 numbers
+            // Relative changes of 0.1, 0.2, 0.4 and 0.5, averaged over 8 elements.
+            params.table_mut::<f32>(0).row_mut(row)[0] += row as f32;
         }
-        params.table_mut::<f32>(0).row_mut(5)[0] -= 5.0; // back to what it was
-        params.table_mut::<f32>(1).row_mut(0).fill(1e9); // averaged: waits
-        params.table_mut::<f64>(2).row_mut(3)[0] = 0.3; // a start of 0: the update itself, over 2 numbers
+        params.table_mut::<f32>(0).row_mut(5)[0] -= 5.0; // Reverted.
+        params.table_mut::<f32>(1).row_mut(0).fill(1e9); // Averaged tables are not sent early.
+        params.table_mut::<f64>(2).row_mut(3)[0] = 0.3; // The base is 0, so the update itself counts, over 2 elements.
         let formats = |format| [format, Format::F32, Format::F32];
         let chosen = |bytes, format| most_important(&params, &formats(format), bytes);
         let none: Vec<usize> = Vec::new();
@@ -208,12 +213,12 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_are_set_aside_are_marked_again() {
+    fn select_rows_returns_the_other_flags() {
         let mut params = tables();
         for row in [0, 2, 5] {
             params.table_mut::<f32>(0).row_mut(row)[0] = 1.0;
         }
-        let others = set_aside(&mut params, &[vec![2], vec![], vec![]]);
+        let others = select_rows(&mut params, &[vec![2], vec![], vec![]]);
         assert_eq!(params.replicas[0].touched, [0, 0, 1, 0, 0, 0]);
         assert_eq!(others, [vec![1, 0, 0, 0, 0, 1], vec![0; 6], vec![0; 4]]);
     }

@@ -1,4 +1,4 @@
-//! Values that shards send: what is too old is asked for, what arrives is put into view.
+//! Pulling stale values from the shards and applying the replies.
 
 use super::{ParameterServer, View};
 use crate::Result;
@@ -8,8 +8,8 @@ use crate::table::Params;
 use dunlin_comm::{Comm, Message, Time};
 
 impl ParameterServer {
-    /// Takes in one message of a shard.
-    pub(super) fn take_in(&mut self, mut message: Message, params: &mut Params) -> Result<()> {
+    /// Handles one message from a shard.
+    pub(super) fn handle_message(&mut self, mut message: Message, params: &mut Params) -> Result<()> {
         match message.head()? {
             FromShard::Combined { shard, clock, lanes, sums, entries } => {
                 let part = Part::received(&mut message, entries, &self.geometry)?;
@@ -20,18 +20,20 @@ impl ParameterServer {
                 let (shard, table) = (usize::from(shard), usize::from(table));
                 let known = self.views.get(shard).is_some_and(|tables| table < tables.len());
                 if !known || committed.len() != self.lanes || ![0, self.lanes].contains(&early.len()) {
-                    return Err(message.bad(format!("values of table {table} from shard {shard}")).into());
+                    return Err(message
+                        .bad(format!("invalid values of table {table} from shard {shard}"))
+                        .into());
                 }
                 let part = Part::received(&mut message, entries, &self.geometry)?;
-                let view = View { version, committed, early, asked: false };
+                let view = View { version, committed, early, is_pull_pending: false };
                 self.refresh(shard, table, view, answer, &part, params);
             }
             FromShard::Early { shard, version, entries } => {
                 let part = Part::received(&mut message, entries, &self.geometry)?;
                 let Some(views) = self.views.get(usize::from(shard)) else {
-                    return Err(message.bad(format!("updates from shard {shard}")).into());
+                    return Err(message.bad(format!("updates from unknown shard {shard}")).into());
                 };
-                // What values have arrived with meanwhile is not added again.
+                // Skip updates that newer values already include.
                 let is_new = |entry: &Entry| views[usize::from(entry.table)].version < version;
                 params.add_under(&part, is_new, &self.geometry);
             }
@@ -39,7 +41,7 @@ impl ParameterServer {
         Ok(())
     }
 
-    /// Puts newer values of a table into view, with the worker's own unconfirmed updates on top.
+    /// Applies newer values of a table, then reapplies this worker's unconfirmed updates.
     pub(super) fn refresh(
         &mut self,
         shard: usize,
@@ -50,21 +52,21 @@ impl ParameterServer {
         params: &mut Params,
     ) {
         let view = &mut self.views[shard][table];
-        let asked = view.asked & !answer;
+        let is_pull_pending = view.is_pull_pending & !answer;
         if new.version < view.version {
-            view.asked = asked;
-            return; // a newer push overtook this answer
+            view.is_pull_pending = is_pull_pending;
+            return; // A newer push overtook this reply.
         }
-        *view = View { asked, ..new };
-        let is_within = self.budget.is_some(); // a lane may be in the middle of a clock
-        match is_within {
+        *view = View { is_pull_pending, ..new };
+        let is_mid_clock = self.budget.is_some(); // With a budget, a lane may be in the middle of a clock.
+        match is_mid_clock {
             true => params.set_under(part, &self.geometry),
             false => params.set(part, &self.geometry),
         }
         let in_part =
             |entry: &Entry| part.entries.binary_search_by_key(&entry.key(), |entry| entry.key()).is_ok();
         for own in self.unconfirmed[shard].iter().filter(|own| !view.has(own)) {
-            match is_within {
+            match is_mid_clock {
                 true => params.add_under(&own.part, in_part, &self.geometry),
                 false => params.add_part(&own.part, in_part, &self.geometry),
             }
@@ -73,8 +75,8 @@ impl ParameterServer {
         self.unconfirmed[shard].retain(|own| tables.iter().any(|table| !views[*table].has(own)));
     }
 
-    /// The tables and shards whose values do not yet hold `wanted(table)` clocks of every lane.
-    pub(super) fn too_old(&self, wanted: impl Fn(usize) -> u64) -> Vec<(usize, usize)> {
+    /// Returns the (shard, table) pairs whose values lack `wanted(table)` clocks of some lane.
+    pub(super) fn stale_views(&self, wanted: impl Fn(usize) -> u64) -> Vec<(usize, usize)> {
         let mut old = Vec::new();
         for (shard, tables) in self.views.iter().enumerate() {
             for table in self.shared_tables.iter().copied() {
@@ -88,32 +90,32 @@ impl ParameterServer {
 
     pub(super) fn pull(&mut self, comm: &mut Comm, shard: usize, table: usize, wanted: u64) -> Result<()> {
         let view = &mut self.views[shard][table];
-        if view.asked {
+        if view.is_pull_pending {
             return Ok(());
         }
-        view.asked = true;
+        view.is_pull_pending = true;
         let head = ToShard::Pull { shard: shard as u16, table: table as u16, wanted, version: view.version };
         Ok(comm.call(self.shard_ranks[shard], Message::new(&head, Default::default()))?)
     }
 
-    /// Waits for the next message of a shard and takes it in.
+    /// Waits for the next shard message and handles it.
     pub(super) fn wait(&mut self, comm: &mut Comm, params: &mut Params, what: &str) -> Result<()> {
         let start = comm.now();
         let message = comm.recv(FROM_SHARD, None, what);
         self.report.blocked_seconds += comm.now().since(start).as_secs_f64();
-        self.take_in(message?, params)
+        self.handle_message(message?, params)
     }
 
-    /// Takes in whatever has arrived.
-    pub(super) fn look(&mut self, comm: &mut Comm, params: &mut Params) -> Result<()> {
+    /// Handles all pending shard messages.
+    pub(super) fn poll_shards(&mut self, comm: &mut Comm, params: &mut Params) -> Result<()> {
         comm.poll()?;
         while let Some(message) = comm.recv_deadline(FROM_SHARD, None, Time(0))? {
-            self.take_in(message, params)?;
+            self.handle_message(message, params)?;
         }
         Ok(())
     }
 
-    /// Waits until every table's values hold `wanted(table)` clocks of every lane.
+    /// Waits until every table includes `wanted(table)` clocks of every lane.
     pub(super) fn wait_until_fresh(
         &mut self,
         comm: &mut Comm,
@@ -122,7 +124,7 @@ impl ParameterServer {
         wanted: impl Fn(usize) -> u64,
     ) -> Result<()> {
         loop {
-            let old = self.too_old(&wanted);
+            let old = self.stale_views(&wanted);
             let Some((shard, table)) = old.first().copied() else { return Ok(()) };
             if pull {
                 for (shard, table) in old {

@@ -1,7 +1,7 @@
-//! What a worker sends to shards: at the end of a clock, and before it.
+//! Pushing updates to the shards, at the end of a clock or earlier.
 
-use super::bandwidth::{most_important, set_aside};
-use super::{Own, ParameterServer};
+use super::bandwidth::{most_important, select_rows};
+use super::{ParameterServer, PendingUpdate};
 use crate::codec::Part;
 use crate::codec::update::Afterwards;
 use crate::strategy::server::ToShard;
@@ -11,13 +11,13 @@ use dunlin_comm::collective::Node;
 use dunlin_comm::{Comm, Message};
 
 impl ParameterServer {
-    /// What `lane` has written, by shard.
+    /// Extracts the updates of `lane`, split by shard.
     pub(super) fn take(&mut self, params: &mut Params, lane: usize, afterwards: Afterwards) -> Vec<Part> {
         let (shards, carry) = (self.shard_ranks.len(), &mut self.carries[lane - self.hosted.start]);
         params.take_rounded(&self.geometry, shards, afterwards, carry, &mut self.spare)
     }
 
-    /// Packs `part`; gives what the message's head needs, and its body.
+    /// Encodes `part` in its wire format and records its size.
     fn pack(&mut self, part: Part) -> Part {
         self.report.update_bytes[0] += part.dense_bytes(&self.geometry) as u64;
         let part = part.packed(&self.formats, &self.geometry);
@@ -43,7 +43,7 @@ impl ParameterServer {
         Ok(comm.call(self.shard_ranks[shard], Message::shared(&head, body))?)
     }
 
-    /// Sends what is most important of what `lane` has written so far, within `bytes`.
+    /// Sends the most important updates that `lane` has written so far, up to `bytes`.
     pub(super) fn send_early(
         &mut self,
         comm: &mut Comm,
@@ -55,14 +55,14 @@ impl ParameterServer {
         if chosen.iter().all(Vec::is_empty) {
             return Ok(());
         }
-        let others = set_aside(params, &chosen);
+        let others = select_rows(params, &chosen);
         let parts = self.take(params, lane, Afterwards::Keep);
         params.replicas.iter_mut().zip(others).for_each(|(replica, others)| replica.touched = others);
         for (shard, part) in parts.into_iter().enumerate().filter(|(_, part)| !part.entries.is_empty()) {
             let Some(budget) = &mut self.budget else { return Ok(()) };
             let number = budget.numbers[shard];
             budget.numbers[shard] += 1;
-            self.unconfirmed[shard].push(Own { lane, clock, number, part: part.clone() });
+            self.unconfirmed[shard].push(PendingUpdate { lane, clock, number, part: part.clone() });
             let Part { entries, body } = self.pack(part);
             self.report.managed.early_bytes += body.len() as u64;
             self.budget.iter_mut().for_each(|budget| budget.spend(comm, body.len()));

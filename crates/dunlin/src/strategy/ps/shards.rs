@@ -1,17 +1,20 @@
-//! Which ranks have shards, and what these start with.
+//! Placement and initialization of parameter-server shards.
 
 use crate::strategy::StrategySpec;
 use crate::strategy::server::{Mode, Shard, Shards};
 use crate::table::{Axis, Params, Replica};
 use dunlin_comm::{Comm, Place};
 
-/// Bytes of tables that a shard owns at most, so that no message comes near the limit of a frame.
+/// Maximum table bytes per shard, which keeps messages well below the frame limit. A rank may therefore host
+/// several shards.
 const SHARD_BYTES: usize = 128 << 20;
 
-/// Workers that add up each other's updates themselves, if they share memory; more of them leave it to the shards.
+/// Maximum number of shared-memory workers that sum each other's updates in parallel. With more, the shards
+/// do the summing.
 const RELAY_WORKERS: usize = 4;
 
-/// The rank of every shard, by shard number: `ranks` in turn, until none owns more than 128 MiB.
+/// Returns the rank of each shard. Shards are assigned to `ranks` round-robin until none owns more than 128
+/// MiB.
 pub fn place_shards(params: &Params, ranks: std::ops::Range<usize>) -> Vec<usize> {
     let shared = params.replicas.iter().filter(|replica| replica.spec.axis != Axis::Example);
     let bytes: usize = shared.map(|table| table.spec.rows * table.spec.bytes_per_row()).sum();
@@ -19,7 +22,7 @@ pub fn place_shards(params: &Params, ranks: std::ops::Range<usize>) -> Vec<usize
     std::iter::repeat_n(ranks, rounds).flatten().collect()
 }
 
-/// Puts this rank's shards in place, if it is to have any. Dedicated server ranks call it too.
+/// Installs this rank's shards, if it has any. Dedicated server ranks call this too.
 pub fn install_shards(
     spec: &StrategySpec,
     comm: &mut Comm,
@@ -53,7 +56,7 @@ pub fn install_shards(
     }
 }
 
-/// A copy of the chunks that shard `number` owns; the other pages stay unmapped.
+/// Copies the chunks that shard `number` owns. The other pages stay unmapped.
 fn values_of(params: &Params, number: usize, shards: usize) -> Params {
     let geometry = params.geometry();
     let untracked = |replica: &Replica| match replica.spec.axis {

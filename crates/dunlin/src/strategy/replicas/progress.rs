@@ -1,63 +1,69 @@
-//! How far the other workers are, where nobody waits for all of them.
+//! Progress announcements for strategies that do not wait for every worker.
 
 use crate::Result;
-use crate::util::channel::THERE;
+use crate::util::channel::PROGRESS;
 use dunlin_comm::{Buffer, Comm, Message, Time};
 
-/// Tells the other `workers` that this one has come to `clock`.
-pub(super) fn tell(comm: &mut Comm, workers: usize, clock: u64) -> Result<()> {
+/// Announces to the other workers that this one has reached `clock`.
+pub(super) fn announce(comm: &mut Comm, workers: usize, clock: u64) -> Result<()> {
     let own = comm.rank();
     let mut others = (0..workers).filter(|worker| *worker != own);
-    Ok(others.try_for_each(|worker| comm.send(worker, THERE, Message::new(&clock, Buffer::new())))?)
+    Ok(others.try_for_each(|worker| comm.send(worker, PROGRESS, Message::new(&clock, Buffer::new())))?)
 }
 
-/// Takes in what others have told: the clock that each has come to.
-pub(super) fn hear(comm: &mut Comm, others: &mut [u64]) -> Result<()> {
+/// Updates `others` with the clocks that other workers have announced.
+pub(super) fn receive_progress(comm: &mut Comm, others: &mut [u64]) -> Result<()> {
     let now = comm.now();
-    while let Some(message) = comm.recv_deadline(THERE, None, now)? {
-        let there = message.head()?;
-        others.get_mut(message.from).into_iter().for_each(|clock| *clock = there);
+    while let Some(message) = comm.recv_deadline(PROGRESS, None, now)? {
+        let reached = message.head()?;
+        others.get_mut(message.from).into_iter().for_each(|clock| *clock = reached);
     }
     Ok(())
 }
 
-/// How far the workers are on their way to the next evaluation.
+/// The progress of all workers toward the next synchronization point.
 #[derive(Debug, Default)]
-pub(super) struct Race {
-    /// When this worker set out for it.
+pub(super) struct StragglerTracker {
+    /// The time at which this worker started the current interval.
     start: Option<Time>,
-    /// The last clock that this worker has told the others to have come to, and those that they have.
-    told: u64,
+    /// The last clock that this worker announced; `others` holds those of the other workers.
+    announced: u64,
     others: Vec<u64>,
-    /// When half of the workers were there.
+    /// The time at which half of the workers had arrived.
     half: Option<Time>,
 }
 
-/// How much longer than half of the workers the others may take: by this part of the time that these took.
-const GRACE: f64 = 0.25;
+/// Extra time granted to stragglers, as a fraction of the time that the faster half took.
+const GRACE_FRACTION: f64 = 0.25;
 
-impl Race {
-    /// All set out again.
+impl StragglerTracker {
+    /// Starts a new interval.
     pub(super) fn begin(&mut self) {
         (self.start, self.half) = (None, None);
     }
 
-    /// True if this worker, which has done `clock` clocks, is to leave out the rest up to `until`.
-    pub(super) fn look(&mut self, comm: &mut Comm, workers: usize, clock: u64, until: u64) -> Result<bool> {
+    /// Returns whether this worker, which has completed `clock` clocks, should skip ahead to `until`.
+    pub(super) fn should_skip(
+        &mut self,
+        comm: &mut Comm,
+        workers: usize,
+        clock: u64,
+        until: u64,
+    ) -> Result<bool> {
         let now = comm.now();
         let start = *self.start.get_or_insert(now);
         self.others.resize(workers, 0);
-        hear(comm, &mut self.others)?;
+        receive_progress(comm, &mut self.others)?;
         if clock >= until {
-            if std::mem::replace(&mut self.told, clock) < clock {
-                tell(comm, workers, clock)?;
+            if std::mem::replace(&mut self.announced, clock) < clock {
+                announce(comm, workers, clock)?;
             }
             return Ok(false);
         }
-        if 2 * self.others.iter().filter(|there| **there >= until).count() < workers {
+        if 2 * self.others.iter().filter(|reached| **reached >= until).count() < workers {
             return Ok(false);
         }
         let half = *self.half.get_or_insert(now);
-        Ok(now.since(half).as_secs_f64() > GRACE * half.since(start).as_secs_f64())
+        Ok(now.since(half).as_secs_f64() > GRACE_FRACTION * half.since(start).as_secs_f64())
     }
 }

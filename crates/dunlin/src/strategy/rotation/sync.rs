@@ -1,4 +1,5 @@
-//! Synchronisation points: every worker sends the others a copy of the row blocks that it has, or keeps what is spread.
+//! Synchronization points of `rotation`. Every worker sends the others a copy of its row blocks, unless the
+//! tables are partitioned.
 
 use super::{Packet, Rotation};
 use crate::Result;
@@ -9,55 +10,55 @@ use crate::util::channel::ROTATION;
 use dunlin_comm::{Buffer, Comm, Message};
 
 impl Rotation {
-    /// Makes the tables that are not spread complete everywhere.
+    /// Completes all tables that are not partitioned on every worker.
     pub(super) fn complete(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
-        if self.drained {
-            return Ok(()); // nobody has done anything since, and a second copy would be taken for one of the first
+        if self.is_synced {
+            return Ok(()); // Nothing has changed, and a second set of copies would be mistaken for the first.
         }
         let lap = self.lap_of(clock);
         let due = self.due(clock);
         while let Some((lane, visit)) = due.iter().find(|(lane, visit)| !self.is_held(*lane, *visit)) {
-            let what = self.visit_words(*lane, *visit);
+            let what = self.describe_visit(*lane, *visit);
             self.wait(comm, params, &what)?;
         }
-        while let Some(what) = self.untold(clock) {
+        while let Some(what) = self.pending_report(clock) {
             self.wait(comm, params, &what)?;
         }
         while !self.merged.has(lap) {
-            let what = self.merged.words();
+            let what = self.merged.describe_wait();
             self.wait(comm, params, &what)?;
         }
-        if !self.spread {
+        if !self.partitioned {
             let others: Vec<usize> = self.others(comm.rank()).collect();
             self.send_copies(comm, &others, clock)?;
-            self.take_copies(comm, params, clock)?;
+            self.receive_copies(comm, params, clock)?;
         }
         self.report.held_bytes = self.held_bytes();
-        self.drained = true;
+        self.is_synced = true;
         Ok(())
     }
 
-    /// Makes spread tables complete on rank 0.
+    /// Gathers the partitioned tables on rank 0.
     pub(super) fn collect(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
         match comm.rank() {
-            0 => self.take_copies(comm, params, clock),
+            0 => self.receive_copies(comm, params, clock),
             _ => self.send_copies(comm, &[0], clock),
         }
     }
 
-    /// The row blocks that are here once all lanes have done `clock` clocks.
-    fn resting(&self, clock: u64) -> impl Iterator<Item = copies::Part<'_>> {
+    /// Returns the row blocks that this worker holds once all lanes have completed `clock` clocks.
+    fn local_parts(&self, clock: u64) -> impl Iterator<Item = copies::Part<'_>> {
         self.due(clock).into_iter().flat_map(move |(lane, visit)| {
             let row_block = self.row_block(lane, visit);
             let tables = self.held.get(&(lane, visit)).into_iter().flatten().enumerate();
-            tables.filter_map(move |(place, values)| Some((row_block, place, values.as_ref()?.bytes())))
+            tables.filter_map(move |(slot, values)| Some((row_block, slot, values.as_ref()?.bytes())))
         })
     }
 
-    /// Sends copies of them to `workers`.
+    /// Sends copies of those row blocks to `workers`.
     fn send_copies(&self, comm: &mut Comm, workers: &[usize], clock: u64) -> Result<()> {
-        for (row_block, place, numbers) in self.resting(clock).filter(|_| !workers.is_empty()) {
-            let table = self.rotating[place];
+        for (row_block, slot, numbers) in self.local_parts(clock).filter(|_| !workers.is_empty()) {
+            let table = self.rotating[slot];
             let Part { entries, body } =
                 outgoing(comm, self.geometry[table].element, Buffer::from(numbers).into());
             let head = Packet::Copy { clock, table: table as u16, row_block: row_block as u32, entries };
@@ -68,19 +69,19 @@ impl Rotation {
         Ok(())
     }
 
-    /// Waits for the copies of all others and makes the tables whole.
-    fn take_copies(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
-        let own = self.resting(clock).count();
+    /// Waits for the copies from all other workers and assembles the tables.
+    fn receive_copies(&mut self, comm: &mut Comm, params: &mut Params, clock: u64) -> Result<()> {
+        let own = self.local_parts(clock).count();
         while self.copies.count(clock, |_| false) + own < self.rotating.len() * self.row_blocks.len() {
-            self.wait(comm, params, "copies of row blocks at a synchronisation point")?;
+            self.wait(comm, params, "copies of row blocks at a synchronization point")?;
         }
         let mut copies = std::mem::take(&mut self.copies);
-        copies.put_together(params, &self.rotating, &self.row_blocks, self.resting(clock))
+        copies.assemble(params, &self.rotating, &self.row_blocks, self.local_parts(clock))
     }
 
-    /// The rows of spread tables that `lane` has.
+    /// Returns the rows of partitioned tables that `lane` holds.
     pub(super) fn rows_of(&self, lane: usize) -> Vec<(usize, usize, &[u8])> {
-        if !self.spread {
+        if !self.partitioned {
             return Vec::new();
         }
         let held = self.held.iter().filter(|((holder, _), _)| *holder == lane);
@@ -89,11 +90,11 @@ impl Rotation {
             let with_numbers = self.rotating.iter().zip(tables);
             with_numbers.filter_map(move |(table, values)| Some((*table, first, values.as_ref()?.bytes())))
         });
-        // An empty row block may begin where the next one does.
+        // An empty row block may start at the same row as the next one.
         rows.filter(|(.., bytes)| !bytes.is_empty()).collect()
     }
 
-    /// Bytes of rows that are held here and not in the tables.
+    /// Returns the bytes of rows held outside the model's tables.
     fn held_bytes(&self) -> usize {
         let held: usize = self.held.values().flatten().flatten().map(|values| values.bytes().len()).sum();
         held + self.pieces.values().flatten().map(|piece| piece.body.len()).sum::<usize>()

@@ -1,11 +1,11 @@
-//! What arrives is never trusted: whatever another rank sends, the answer is an error that names it, or something that
-//! it could have sent; memory stays bounded.
+//! Tests of message validation. Any message must be either valid or rejected with an error that names its
+//! sender, and memory must stay bounded.
 
 use super::*;
 use crate::Error;
 use crate::codec::pack_counts;
 use crate::rng::{Stream, stream};
-use crate::strategy::sparse_transfer::tests::some_reach;
+use crate::strategy::sparse_transfer::tests::random_usage;
 use crate::table::{Axis, Replica, Type};
 
 const ROWS: usize = 37;
@@ -24,18 +24,19 @@ fn params() -> Params {
     Params { replicas: replicas.into(), lanes: 1 }
 }
 
-/// Worker `rank` of `workers` at a clock at which all its lanes have done `clock` clocks.
+/// Returns the state of worker `rank` of `workers` with all of its lanes at `clock`.
 fn rotation(workers: usize, lanes: usize, rank: usize, clock: u64) -> (Rotation, Params) {
     let params = Params { lanes, ..params() };
     let count = BLOCKS_PER_LANE * lanes;
     let row_blocks = (0..count).map(|block| ROWS * block / count..ROWS * (block + 1) / count).collect();
-    let lanes = Lanes::new(Hosting::even(lanes, workers), rank, clock);
-    let mut rotation = Rotation::new(&params, &lanes, row_blocks, clock, None).expect("held").with_pace(true);
-    rotation.drained = false;
+    let lanes = Lanes::new(Placement::even(lanes, workers), rank, clock);
+    let mut rotation =
+        Rotation::new(&params, &lanes, row_blocks, clock, None).expect("held").with_backpressure(true);
+    rotation.is_synced = false;
     (rotation, params)
 }
 
-/// Bytes of all that has arrived or is held.
+/// Returns the bytes of all received and held data.
 fn held_bytes(rotation: &Rotation) -> usize {
     let held = rotation.held.values().flatten().flatten().map(|values| values.bytes().len());
     let copies = rotation.copies.numbers.values().map(|numbers| numbers.len());
@@ -49,17 +50,17 @@ fn body_bytes(rotation: &Rotation, table: usize, row_block: usize) -> usize {
     rotation.row_blocks[row_block].len() * table.stride * table.element.bytes()
 }
 
-/// Bytes of what rank `from` sends for the visit at `clock` of the last lane, if rows travel in pieces.
+/// Returns the bytes that rank `from` sends under sparse transfer for the last lane's visit at `clock`.
 fn piece_bytes(rotation: &Rotation, from: usize, clock: u64, table: u16) -> usize {
     let senders = rotation.senders(clock);
     let set = senders.into_iter().find(|(worker, _)| *worker == from);
-    let (Some(reach), Some((_, set)), Some(place)) = (&rotation.reach, set, rotation.place(table)) else {
+    let (Some(usage), Some((_, set)), Some(slot)) = (&rotation.usage, set, rotation.slot_of(table)) else {
         return 0;
     };
-    reach.bytes(place, &rotation.row_blocks[rotation.row_block(rotation.hosted.end - 1, clock)], &set)
+    usage.bytes(slot, &rotation.row_blocks[rotation.row_block(rotation.hosted.end - 1, clock)], &set)
 }
 
-/// A number near to what is meant, or far from it.
+/// Returns a random number that is either close to `value` or extreme.
 fn near(rng: &mut Stream, value: u64) -> u64 {
     match rng.below(8) {
         0 => u64::MAX - rng.below(3) as u64,
@@ -69,7 +70,7 @@ fn near(rng: &mut Stream, value: u64) -> u64 {
     }
 }
 
-/// Counts in their smallest form; at times damaged.
+/// Returns compactly encoded random counts, sometimes corrupted.
 pub(in crate::strategy) fn some_counts(rng: &mut Stream, bytes: usize) -> Part {
     let zeros = [1, 2, 40][rng.below(3)];
     let one = |rng: &mut Stream| if rng.below(zeros) == 0 { rng.below(300) as i32 - 100 } else { 0 };
@@ -81,13 +82,13 @@ pub(in crate::strategy) fn some_counts(rng: &mut Stream, bytes: usize) -> Part {
             1 => entry.offset = near(rng, 0) as u32,
             _ => entry.encoding = crate::codec::Encoding::Pairs8,
         }
-        let left = rng.below(part.body.len() + 1);
-        part.body = Buffer::from(&part.body.bytes()[..left]).into();
+        let length = rng.below(part.body.len() + 1);
+        part.body = Buffer::from(&part.body.bytes()[..length]).into();
     }
     part
 }
 
-/// A packet of any kind, often nearly right.
+/// Returns a random packet that is often almost valid.
 fn packet(rng: &mut Stream, rotation: &Rotation, from: usize) -> Message {
     let clock = near(rng, rotation.done[0]);
     let table = rng.below(5) as u16;
@@ -111,14 +112,14 @@ fn packet(rng: &mut Stream, rotation: &Rotation, from: usize) -> Message {
             Packet::Merge { lap: near(rng, rotation.merged.laps), lanes, entries }
         }
     };
-    let meant = match packet {
+    let intended = match packet {
         Packet::Visit { lane, clock, .. } => rotation.row_block(lane as usize % rotation.lanes, clock),
         _ => row_block as usize % rotation.row_blocks.len(),
     };
     let length = match (rng.below(4), &packet) {
         (0, _) => rng.below(4000),
-        (_, Packet::Visit { .. }) if rotation.reach.is_some() => piece_bytes(rotation, from, clock, table),
-        _ => body_bytes(rotation, usize::from(table.min(3)), meant),
+        (_, Packet::Visit { .. }) if rotation.usage.is_some() => piece_bytes(rotation, from, clock, table),
+        _ => body_bytes(rotation, usize::from(table.min(3)), intended),
     };
     let part = match table == 2 || rng.below(20) == 0 {
         true => some_counts(rng, length),
@@ -135,8 +136,8 @@ fn packet(rng: &mut Stream, rotation: &Rotation, from: usize) -> Message {
 }
 
 #[test]
-fn whatever_is_sent_is_refused_by_name_or_takes_no_more_than_a_copy_of_the_tables() {
-    let (mut refused, mut taken) = (0, [0; 4]);
+fn random_messages_are_rejected_or_use_bounded_memory() {
+    let (mut rejected, mut accepted) = (0, [0; 4]);
     for seed in 0..8000 {
         let mut rng = stream(seed, "hostile", &[]);
         let (workers, clock) = (2 + rng.below(2), rng.below(20) as u64);
@@ -145,7 +146,7 @@ fn whatever_is_sent_is_refused_by_name_or_takes_no_more_than_a_copy_of_the_table
         let (mut rotation, mut params) = rotation(workers, lanes, rank, clock);
         if rng.below(2) == 0 {
             let specs: Vec<&TableSpec> = params.replicas[1..3].iter().map(|replica| &replica.spec).collect();
-            rotation = rotation.with_reach(Some(some_reach(&mut rng, workers, ROWS, &specs)));
+            rotation = rotation.with_sparse_transfer(Some(random_usage(&mut rng, workers, ROWS, &specs)));
         }
         let table_bytes: usize = (1..3).map(|table| ROWS * body_bytes(&rotation, table, 0).max(64)).sum();
         for _ in 0..60 {
@@ -159,17 +160,17 @@ fn whatever_is_sent_is_refused_by_name_or_takes_no_more_than_a_copy_of_the_table
                 rotation.merged.laps,
             );
             let pieces = rotation.pieces.len();
-            match rotation.take_in(message, &mut params) {
+            match rotation.handle_message(message, &mut params) {
                 Ok(()) => {
-                    taken[0] += usize::from(rotation.held.len() > before.0);
-                    taken[3] += usize::from(rotation.pieces.len() > pieces);
-                    taken[1] += usize::from(rotation.copies.numbers.len() > before.1);
-                    taken[2] += usize::from(
+                    accepted[0] += usize::from(rotation.held.len() > before.0);
+                    accepted[3] += usize::from(rotation.pieces.len() > pieces);
+                    accepted[1] += usize::from(rotation.copies.numbers.len() > before.1);
+                    accepted[2] += usize::from(
                         rotation.merged.arrived.len() > before.2 || rotation.merged.laps > before.3,
                     );
                 }
                 Err(Error::Comm(dunlin_comm::Error::BadMessage { from: named, .. })) => {
-                    refused += 1;
+                    rejected += 1;
                     assert_eq!(named, from, "seed {seed}");
                 }
                 Err(other) => panic!("seed {seed}: {other}"),
@@ -185,57 +186,67 @@ fn whatever_is_sent_is_refused_by_name_or_takes_no_more_than_a_copy_of_the_table
             "seed {seed}"
         );
     }
-    assert!(refused > 100_000 && taken.iter().all(|taken| *taken > 30), "{refused} refused, {taken:?} taken");
+    assert!(
+        rejected > 100_000 && accepted.iter().all(|accepted| *accepted > 30),
+        "{rejected} rejected, {accepted:?} accepted"
+    );
 }
 
-fn refusal(rotation: &mut Rotation, params: &mut Params, from: usize, head: &Packet, bytes: usize) -> String {
+fn rejection(
+    rotation: &mut Rotation,
+    params: &mut Params,
+    from: usize,
+    head: &Packet,
+    bytes: usize,
+) -> String {
     let mut message = Message::new(head, Buffer::zeroed(bytes));
     message.from = from;
-    match rotation.take_in(message, params) {
+    match rotation.handle_message(message, params) {
         Ok(()) => String::new(),
         Err(error) => error.to_string(),
     }
 }
 
-/// Two workers with two lanes each: rank 0 has the lanes 0 and 1, and lane 1 gets its row blocks from lane 2.
+/// Two workers with two lanes each. Rank 0 hosts lanes 0 and 1, and lane 1 receives its row blocks from lane
+/// 2.
 #[test]
-fn only_the_row_block_that_is_on_its_way_is_taken() {
+fn only_the_expected_row_block_is_accepted() {
     let (mut rotation, mut params) = rotation(2, 4, 0, 8);
     let visit = |lane, clock, table| Packet::Visit { lane, clock, table, entries: Vec::new() };
     let row_block = rotation.row_block(1, 10);
     let bytes = body_bytes(&rotation, 1, row_block);
-    let mut said = |from, head: &Packet, bytes| refusal(&mut rotation, &mut params, from, head, bytes);
+    let mut deliver = |from, head: &Packet, bytes| rejection(&mut rotation, &mut params, from, head, bytes);
     for (head, what) in [
         (visit(0, 10, 1), "lane 0 gets its rows from a lane of the same rank"),
         (visit(2, 10, 1), "a lane that is hosted elsewhere"),
         (visit(9, 10, 1), "no such lane"),
-        (visit(1, 7, 1), "a clock that is done"),
-        (visit(1, 9, 1), "rows that are here"),
+        (visit(1, 7, 1), "a completed clock"),
+        (visit(1, 9, 1), "rows that are already here"),
         (visit(1, 12, 1), "more than twice the row blocks of a lane ahead"),
         (visit(1, 16, 1), "a lap ahead"),
-        (visit(1, u64::MAX, 1), "a clock far away"),
-        (visit(1, 10, 0), "a table that stays"),
+        (visit(1, u64::MAX, 1), "a distant clock"),
+        (visit(1, 10, 0), "an example-axis table"),
         (visit(1, 10, 3), "a table that is merged"),
         (visit(1, 10, 9), "no such table"),
     ] {
-        let text = said(1, &head, bytes);
-        assert!(text.starts_with("rank 1 sent a bad message: rows of table"), "{what}: {text}");
+        let text = deliver(1, &head, bytes);
+        assert!(text.starts_with("rank 1 sent a bad message: unexpected rows of table"), "{what}: {text}");
     }
     for wrong in [0, bytes - 1, bytes + 64] {
-        let text = said(1, &visit(1, 10, 1), wrong);
-        assert!(text.contains("rank 1") && text.contains(&format!("it has {bytes}")), "{text}");
+        let text = deliver(1, &visit(1, 10, 1), wrong);
+        assert!(text.contains("rank 1") && text.contains(&format!("expected {bytes}")), "{text}");
     }
-    assert_eq!(said(1, &visit(1, 10, 1), bytes), "", "the one that is due");
-    assert!(said(1, &visit(1, 10, 1), bytes).contains("none can come"), "doubled");
+    assert_eq!(deliver(1, &visit(1, 10, 1), bytes), "", "the expected row block");
+    assert!(deliver(1, &visit(1, 10, 1), bytes).contains("unexpected rows"), "duplicate");
 }
 
 #[test]
-fn only_copies_and_updates_that_are_due_are_taken() {
+fn only_expected_copies_and_updates_are_accepted() {
     let (mut rotation, mut params) = rotation(2, 4, 0, 8);
     let bytes = body_bytes(&rotation, 1, 4);
     let copy = |clock, table, row_block| Packet::Copy { clock, table, row_block, entries: Vec::new() };
     let merge = |lap, start, end| Packet::Merge { lap, lanes: Node { start, end }, entries: Vec::new() };
-    let mut said = |head: &Packet| refusal(&mut rotation, &mut params, 1, head, bytes);
+    let mut deliver = |head: &Packet| rejection(&mut rotation, &mut params, 1, head, bytes);
     for head in [
         copy(0, 1, 4),
         copy(9, 1, 4),
@@ -245,10 +256,13 @@ fn only_copies_and_updates_that_are_due_are_taken() {
         copy(8, 3, 4),
         copy(8, 1, 8),
     ] {
-        assert!(said(&head).starts_with("rank 1 sent a bad message: a copy of row block"), "{head:?}");
+        assert!(
+            deliver(&head).starts_with("rank 1 sent a bad message: an unexpected copy of row block"),
+            "{head:?}"
+        );
     }
-    assert_eq!(said(&copy(8, 1, 4)), "");
-    assert!(said(&copy(8, 1, 4)).contains("none can come"), "doubled");
+    assert_eq!(deliver(&copy(8, 1, 4)), "");
+    assert!(deliver(&copy(8, 1, 4)).contains("an unexpected copy"), "duplicate");
     for head in [
         merge(0, 2, 4),
         merge(2, 2, 4),
@@ -258,40 +272,46 @@ fn only_copies_and_updates_that_are_due_are_taken() {
         merge(1, 0, 4),
         merge(1, 2, u32::MAX),
     ] {
-        assert!(said(&head).starts_with("rank 1 sent a bad message: updates of lanes"), "{head:?}");
+        assert!(
+            deliver(&head).starts_with("rank 1 sent a bad message: unexpected updates of lanes"),
+            "{head:?}"
+        );
     }
     let entry = Entry { table: 1, chunk: 0, offset: 0, encoding: crate::codec::Encoding::Dense };
     let rotating = Packet::Merge { lap: 1, lanes: Node { start: 2, end: 4 }, entries: vec![entry] };
-    assert!(said(&rotating).contains("table 1, which is not merged"));
-    assert_eq!(said(&merge(1, 2, 4)), "");
-    assert!(said(&merge(1, 2, 4)).contains("none can come"), "doubled");
+    assert!(deliver(&rotating).contains("table 1, which is not merged"));
+    assert_eq!(deliver(&merge(1, 2, 4)), "");
+    assert!(deliver(&merge(1, 2, 4)).contains("unexpected updates"), "duplicate");
 }
 
-/// Rank 0 has the lanes 0 and 1. Lane 0 sends to lane 3, on rank 1, which has done as many clocks.
+/// Rank 0 hosts lanes 0 and 1. Lane 0 sends to lane 3 on rank 1, which is at the same clock.
 #[test]
-fn a_lane_waits_for_the_one_it_sends_to() {
+fn lane_waits_for_its_receiver() {
     let (mut rotation, mut params) = rotation(2, 4, 0, 8);
     let done = |lane, clock| Packet::Done { lane, clock };
-    let mut said = |rotation: &mut Rotation, head: &Packet| refusal(rotation, &mut params, 1, head, 0);
+    let mut deliver = |rotation: &mut Rotation, head: &Packet| rejection(rotation, &mut params, 1, head, 0);
     assert!(rotation.has_room(0, 9) && !rotation.has_room(0, 10), "two ahead");
-    assert!(rotation.has_room(1, 9) && !rotation.has_room(1, 10), "of a lane of this rank too");
+    assert!(rotation.has_room(1, 9) && !rotation.has_room(1, 10), "also for a local receiver");
     for (head, what) in [
-        (done(3, 8), "what is known"),
-        (done(3, 0), "what was before"),
-        (done(3, 11), "more than the row blocks that it can have had"),
-        (done(3, u64::MAX), "a clock far away"),
-        (done(2, 9), "a lane that nobody asks for"),
+        (done(3, 8), "the current clock"),
+        (done(3, 0), "an earlier clock"),
+        (done(3, 11), "more clocks than it has received row blocks for"),
+        (done(3, u64::MAX), "a distant clock"),
+        (done(2, 9), "a lane that is not the receiver"),
         (done(0, 9), "a lane of this rank"),
         (done(9, 9), "no such lane"),
     ] {
-        let text = said(&mut rotation, &head);
-        assert!(text.starts_with("rank 1 sent a bad message: lane"), "{what}: {text}");
+        let text = deliver(&mut rotation, &head);
+        assert!(text.starts_with("rank 1 sent a bad message: an impossible report"), "{what}: {text}");
     }
-    assert_eq!(said(&mut rotation, &done(3, 9)), "");
-    assert!(said(&mut rotation, &done(3, 9)).contains("cannot be"), "doubled");
+    assert_eq!(deliver(&mut rotation, &done(3, 9)), "");
+    assert!(deliver(&mut rotation, &done(3, 9)).contains("an impossible report"), "duplicate");
     assert!(rotation.has_room(0, 10) && !rotation.has_room(0, 11));
     rotation.done[0] = 9;
     assert!(rotation.has_room(1, 10) && !rotation.has_room(1, 11));
-    let free = Rotation { taken: None, ..rotation };
-    assert!(free.has_room(0, 15) && free.untold(16).is_none(), "between threads the ring is the only bound");
+    let free = Rotation { receiver_clock: None, ..rotation };
+    assert!(
+        free.has_room(0, 15) && free.pending_report(16).is_none(),
+        "between threads the ring is the only bound"
+    );
 }

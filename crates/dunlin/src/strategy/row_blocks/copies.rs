@@ -1,4 +1,4 @@
-//! Copies of row blocks, of which tables are made whole at a synchronisation point.
+//! Copies of row blocks, from which tables are assembled at a synchronization point.
 
 use crate::table::{Params, Storage};
 use crate::{Error, Result};
@@ -7,39 +7,39 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// A row block as it is in one of the tables that rotate: its number, the table's place among them, and the numbers.
+/// A row block in one rotating table, as (row block, rotating table, bytes).
 pub(in crate::strategy) type Part<'a> = (usize, usize, &'a [u8]);
 
-/// The copies of one moment that have arrived from other workers.
+/// The copies received from other workers for one synchronization point.
 #[derive(Debug, Default)]
 pub(in crate::strategy) struct Copies {
-    /// The clock or lap before which they were made.
+    /// The clock or lap that follows that point.
     before: u64,
-    /// By row block and place of the table.
+    /// Bytes by row block and rotating table.
     pub(in crate::strategy) numbers: BTreeMap<(usize, usize), Arc<Buffer>>,
 }
 
 impl Copies {
-    /// True if there is this one.
-    pub(in crate::strategy) fn has(&self, before: u64, row_block: usize, place: usize) -> bool {
-        self.before == before && self.numbers.contains_key(&(row_block, place))
+    /// Returns whether this copy has arrived.
+    pub(in crate::strategy) fn has(&self, before: u64, row_block: usize, slot: usize) -> bool {
+        self.before == before && self.numbers.contains_key(&(row_block, slot))
     }
 
-    /// Takes in one more. Those of another moment nobody has asked for.
+    /// Stores a copy, discarding any from another synchronization point.
     pub(in crate::strategy) fn insert(
         &mut self,
         before: u64,
-        (row_block, place): (usize, usize),
+        (row_block, slot): (usize, usize),
         numbers: Arc<Buffer>,
     ) {
         if self.before != before {
             self.numbers.clear();
             self.before = before;
         }
-        self.numbers.insert((row_block, place), numbers);
+        self.numbers.insert((row_block, slot), numbers);
     }
 
-    /// How many there are of this moment, but for row blocks that are `own`.
+    /// Returns the number of copies for this point, excluding the row blocks for which `own` is true.
     pub(in crate::strategy) fn count(&self, before: u64, own: impl Fn(usize) -> bool) -> usize {
         match self.before == before {
             true => self.numbers.keys().filter(|(row_block, _)| !own(*row_block)).count(),
@@ -47,11 +47,11 @@ impl Copies {
         }
     }
 
-    /// Makes the tables `rotating` whole, of these copies and the parts that are here, and forgets the copies.
+    /// Assembles the tables `rotating` from the copies and the local parts `own`, then clears the copies.
     ///
     /// # Errors
-    /// [`Error::Data`] for rows that do not fit.
-    pub(in crate::strategy) fn put_together<'a>(
+    /// Returns [`Error::Data`] if rows do not fit their table.
+    pub(in crate::strategy) fn assemble<'a>(
         &mut self,
         params: &mut Params,
         rotating: &[usize],
@@ -63,15 +63,15 @@ impl Copies {
             replica.first = 0;
             replica.values = Storage::zeroed(replica.spec.element, replica.spec.rows * replica.spec.stride());
         }
-        let mut set = |(row_block, place, numbers): Part| {
-            let replica = &mut params.replicas[rotating[place]];
+        let mut set = |(row_block, slot, numbers): Part| {
+            let replica = &mut params.replicas[rotating[slot]];
             match replica.set_row_bytes(row_blocks[row_block].start, numbers) {
                 true => Ok(()),
                 false => Err(Error::Data(format!("rows of table {} do not fit", replica.spec.name))),
             }
         };
-        for ((row_block, place), numbers) in std::mem::take(&mut self.numbers) {
-            set((row_block, place, numbers.bytes()))?;
+        for ((row_block, slot), numbers) in std::mem::take(&mut self.numbers) {
+            set((row_block, slot, numbers.bytes()))?;
         }
         { own }.try_for_each(set)
     }

@@ -1,16 +1,17 @@
-//! Tables that are merged once a lap: those that do not go round, but which all lanes read and write.
+//! Merged tables: tables that do not rotate but that all lanes read and write. They are merged once per lap.
 //!
-//! A lane has a view of its own for each lap that it is in, so that no update is counted to the wrong one. The view of lap k
-//! starts from the tables as merged when the lane begins the lap. Lap k's updates are the view's difference from this
-//! start, and once all lanes have ended the lap they are added along the lane tree.
+//! A lane has a separate view for each lap that it is working on, so that every update is attributed to the
+//! right lap. The view of lap k starts from the tables as merged when the lane begins that lap. The lane's
+//! update is the view's difference from that start. Once all lanes have finished the lap, their updates are
+//! summed along the lane tree.
 //!
-//! In lock-step all laps before k are merged by then. Where lanes may be a lap ahead of others, lap k − 1 may not be among
-//! them yet: then the lane's own updates of it so far are added to the start.
+//! In lockstep, all laps before k are merged by then. If lanes may run a lap ahead, lap k − 1 may still be
+//! unmerged, and the lane's own updates from it are added to the start.
 
 use crate::Result;
 use crate::codec::update::Afterwards;
 use crate::codec::{Entry, Part, add_neighbours};
-use crate::placement::Hosting;
+use crate::placement::Placement;
 use crate::strategy::{Lanes, Report};
 use crate::table::{Axis, Element, Params, Replica, Storage};
 use crate::table::{Geometry, with_type};
@@ -19,7 +20,7 @@ use dunlin_comm::collective::{Folder, Node};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// What a lane has of a merged table during a lap.
+/// A lane's copy of one merged table during a lap.
 #[derive(Clone, Debug)]
 struct Values {
     values: Storage,
@@ -27,83 +28,83 @@ struct Values {
     touched: Vec<u8>,
 }
 
-/// What a lane has of all merged tables during a lap.
+/// A lane's copy of all merged tables during a lap.
 #[derive(Clone, Debug)]
 struct View {
     tables: Vec<Values>,
-    /// Laps that were merged when it began.
+    /// Number of laps that were merged when the view was created.
     merged: u64,
 }
 
 /// The merged tables on one worker.
 #[derive(Debug)]
-pub(in crate::strategy) struct Merged {
+pub(in crate::strategy) struct MergedTables {
     pub(in crate::strategy) tables: Vec<usize>,
-    /// Laps that have been merged.
+    /// Number of merged laps.
     pub(in crate::strategy) laps: u64,
-    /// How many laps ahead of the merged ones a lane may be: 0 or 1.
+    /// Number of laps, 0 or 1, that a lane may run ahead of the merged laps.
     ahead: u64,
-    hosting: Hosting,
+    placement: Placement,
     hosted: Range<usize>,
-    /// By lane and lap, until the lap is merged.
+    /// Views by lane and lap, kept until the lap is merged.
     views: BTreeMap<(usize, u64), View>,
     /// Updates of hosted lanes, by lap.
     updates: BTreeMap<u64, Vec<(Node, Part)>>,
-    /// Those of all lanes, as they arrive: lap, lanes, update.
+    /// Received updates of all lanes, as (lap, lanes, update).
     pub(in crate::strategy) arrived: Vec<(u64, Node, Part)>,
-    /// For a replay: the tables as they were after so many laps.
+    /// In a replay: the tables after each recent number of laps.
     history: Option<BTreeMap<u64, Vec<Storage>>>,
 }
 
-impl Merged {
-    /// Those of `params`, of a run that has done `laps` laps, where lanes may be `ahead` laps ahead of the merged ones;
-    /// `replays` if views may be asked for as they were.
+impl MergedTables {
+    /// Creates the state for a run that has completed `laps` laps and whose lanes may run `ahead` laps ahead.
+    /// If `replays` is true, earlier versions of the tables are kept.
     pub(in crate::strategy) fn new(
         params: &Params,
         lanes: &Lanes,
         (laps, ahead): (u64, u64),
         replays: bool,
-    ) -> Merged {
+    ) -> MergedTables {
         let is_whole = |table: &usize| params.replicas[*table].spec.axis == Axis::Whole;
-        let mut merged = Merged {
+        let mut merged = MergedTables {
             tables: (0..params.replicas.len()).filter(is_whole).collect(),
             laps,
             ahead,
-            hosting: lanes.hosting.clone(),
+            placement: lanes.hosting.clone(),
             hosted: lanes.hosted.clone(),
             views: BTreeMap::new(),
             updates: BTreeMap::new(),
             arrived: Vec::new(),
             history: replays.then(BTreeMap::new),
         };
-        merged.remember(params);
+        merged.record_history(params);
         merged
     }
 
-    fn remember(&mut self, params: &Params) {
+    fn record_history(&mut self, params: &Params) {
         let Some(history) = &mut self.history else { return };
         let tables = self.tables.iter().map(|table| params.replicas[*table].values.clone());
         history.insert(self.laps, tables.collect());
         history.retain(|laps, _| laps + 2 >= self.laps);
     }
 
-    /// True if a lane may be in `lap`, as far as these tables go.
+    /// Returns whether the merged tables allow a lane to work on `lap`.
     pub(in crate::strategy) fn allows(&self, lap: u64) -> bool {
         self.has(lap.saturating_sub(self.ahead))
     }
 
-    /// True if all laps before `lap` are merged.
+    /// Returns whether all laps before `lap` are merged.
     pub(in crate::strategy) fn has(&self, lap: u64) -> bool {
         self.tables.is_empty() || self.laps >= lap
     }
 
-    /// What is waited for until the next lap is merged.
-    pub(in crate::strategy) fn words(&self) -> String {
+    /// Describes the wait for the next merge.
+    pub(in crate::strategy) fn describe_wait(&self) -> String {
         format!("the end of lap {} on all lanes", self.laps)
     }
 
-    /// Has a view for `lane` in `lap`, if need be a new one, of the tables after `wanted` laps or as they are now;
-    /// gives the laps that were merged when it began.
+    /// Creates the view of `lane` in `lap` unless it exists, from the tables after `wanted` laps or else the
+    /// current ones. Returns the number of laps that were merged when the view was created.
     pub(in crate::strategy) fn open(
         &mut self,
         params: &Params,
@@ -134,14 +135,15 @@ impl Merged {
         merged
     }
 
-    /// Puts the view of `lane` in `lap` into the tables, or takes it out again.
+    /// Swaps the view of `lane` in `lap` into or out of the tables.
     pub(in crate::strategy) fn swap(&mut self, params: &mut Params, lane: usize, lap: u64) {
         if let Some(view) = self.views.get_mut(&(lane, lap)) {
             swap(view, &self.tables, params);
         }
     }
 
-    /// `lane` has ended `lap`. Once all hosted lanes have: their updates, which are for all workers.
+    /// Records that `lane` has finished `lap`. Once all hosted lanes have, returns their updates for all
+    /// workers.
     pub(in crate::strategy) fn end_lap(
         &mut self,
         params: &mut Params,
@@ -152,7 +154,7 @@ impl Merged {
         if self.tables.is_empty() {
             return Vec::new();
         }
-        // The view stays as it is: the next lap's may start from it.
+        // Work on a copy, because the next lap's view may start from this one.
         let mut view = self.views.get(&(lane, lap)).cloned();
         view.iter_mut().for_each(|view| swap(view, &self.tables, params));
         let part = params.take_updates(geometry, 1, Afterwards::Restore, &mut Vec::new()).pop();
@@ -164,16 +166,16 @@ impl Merged {
         }
         let mut updates = self.updates.remove(&lap).unwrap_or_default();
         updates.sort_by_key(|(node, _)| node.start);
-        let parts = add_neighbours(updates, self.hosting.lanes(), geometry, &mut Vec::new());
+        let parts = add_neighbours(updates, self.placement.lanes(), geometry, &mut Vec::new());
         self.arrived.extend(parts.iter().map(|(lanes, part)| (lap, *lanes, part.clone())));
         parts
     }
 
-    /// Takes in what another worker's `lanes` have written in `lap`.
+    /// Stores the updates of another worker's `lanes` in `lap`.
     ///
     /// # Errors
-    /// [`dunlin_comm::Error::BadMessage`] for what nobody could have sent in this run.
-    pub(in crate::strategy) fn hear(
+    /// Returns [`dunlin_comm::Error::BadMessage`] if the message is impossible in this run.
+    pub(in crate::strategy) fn handle_updates(
         &mut self,
         message: &mut Message,
         (lap, lanes): (u64, Node),
@@ -181,10 +183,10 @@ impl Merged {
         geometry: &[Geometry],
     ) -> Result<()> {
         let is_new = !self.arrived.iter().any(|(then, other, _)| (*then, *other) == (lap, lanes));
-        let is_now = lap.checked_sub(self.laps).is_some_and(|ahead| ahead <= 2 * self.ahead);
-        if !is_now || !is_new || !self.nodes_of(message.from).contains(&lanes) {
+        let is_current = lap.checked_sub(self.laps).is_some_and(|ahead| ahead <= 2 * self.ahead);
+        if !is_current || !is_new || !self.nodes_of(message.from).contains(&lanes) {
             let Node { start, end } = lanes;
-            let what = format!("updates of lanes {start}..{end} in lap {lap}, where none can come");
+            let what = format!("unexpected updates of lanes {start}..{end} in lap {lap}");
             return Err(message.bad(what).into());
         }
         if let Some(entry) = entries.iter().find(|entry| !self.tables.contains(&usize::from(entry.table))) {
@@ -195,17 +197,17 @@ impl Merged {
         Ok(())
     }
 
-    /// The subtrees of lanes whose updates `worker` sends, if it is another one.
+    /// Returns the subtrees of lanes whose updates `worker` sends; empty for this worker.
     fn nodes_of(&self, worker: usize) -> Vec<Node> {
-        let mut folder = Folder::new(self.hosting.lanes());
-        let lanes = self.hosting.lanes_of(worker);
+        let mut reducer = Folder::new(self.placement.lanes());
+        let lanes = self.placement.lanes_of(worker);
         if lanes != self.hosted {
-            lanes.for_each(|lane| folder.push(Node::leaf(lane), (), |_: &mut (), ()| {}));
+            lanes.for_each(|lane| reducer.push(Node::leaf(lane), (), |_: &mut (), ()| {}));
         }
-        folder.into_parts().into_iter().map(|(node, ())| node).collect()
+        reducer.into_parts().into_iter().map(|(node, ())| node).collect()
     }
 
-    /// Adds the updates of every lap of which those of all lanes are there, in order.
+    /// Merges, in order, every lap for which the updates of all lanes have arrived.
     pub(in crate::strategy) fn merge(
         &mut self,
         params: &mut Params,
@@ -216,30 +218,30 @@ impl Merged {
             let lap = self.laps;
             let now = self.arrived.iter().filter(|(other, ..)| *other == lap);
             let lanes: usize = now.map(|(_, lanes, _)| (lanes.end - lanes.start) as usize).sum();
-            if lanes < self.hosting.lanes() {
+            if lanes < self.placement.lanes() {
                 return;
             }
             let now = self.arrived.extract_if(.., |(other, ..)| *other == lap);
             let mut parts: Vec<(Node, Part)> = now.map(|(_, lanes, part)| (lanes, part)).collect();
             parts.sort_by_key(|(node, _)| node.start);
             params.add(&parts, geometry);
-            self.note_errors(params, report);
+            self.record_merge_errors(params, report);
             self.laps += 1;
-            // A replay may have merged a lap before a view begins that did not have it yet.
-            let kept = if self.history.is_some() { 2 } else { 0 };
-            self.views.retain(|(_, lap), _| *lap + kept >= self.laps);
-            self.remember(params);
+            // A replay may merge a lap before creating a view that originally did not include it.
+            let retained_laps = if self.history.is_some() { 2 } else { 0 };
+            self.views.retain(|(_, lap), _| *lap + retained_laps >= self.laps);
+            self.record_history(params);
         }
     }
 
-    /// How far the lanes' views were from what came out of this lap.
-    fn note_errors(&self, params: &Params, report: &mut Report) {
+    /// Records the relative distance between each lane's view and the merged result.
+    fn record_merge_errors(&self, params: &Params, report: &mut Report) {
         let views = self.views.iter().filter(|((_, lap), _)| *lap == self.laps);
         for (view, table) in views.flat_map(|(_, view)| view.tables.iter().zip(&self.tables)) {
             let replica = &params.replicas[*table];
-            let Some([apart, size]) = view.values.distance(&replica.values) else { continue };
+            let Some([distance, size]) = view.values.distance(&replica.values) else { continue };
             let error = report.merge_error.entry(replica.spec.name.clone()).or_default();
-            *error = (error.0 + apart / size.max(f64::MIN_POSITIVE), error.1 + 1);
+            *error = (error.0 + distance / size.max(f64::MIN_POSITIVE), error.1 + 1);
         }
     }
 }
@@ -253,7 +255,7 @@ fn swap(view: &mut View, tables: &[usize], params: &mut Params) {
     }
 }
 
-/// Adds what was written to `view` since it began.
+/// Adds to `values` the changes made to `view` since its creation.
 fn add_update(values: &mut Storage, view: &Values, replica: &Replica) {
     let stride = replica.spec.stride();
     with_type!(replica.spec.element, T => {

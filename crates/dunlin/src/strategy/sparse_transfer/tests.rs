@@ -2,49 +2,53 @@ use super::*;
 use crate::rng::{Stream, stream};
 use crate::table::Type;
 
-/// Workers that touch few of `bound` features, or many.
-pub(in crate::strategy) fn some_reach(
+/// Returns a random usage map in which workers touch few or many of the `bound` features.
+pub(in crate::strategy) fn random_usage(
     rng: &mut Stream,
     workers: usize,
     bound: usize,
     specs: &[&TableSpec],
-) -> Reach {
+) -> FeatureUsage {
     let touched = |rng: &mut Stream| {
         let rare = 1 + rng.below(6);
-        let mut set = Set::new(bound);
+        let mut set = IndexSet::new(bound);
         (0..bound).filter(|_| rng.below(rare) == 0).for_each(|feature| set.insert(feature));
         set
     };
-    let mut touched: Vec<Set> = (0..workers).map(|_| touched(rng)).collect();
-    touched[0] = if rng.below(2) == 0 { Set::new(bound) } else { touched[0].clone() };
-    Reach { touched, bound, layouts: specs.iter().map(|spec| Layout::new(spec)).collect() }
+    let mut touched: Vec<IndexSet> = (0..workers).map(|_| touched(rng)).collect();
+    touched[0] = if rng.below(2) == 0 { IndexSet::new(bound) } else { touched[0].clone() };
+    FeatureUsage { touched, bound, layouts: specs.iter().map(|spec| Layout::new(spec)).collect() }
 }
 
-/// Round the ring with numbers that say who had a feature last: everybody gets what the last worker that touches it
-/// left, and knows of whom.
+/// Follows a row block around the ring. Every worker must receive each feature from the last worker that
+/// touched it, and must expect that sender.
 #[test]
-fn every_feature_goes_from_one_that_touches_it_to_the_next() {
+fn each_feature_is_routed_to_its_next_user() {
     let bound = 70;
     for seed in 0..300 {
         let mut rng = stream(seed, "reach", &[]);
         let workers = 2 + rng.below(5);
-        let reach = some_reach(&mut rng, workers, bound, &[]);
+        let usage = random_usage(&mut rng, workers, bound, &[]);
         let home = rng.below(workers);
-        // By worker, what it has of which feature: who touched it last.
+        // Per worker and feature: the worker that last touched the received value.
         let mut arrived = vec![vec![None; bound]; workers];
         arrived[home] = vec![Some(home); bound];
         let mut last = vec![home; bound];
         for hop in 0..workers {
             let from = (home + workers - hop) % workers;
-            let own = reach.of(from, home);
+            let own = usage.features_for(from, home);
             for feature in (0..bound).filter(|feature| own.contains(*feature)) {
                 assert_eq!(arrived[from][feature], Some(last[feature]), "seed {seed}: feature {feature}");
                 last[feature] = from;
             }
-            let pieces = reach.onward(from, home);
-            assert_eq!(pieces[0].0, (from + workers - 1) % workers, "seed {seed}: the next one gets word");
+            let pieces = usage.receivers(from, home);
+            assert_eq!(
+                pieces[0].0,
+                (from + workers - 1) % workers,
+                "seed {seed}: the next worker always gets a message"
+            );
             for (to, piece) in pieces {
-                let senders = reach.senders(to, home);
+                let senders = usage.senders(to, home);
                 let known = senders.iter().find(|(worker, _)| *worker == from).map(|(_, set)| set);
                 assert_eq!(known, Some(&piece), "seed {seed}: {from} to {to}, home {home}");
                 for feature in (0..bound).filter(|feature| piece.contains(*feature)) {
@@ -55,13 +59,13 @@ fn every_feature_goes_from_one_that_touches_it_to_the_next() {
         assert_eq!(
             arrived[home],
             last.into_iter().map(Some).collect::<Vec<_>>(),
-            "seed {seed}: whole at home"
+            "seed {seed}: complete at home"
         );
     }
 }
 
 #[test]
-fn a_piece_comes_back_to_where_it_was_cut() {
+fn extract_and_paste_round_trip() {
     let specs = [
         TableSpec::new("items", 50, 5),
         TableSpec::new("weights", 7, 50).axis(Axis::Output),
@@ -70,17 +74,17 @@ fn a_piece_comes_back_to_where_it_was_cut() {
     ];
     for seed in 0..300 {
         let mut rng = stream(seed, "piece", &[]);
-        let place = rng.below(specs.len());
-        let spec = &specs[place];
+        let slot = rng.below(specs.len());
+        let spec = &specs[slot];
         let start = rng.below(spec.rows);
         let rows = start..start + rng.below(spec.rows - start + 1);
-        let reach = some_reach(&mut rng, 3, 50, &specs.iter().collect::<Vec<_>>());
-        let (set, bytes) = (&reach.touched[1], rows.len() * spec.bytes_per_row());
+        let usage = random_usage(&mut rng, 3, 50, &specs.iter().collect::<Vec<_>>());
+        let (set, bytes) = (&usage.touched[1], rows.len() * spec.bytes_per_row());
         let values = Buffer::from(&(0..bytes).map(|_| rng.next() as u8).collect::<Vec<_>>()[..]);
-        let piece = reach.cut(place, &rows, set, values.bytes());
-        assert_eq!(piece.len(), reach.bytes(place, &rows, set), "seed {seed}");
+        let piece = usage.extract(slot, &rows, set, values.bytes());
+        assert_eq!(piece.len(), usage.bytes(slot, &rows, set), "seed {seed}");
         let mut back = Buffer::zeroed(bytes);
-        reach.paste(place, &rows, set, &piece, back.bytes_mut());
+        usage.paste(slot, &rows, set, &piece, back.bytes_mut());
         let (size, by_columns) = (spec.element.bytes(), spec.axis == Axis::Output);
         for (at, (back, value)) in back.bytes().chunks(size).zip(values.bytes().chunks(size)).enumerate() {
             let (row, column) = (at / spec.stride(), at % spec.stride());
@@ -92,31 +96,38 @@ fn a_piece_comes_back_to_where_it_was_cut() {
 }
 
 #[test]
-fn pieces_are_cut_where_that_saves_something() {
+fn sparse_transfer_is_enabled_only_when_it_saves_bytes() {
     let plain = TableSpec::new("items", 100, 32);
     let few = |count: usize| {
-        let mut set = Set::new(100);
+        let mut set = IndexSet::new(100);
         (0..count).for_each(|feature| set.insert(feature));
         set
     };
-    let reach = |counts: [usize; 2], spec: &TableSpec, is_one_host: bool| {
-        Reach::new(counts.map(few).into(), 100, &[spec], is_one_host)
+    let usage = |counts: [usize; 2], spec: &TableSpec, is_one_host: bool| {
+        FeatureUsage::new(counts.map(few).into(), 100, &[spec], is_one_host)
     };
-    assert!(reach([80, 100], &plain, false).is_none(), "both touch most");
-    assert!(reach([60, 100], &plain, false).is_some() && reach([60, 100], &plain, true).is_none());
-    let uneven = reach([80, 30], &plain, true).expect("one touches few");
-    assert_eq!((uneven.of(0, 5).count(), uneven.of(1, 5).count(), uneven.of(1, 1).count()), (100, 30, 100));
+    assert!(usage([80, 100], &plain, false).is_none(), "both workers touch most features");
+    assert!(usage([60, 100], &plain, false).is_some() && usage([60, 100], &plain, true).is_none());
+    let uneven = usage([80, 30], &plain, true).expect("one worker touches few features");
+    assert_eq!(
+        (
+            uneven.features_for(0, 5).count(),
+            uneven.features_for(1, 5).count(),
+            uneven.features_for(1, 1).count()
+        ),
+        (100, 30, 100)
+    );
     let padded = TableSpec::new("items", 100, 33);
-    assert!(reach([100, 100], &padded, false).is_some() && reach([100, 100], &padded, true).is_none());
+    assert!(usage([100, 100], &padded, false).is_some() && usage([100, 100], &padded, true).is_none());
 }
 
 #[test]
-fn what_blocks_touch_is_found() {
+fn touched_features_are_collected_from_blocks() {
     let replica = |spec| crate::table::Replica::new(spec, false);
-    let weights = TableSpec::new("weights", 3, 11).axis(Axis::Output); // ten features and a bias
+    let weights = TableSpec::new("weights", 3, 11).axis(Axis::Output); // Ten features and a bias.
     let params = Params { replicas: vec![replica(weights)], lanes: 2 };
     let block = |contents| Block { id: 0, first_row: 0, end_row: 1, contents };
-    let mut touched = Touched::new(&params, &[0], 10);
+    let mut touched = TouchedFeatures::new(&params, &[0], 10);
     let rows = crate::data::SparseRows {
         offsets: vec![0, 3],
         columns: vec![2, 5, 40],
@@ -126,7 +137,7 @@ fn what_blocks_touch_is_found() {
     };
     touched.add(&block(Contents::Sparse(rows)));
     let listed: Vec<usize> = touched.set.runs(0..11).into_iter().flatten().collect();
-    assert_eq!(listed, [2, 5, 10], "what test data have beyond the training data's features is nobody's");
+    assert_eq!(listed, [2, 5, 10], "features that only the test data has are ignored");
     touched.add(&block(Contents::Dense(Default::default())));
-    assert_eq!(touched.set, Set::all(11));
+    assert_eq!(touched.set, IndexSet::all(11));
 }
