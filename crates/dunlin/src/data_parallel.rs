@@ -1,11 +1,15 @@
-//! A replica in a program that trains by itself, as one of several ranks: it has the batches, the gradients and the optimiser; this brings all
-//! of them to agree, and goes on with those that are left after a loss.
+//! Fault-tolerant data parallelism for programs with their own training loop; the engine behind
+//! `dunlin.join`.
+//!
+//! The program owns the batches, gradients and optimizer. [`DataParallel`] synchronizes them across ranks and
+//! continues with the surviving ranks after a failure.
 //!
 //! ```text
-//! batch ─▶ gradient ─ gradients() ─▶ optimiser ─ stepped() ─▶ next batch
+//! batch ─▶ gradient ─ gradients() ─▶ optimizer ─ stepped() ─▶ next batch
 //! ```
-//! While the gradient is computed, `ahead()` gives away what is final of it. Where ranks keep step, one may have heard of a sum that another was
-//! still waiting for when a third was lost. Then it hands it on, so that no step is taken by some of them only.
+//! During the backward pass, `reduce_finished()` starts reducing the finished part of the gradient. In lockstep, a
+//! failure may leave one rank with the result of a reduction that another was still waiting for. The first
+//! then forwards it, so that no step is applied by only some ranks.
 
 mod overlap;
 mod recovery;
@@ -13,24 +17,25 @@ mod transaction;
 
 use crate::algorithm::strategy_spec::StrategySpec;
 use crate::codec::quantization::Format;
-use crate::placement::Hosting;
-use crate::replica::overlap::Sums;
-use crate::replica::{Agree, AllReduce, Flock, Post, Replica, ReplicaSpec, settle};
+use crate::placement::Placement;
+use crate::replica::overlap::ReducedBuckets;
+use crate::replica::{AllReduce, LaneGroup, Mailbox, Replica, ReplicaSpec, ReplicaSync, drain};
 use crate::{Error, Result};
 use dunlin_comm::collective::Op;
 use dunlin_comm::time::sleep;
 use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Lost, Message};
-use overlap::Early;
+use overlap::BackgroundReduce;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use transaction::Transactions;
 
-/// Who is there from a step on.
+/// The membership of the group from a given step on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// The first step that none of the lost ranks has a part in. The one before may lack theirs.
+    /// The first step to which no failed rank contributes. The previous step may also lack their
+    /// contributions.
     pub from: u64,
-    /// Those that are there, by the ranks that they had at the start.
+    /// The IDs of the members, which are their ranks at the start.
     pub members: Vec<usize>,
 }
 
@@ -40,45 +45,46 @@ const MAX_RECOVERY_WAIT: Duration = Duration::from_secs(120);
 /// How long a collective waits for a busy rank.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long one waits that came in the middle of something, until it comes again.
-const AGAIN: Duration = Duration::from_millis(300);
+/// The delay before a joining rank retries after arriving in the middle of a step.
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// Says where training is.
-type Tell = Box<dyn FnMut() -> Result<Vec<u8>> + Send>;
+/// A callback that serializes the training state for joining ranks.
+type StateProvider = Box<dyn FnMut() -> Result<Vec<u8>> + Send>;
 
 /// This rank's replica.
-pub struct Member {
+pub struct DataParallel {
     hosts: Hosts,
-    /// Its rank at the start.
+    /// This rank's ID, which is its rank at the start.
     id: usize,
-    /// How many must be left after a loss.
-    least: usize,
-    /// What those are told that come later, and what this one was.
-    tell: Option<Tell>,
-    told: Option<Vec<u8>>,
-    /// Unless `early` has it.
+    /// Minimum number of ranks that must survive a failure.
+    min_ranks: usize,
+    /// The source of the state sent to joining ranks; `received_state` is the state that this rank received.
+    state_provider: Option<StateProvider>,
+    received_state: Option<Vec<u8>>,
+    /// `None` while the thread in `background` owns the handle.
     comm: Option<Comm>,
-    early: Option<Early>,
-    /// True if a gradient was changed after it had gone ahead: known to all ranks.
-    changes: bool,
-    /// From which number on `gradient` is that of the step to come, and what was summed of it.
+    background: Option<BackgroundReduce>,
+    /// Whether any rank has modified a gradient after its overlapped reduction started. All ranks agree on
+    /// this.
+    is_overlap_disabled: bool,
+    /// The index from which `gradient` holds the upcoming step; `summed` holds its reduced buckets.
     ready: Option<usize>,
-    summed: Sums,
-    hosting: Hosting,
+    summed: ReducedBuckets,
+    placement: Placement,
     strategy: StrategySpec,
-    agree: Box<dyn Agree>,
-    post: Post,
+    sync: Box<dyn ReplicaSync>,
+    mailbox: Mailbox,
     format: Format,
     seed: u64,
     kept: Vec<f32>,
-    /// Σ gradient of the batch, samples, loss: of this rank, then of all.
+    /// The summed gradient, sample count and loss: first of this rank's batch, then of all ranks.
     gradient: Vec<f32>,
-    /// What the last sum over all ranks has made of gradients or parameters, and how many there were.
+    /// The result of the last reduction of gradients or parameters; `sums` counts the reductions.
     last: Vec<f32>,
     sums: u64,
     step: u64,
-    /// The step of the rank that was furthest at the last loss.
-    furthest: u64,
+    /// The step of the most advanced rank at the last membership change.
+    latest: u64,
     views: Vec<View>,
     transactions: Transactions,
     timeout: Duration,
@@ -86,98 +92,106 @@ pub struct Member {
     admits: bool,
 }
 
-/// Where in a step the ranks agree.
+/// A point within a step at which ranks synchronize.
 #[derive(Clone, Copy, PartialEq)]
-enum Point {
+enum SyncPoint {
     Gradients,
     Parameters,
 }
 
-/// The strategy itself.
-fn agree(strategy: &StrategySpec) -> Result<Box<dyn Agree>> {
+/// Returns the synchronization algorithm of `strategy`.
+fn new_sync(strategy: &StrategySpec) -> Result<Box<dyn ReplicaSync>> {
     match strategy {
         StrategySpec::AllReduce => Ok(Box::new(AllReduce)),
-        StrategySpec::Replicas(spec) if spec.backup().is_none() => Ok(spec.agree()),
+        StrategySpec::Replicas(spec) if spec.backup().is_none() => Ok(spec.build()),
         _ => Err(Error::Usage(format!(
-            "{strategy}: there is allreduce, allreduce:every=T, gossip, gossip:pairs, easgd:T, downpour and auto"
+            "{strategy}: expected allreduce, allreduce:every=T, gossip, gossip:pairs, easgd:T, downpour \
+             or auto"
         ))),
     }
 }
 
-fn has_left() -> Error {
-    Error::Usage("this rank has left".into())
+fn left_group_error() -> Error {
+    Error::Usage("this rank has left the group".into())
 }
 
-/// Why ranks meet again: one was lost, or others take part from now on.
+/// A membership change: a rank has failed, or new ranks are joining.
 #[derive(Clone, Copy, Debug)]
-enum Change {
+enum MembershipChange {
     Lost(usize),
     Joining,
 }
 
-/// Why the ranks are to meet again, if they can after `error`.
-fn change_of(error: &Error) -> Option<Change> {
+/// Returns the membership change behind `error`, if the group can recover from it.
+fn membership_change(error: &Error) -> Option<MembershipChange> {
     match error {
-        Error::Comm(comm::Error::Lost(lost)) if lost.status == Lost::JOINING => Some(Change::Joining),
+        Error::Comm(comm::Error::Lost(lost)) if lost.status == Lost::JOINING => {
+            Some(MembershipChange::Joining)
+        }
         Error::Comm(comm::Error::Lost(lost)) if lost.status == Lost::GONE && lost.rank > 0 => {
-            Some(Change::Lost(lost.rank))
+            Some(MembershipChange::Lost(lost.rank))
         }
         _ => None,
     }
 }
 
-/// What came out, or why the ranks are to meet again.
-fn changed<T>(outcome: Result<T>) -> Result<std::result::Result<T, Change>> {
-    match outcome.as_ref().err().and_then(change_of) {
+/// Separates recoverable membership changes from other errors.
+fn catch_change<T>(outcome: Result<T>) -> Result<std::result::Result<T, MembershipChange>> {
+    match outcome.as_ref().err().and_then(membership_change) {
         Some(change) => Ok(Err(change)),
         None => outcome.map(Ok),
     }
 }
 
-impl Member {
-    /// Joins the ranks of `hosts`, which agree by `strategy`: `allreduce` or one for replicas. Numbers travel in `format`. If there is a
-    /// [`Hosts::knocked`], ranks may also come while others train, each in the place of one that is lost.
+impl DataParallel {
+    /// Joins the group of `hosts`, which synchronizes with `strategy` (`allreduce` or a replica strategy) and
+    /// sends values in `format`. If [`Hosts::knocked`] is set, ranks may also join during training to replace
+    /// failed ones.
     ///
     /// # Blocking
-    /// Until all ranks are there; who comes later waits until the others are between two steps.
+    /// Waits until all ranks have arrived. A late rank waits until the others are between two steps.
     ///
     /// # Errors
-    /// [`Error::Usage`] for another strategy, or one that this format does not suit; what [`Hosts::open`] says.
-    pub fn join(hosts: Hosts, strategy: &StrategySpec, format: Format, seed: u64) -> Result<Member> {
-        Member::join_with_timeout(hosts, strategy, format, seed, DEFAULT_TIMEOUT)
+    /// Returns [`Error::Usage`] if the strategy is unsupported or incompatible with `format`, or any error
+    /// from [`Hosts::open`].
+    pub fn join(hosts: Hosts, strategy: &StrategySpec, format: Format, seed: u64) -> Result<DataParallel> {
+        DataParallel::join_with_timeout(hosts, strategy, format, seed, DEFAULT_TIMEOUT)
     }
 
-    /// Joins like [`Member::join`]. `timeout` limits every later wait for a rank that is alive but busy, for example with an evaluation.
+    /// Joins like [`DataParallel::join`]. `timeout` limits every later wait for a rank that is alive but busy, for
+    /// example with an evaluation.
     ///
     /// # Errors
-    /// As [`Member::join`].
+    /// Returns the errors of [`DataParallel::join`].
     pub fn join_with_timeout(
         hosts: Hosts,
         strategy: &StrategySpec,
         format: Format,
         seed: u64,
         timeout: Duration,
-    ) -> Result<Member> {
+    ) -> Result<DataParallel> {
         let hosts = Hosts { goes_on: true, return_within: timeout.min(MAX_RECOVERY_WAIT), ..hosts };
-        let agree = agree(strategy)?;
+        let sync = new_sync(strategy)?;
         if !strategy.suits(format) {
-            return Err(Error::Usage(format!("{strategy}: its numbers cannot travel in this format")));
+            return Err(Error::Usage(format!(
+                "{strategy}: this strategy does not support the requested transfer format"
+            )));
         }
-        let mut member = Member {
+        let mut member = DataParallel {
             hosts,
             id: 0,
-            least: 1,
-            tell: None,
-            told: None,
+            min_ranks: 1,
+            state_provider: None,
+            received_state: None,
             comm: None,
-            early: None,
-            changes: false,
+            background: None,
+            is_overlap_disabled: false,
             ready: None,
-            summed: Sums::new(),
-            hosting: Hosting::even(1, 1),
+            summed: ReducedBuckets::new(),
+            placement: Placement::even(1, 1),
             strategy: strategy.clone(),
-            agree,
-            post: Post::default(),
+            sync,
+            mailbox: Mailbox::default(),
             format,
             seed,
             kept: Vec::new(),
@@ -185,48 +199,52 @@ impl Member {
             last: Vec::new(),
             sums: 0,
             step: 0,
-            furthest: 0,
+            latest: 0,
             views: Vec::new(),
             transactions: Transactions::default(),
             timeout,
             admits: true,
         };
         loop {
-            let begun = member.begins();
-            // Who comes later comes again if the others are at something else, or change once more.
+            let joined = member.first_rendezvous();
+            // A late rank retries if the others are in the middle of a step or the membership changes again.
             let is_late = member.views.len() > 1;
-            match begun {
+            match joined {
                 Ok(true) => return Ok(member),
-                Err(error) if !is_late || change_of(&error).is_none() => return Err(error),
+                Err(error) if !is_late || membership_change(&error).is_none() => return Err(error),
                 Ok(false) | Err(_) => {}
             }
             member.comm = None;
             member.views.clear();
-            sleep(AGAIN);
+            sleep(JOIN_RETRY_DELAY);
         }
     }
 
-    /// The same, which on rank 0 has `tell` say what those need that come later, where it is.
+    /// Sets the callback with which rank 0 serializes the training state for ranks that join later.
     #[must_use]
-    pub fn telling(self, tell: impl FnMut() -> Result<Vec<u8>> + Send + 'static) -> Member {
-        Member { tell: Some(Box::new(tell)), ..self }
+    pub fn with_state_provider(
+        self,
+        state_provider: impl FnMut() -> Result<Vec<u8>> + Send + 'static,
+    ) -> DataParallel {
+        DataParallel { state_provider: Some(Box::new(state_provider)), ..self }
     }
 
-    /// What rank 0 has told this one, if it came when the others had begun: then it need not [`begin`](Member::begin).
-    pub fn told(&mut self) -> Option<Vec<u8>> {
-        self.told.take()
+    /// Takes the state received from rank 0, if this rank joined during training. It then need not call
+    /// [`begin`](DataParallel::begin).
+    pub fn take_received_state(&mut self) -> Option<Vec<u8>> {
+        self.received_state.take()
     }
 
-    /// The same, which ends if fewer than `least` ranks are left.
+    /// Makes training fail if fewer than `min_ranks` ranks remain.
     #[must_use]
-    pub fn at_least(self, least: usize) -> Member {
-        Member { least, ..self }
+    pub fn with_min_ranks(self, min_ranks: usize) -> DataParallel {
+        DataParallel { min_ranks, ..self }
     }
 
-    /// Makes joining workers wait for [`Member::admit`] instead of the next call of [`Member::gradients`].
+    /// Makes joining workers wait for [`DataParallel::admit`] instead of the next call of [`DataParallel::gradients`].
     #[must_use]
-    pub fn with_manual_admission(self) -> Member {
-        Member { admits: false, ..self }
+    pub fn with_manual_admission(self) -> DataParallel {
+        DataParallel { admits: false, ..self }
     }
 
     /// Returns true on rank 0 if a worker is waiting to join and there is room for it.
@@ -234,55 +252,57 @@ impl Member {
         self.hosts.is_called()
     }
 
-    /// Admits the workers that are waiting to join. Call it between two steps; it has an effect only on rank 0.
+    /// Admits the workers that are waiting to join. Call it between two steps; it has an effect only on rank
+    /// 0.
     ///
     /// # Blocking
-    /// If a worker is waiting, until every rank next communicates.
+    /// If a worker is waiting, blocks until every rank next communicates.
     ///
     /// # Errors
-    /// As [`Member::gradients`].
+    /// Returns the errors of [`DataParallel::gradients`].
     pub fn admit(&mut self) -> Result<()> {
         let before = std::mem::replace(&mut self.admits, true);
-        let outcome = self.let_in(&mut []);
+        let outcome = self.admit_pending(&mut []);
         self.admits = before;
         outcome
     }
 
-    /// The rank that this one had at the start.
+    /// Returns this rank's ID, which is its rank at the start.
     pub fn id(&self) -> usize {
         self.id
     }
 
-    /// Who is there, and who was before: the newest last.
+    /// Returns the membership history, oldest first.
     pub fn views(&self) -> &[View] {
         &self.views
     }
 
-    /// Steps done.
+    /// Returns the number of completed steps.
     pub fn steps(&self) -> u64 {
         self.step
     }
 
-    /// Gives all ranks the numbers of rank 0.
+    /// Broadcasts `numbers` from rank 0 to all ranks.
     ///
     /// # Blocking
-    /// On rank 0.
+    /// Waits for rank 0.
     ///
     /// # Errors
-    /// A loss: nothing has begun yet.
+    /// Returns an error if a rank fails. There is no recovery, because training has not started.
     pub fn begin(&mut self, numbers: &mut [f32]) -> Result<()> {
         let message = self.comm()?.broadcast(0, Message::new(&(), Buffer::from(&*numbers)))?;
         numbers.copy_from_slice(message.numbers(0, numbers.len())?);
         Ok(())
     }
 
-    /// Has `gradient`, a mean over `samples` samples here, be what the optimiser is to see; gives how many samples that is of.
+    /// Replaces `gradient`, a mean over `samples` local samples, with the gradient that the optimizer should
+    /// apply. Returns the number of samples behind it.
     ///
     /// # Blocking
-    /// On the others, if the strategy goes in lock-step.
+    /// Waits for the other ranks under a lockstep strategy.
     ///
     /// # Errors
-    /// The loss of rank 0; a time-out.
+    /// Returns an error if rank 0 fails or a wait times out.
     pub fn gradients(&mut self, parameters: &mut [f32], gradient: &mut [f32], samples: f32) -> Result<f32> {
         let ready = self.ready.take();
         let has_changed = ready.is_some_and(|ready| {
@@ -290,22 +310,22 @@ impl Member {
             self.gradient[gradient.len()] != samples || own.any(|(own, value)| *own != value * samples)
         });
         if ready.is_none() && self.strategy == StrategySpec::AllReduce {
-            std::mem::swap(&mut self.gradient, &mut self.last); // where the last sum is
+            std::mem::swap(&mut self.gradient, &mut self.last); // Preserve the last reduction in `last`.
         }
-        self.let_in(parameters)?;
+        self.admit_pending(parameters)?;
         loop {
             self.gradient.clear();
             self.gradient.extend(gradient.iter().map(|value| value * samples));
             self.gradient.extend([samples, 0.0]);
-            let taken = match self.goes_ahead(gradient.len()) {
+            let taken = match self.can_overlap(gradient.len()) {
                 true => self.take_summed(has_changed),
                 false => Ok(()),
             };
-            let has_agreed = match changed(taken)? {
-                Ok(()) => self.agree_at(Point::Gradients, parameters)?,
-                Err(change) => self.regroup(change, Point::Gradients, parameters)?,
+            let is_synchronized = match catch_change(taken)? {
+                Ok(()) => self.synchronize(SyncPoint::Gradients, parameters)?,
+                Err(change) => self.regroup(change, SyncPoint::Gradients, parameters)?,
             };
-            if has_agreed {
+            if is_synchronized {
                 break;
             }
         }
@@ -314,72 +334,76 @@ impl Member {
         Ok(counts[0])
     }
 
-    /// The optimiser has changed the `parameters`: averages them if it is time to.
+    /// Finishes a step after the optimizer has updated `parameters`, and averages them if the strategy
+    /// requires it.
     ///
     /// # Blocking
-    /// As [`Member::gradients`].
+    /// Waits like [`DataParallel::gradients`].
     ///
     /// # Errors
-    /// As [`Member::gradients`].
+    /// Returns the errors of [`DataParallel::gradients`].
     pub fn stepped(&mut self, parameters: &mut [f32]) -> Result<()> {
-        while !self.agree_at(Point::Parameters, parameters)? {}
+        while !self.synchronize(SyncPoint::Parameters, parameters)? {}
         self.step += 1;
         Ok(())
     }
 
-    /// The mean of the `parameters` of all ranks, which all ask for at the same time. Training goes on from the own ones.
+    /// Returns the mean of `parameters` over all ranks, which must all call this at the same step. Training
+    /// continues from each rank's own parameters.
     ///
     /// # Blocking
-    /// On all ranks.
+    /// Waits for all ranks.
     ///
     /// # Errors
-    /// As [`Member::gradients`].
+    /// Returns the errors of [`DataParallel::gradients`].
     pub fn mean(&mut self, parameters: &mut [f32]) -> Result<Vec<f32>> {
         loop {
-            let mean = self.with(parameters, |agree, flock, all| {
-                settle(agree, flock, all)?;
+            let mean = self.with_replica(parameters, |sync, group, all| {
+                drain(sync, group, all)?;
                 let mut mean = all[0].parameters.to_vec();
-                flock.sum(&mut [&mut mean[..]])?;
-                let lanes = flock.lanes() as f32;
+                group.sum(&mut [&mut mean[..]])?;
+                let lanes = group.lanes() as f32;
                 mean.iter_mut().for_each(|value| *value /= lanes);
                 Ok(mean)
             });
-            match changed(mean)? {
+            match catch_change(mean)? {
                 Ok(mean) => return Ok(mean),
-                Err(change) => self.regroup(change, Point::Parameters, parameters)?,
+                Err(change) => self.regroup(change, SyncPoint::Parameters, parameters)?,
             };
         }
     }
 
-    /// The mean over all ranks of numbers that no strategy knows, such as running means. All ask for it at the same time.
+    /// Averages values that the strategy does not manage, such as running means, over all ranks. All ranks
+    /// must call this at the same step.
     ///
     /// # Blocking
-    /// On all ranks.
+    /// Waits for all ranks.
     ///
     /// # Errors
-    /// As [`Member::gradients`].
+    /// Returns the errors of [`DataParallel::gradients`].
     pub fn average(&mut self, numbers: &mut [f32]) -> Result<()> {
         loop {
             let comm = self.comm()?;
             let (mut sum, size) = (numbers.to_vec(), comm.size() as f32);
             let summed = comm.all_reduce(&mut sum, Op::Sum).map_err(Error::from);
-            match changed(summed)? {
+            match catch_change(summed)? {
                 Ok(()) => {
                     numbers.iter_mut().zip(sum).for_each(|(number, sum)| *number = sum / size);
                     return Ok(());
                 }
-                Err(change) => self.regroup(change, Point::Parameters, &mut [])?,
+                Err(change) => self.regroup(change, SyncPoint::Parameters, &mut [])?,
             };
         }
     }
 
-    /// Ends it in good order. Who is lost now has done all that it was to do.
+    /// Leaves the group cleanly. A failure at this point is ignored, because the failed rank has finished its
+    /// work.
     ///
     /// # Blocking
-    /// Until all ranks do.
+    /// Waits until all ranks leave.
     ///
     /// # Errors
-    /// A time-out.
+    /// Returns an error if the wait times out.
     pub fn leave(mut self) -> Result<()> {
         let closed = self.comm().map(drop).and_then(|()| Ok(self.comm.take().map_or(Ok(()), Comm::close)?));
         match closed {
@@ -388,48 +412,47 @@ impl Member {
         }
     }
 
-    fn with<T>(
+    fn with_replica<T>(
         &mut self,
         parameters: &mut [f32],
-        work: impl FnOnce(&mut dyn Agree, &mut Flock, &mut [Replica]) -> Result<T>,
+        work: impl FnOnce(&mut dyn ReplicaSync, &mut LaneGroup, &mut [Replica]) -> Result<T>,
     ) -> Result<T> {
         let lane = self.comm()?.rank();
-        let Some(comm) = self.comm.as_mut() else { return Err(has_left()) };
-        let mut flock = Flock {
+        let Some(comm) = self.comm.as_mut() else { return Err(left_group_error()) };
+        let mut group = LaneGroup {
             comm,
-            hosting: &self.hosting,
-            post: &mut self.post,
+            hosting: &self.placement,
+            post: &mut self.mailbox,
             seed: self.seed,
             format: self.format,
         };
         let (gradient, kept) = (&mut self.gradient[..], &mut self.kept);
-        work(&mut *self.agree, &mut flock, &mut [Replica { lane, parameters, gradient, kept }])
+        work(&mut *self.sync, &mut group, &mut [Replica { lane, parameters, gradient, kept }])
     }
 
-    /// True once the ranks have agreed; false if one was lost, and the others have to try again.
-    fn agree_at(&mut self, point: Point, parameters: &mut [f32]) -> Result<bool> {
-        let (step, before) = (self.step, self.post.sums);
-        // Pairs that are at different steps would wait for each other.
-        if step < self.furthest && matches!(self.strategy, StrategySpec::Replicas(ReplicaSpec::Pairs { .. }))
-        {
+    /// Synchronizes at `point`. Returns false if a membership change interrupted it and it must be retried.
+    fn synchronize(&mut self, point: SyncPoint, parameters: &mut [f32]) -> Result<bool> {
+        let (step, before) = (self.step, self.mailbox.sums);
+        // Pairs at different steps would deadlock.
+        if step < self.latest && matches!(self.strategy, StrategySpec::Replicas(ReplicaSpec::Pairs { .. })) {
             return Ok(true);
         }
-        let outcome = self.with(parameters, |agree, flock, all| match point {
-            Point::Gradients => agree.gradients(flock, step, all),
-            Point::Parameters => agree.parameters(flock, step, all),
+        let outcome = self.with_replica(parameters, |sync, group, all| match point {
+            SyncPoint::Gradients => sync.gradients(group, step, all),
+            SyncPoint::Parameters => sync.parameters(group, step, all),
         });
-        if let Err(change) = changed(outcome)? {
+        if let Err(change) = catch_change(outcome)? {
             return self.regroup(change, point, parameters);
         }
-        if self.post.sums > before {
+        if self.mailbox.sums > before {
             self.sums += 1;
             if self.strategy == StrategySpec::AllReduce {
-                return Ok(true); // it stays in its place until the next step
+                return Ok(true); // The result stays in `gradient` until the next step.
             }
             self.last.clear();
             self.last.extend_from_slice(match point {
-                Point::Gradients => &self.gradient,
-                Point::Parameters => parameters,
+                SyncPoint::Gradients => &self.gradient,
+                SyncPoint::Parameters => parameters,
             });
         }
         Ok(true)

@@ -1,15 +1,19 @@
-//! Replicas: every lane has parameters of its own, and a strategy brings them to agree.
+//! Replica synchronization: every lane has its own parameters, and an algorithm keeps them close.
 //!
-//! For models that go by gradients, above all networks. Three hook points in a step are all that such a strategy needs:
+//! These algorithms serve gradient-based models, mainly neural networks. They hook into three points of a
+//! step:
 //!
 //! ```text
-//! batch ─▶ gradient ─ gradients() ─▶ optimiser ─ parameters() ─▶ next batch        letters from other lanes ─ hear()
+//! batch ─▶ gradient ─ gradients() ─▶ optimizer ─ parameters() ─▶ next batch        messages from other lanes ─ hear()
 //! ```
-//! A strategy knows flat arrays, steps and lanes; no network, no optimiser, no machine. What it has to remember of a lane stands in
-//! [`Replica::kept`], which is in checkpoints and moves with the lane.
+//! An algorithm sees flat arrays, steps and lanes, but no layers, optimizers or machines; a neural network's
+//! parameters are one flat table for this reason. Per-lane state goes in [`Replica::kept`], which is
+//! checkpointed and moves with the lane.
 //!
-//! One file a strategy, each with its equation and what it conserves: `allreduce`, `local`, `gossip`, `elastic`, `downpour`, `auto`. `flock` is how
-//! lanes speak to each other, `coding` in how few bits, `spec` how users name them.
+//! Each algorithm has a module with its update rule and its invariant: [`allreduce`], [`local_sgd`],
+//! [`gossip`], [`easgd`], [`downpour`] and [`auto`]. The invariants are tested in the simulator with delayed
+//! messages. [`group`] provides messaging between lanes, [`overlap`] overlaps it with the backward pass, and
+//! [`spec`] parses the algorithm names.
 
 pub mod allreduce;
 pub mod auto;
@@ -23,111 +27,127 @@ pub mod overlap;
 pub mod spec;
 
 pub use allreduce::AllReduce;
-pub use group::{Flock, Letter, Post};
+pub use group::{LaneGroup, LaneMessage, Mailbox};
 pub use spec::ReplicaSpec;
 
 use crate::Result;
 
-/// What a lane has learned, and what it is about to learn.
+/// One lane's parameters, gradient and synchronization state.
 #[derive(Debug)]
 pub struct Replica<'a> {
     /// The lane.
     pub lane: usize,
-    /// θ.
+    /// The parameters θ.
     pub parameters: &'a mut [f32],
-    /// Σ ∇f over the samples of the lane's batch; the last two numbers are how many these are, and Σ f.
+    /// Σ ∇f over the samples of the lane's batch. The last two elements are the sample count and Σ f.
     pub gradient: &'a mut [f32],
-    /// Numbers that the strategy keeps of this lane from step to step; empty at first.
+    /// The algorithm's state for this lane, which persists between steps and is initially empty.
     pub kept: &'a mut Vec<f32>,
 }
 
-/// How replicas come to agree. A worker calls it for all of its lanes at once, in the order of their numbers.
-pub trait Agree: Send {
-    /// All lanes here have the gradient of `step`, counted from 0: makes of it what the optimisers are to see.
+/// An algorithm that synchronizes replicas. A worker passes all of its lanes to each call, in lane order.
+pub trait ReplicaSync: Send {
+    /// Turns the local gradients of `step`, counted from 0, into the gradients that the optimizers should
+    /// apply.
     ///
     /// # Blocking
-    /// On the other lanes, if the strategy goes in lock-step.
+    /// Waits for the other lanes if the algorithm runs in lockstep.
     ///
     /// # Errors
-    /// A loss or a time-out.
-    fn gradients(&mut self, _: &mut Flock, _step: u64, _: &mut [Replica]) -> Result<()> {
+    /// Returns an error on a worker failure or timeout.
+    fn gradients(&mut self, _: &mut LaneGroup, _step: u64, _: &mut [Replica]) -> Result<()> {
         Ok(())
     }
 
-    /// The optimisers have changed the parameters: averages them if it is time to.
+    /// Averages the parameters after the optimizer step, if that is due.
     ///
     /// # Blocking
-    /// As [`Agree::gradients`].
+    /// Waits like [`ReplicaSync::gradients`].
     ///
     /// # Errors
-    /// A loss or a time-out.
-    fn parameters(&mut self, _: &mut Flock, _step: u64, _: &mut [Replica]) -> Result<()> {
+    /// Returns an error on a worker failure or timeout.
+    fn parameters(&mut self, _: &mut LaneGroup, _step: u64, _: &mut [Replica]) -> Result<()> {
         Ok(())
     }
 
-    /// After a loss: letters are gone, and what a lane has `kept` must hold for those that there are now. If `is_copy`, its own state is gone
-    /// too, and it has that of another lane.
+    /// Resets a lane's state after a worker failure, which drops all messages in flight and may change the
+    /// set of lanes. If `is_copy` is true, the lane's own state was lost and `kept` comes from another lane.
+    #[doc(alias = "reset")]
     fn renew(&mut self, _kept: &mut Vec<f32>, _is_copy: bool) {}
 
-    /// A letter from another lane has come. Called by [`hear_all`], and for what is still on its way once all lanes have stopped.
+    /// Handles a message from another lane. Called by [`handle_pending`], including for messages still in flight
+    /// after all lanes have stopped.
     ///
     /// # Errors
-    /// [`dunlin_comm::Error::BadMessage`] for what the strategy does not send.
-    fn hear(&mut self, _: &mut Flock, letter: Letter, _: &mut [Replica]) -> Result<()> {
-        Err(letter.bad("a letter that no lane here waits for"))
+    /// Returns [`dunlin_comm::Error::BadMessage`] for a message that this algorithm does not send.
+    #[doc(alias = "on_message")]
+    fn hear(&mut self, _: &mut LaneGroup, message: LaneMessage, _: &mut [Replica]) -> Result<()> {
+        Err(message.bad("an unexpected lane message"))
     }
 }
 
-/// Has `agree` hear all letters that have come.
+/// Passes all pending messages to `sync`.
 ///
 /// # Errors
-/// As [`Agree::hear`].
-pub fn hear_all(agree: &mut dyn Agree, flock: &mut Flock, replicas: &mut [Replica]) -> Result<()> {
-    while let Some(letter) = flock.next()? {
-        agree.hear(flock, letter, replicas)?;
+/// Returns the errors of [`ReplicaSync::hear`].
+pub fn handle_pending(
+    sync: &mut dyn ReplicaSync,
+    group: &mut LaneGroup,
+    replicas: &mut [Replica],
+) -> Result<()> {
+    while let Some(message) = group.next()? {
+        sync.hear(group, message, replicas)?;
     }
     Ok(())
 }
 
-/// Has `agree` hear all letters that are still on their way, where all lanes have stopped: after it replicas may be compared, averaged or
-/// saved.
+/// Drains all messages in flight once every lane has stopped. Afterwards the replicas can be compared,
+/// averaged or saved.
 ///
 /// # Blocking
-/// On all workers.
+/// Waits for all workers.
 ///
 /// # Errors
-/// As [`Agree::hear`].
-pub fn settle(agree: &mut dyn Agree, flock: &mut Flock, replicas: &mut [Replica]) -> Result<()> {
+/// Returns the errors of [`ReplicaSync::hear`].
+pub fn drain(sync: &mut dyn ReplicaSync, group: &mut LaneGroup, replicas: &mut [Replica]) -> Result<()> {
     loop {
-        hear_all(agree, flock, replicas)?;
-        if flock.is_quiet()? {
+        handle_pending(sync, group, replicas)?;
+        if group.is_quiet()? {
             return Ok(());
         }
     }
 }
 
-/// The replica that `letter` is for.
+/// Returns the replica that `message` is addressed to.
 ///
 /// # Errors
-/// [`dunlin_comm::Error::BadMessage`] if it is not here.
-pub fn addressee<'a, 'b>(letter: &Letter, replicas: &'b mut [Replica<'a>]) -> Result<&'b mut Replica<'a>> {
-    let found = replicas.iter_mut().find(|replica| replica.lane == letter.to);
-    found.ok_or_else(|| letter.bad("a letter to a lane that is elsewhere"))
+/// Returns [`dunlin_comm::Error::BadMessage`] if that lane is not on this worker.
+pub fn recipient<'a, 'b>(
+    message: &LaneMessage,
+    replicas: &'b mut [Replica<'a>],
+) -> Result<&'b mut Replica<'a>> {
+    let found = replicas.iter_mut().find(|replica| replica.lane == message.to);
+    found.ok_or_else(|| message.bad("a message for a lane on another worker"))
 }
 
-// Aliases for the paths of earlier releases.
+// Aliases for the names of earlier releases.
+#[doc(hidden)]
+pub use self::{
+    LaneGroup as Flock, LaneMessage as Letter, Mailbox as Post, ReplicaSync as Agree, drain as settle,
+    handle_pending as hear_all, recipient as addressee,
+};
 
 #[doc(hidden)]
 pub mod elastic {
-    pub use crate::replica::easgd::Elastic;
+    pub use crate::replica::easgd::Easgd as Elastic;
 }
 
 #[doc(hidden)]
 pub mod flock {
-    pub use crate::replica::group::{Flock, Letter, Post};
+    pub use crate::replica::group::{LaneGroup as Flock, LaneMessage as Letter, Mailbox as Post};
 }
 
 #[doc(hidden)]
 pub mod local {
-    pub use crate::replica::local_sgd::Local;
+    pub use crate::replica::local_sgd::LocalSgd as Local;
 }

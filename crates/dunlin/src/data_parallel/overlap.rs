@@ -1,42 +1,45 @@
-//! What is final of a gradient is summed while the program computes the rest ([`crate::replica::overlap`]).
+//! Background reduction of finished gradient buckets during the backward pass ([`crate::replica::overlap`]).
 
-use super::{Member, has_left};
+use super::{DataParallel, left_group_error};
 use crate::Result;
 use crate::algorithm::strategy_spec::StrategySpec;
 use crate::codec::quantization::Format;
-use crate::replica::overlap::{Leaving, PIECE, Sums, pieces, sum};
+use crate::replica::overlap::{BUCKET_LEN, BucketSender, ReducedBuckets, buckets, sum};
 use dunlin_comm::Comm;
 use dunlin_comm::collective::Op;
 use std::thread::JoinHandle;
 
-/// The ranks' handle while a thread sums with it what is final of the gradient.
-pub(super) struct Early {
-    leaving: Leaving,
-    thread: JoinHandle<(Comm, Result<Sums>)>,
+/// The background thread that owns the communicator while it reduces finished buckets.
+pub(super) struct BackgroundReduce {
+    sender: BucketSender,
+    thread: JoinHandle<(Comm, Result<ReducedBuckets>)>,
 }
 
-impl Member {
-    /// True if [`Member::ahead`] is of use for so many parameters.
-    pub fn goes_ahead(&self, parameters: usize) -> bool {
-        self.is_exact() && self.post.in_pieces && !self.changes && parameters > PIECE
+impl DataParallel {
+    /// Returns whether [`DataParallel::reduce_finished`] overlaps communication for a model with this many parameters.
+    pub fn can_overlap(&self, parameters: usize) -> bool {
+        self.is_exact() && self.mailbox.uses_buckets && !self.is_overlap_disabled && parameters > BUCKET_LEN
     }
 
-    /// True if gradients are summed as they are.
+    /// Returns whether gradients are all-reduced without quantization.
     pub(super) fn is_exact(&self) -> bool {
         self.strategy == StrategySpec::AllReduce && self.format == Format::F32
     }
 
-    /// Has what is final of `gradient`, a mean over `samples` samples here, summed while the rest is computed: all from number `start` on.
-    /// If some rank changes it after that, as who clips gradients does, all sum again, and nothing goes ahead from then on. Never waits.
+    /// Starts reducing the part of `gradient` from index `start` on, which must be final. `gradient` is a
+    /// mean over `samples` local samples. Never blocks.
+    ///
+    /// If any rank later modifies that part, for example by gradient clipping, the reduction is repeated and
+    /// overlap is disabled from then on.
     ///
     /// # Errors
-    /// [`crate::Error::Usage`] after it has left.
-    pub fn ahead(&mut self, gradient: &[f32], start: usize, samples: f32) -> Result<()> {
-        if !self.goes_ahead(gradient.len()) || !self.summed.is_empty() {
+    /// Returns [`crate::Error::Usage`] if this rank has left the group.
+    pub fn reduce_finished(&mut self, gradient: &[f32], start: usize, samples: f32) -> Result<()> {
+        if !self.can_overlap(gradient.len()) || !self.summed.is_empty() {
             return Ok(());
         }
         let ready = self.ready.unwrap_or_else(|| {
-            std::mem::swap(&mut self.gradient, &mut self.last); // where the last sum is
+            std::mem::swap(&mut self.gradient, &mut self.last); // Preserve the last reduction in `last`.
             self.gradient.resize(gradient.len() + 2, 0.0);
             self.gradient[gradient.len()..].copy_from_slice(&[samples, 0.0]);
             gradient.len()
@@ -45,45 +48,47 @@ impl Member {
         let part = start.min(ready)..ready;
         let own = self.gradient[part.clone()].iter_mut().zip(&gradient[part]);
         own.for_each(|(own, value)| *own = value * samples);
-        if self.early.is_none() {
-            let (mut comm, (leaving, come)) = (self.comm.take().ok_or_else(has_left)?, Leaving::new());
+        if self.background.is_none() {
+            let (mut comm, (sender, receiver)) =
+                (self.comm.take().ok_or_else(left_group_error)?, BucketSender::new());
             let thread = std::thread::spawn(move || {
-                let summed = sum(&mut comm, come);
+                let summed = sum(&mut comm, receiver);
                 (comm, summed)
             });
-            self.early = Some(Early { leaving, thread });
+            self.background = Some(BackgroundReduce { sender, thread });
         }
-        self.early.iter().for_each(|early| early.leaving.is_final(&self.gradient, start));
+        self.background.iter().for_each(|background| background.sender.release_from(&self.gradient, start));
         Ok(())
     }
 
-    /// The handle, once nothing is summed early any more.
+    /// Waits for any background reduction and returns the communicator.
     pub(super) fn comm(&mut self) -> Result<&mut Comm> {
-        if let Some(Early { leaving, thread }) = self.early.take() {
-            drop(leaving);
+        if let Some(BackgroundReduce { sender, thread }) = self.background.take() {
+            drop(sender);
             let (comm, summed) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             self.comm = Some(comm);
             self.summed = summed?;
         }
-        self.comm.as_mut().ok_or_else(has_left)
+        self.comm.as_mut().ok_or_else(left_group_error)
     }
 
-    /// Sums all pieces but the last, as far as that has not been done, and takes them over unless somebody's gradient has changed since.
+    /// Reduces any remaining buckets except the last, and adopts the results unless some rank has modified
+    /// its gradient.
     pub(super) fn take_summed(&mut self, has_changed: bool) -> Result<()> {
         self.comm()?;
         let mut summed = std::mem::take(&mut self.summed);
-        let early = pieces(self.gradient.len()).take_while(|piece| piece.start > 0).skip(summed.len());
-        let rest: Vec<Vec<f32>> = early.map(|piece| self.gradient[piece].to_vec()).collect();
+        let pending = buckets(self.gradient.len()).take_while(|bucket| bucket.start > 0).skip(summed.len());
+        let remaining: Vec<Vec<f32>> = pending.map(|bucket| self.gradient[bucket].to_vec()).collect();
         let comm = self.comm()?;
-        for mut piece in rest {
-            comm.all_reduce(&mut piece, Op::Sum)?;
-            summed.push_back(piece);
+        for mut bucket in remaining {
+            comm.all_reduce(&mut bucket, Op::Sum)?;
+            summed.push_back(bucket);
         }
-        let mut changed = [u64::from(has_changed)];
-        comm.all_reduce(&mut changed, Op::Sum)?;
-        match changed {
-            [0] => self.post.ahead = summed,
-            _ => self.changes = true,
+        let mut modified = [u64::from(has_changed)];
+        comm.all_reduce(&mut modified, Op::Sum)?;
+        match modified {
+            [0] => self.mailbox.reduced = summed,
+            _ => self.is_overlap_disabled = true,
         }
         Ok(())
     }

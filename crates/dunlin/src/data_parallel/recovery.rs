@@ -1,188 +1,199 @@
-//! How ranks meet: at the start, after a loss, and when others take part from now on.
+//! Forming the group and transferring state: at the start, after a failure and when ranks join.
 
-use super::{Change, Member, Point, View, agree, changed};
+use super::{DataParallel, MembershipChange, SyncPoint, View, catch_change, new_sync};
 use crate::algorithm::strategy_spec::StrategySpec;
-use crate::placement::Hosting;
-use crate::replica::Post;
-use crate::util::channel::MOVE;
+use crate::placement::Placement;
+use crate::replica::Mailbox;
+use crate::util::channel::MIGRATION;
 use crate::{Error, Result};
 use dunlin_comm::{self as comm, Buffer, Cluster, Comm, Lost, Message};
 use serde::{Deserialize, Serialize};
 
-/// What a rank tells the others when they meet.
+/// The status that each rank shares at a rendezvous.
 #[derive(Clone, Serialize, Deserialize)]
-struct Told {
-    /// Its number, if it has one already.
+struct RankStatus {
+    /// Its ID, or `None` for a joining rank.
     id: Option<usize>,
     sums: u64,
     step: u64,
     /// The number of transactions that it has committed.
     committed: u64,
-    /// Whether it is about to agree on gradients: between two steps.
-    is_between: bool,
-    changes: bool,
+    /// Whether it is between two steps, about to synchronize gradients.
+    is_between_steps: bool,
+    is_overlap_disabled: bool,
     views: Vec<View>,
 }
 
-impl Member {
-    /// Meets the others for the first time. False if they are at something that one cannot begin with.
-    pub(super) fn begins(&mut self) -> Result<bool> {
-        let all = self.meet(Point::Gradients)?;
-        let Some(first) = all.iter().find(|told| told.id.is_some()) else { return Ok(true) };
-        if !lets_in(&all) {
+impl DataParallel {
+    /// Performs this rank's first rendezvous. Returns false if the group is at a point where it cannot be
+    /// joined.
+    pub(super) fn first_rendezvous(&mut self) -> Result<bool> {
+        let all = self.rendezvous(SyncPoint::Gradients)?;
+        let Some(first) = all.iter().find(|state| state.id.is_some()) else { return Ok(true) };
+        if !can_admit(&all) {
             return Ok(false);
         }
         (self.sums, self.step) = (first.sums, first.step);
         self.transactions.committed = first.committed;
         let comm = self.comm()?;
-        let [told, kept] = [(); 2].map(|()| comm.recv(MOVE, Some(0), "what rank 0 tells of the training"));
-        let (told, kept) = (told?, kept?);
-        self.told = Some(told.body.bytes().to_vec());
+        let [state, kept] = [(); 2].map(|()| comm.recv(MIGRATION, Some(0), "the training state from rank 0"));
+        let (state, kept) = (state?, kept?);
+        self.received_state = Some(state.body.bytes().to_vec());
         self.kept = kept.numbers(0, kept.body.len() / size_of::<f32>())?.to_vec();
-        self.agree.renew(&mut self.kept, true);
+        self.sync.renew(&mut self.kept, true);
         Ok(true)
     }
 
-    /// Rank 0, between two steps: has those take part that wait.
-    pub(super) fn let_in(&mut self, parameters: &mut [f32]) -> Result<()> {
+    /// Admits waiting ranks. Has an effect only on rank 0, between two steps.
+    pub(super) fn admit_pending(&mut self, parameters: &mut [f32]) -> Result<()> {
         if self.admits && self.has_pending_join() {
-            let change = match changed(self.comm().map(drop))? {
+            let change = match catch_change(self.comm().map(drop))? {
                 Ok(()) => {
                     self.comm.take().into_iter().for_each(Comm::let_in);
-                    Change::Joining
+                    MembershipChange::Joining
                 }
                 Err(change) => change,
             };
-            self.regroup(change, Point::Gradients, parameters)?;
+            self.regroup(change, SyncPoint::Gradients, parameters)?;
         }
         Ok(())
     }
 
-    /// Goes on with those that are there after a `change`. True if one of them has what the ranks were about to agree on at `point`.
+    /// Re-forms the group after `change`. Returns true if another rank supplied the result of the
+    /// synchronization that was interrupted at `point`.
     pub(super) fn regroup(
         &mut self,
-        mut change: Change,
-        point: Point,
+        mut change: MembershipChange,
+        point: SyncPoint,
         parameters: &mut [f32],
     ) -> Result<bool> {
         loop {
             self.comm = None;
             self.summed.clear();
-            if let Change::Lost(rank) = change {
+            if let MembershipChange::Lost(rank) = change {
                 let Some(Cluster::Hosts(hosts)) = Cluster::Hosts(self.hosts.clone()).without(rank) else {
-                    return Err(Error::Usage("ranks on hosts alone go on".into()));
+                    return Err(Error::Usage("recovery is supported only for clusters of hosts".into()));
                 };
                 self.hosts = hosts;
             }
-            let outcome = self.meet(point).and_then(|all| self.catch_up(&all, point, parameters));
-            match changed(outcome)? {
-                Ok(has_agreed) => return Ok(has_agreed),
-                Err(next) => change = next, // one more
+            let outcome = self.rendezvous(point).and_then(|all| self.catch_up(&all, point, parameters));
+            match catch_change(outcome)? {
+                Ok(is_synchronized) => return Ok(is_synchronized),
+                Err(next) => change = next, // The membership changed again.
             }
         }
     }
 
-    /// Opens the cluster, and finds out who is there.
-    fn meet(&mut self, point: Point) -> Result<Vec<Told>> {
+    /// Opens the cluster and exchanges the status of all ranks.
+    fn rendezvous(&mut self, point: SyncPoint) -> Result<Vec<RankStatus>> {
         let mut comm = self.hosts.open()?;
         comm.waits.stall_timeout = self.timeout;
         let (rank, size) = (comm.rank(), comm.size());
-        let told = Told {
+        let status = RankStatus {
             id: (!self.views.is_empty()).then_some(self.id),
             sums: self.sums,
             step: self.step,
             committed: self.transactions.committed,
-            is_between: self.admits && point == Point::Gradients,
-            changes: self.changes,
+            is_between_steps: self.admits && point == SyncPoint::Gradients,
+            is_overlap_disabled: self.is_overlap_disabled,
             views: self.views.clone(),
         };
-        let told = comm.all_gather(Message::new(&told, Buffer::new()));
-        self.hosting = Hosting::even(size, size);
-        let post = match self.is_exact() {
-            true => Post::new(&mut comm, &self.hosting),
-            false => Ok(Post::default()),
+        let status = comm.all_gather(Message::new(&status, Buffer::new()));
+        self.placement = Placement::even(size, size);
+        let mailbox = match self.is_exact() {
+            true => Mailbox::new(&mut comm, &self.placement),
+            false => Ok(Mailbox::default()),
         };
         self.comm = Some(comm);
-        let all: Vec<Told> = told?.iter().map(Message::head).collect::<comm::Result<_>>()?;
-        self.post = post?;
-        if size < self.least {
-            let text = format!("{size} ranks are left, and {} are wanted", self.least);
+        let all: Vec<RankStatus> = status?.iter().map(Message::head).collect::<comm::Result<_>>()?;
+        self.mailbox = mailbox?;
+        if size < self.min_ranks {
+            let text = format!("only {size} ranks remain, but at least {} are required", self.min_ranks);
             return Err(comm::Error::Failed { status: Lost::GONE, text }.into());
         }
-        // Some may have seen one loss more than others.
-        let views = all.iter().map(|told| &told.views).max_by_key(|views| views.len());
+        // Some ranks may have seen one more membership change than others.
+        let views = all.iter().map(|status| &status.views).max_by_key(|views| views.len());
         self.views = views.cloned().unwrap_or_default();
         let known = self.views.iter().flat_map(|view| &view.members).max();
         let mut next = known.map_or(0, |last| last + 1)..;
-        let members: Vec<usize> = all.iter().filter_map(|told| told.id.or_else(|| next.next())).collect();
+        let members: Vec<usize> = all.iter().filter_map(|status| status.id.or_else(|| next.next())).collect();
         self.id = members[rank];
-        self.furthest = all.iter().map(|told| told.step).max().unwrap_or(0);
-        self.transactions.committed_anywhere = all.iter().map(|told| told.committed).max().unwrap_or(0);
-        self.changes = all.iter().any(|told| told.changes);
-        let from = if self.views.is_empty() { 0 } else { self.furthest + 1 };
+        self.latest = all.iter().map(|status| status.step).max().unwrap_or(0);
+        self.transactions.committed_anywhere = all.iter().map(|status| status.committed).max().unwrap_or(0);
+        self.is_overlap_disabled = all.iter().any(|status| status.is_overlap_disabled);
+        let from = if self.views.is_empty() { 0 } else { self.latest + 1 };
         self.views.push(View { from, members });
         Ok(all)
     }
 
-    /// Has what the others have agreed on last; rank 0 tells those that are new where training is.
-    fn catch_up(&mut self, all: &[Told], point: Point, parameters: &mut [f32]) -> Result<bool> {
-        self.agree = agree(&self.strategy)?;
-        // Every rank has another part of a common centre now.
-        self.agree.renew(&mut self.kept, true);
+    /// Brings all ranks up to the latest reduction. Rank 0 also sends the training state to joining ranks.
+    fn catch_up(&mut self, all: &[RankStatus], point: SyncPoint, parameters: &mut [f32]) -> Result<bool> {
+        self.sync = new_sync(&self.strategy)?;
+        // Each rank now owns a different part of any shared center.
+        self.sync.renew(&mut self.kept, true);
         let new: Vec<usize> = (0..all.len()).filter(|rank| all[*rank].id.is_none()).collect();
-        if self.comm()?.rank() == 0 && lets_in(all) && !new.is_empty() {
-            let state = self.tell.as_mut().map_or(Ok(Vec::new()), |tell| tell())?;
-            // What rounding has left of gradients goes with rank 0's next, and with nobody else's.
+        if self.comm()?.rank() == 0 && can_admit(all) && !new.is_empty() {
+            let state =
+                self.state_provider.as_mut().map_or(Ok(Vec::new()), |state_provider| state_provider())?;
+            // Rank 0's quantization residuals must be sent only once, so joining ranks do not inherit them.
             let kept = if self.strategy == StrategySpec::AllReduce { &[][..] } else { &self.kept };
             let [state, kept] =
                 [Buffer::from(&state[..]), Buffer::from(kept)].map(|body| Message::new(&(), body));
             let comm = self.comm()?;
             for rank in &new {
-                comm.send(*rank, MOVE, state.clone())?;
-                comm.send(*rank, MOVE, kept.clone())?;
+                comm.send(*rank, MIGRATION, state.clone())?;
+                comm.send(*rank, MIGRATION, kept.clone())?;
             }
         }
-        // Who is new is where rank 0 is.
-        let sums = all.iter().map(|told| if told.id.is_some() { told.sums } else { all[0].sums });
-        match self.strategy.keeps_step() {
-            true => self.hand_over(&sums.collect::<Vec<_>>(), point, parameters),
+        // Joining ranks start at the position of rank 0.
+        let sums = all.iter().map(|status| if status.id.is_some() { status.sums } else { all[0].sums });
+        match self.strategy.is_lockstep() {
+            true => self.forward_last_reduction(&sums.collect::<Vec<_>>(), point, parameters),
             false => Ok(false),
         }
     }
 
-    /// Ranks have come to so many `sums`: who has come to the most gives what came of the last to those that have not. True if this one has
-    /// got it.
-    fn hand_over(&mut self, sums: &[u64], point: Point, parameters: &mut [f32]) -> Result<bool> {
-        let furthest = sums.iter().copied().max().unwrap_or(0);
-        let giver = sums.iter().position(|sums| *sums == furthest).unwrap_or(0);
+    /// Forwards the latest reduction from the most advanced rank to those that missed it. `sums` holds each
+    /// rank's reduction count. Returns true if this rank received it.
+    fn forward_last_reduction(
+        &mut self,
+        sums: &[u64],
+        point: SyncPoint,
+        parameters: &mut [f32],
+    ) -> Result<bool> {
+        let latest = sums.iter().copied().max().unwrap_or(0);
+        let donor = sums.iter().position(|sums| *sums == latest).unwrap_or(0);
         let (own, rank) = (self.sums, self.comm()?.rank());
-        if giver == rank {
-            let stays = self.strategy == StrategySpec::AllReduce && point == Point::Parameters;
+        if donor == rank {
+            let stays = self.strategy == StrategySpec::AllReduce && point == SyncPoint::Parameters;
             let last = if stays { &self.gradient } else { &self.last };
             let [last, kept] =
                 [last, &self.kept].map(|numbers| Message::new(&(), Buffer::from(&numbers[..])));
             let comm = self.comm()?;
-            for behind in (0..sums.len()).filter(|other| sums[*other] < furthest) {
-                comm.send(behind, MOVE, last.clone())?;
-                comm.send(behind, MOVE, kept.clone())?;
+            for behind in (0..sums.len()).filter(|other| sums[*other] < latest) {
+                comm.send(behind, MIGRATION, last.clone())?;
+                comm.send(behind, MIGRATION, kept.clone())?;
             }
         }
-        if own == furthest {
+        if own == latest {
             return Ok(false);
         }
         let comm = self.comm()?;
-        let [last, kept] = [(); 2].map(|()| comm.recv(MOVE, Some(giver), "what the others have agreed on"));
+        let [last, kept] =
+            [(); 2].map(|()| comm.recv(MIGRATION, Some(donor), "the result of the last reduction"));
         let (last, kept) = (last?, kept?);
-        let wanted = if point == Point::Gradients { &mut self.gradient[..] } else { parameters };
-        wanted.copy_from_slice(last.numbers(0, wanted.len())?);
+        let target = if point == SyncPoint::Gradients { &mut self.gradient[..] } else { parameters };
+        target.copy_from_slice(last.numbers(0, target.len())?);
         self.kept = kept.numbers(0, kept.body.len() / size_of::<f32>())?.to_vec();
-        self.last = last.numbers(0, wanted.len())?.to_vec();
-        self.sums = furthest;
+        self.last = last.numbers(0, target.len())?.to_vec();
+        self.sums = latest;
         Ok(true)
     }
 }
 
-/// True if those that are new can begin where rank 0 is: between two steps, with all that the others have.
-fn lets_in(all: &[Told]) -> bool {
-    all.first().is_some_and(|first| first.is_between && all.iter().all(|told| told.sums <= first.sums))
+/// Returns whether new ranks can start from rank 0, which must be between two steps and have the latest
+/// reduction.
+fn can_admit(all: &[RankStatus]) -> bool {
+    all.first()
+        .is_some_and(|first| first.is_between_steps && all.iter().all(|status| status.sums <= first.sums))
 }

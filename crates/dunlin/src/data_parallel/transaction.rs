@@ -1,10 +1,10 @@
 //! Sequences of collectives that take effect on all surviving ranks or on none.
 //!
-//! A transaction is any number of `try_*` calls followed by [`Member::commit`], which is a barrier. A rank can pass the barrier only when
+//! A transaction is any number of `try_*` calls followed by [`DataParallel::commit`], which is a barrier. A rank can pass the barrier only when
 //! every rank has all results. After a failure the survivors therefore keep their results if any of them has passed it, and otherwise
 //! all repeat the transaction.
 
-use super::{Change, Member, Point, changed};
+use super::{DataParallel, MembershipChange, SyncPoint, catch_change};
 use crate::{Error, Result};
 use dunlin_comm::collective::{Number, Op};
 use dunlin_comm::{Buffer, Message};
@@ -16,17 +16,18 @@ pub(super) struct Transactions {
     /// The highest count of any rank at the last rendezvous.
     pub(super) committed_anywhere: u64,
     /// The membership change that interrupted the current transaction.
-    interruption: Option<Change>,
+    interruption: Option<MembershipChange>,
 }
 
-impl Member {
-    /// Returns the `bytes` of every rank in rank order, or `None` if a membership change has interrupted the transaction. Lengths may differ.
+impl DataParallel {
+    /// Returns the `bytes` of every rank in rank order, or `None` if a membership change has interrupted the
+    /// transaction. Lengths may differ.
     ///
     /// # Blocking
-    /// On all ranks.
+    /// Waits for all ranks.
     ///
     /// # Errors
-    /// The failure of rank 0; a timeout.
+    /// Returns an error if rank 0 fails or a wait times out.
     pub fn try_all_gather(&mut self, bytes: &[u8]) -> Result<Option<Vec<Vec<u8>>>> {
         self.attempt(|member| {
             let messages = member.comm()?.all_gather(Message::new(&(), Buffer::from(bytes)))?;
@@ -34,21 +35,23 @@ impl Member {
         })
     }
 
-    /// Sums `values` over all ranks. Returns false, and leaves `values` unspecified, if the transaction was interrupted.
+    /// Sums `values` over all ranks. Returns false, and leaves `values` unspecified, if the transaction was
+    /// interrupted.
     ///
     /// # Blocking
-    /// On all ranks.
+    /// Waits for all ranks.
     ///
     /// # Errors
-    /// As [`Member::try_all_gather`].
+    /// Returns the errors of [`DataParallel::try_all_gather`].
     pub fn try_sum<T: Number>(&mut self, values: &mut [T]) -> Result<bool> {
         Ok(self.attempt(|member| Ok(member.comm()?.all_reduce(values, Op::Sum)?))?.is_some())
     }
 
-    /// Sums like [`Member::try_sum`], but in the transfer format. `residuals` carries the quantization error from one call to the next.
+    /// Sums like [`DataParallel::try_sum`], but in the transfer format. `residuals` carries the quantization error
+    /// from one call to the next.
     ///
     /// # Errors
-    /// As [`Member::try_all_gather`]; [`Error::Usage`] if the two lengths differ.
+    /// Returns the errors of [`DataParallel::try_all_gather`], or [`Error::Usage`] if the two lengths differ.
     pub fn try_sum_quantized(&mut self, values: &mut [f32], residuals: &mut [f32]) -> Result<bool> {
         if values.len() != residuals.len() {
             return Err(Error::Usage(format!(
@@ -58,23 +61,23 @@ impl Member {
             )));
         }
         let outcome = self.attempt(|member| {
-            member.with(&mut [], |_, lanes, _| lanes.sum_rounded(&mut [values], &mut [residuals]))
+            member.with_replica(&mut [], |_, lanes, _| lanes.sum_rounded(&mut [values], &mut [residuals]))
         });
         Ok(outcome?.is_some())
     }
 
-    /// Ends the transaction and recovers from any membership change. Returns the same value on all surviving ranks: true if the results
-    /// stand, false if the transaction must be repeated.
+    /// Ends the transaction and recovers from any membership change. Returns the same value on all surviving
+    /// ranks: true if the results stand, false if the transaction must be repeated.
     ///
     /// # Blocking
-    /// On all ranks.
+    /// Waits for all ranks.
     ///
     /// # Errors
-    /// The failure of rank 0; too few surviving ranks; a timeout.
+    /// Returns an error if rank 0 fails, too few ranks survive or a wait times out.
     pub fn commit(&mut self) -> Result<bool> {
         self.attempt(|member| Ok(member.comm()?.barrier()?))?;
         if let Some(change) = self.transactions.interruption.take() {
-            self.regroup(change, Point::Parameters, &mut [])?;
+            self.regroup(change, SyncPoint::Parameters, &mut [])?;
             if self.transactions.committed_anywhere <= self.transactions.committed {
                 return Ok(false);
             }
@@ -84,11 +87,11 @@ impl Member {
     }
 
     /// Runs `collective` unless the transaction is already interrupted.
-    fn attempt<T>(&mut self, collective: impl FnOnce(&mut Member) -> Result<T>) -> Result<Option<T>> {
+    fn attempt<T>(&mut self, collective: impl FnOnce(&mut DataParallel) -> Result<T>) -> Result<Option<T>> {
         if self.transactions.interruption.is_some() {
             return Ok(None);
         }
-        let outcome = changed(collective(self))?;
+        let outcome = catch_change(collective(self))?;
         self.transactions.interruption = outcome.as_ref().err().copied();
         Ok(outcome.ok())
     }

@@ -1,32 +1,32 @@
-//! `allreduce`: all lanes take the step that one lane would take on all their batches together.
+//! `allreduce`: every lane takes the step that one lane would take on all of their batches combined.
 //!
 //! ```text
-//! g_i ← Σ_j g_j        conserved: θ_1 = θ_2 = ... bit for bit
+//! g_i ← Σ_j g_j        invariant: θ_1 = θ_2 = ... bit for bit
 //! ```
 
-use super::{Agree, Flock, Replica};
+use super::{LaneGroup, Replica, ReplicaSync};
 use crate::Result;
 use crate::codec::quantization::Format;
 
-/// The state of the strategy: none. Where gradients are rounded, a lane keeps what rounding has taken.
+/// Gradient all-reduce. It has no state except each lane's residuals under quantization.
 #[derive(Debug)]
 pub struct AllReduce;
 
-impl Agree for AllReduce {
-    fn gradients(&mut self, flock: &mut Flock, _: u64, replicas: &mut [Replica]) -> Result<()> {
-        if flock.format == Format::F32 {
+impl ReplicaSync for AllReduce {
+    fn gradients(&mut self, group: &mut LaneGroup, _: u64, replicas: &mut [Replica]) -> Result<()> {
+        if group.format == Format::F32 {
             let gradients = replicas.iter_mut().map(|replica| &mut *replica.gradient);
-            return flock.sum(&mut gradients.collect::<Vec<_>>());
+            return group.sum(&mut gradients.collect::<Vec<_>>());
         }
-        let (mut counts, mut gradients, mut left) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut counts, mut gradients, mut residuals) = (Vec::new(), Vec::new(), Vec::new());
         for replica in replicas {
             let (gradient, count) = replica.gradient.split_at_mut(replica.parameters.len());
             replica.kept.resize(gradient.len(), 0.0);
             counts.push(count);
             gradients.push(gradient);
-            left.push(&mut replica.kept[..]);
+            residuals.push(&mut replica.kept[..]);
         }
-        flock.sum(&mut counts)?; // how many samples there were is exact, and their loss
-        flock.sum_rounded(&mut gradients, &mut left)
+        group.sum(&mut counts)?; // The sample count and the loss are never quantized.
+        group.sum_rounded(&mut gradients, &mut residuals)
     }
 }

@@ -1,24 +1,24 @@
-//! In how few bits numbers go from lane to lane (`--transfer`).
+//! Compression of the messages between replicas (`--transfer`).
 //!
 //! ```text
-//! f32   4 bytes a number
-//! bf16  2, f16 2                  as in `transfer`
-//! int8  1, and 4 for every 256    steps of 1/127 of the largest of 256 neighbours
-//! top   6 for every hundredth     the largest hundredth of the numbers, the others as 0
+//! f32   4 bytes per value
+//! bf16  2, f16 2                  see `codec::quantization`
+//! int8  1, plus 4 per 256 values  steps of 1/127 of the largest of 256 consecutive values
+//! top   6 per 100 values          the largest 1% of the values; the others are 0
 //! ```
-//! What is lost is never forgotten: a sender is told what arrives, and strategies keep the difference.
+//! The sender gets back the decoded values, so that algorithms can keep the error as a residual.
 
 use crate::codec::quantization::{Bf16, F16};
-use crate::codec::quantization::{Format, Sixteen};
+use crate::codec::quantization::{Format, HalfFloat};
 use dunlin_comm::{Buffer, Message, Result};
 use std::borrow::Cow;
 
-/// Numbers that share a step, under `int8`.
-const NEIGHBOURS: usize = 256;
-/// Of so many numbers one is sent, under `top`.
-const ONE_OF: usize = 100;
+/// Number of values that share a scale under `int8`.
+const INT8_GROUP_SIZE: usize = 256;
+/// `top` sends one value out of this many.
+const TOP_RATIO: usize = 100;
 
-/// `numbers` as they travel, and as they arrive.
+/// Returns the encoded bytes of `numbers` and the values that the receiver will decode.
 pub(super) fn pack(format: Format, numbers: &[f32]) -> (Buffer, Cow<'_, [f32]>) {
     let body = match format {
         Format::F32 => return (Buffer::from(numbers), Cow::Borrowed(numbers)),
@@ -28,62 +28,62 @@ pub(super) fn pack(format: Format, numbers: &[f32]) -> (Buffer, Cow<'_, [f32]>) 
         Format::F16 => {
             Buffer::from(&numbers.iter().map(|value| F16::narrow(*value)).collect::<Vec<u16>>()[..])
         }
-        Format::Int8 => pack_bytes(numbers),
+        Format::Int8 => pack_int8(numbers),
         Format::Top => pack_largest(numbers),
     };
     let arrived = unpack(format, &body, numbers.len()).unwrap_or_default();
     (body, Cow::Owned(arrived))
 }
 
-/// The `count` numbers of a message.
+/// Decodes the `count` values of a message.
 ///
 /// # Errors
-/// [`dunlin_comm::Error::BadMessage`] if these are others.
+/// Returns [`dunlin_comm::Error::BadMessage`] if the message has another size.
 pub(super) fn open(format: Format, message: &Message, count: usize) -> Result<Cow<'_, [f32]>> {
-    let wrong = || message.bad(format!("{} bytes for {count} numbers", message.body.len()));
+    let invalid = || message.bad(format!("{} bytes for {count} values", message.body.len()));
     match format {
         Format::F32 if message.body.len() == count * size_of::<f32>() => {
             Ok(message.numbers(0, count)?.into())
         }
-        Format::F32 => Err(wrong()),
-        format => unpack(format, &message.body, count).map(Cow::Owned).ok_or_else(wrong),
+        Format::F32 => Err(invalid()),
+        format => unpack(format, &message.body, count).map(Cow::Owned).ok_or_else(invalid),
     }
 }
 
 fn unpack(format: Format, body: &Buffer, count: usize) -> Option<Vec<f32>> {
-    let sixteen = |widen: fn(u16) -> f32| {
+    let decode_half = |widen: fn(u16) -> f32| {
         let bits = body.slice::<u16>(0, count).filter(|_| body.len() == 2 * count)?;
         Some(bits.iter().map(|bits| widen(*bits)).collect())
     };
     match format {
-        Format::F32 => body.slice::<f32>(0, count).map(<[f32]>::to_vec), // `open` does without a copy
-        Format::Bf16 => sixteen(Bf16::widen),
-        Format::F16 => sixteen(F16::widen),
+        Format::F32 => body.slice::<f32>(0, count).map(<[f32]>::to_vec), // `open` avoids this copy.
+        Format::Bf16 => decode_half(Bf16::widen),
+        Format::F16 => decode_half(F16::widen),
         Format::Int8 => {
-            let steps = body.slice::<f32>(0, count.div_ceil(NEIGHBOURS))?;
+            let steps = body.slice::<f32>(0, count.div_ceil(INT8_GROUP_SIZE))?;
             let steps = (body.len() == size_of_val(steps) + count).then_some(steps)?;
             let bytes = body.slice::<i8>(size_of_val(steps), count)?;
-            let all = bytes.chunks(NEIGHBOURS).zip(steps);
+            let all = bytes.chunks(INT8_GROUP_SIZE).zip(steps);
             Some(
                 all.flat_map(|(bytes, step)| bytes.iter().map(move |byte| f32::from(*byte) * step)).collect(),
             )
         }
         Format::Top => {
-            let sent = (body.len() == 6 * count.div_ceil(ONE_OF)).then(|| count.div_ceil(ONE_OF))?;
-            let (places, values) = (body.slice::<u32>(0, sent)?, body.slice::<u16>(4 * sent, sent)?);
+            let sent = (body.len() == 6 * count.div_ceil(TOP_RATIO)).then(|| count.div_ceil(TOP_RATIO))?;
+            let (indices, values) = (body.slice::<u32>(0, sent)?, body.slice::<u16>(4 * sent, sent)?);
             let mut all = vec![0.0; count];
-            for (place, value) in places.iter().zip(values) {
-                *all.get_mut(*place as usize)? = Bf16::widen(*value);
+            for (index, value) in indices.iter().zip(values) {
+                *all.get_mut(*index as usize)? = Bf16::widen(*value);
             }
             Some(all)
         }
     }
 }
 
-fn pack_bytes(numbers: &[f32]) -> Buffer {
+fn pack_int8(numbers: &[f32]) -> Buffer {
     let largest = |numbers: &[f32]| numbers.iter().fold(0.0f32, |top, value| top.max(value.abs()));
-    let steps: Vec<f32> = numbers.chunks(NEIGHBOURS).map(|numbers| largest(numbers) / 127.0).collect();
-    let all = numbers.chunks(NEIGHBOURS).zip(&steps);
+    let steps: Vec<f32> = numbers.chunks(INT8_GROUP_SIZE).map(|numbers| largest(numbers) / 127.0).collect();
+    let all = numbers.chunks(INT8_GROUP_SIZE).zip(&steps);
     let bytes: Vec<i8> = all
         .flat_map(|(numbers, step)| {
             let scale = if *step > 0.0 { 1.0 / step } else { 0.0 };
@@ -98,19 +98,19 @@ fn pack_bytes(numbers: &[f32]) -> Buffer {
 }
 
 fn pack_largest(numbers: &[f32]) -> Buffer {
-    let mut places: Vec<u32> = (0..numbers.len() as u32).collect();
-    let sent = numbers.len().div_ceil(ONE_OF);
-    let size = |place: &u32| numbers[*place as usize].abs();
-    if sent < places.len() {
-        // Of equal ones the first, so that all machines take the same.
-        places.select_nth_unstable_by(sent, |a, b| size(b).total_cmp(&size(a)).then(a.cmp(b)));
-        places.truncate(sent);
+    let mut indices: Vec<u32> = (0..numbers.len() as u32).collect();
+    let sent = numbers.len().div_ceil(TOP_RATIO);
+    let size = |index: &u32| numbers[*index as usize].abs();
+    if sent < indices.len() {
+        // Break ties by index, so that all machines select the same values.
+        indices.select_nth_unstable_by(sent, |a, b| size(b).total_cmp(&size(a)).then(a.cmp(b)));
+        indices.truncate(sent);
     }
-    places.sort_unstable();
-    let values: Vec<u16> = places.iter().map(|place| Bf16::narrow(numbers[*place as usize])).collect();
+    indices.sort_unstable();
+    let values: Vec<u16> = indices.iter().map(|index| Bf16::narrow(numbers[*index as usize])).collect();
     let mut body = Buffer::zeroed(6 * sent);
     let (first, rest) = body.bytes_mut().split_at_mut(4 * sent);
-    first.copy_from_slice(bytemuck::cast_slice(&places));
+    first.copy_from_slice(bytemuck::cast_slice(&indices));
     rest.copy_from_slice(bytemuck::cast_slice(&values));
     body
 }
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_sent_is_what_the_sender_was_told() {
+    fn sender_and_receiver_decode_the_same_values() {
         let mut rng = crate::rng::stream(3, "coding", &[]);
         for count in [0usize, 1, 99, 100, 255, 256, 257, 5000] {
             let numbers: Vec<f32> = (0..count).map(|_| rng.normal() as f32).collect();
@@ -132,12 +132,13 @@ mod tests {
                 (Format::Int8, count + 4 * count.div_ceil(256), 0.004),
                 (Format::Top, 6 * count.div_ceil(100), 1.0),
             ] {
-                let (body, arrives) = pack(format, &numbers);
+                let (body, decoded) = pack(format, &numbers);
                 assert_eq!(body.len(), bytes, "{format:?} of {count}");
                 let message = Message::new(&(), body);
-                assert_eq!(open(format, &message, count).unwrap(), arrives, "{format:?} of {count}");
-                let apart = numbers.iter().zip(&*arrives).fold(0.0f32, |top, (a, b)| top.max((a - b).abs()));
-                assert!(apart <= error * size, "{format:?} of {count}: {apart} of {size}");
+                assert_eq!(open(format, &message, count).unwrap(), decoded, "{format:?} of {count}");
+                let max_error =
+                    numbers.iter().zip(&*decoded).fold(0.0f32, |top, (a, b)| top.max((a - b).abs()));
+                assert!(max_error <= error * size, "{format:?} of {count}: {max_error} of {size}");
                 for other in [count + 1000, count / 2] {
                     assert!(
                         count == 0 || open(format, &message, other).is_err(),
@@ -146,7 +147,7 @@ mod tests {
                 }
             }
         }
-        let (_, arrives) = pack(Format::Top, &[0.0, -3.0, 2.0, 0.5]);
-        assert_eq!(*arrives, [0.0, -3.0, 0.0, 0.0]);
+        let (_, decoded) = pack(Format::Top, &[0.0, -3.0, 2.0, 0.5]);
+        assert_eq!(*decoded, [0.0, -3.0, 0.0, 0.0]);
     }
 }

@@ -1,85 +1,90 @@
-//! `downpour`, an asynchronous parameter server (Dean et al. 2012): lanes send how far they have come, and read what all have come to.
+//! `downpour`, an asynchronous parameter server (Dean et al. 2012): lanes push their progress to a center c
+//! and pull its value.
 //!
 //! ```text
-//! send u = θ_i − b_i        c ← c + u / lanes        on the answer c:  θ_i ← c + (θ_i − θ_i when sent),  b_i ← c
+//! send u = θ_i − b_i        c ← c + u / lanes        on the reply c:  θ_i ← c + (θ_i − θ_i when sent),  b_i ← c
 //! ```
-//! b_i is c as the lane read it last. Every step counts once. Without the division many lanes together would go too far: 32 of them
-//! learned nothing. Conserved: c − Σ u / lanes. Each lane looks after a part of c. Nobody waits: a part that has not answered is written to
-//! again at a later step, with all that was learned meanwhile.
+//! b_i is the value of c that the lane last read, so every step counts once. Without the division, many lanes
+//! overshoot: 32 lanes learned nothing. Invariant: c − Σ u / lanes. Each lane owns a shard of c. No lane
+//! waits: a shard with an outstanding reply is skipped, and later receives everything learned in the
+//! meantime.
 //!
-//! What a lane sends is its optimiser's step, not its gradient: for plain SGD that is the same, and any optimiser will do.
+//! A lane sends its optimizer's step rather than its gradient. That is equivalent for plain SGD, and works
+//! with any optimizer.
 
-use super::{Agree, Flock, Letter, Replica, addressee, hear_all};
+use super::{LaneGroup, LaneMessage, Replica, ReplicaSync, handle_pending, recipient};
 use crate::Result;
 use std::collections::BTreeMap;
 
-/// The word of an answer is this, less how many updates the part has had; that of an update, how many it had had when it was read.
-const ANSWERS: f64 = -1.0;
+/// A reply's tag is this value minus the shard's version. An update's tag is the version that the lane last
+/// read.
+const REPLY_TAG: f64 = -1.0;
 
-/// The state of the strategy on a worker. A lane keeps its part of c, then b.
+/// The per-worker state of Downpour. Each lane keeps its shard of c, followed by b.
 #[derive(Debug, Default)]
 pub struct Downpour {
-    /// By lane.
-    lanes: BTreeMap<usize, Way>,
+    /// Exchange state by lane.
+    lanes: BTreeMap<usize, ExchangeState>,
 }
 
-/// What a lane has sent and not been answered.
+/// The state of a lane's exchanges with the shards.
 #[derive(Debug)]
-struct Way {
-    /// θ when it was sent.
+struct ExchangeState {
+    /// θ as of the last update sent.
     sent: Vec<f32>,
-    /// Parts that have not answered yet.
-    asked: Vec<bool>,
-    /// Updates that each part had had when it was read last, and those that the own part has had.
+    /// Whether each shard has an outstanding reply.
+    is_pending: Vec<bool>,
+    /// The version of each shard when it was last read; `updates` is the version of this lane's shard.
     read: Vec<u64>,
     updates: u64,
 }
 
 impl Downpour {
-    fn way(&mut self, lanes: usize, replica: &Replica) -> &mut Way {
-        self.lanes.entry(replica.lane).or_insert_with(|| Way {
+    fn exchange(&mut self, lanes: usize, replica: &Replica) -> &mut ExchangeState {
+        self.lanes.entry(replica.lane).or_insert_with(|| ExchangeState {
             sent: vec![0.0; replica.parameters.len()],
-            asked: vec![false; lanes],
+            is_pending: vec![false; lanes],
             read: vec![0; lanes],
             updates: 0,
         })
     }
 }
 
-/// Before the first step all are alike, and so is c; after a loss, its lost part is as the lane that looks after it now.
-fn begin(flock: &Flock, replica: &mut Replica) {
+/// Initializes a lane's shard of c and its b from its parameters, before the first step or after they were
+/// lost in a failure.
+fn init_state(group: &LaneGroup, replica: &mut Replica) {
     if replica.kept.is_empty() {
-        let part = flock.part(replica.parameters.len(), replica.lane);
+        let part = group.part(replica.parameters.len(), replica.lane);
         replica.kept.extend_from_slice(&replica.parameters[part]);
         replica.kept.extend_from_slice(replica.parameters);
     }
 }
 
-impl Agree for Downpour {
-    fn gradients(&mut self, flock: &mut Flock, _: u64, replicas: &mut [Replica]) -> Result<()> {
-        replicas.iter_mut().for_each(|replica| begin(flock, replica));
+impl ReplicaSync for Downpour {
+    fn gradients(&mut self, group: &mut LaneGroup, _: u64, replicas: &mut [Replica]) -> Result<()> {
+        replicas.iter_mut().for_each(|replica| init_state(group, replica));
         Ok(())
     }
 
-    fn parameters(&mut self, flock: &mut Flock, _: u64, replicas: &mut [Replica]) -> Result<()> {
-        replicas.iter_mut().for_each(|replica| begin(flock, replica));
-        hear_all(self, flock, replicas)?;
+    fn parameters(&mut self, group: &mut LaneGroup, _: u64, replicas: &mut [Replica]) -> Result<()> {
+        replicas.iter_mut().for_each(|replica| init_state(group, replica));
+        handle_pending(self, group, replicas)?;
         for replica in replicas {
-            let (lanes, length) = (flock.lanes(), replica.parameters.len());
-            let way = self.way(lanes, replica);
-            let base = &replica.kept[flock.part(length, replica.lane).len()..];
+            let (lanes, length) = (group.lanes(), replica.parameters.len());
+            let exchange = self.exchange(lanes, replica);
+            let base = &replica.kept[group.part(length, replica.lane).len()..];
             for other in 0..lanes {
-                if std::mem::replace(&mut way.asked[other], true) {
+                if std::mem::replace(&mut exchange.is_pending[other], true) {
                     continue;
                 }
-                let part = flock.part(length, other);
+                let part = group.part(length, other);
                 let now = &replica.parameters[part.clone()];
                 let update: Vec<f32> =
                     now.iter().zip(&base[part.clone()]).map(|(now, base)| now - base).collect();
-                // What rounding has taken goes with the next update.
-                let arrives = flock.send(replica.lane, other, way.read[other] as f64, &update)?;
-                let sent = way.sent[part.clone()].iter_mut().zip(&base[part]);
-                sent.zip(&*arrives).for_each(|((sent, base), update)| *sent = base + update);
+                // The quantization error is included in the next update.
+                let decoded = group.send(replica.lane, other, exchange.read[other] as f64, &update)?;
+                let sent = exchange.sent[part.clone()].iter_mut().zip(&base[part]);
+                sent.zip(&*decoded).for_each(|((sent, base), update)| *sent = base + update);
             }
         }
         Ok(())
@@ -87,34 +92,35 @@ impl Agree for Downpour {
 
     fn renew(&mut self, kept: &mut Vec<f32>, is_copy: bool) {
         if is_copy {
-            kept.clear(); // another part of the centre
+            kept.clear(); // The copied state is another shard of the center.
         }
     }
 
-    fn hear(&mut self, flock: &mut Flock, letter: Letter, replicas: &mut [Replica]) -> Result<()> {
-        let lanes = flock.lanes();
-        let replica = addressee(&letter, replicas)?;
-        begin(flock, replica);
+    fn hear(&mut self, group: &mut LaneGroup, message: LaneMessage, replicas: &mut [Replica]) -> Result<()> {
+        let lanes = group.lanes();
+        let replica = recipient(&message, replicas)?;
+        init_state(group, replica);
         let length = replica.parameters.len();
-        let way = self.way(lanes, replica);
-        let (centre, base) = replica.kept.split_at_mut(flock.part(length, replica.lane).len());
-        if letter.word <= ANSWERS {
-            let part = flock.part(length, letter.from);
-            let answer = letter.numbers(part.len())?;
-            let places = replica.parameters[part.clone()].iter_mut().zip(&way.sent[part.clone()]);
-            places.zip(&*answer).for_each(|((own, sent), centre)| *own = centre + (*own - sent));
-            base[part].copy_from_slice(&answer);
-            (way.asked[letter.from], way.read[letter.from]) = (false, (ANSWERS - letter.word) as u64);
+        let exchange = self.exchange(lanes, replica);
+        let (center, base) = replica.kept.split_at_mut(group.part(length, replica.lane).len());
+        if message.word <= REPLY_TAG {
+            let part = group.part(length, message.from);
+            let reply = message.numbers(part.len())?;
+            let values = replica.parameters[part.clone()].iter_mut().zip(&exchange.sent[part.clone()]);
+            values.zip(&*reply).for_each(|((own, sent), center)| *own = center + (*own - sent));
+            base[part].copy_from_slice(&reply);
+            (exchange.is_pending[message.from], exchange.read[message.from]) =
+                (false, (REPLY_TAG - message.word) as u64);
             return Ok(());
         }
-        let update = letter.numbers(centre.len())?;
-        centre.iter_mut().zip(&*update).for_each(|(centre, update)| *centre += update / lanes as f32);
-        let staleness = way.updates as i64 - letter.word as i64;
-        way.updates += 1;
-        let seen = flock.post.report.staleness.entry("parameters".into()).or_default();
-        *seen.entry(staleness).or_default() += 1;
-        let word = ANSWERS - way.updates as f64;
-        flock.send(letter.to, letter.from, word, centre)?;
+        let update = message.numbers(center.len())?;
+        center.iter_mut().zip(&*update).for_each(|(center, update)| *center += update / lanes as f32);
+        let staleness = exchange.updates as i64 - message.word as i64;
+        exchange.updates += 1;
+        let histogram = group.post.report.staleness.entry("parameters".into()).or_default();
+        *histogram.entry(staleness).or_default() += 1;
+        let word = REPLY_TAG - exchange.updates as f64;
+        group.send(message.to, message.from, word, center)?;
         Ok(())
     }
 }

@@ -1,57 +1,59 @@
-//! `easgd`, elastic averaging (Zhang et al. 2015): replicas are tied to a centre as by springs.
+//! `easgd`, elastic averaging SGD (Zhang et al. 2015): replicas are pulled toward a center variable c.
 //!
 //! ```text
-//! every T steps    u ← β (θ_i − c)        c ← c + u        θ_i ← θ_i − u        conserved: c + Σ θ_i
+//! every T steps    u ← β (θ_i − c)        c ← c + u        θ_i ← θ_i − u        invariant: c + Σ θ_i
 //! ```
-//! with β = 0.8 / lanes (Jin et al. 2016). The centre is not in one place: every lane looks after a part of it. Nobody waits: u comes back
-//! while the lane goes on, and a part that has not answered yet is asked again at the next turn.
+//! with β = 0.8 / lanes (Jin et al. 2016). The center is sharded, with one part per lane. No lane waits: u
+//! arrives while training continues, and a shard with an outstanding reply is skipped until the next
+//! exchange.
 
-use super::{Agree, Flock, Letter, Replica, addressee, hear_all};
+use super::{LaneGroup, LaneMessage, Replica, ReplicaSync, handle_pending, recipient};
 use crate::Result;
 
-/// What β is divided by the number of lanes.
-const PULL: f32 = 0.8;
+/// β multiplied by the number of lanes.
+const ELASTICITY: f32 = 0.8;
 
-/// A letter that holds parameters; [`PULLED`] answers it.
-const ASKS: f64 = 0.0;
-/// A letter that holds u.
-const PULLED: f64 = 1.0;
+/// The tag of a message with parameters, which is answered by [`REPLY_TAG`].
+const REQUEST_TAG: f64 = 0.0;
+/// The tag of a message with u.
+const REPLY_TAG: f64 = 1.0;
 
-/// The state of the strategy on a worker. A lane keeps its part of the centre.
+/// The per-worker state of EASGD. Each lane keeps its shard of the center.
 #[derive(Debug)]
 pub struct Elastic {
-    /// T.
+    /// Steps between exchanges (T).
     pub every: u64,
-    /// Parts of the centre that have not answered, by lane that asked: (asking, asked).
+    /// Outstanding requests, as (requesting lane, shard lane).
     pub asked: Vec<(usize, usize)>,
 }
 
-/// Before the first step all are alike, and so is the centre; after a loss, its lost part is as the lane that looks after it now.
-fn begin(flock: &Flock, replica: &mut Replica) {
+/// Initializes a lane's shard of the center from its parameters, before the first step or after the shard was
+/// lost in a failure.
+fn init_state(group: &LaneGroup, replica: &mut Replica) {
     if replica.kept.is_empty() {
-        let part = flock.part(replica.parameters.len(), replica.lane);
+        let part = group.part(replica.parameters.len(), replica.lane);
         replica.kept.extend_from_slice(&replica.parameters[part]);
     }
 }
 
-impl Agree for Elastic {
-    fn gradients(&mut self, flock: &mut Flock, _: u64, replicas: &mut [Replica]) -> Result<()> {
-        replicas.iter_mut().for_each(|replica| begin(flock, replica));
+impl ReplicaSync for Easgd {
+    fn gradients(&mut self, group: &mut LaneGroup, _: u64, replicas: &mut [Replica]) -> Result<()> {
+        replicas.iter_mut().for_each(|replica| init_state(group, replica));
         Ok(())
     }
 
-    fn parameters(&mut self, flock: &mut Flock, step: u64, replicas: &mut [Replica]) -> Result<()> {
-        hear_all(self, flock, replicas)?;
+    fn parameters(&mut self, group: &mut LaneGroup, step: u64, replicas: &mut [Replica]) -> Result<()> {
+        handle_pending(self, group, replicas)?;
         if !(step + 1).is_multiple_of(self.every) {
             return Ok(());
         }
         for replica in replicas {
-            for other in 0..flock.lanes() {
+            for other in 0..group.lanes() {
                 if self.asked.contains(&(replica.lane, other)) {
                     continue;
                 }
-                let part = flock.part(replica.parameters.len(), other);
-                flock.send(replica.lane, other, ASKS, &replica.parameters[part])?;
+                let part = group.part(replica.parameters.len(), other);
+                group.send(replica.lane, other, REQUEST_TAG, &replica.parameters[part])?;
                 self.asked.push((replica.lane, other));
             }
         }
@@ -60,27 +62,27 @@ impl Agree for Elastic {
 
     fn renew(&mut self, kept: &mut Vec<f32>, is_copy: bool) {
         if is_copy {
-            kept.clear(); // another part of the centre
+            kept.clear(); // The copied state is another shard of the center.
         }
     }
 
-    fn hear(&mut self, flock: &mut Flock, letter: Letter, replicas: &mut [Replica]) -> Result<()> {
-        let replica = addressee(&letter, replicas)?;
-        begin(flock, replica);
-        if letter.word == PULLED {
-            let part = flock.part(replica.parameters.len(), letter.from);
-            let pulled = letter.numbers(part.len())?;
-            replica.parameters[part].iter_mut().zip(&*pulled).for_each(|(own, pulled)| *own -= pulled);
-            self.asked.retain(|asked| *asked != (letter.to, letter.from));
+    fn hear(&mut self, group: &mut LaneGroup, message: LaneMessage, replicas: &mut [Replica]) -> Result<()> {
+        let replica = recipient(&message, replicas)?;
+        init_state(group, replica);
+        if message.word == REPLY_TAG {
+            let part = group.part(replica.parameters.len(), message.from);
+            let update = message.numbers(part.len())?;
+            replica.parameters[part].iter_mut().zip(&*update).for_each(|(own, update)| *own -= update);
+            self.asked.retain(|asked| *asked != (message.to, message.from));
             return Ok(());
         }
-        let rate = PULL / flock.lanes() as f32;
-        let theirs = letter.numbers(replica.kept.len())?;
-        let pulled: Vec<f32> =
-            replica.kept.iter().zip(&*theirs).map(|(centre, other)| rate * (other - centre)).collect();
-        // What arrives is what the centre moves by.
-        let arrives = flock.send(letter.to, letter.from, PULLED, &pulled)?;
-        replica.kept.iter_mut().zip(&*arrives).for_each(|(centre, pulled)| *centre += pulled);
+        let rate = ELASTICITY / group.lanes() as f32;
+        let theirs = message.numbers(replica.kept.len())?;
+        let update: Vec<f32> =
+            replica.kept.iter().zip(&*theirs).map(|(center, other)| rate * (other - center)).collect();
+        // Move the center by the quantized value that the receiver gets.
+        let decoded = group.send(message.to, message.from, REPLY_TAG, &update)?;
+        replica.kept.iter_mut().zip(&*decoded).for_each(|(center, update)| *center += update);
         Ok(())
     }
 }

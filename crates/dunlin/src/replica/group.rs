@@ -1,10 +1,10 @@
-//! How lanes speak to each other, whichever worker has them.
+//! Messaging and reductions between lanes, independent of their placement.
 
 use super::compression;
 use crate::codec::quantization::Format;
-use crate::placement::{Hosting, share};
-use crate::replica::overlap::{Sums, pieces};
-use crate::util::channel::LETTERS;
+use crate::placement::{Placement, share};
+use crate::replica::overlap::{ReducedBuckets, buckets};
+use crate::util::channel::LANE_MESSAGES;
 use crate::util::stats::Report;
 use crate::{Error, Result};
 use dunlin_comm::collective::{Folder, Node, Op};
@@ -12,103 +12,104 @@ use dunlin_comm::{Buffer, Comm, Message, Place};
 use std::borrow::Cow;
 use std::ops::Range;
 
-/// What a worker remembers of its lanes' letters from step to step.
+/// A worker's messaging state, which persists between steps.
 #[derive(Debug, Default)]
-pub struct Post {
+pub struct Mailbox {
     sent: u64,
-    taken: u64,
-    /// Arrived while another was waited for.
-    waiting: Vec<Letter>,
-    /// Sums over all lanes that have come about: where lanes keep step, who has more of them is further.
+    received: u64,
+    /// Messages that arrived while another was awaited.
+    waiting: Vec<LaneMessage>,
+    /// Number of completed reductions over all lanes. In lockstep, it measures progress.
     pub sums: u64,
-    /// How often all lanes have stopped, to be evaluated or saved.
+    /// Number of synchronization points so far, at which all lanes stopped for evaluation or a checkpoint.
     pub meetings: u64,
-    /// Whether long arrays are summed in [`pieces`], on all workers alike.
-    pub(crate) in_pieces: bool,
-    /// Of the gradient that is summed next: what has been already.
-    pub(crate) ahead: Sums,
-    /// What was measured.
+    /// Whether long arrays are reduced in buckets ([`buckets`]). All workers agree on this.
+    pub(crate) uses_buckets: bool,
+    /// The buckets of the next gradient that are already reduced.
+    pub(crate) reduced: ReducedBuckets,
+    /// The collected statistics.
     pub report: Report,
 }
 
-/// The lanes of a run, to those of one worker.
-pub struct Flock<'a> {
-    /// The worker's handle.
+/// A communicator over all lanes of a run, as seen from one worker.
+pub struct LaneGroup<'a> {
+    /// The worker's communicator.
     pub comm: &'a mut Comm,
-    /// Who has which lanes.
-    pub hosting: &'a Hosting,
-    /// What lasts.
-    pub post: &'a mut Post,
+    /// The placement of lanes on workers.
+    pub hosting: &'a Placement,
+    /// The messaging state that persists between steps.
+    pub post: &'a mut Mailbox,
     /// The run's seed.
     pub seed: u64,
-    /// How numbers travel.
+    /// The wire format of values.
     pub format: Format,
 }
 
-/// Numbers from one lane to another.
+/// A message of values from one lane to another.
 #[derive(Clone, Debug)]
-pub struct Letter {
-    /// Who wrote it.
+pub struct LaneMessage {
+    /// The sending lane.
     pub from: usize,
-    /// Whom it is for.
+    /// The receiving lane.
     pub to: usize,
-    /// What it is about, as the strategy likes.
+    /// A tag or scalar whose meaning the algorithm defines.
     pub word: f64,
     format: Format,
     message: Message,
 }
 
-impl Letter {
-    /// The `count` numbers in it.
+impl LaneMessage {
+    /// Decodes the message's `count` values.
     ///
     /// # Errors
-    /// [`dunlin_comm::Error::BadMessage`] if it has another number of them.
+    /// Returns [`dunlin_comm::Error::BadMessage`] if it has a different number of values.
     pub fn numbers(&self, count: usize) -> Result<Cow<'_, [f32]>> {
         Ok(compression::open(self.format, &self.message, count)?)
     }
 
-    /// An error that says what is wrong with it.
+    /// Returns an error that reports this message as invalid.
     pub fn bad(&self, what: &str) -> Error {
         self.message.bad(format!("{what} (from lane {} to lane {})", self.from, self.to)).into()
     }
 }
 
-impl Post {
-    /// For lanes of `hosting`. They sum their gradients in [`pieces`] where each is alone on its worker and some are on other hosts. Workers agree
-    /// on that, since one that others call under another address may take itself for their neighbour.
+impl Mailbox {
+    /// Creates the messaging state. Gradients are reduced in buckets if each worker has one lane and some
+    /// workers are remote. The workers vote on this, because one that is reached under another address may
+    /// wrongly consider itself local.
     ///
     /// # Blocking
-    /// On all workers.
+    /// Waits for all workers.
     ///
     /// # Errors
-    /// A loss or a time-out.
-    pub(crate) fn new(comm: &mut Comm, hosting: &Hosting) -> Result<Post> {
-        let mut post = Post::default();
+    /// Returns an error on a worker failure or timeout.
+    pub(crate) fn new(comm: &mut Comm, hosting: &Placement) -> Result<Mailbox> {
+        let mut post = Mailbox::default();
         if !comm.place().is_one_process() && hosting.lanes() == hosting.workers() {
-            let mut far = [u64::from(comm.place() == Place::Network)];
-            comm.all_reduce(&mut far, Op::Max)?;
-            post.in_pieces = far[0] > 0;
+            let mut is_remote = [u64::from(comm.place() == Place::Network)];
+            comm.all_reduce(&mut is_remote, Op::Max)?;
+            post.uses_buckets = is_remote[0] > 0;
         }
         Ok(post)
     }
 }
 
-impl Flock<'_> {
-    /// Number of lanes.
+impl LaneGroup<'_> {
+    /// Returns the number of lanes.
     pub fn lanes(&self) -> usize {
         self.hosting.lanes()
     }
 
-    /// The part of `numbers` numbers that `lane` looks after, where all do.
+    /// Returns the shard that `lane` owns of an array of `numbers` values.
     pub fn part(&self, numbers: usize, lane: usize) -> Range<usize> {
         share(numbers, self.lanes(), lane)
     }
 
-    /// Sends `numbers` from lane `from`, which is here, to lane `to`, and gives them as they arrive: borrowed if they are not rounded.
-    /// Never waits.
+    /// Sends `numbers` from the local lane `from` to lane `to` without blocking. Returns the values that the
+    /// receiver will decode, borrowed if they are not quantized.
     ///
     /// # Errors
-    /// A loss.
+    /// Returns an error on a worker failure.
     pub fn send<'n>(
         &mut self,
         from: usize,
@@ -121,77 +122,81 @@ impl Flock<'_> {
         self.post.report.update_bytes[0] += size_of_val(numbers) as u64;
         self.post.report.update_bytes[1] += body.len() as u64;
         let message = Message::new(&(from as u32, to as u32, word), body);
-        self.comm.send(self.hosting.owner(to), LETTERS, message)?;
+        self.comm.send(self.hosting.owner(to), LANE_MESSAGES, message)?;
         Ok(arrived)
     }
 
-    /// A letter that has come, if there is one.
+    /// Returns a pending message, if there is one.
     ///
     /// # Errors
-    /// A loss; [`dunlin_comm::Error::BadMessage`].
-    #[expect(clippy::should_implement_trait, reason = "it may fail, and there may be more later")]
-    pub fn next(&mut self) -> Result<Option<Letter>> {
+    /// Returns an error on a worker failure, or [`dunlin_comm::Error::BadMessage`].
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "it can fail, and more messages may arrive after `None`"
+    )]
+    pub fn next(&mut self) -> Result<Option<LaneMessage>> {
         if !self.post.waiting.is_empty() {
             return Ok(Some(self.post.waiting.remove(0)));
         }
         let now = self.comm.now();
-        let message = self.comm.recv_deadline(LETTERS, None, now)?;
+        let message = self.comm.recv_deadline(LANE_MESSAGES, None, now)?;
         message.map(|message| self.open(message)).transpose()
     }
 
-    /// The next letter from lane `from` to lane `to`.
+    /// Receives the next message from lane `from` to lane `to`.
     ///
     /// # Blocking
-    /// Until it comes.
+    /// Waits until it arrives.
     ///
     /// # Errors
-    /// A loss or a time-out.
-    pub fn wait(&mut self, from: usize, to: usize) -> Result<Letter> {
-        let is_it = |letter: &Letter| (letter.from, letter.to) == (from, to);
-        if let Some(place) = self.post.waiting.iter().position(is_it) {
-            return Ok(self.post.waiting.remove(place));
+    /// Returns an error on a worker failure or timeout.
+    pub fn wait(&mut self, from: usize, to: usize) -> Result<LaneMessage> {
+        let is_match = |incoming: &LaneMessage| (incoming.from, incoming.to) == (from, to);
+        if let Some(index) = self.post.waiting.iter().position(is_match) {
+            return Ok(self.post.waiting.remove(index));
         }
         loop {
             let owner = self.hosting.owner(from);
             let start = self.comm.now();
-            let message = self.comm.recv(LETTERS, Some(owner), "the parameters of another lane")?;
+            let message = self.comm.recv(LANE_MESSAGES, Some(owner), "the parameters of another lane")?;
             self.post.report.blocked_seconds += self.comm.now().since(start).as_secs_f64();
-            let letter = self.open(message)?;
-            match is_it(&letter) {
-                true => return Ok(letter),
-                false => self.post.waiting.push(letter),
+            let incoming = self.open(message)?;
+            match is_match(&incoming) {
+                true => return Ok(incoming),
+                false => self.post.waiting.push(incoming),
             }
         }
     }
 
-    fn open(&mut self, message: Message) -> Result<Letter> {
+    fn open(&mut self, message: Message) -> Result<LaneMessage> {
         let (from, to, word): (u32, u32, f64) = message.head()?;
-        self.post.taken += 1;
-        let letter = Letter { from: from as usize, to: to as usize, word, format: self.format, message };
-        match letter.from.max(letter.to) < self.lanes() {
-            true => Ok(letter),
-            false => Err(letter.bad("a letter between lanes that there are not")),
+        self.post.received += 1;
+        let incoming =
+            LaneMessage { from: from as usize, to: to as usize, word, format: self.format, message };
+        match incoming.from.max(incoming.to) < self.lanes() {
+            true => Ok(incoming),
+            false => Err(incoming.bad("a message between unknown lanes")),
         }
     }
 
-    /// Replaces each of `arrays`, one for every lane here in their order, by the sum over all lanes, along the lane tree: the same bits
-    /// on any number of workers.
+    /// Replaces each of `arrays`, one per local lane in order, with the sum over all lanes. The sum follows
+    /// the lane tree and is bitwise identical for any number of workers.
     ///
     /// # Blocking
-    /// On all lanes.
+    /// Waits for all lanes.
     ///
     /// # Errors
-    /// A loss or a time-out.
+    /// Returns an error on a worker failure or timeout.
     pub fn sum(&mut self, arrays: &mut [&mut [f32]]) -> Result<()> {
         let (lanes, start) = (self.lanes(), self.comm.now());
         match arrays {
             [] => {}
-            // The tree over ranks is that over lanes.
-            [one] if self.post.in_pieces => {
-                for piece in pieces(one.len()) {
-                    match self.post.ahead.pop_front() {
-                        Some(sum) => one[piece].copy_from_slice(&sum),
-                        None => self.comm.all_reduce(&mut one[piece], Op::Sum)?,
+            // With one lane per worker, the tree over ranks equals the tree over lanes.
+            [one] if self.post.uses_buckets => {
+                for bucket in buckets(one.len()) {
+                    match self.post.reduced.pop_front() {
+                        Some(sum) => one[bucket].copy_from_slice(&sum),
+                        None => self.comm.all_reduce(&mut one[bucket], Op::Sum)?,
                     }
                 }
             }
@@ -199,11 +204,11 @@ impl Flock<'_> {
             [first, ..] => {
                 let (length, lane) = (first.len(), self.hosting.lanes_of(self.comm.rank()).start);
                 let mut own = Folder::new(lanes);
-                for (at, array) in arrays.iter().enumerate() {
-                    own.push(Node::leaf(lane + at), Buffer::from(&**array), |left, right| {
-                        let left = left.slice_mut::<f32>(0, length).unwrap_or_default();
+                for (index, array) in arrays.iter().enumerate() {
+                    own.push(Node::leaf(lane + index), Buffer::from(&**array), |residuals, right| {
+                        let residuals = residuals.slice_mut::<f32>(0, length).unwrap_or_default();
                         let right = right.slice::<f32>(0, length).unwrap_or_default();
-                        left.iter_mut().zip(right).for_each(|(left, right)| *left += right);
+                        residuals.iter_mut().zip(right).for_each(|(residuals, right)| *residuals += right);
                     });
                 }
                 let sum = self.comm.all_reduce_tree::<f32>(own.into_parts(), lanes, length, Op::Sum)?;
@@ -216,63 +221,69 @@ impl Flock<'_> {
         Ok(())
     }
 
-    /// [`Flock::sum`] of rounded numbers: each lane adds up its part for all. `left` has for each lane what rounding has taken from it so
-    /// far, which goes with what it sends next; it stays as it is if the lanes do not come to their sum.
+    /// Sums like [`LaneGroup::sum`], with quantized messages. Each lane reduces one shard and broadcasts it.
+    /// `residuals` holds each lane's residuals, which are added to its input and updated only if the reduction
+    /// succeeds.
     ///
     /// # Blocking
-    /// On all lanes.
+    /// Waits for all lanes.
     ///
     /// # Errors
-    /// A loss or a time-out.
-    pub fn sum_rounded(&mut self, arrays: &mut [&mut [f32]], left: &mut [&mut [f32]]) -> Result<()> {
+    /// Returns an error on a worker failure or timeout.
+    pub fn sum_rounded(&mut self, arrays: &mut [&mut [f32]], residuals: &mut [&mut [f32]]) -> Result<()> {
         let (lanes, first) = (self.lanes(), self.hosting.lanes_of(self.comm.rank()).start);
-        let before = left;
-        let mut left: Vec<Vec<f32>> = before.iter().map(|left| left.to_vec()).collect();
-        for (at, (array, left)) in arrays.iter_mut().zip(left.iter_mut()).enumerate() {
-            array.iter_mut().zip(&**left).for_each(|(value, left)| *value += left);
+        let committed = residuals;
+        let mut residuals: Vec<Vec<f32>> = committed.iter().map(|residuals| residuals.to_vec()).collect();
+        for (index, (array, residuals)) in arrays.iter_mut().zip(residuals.iter_mut()).enumerate() {
+            array.iter_mut().zip(&**residuals).for_each(|(value, residuals)| *value += residuals);
             for to in 0..lanes {
                 let part = self.part(array.len(), to);
-                let arrived = self.send(first + at, to, 0.0, &array[part.clone()])?;
-                let sent = left[part.clone()].iter_mut().zip(&array[part]);
-                sent.zip(&*arrived).for_each(|((left, value), arrived)| *left = value - arrived);
+                let arrived = self.send(first + index, to, 0.0, &array[part.clone()])?;
+                let sent = residuals[part.clone()].iter_mut().zip(&array[part]);
+                sent.zip(&*arrived).for_each(|((residuals, value), arrived)| *residuals = value - arrived);
             }
         }
-        for (at, left) in left.iter_mut().enumerate() {
-            let part = self.part(left.len(), first + at);
-            let mut sum = left[part.clone()].to_vec();
+        for (index, residuals) in residuals.iter_mut().enumerate() {
+            let part = self.part(residuals.len(), first + index);
+            let mut sum = residuals[part.clone()].to_vec();
             for from in 0..lanes {
-                let letter = self.wait(from, first + at)?;
-                sum.iter_mut().zip(&*letter.numbers(part.len())?).for_each(|(sum, value)| *sum += value);
+                let incoming = self.wait(from, first + index)?;
+                sum.iter_mut().zip(&*incoming.numbers(part.len())?).for_each(|(sum, value)| *sum += value);
             }
-            // What the sum loses is sent again with this lane's next.
+            // The quantization error of the sum goes into this lane's residuals.
             for to in 0..lanes {
-                let arrived = self.send(first + at, to, 1.0, &sum)?;
-                let lost = left[part.clone()].iter_mut().zip(&sum).zip(&*arrived);
-                lost.for_each(|((left, sum), arrived)| *left = sum - arrived);
+                let arrived = self.send(first + index, to, 1.0, &sum)?;
+                let errors = residuals[part.clone()].iter_mut().zip(&sum).zip(&*arrived);
+                errors.for_each(|((residuals, sum), arrived)| *residuals = sum - arrived);
             }
         }
-        for (at, array) in arrays.iter_mut().enumerate() {
+        for (index, array) in arrays.iter_mut().enumerate() {
             for from in 0..lanes {
                 let part = self.part(array.len(), from);
-                let letter = self.wait(from, first + at)?;
-                array[part.clone()].copy_from_slice(&letter.numbers(part.len())?);
+                let incoming = self.wait(from, first + index)?;
+                array[part.clone()].copy_from_slice(&incoming.numbers(part.len())?);
             }
         }
-        before.iter_mut().zip(left).for_each(|(before, left)| before.copy_from_slice(&left));
+        committed
+            .iter_mut()
+            .zip(residuals)
+            .for_each(|(committed, residuals)| committed.copy_from_slice(&residuals));
         self.post.sums += 1;
         Ok(())
     }
 
-    /// True once all letters have been heard, where every lane has stopped and only answers.
+    /// Returns whether all sent messages have been handled. Every lane must have stopped and send only
+    /// replies.
     ///
     /// # Blocking
-    /// On all workers.
+    /// Waits for all workers.
     ///
     /// # Errors
-    /// A loss or a time-out.
+    /// Returns an error on a worker failure or timeout.
     pub(crate) fn is_quiet(&mut self) -> Result<bool> {
-        // Nobody writes or reads between its own count and the sum: it is true of one moment.
-        let mut counts = [self.post.sent, self.post.taken - self.post.waiting.len() as u64];
+        // No worker sends or receives between counting and the reduction, so the totals are a consistent
+        // snapshot.
+        let mut counts = [self.post.sent, self.post.received - self.post.waiting.len() as u64];
         self.comm.all_reduce(&mut counts, Op::Sum)?;
         Ok(counts[0] == counts[1])
     }

@@ -1,8 +1,10 @@
-//! Gradients that are summed while the rest of them is still computed, where ranks are on several hosts.
+//! Overlap of the gradient all-reduce with the backward pass, for ranks on several hosts.
 //!
-//! A backward pass comes to the last layers first. So a long array is summed in pieces from its end, and a piece goes out as soon as all of it is
-//! final. Every rank sums the same pieces in the same order, whether it has given them away early or not, and since numbers are summed each by
-//! itself, pieces change no bit.
+//! A backward pass finishes the last layers first. A long gradient is therefore reduced in buckets from its
+//! end, each as soon as it is final, by a thread that borrows the communicator. Every rank reduces the same
+//! buckets in the same order whether or not it released them early, and the sum is elementwise, so bucketing
+//! does not change the result. Within one host, the extra thread would only take CPU time from the backward
+//! pass.
 
 use crate::Result;
 use dunlin_comm::Comm;
@@ -12,79 +14,81 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
-/// Numbers of a piece: 1 MB, which takes an ordinary network ten times as long as a round trip.
-pub const PIECE: usize = 256 << 10;
+/// Elements per bucket. A bucket is 1 MB, which takes an ordinary network ten times as long as a round trip.
+pub const BUCKET_LEN: usize = 256 << 10;
 
-/// Sums of the first pieces.
-pub type Sums = VecDeque<Vec<f32>>;
+/// The reduced buckets, in order.
+pub type ReducedBuckets = VecDeque<Vec<f32>>;
 
-/// The pieces of an array of `length` numbers, in the order in which they are summed: the first ones have [`PIECE`] numbers.
-pub fn pieces(length: usize) -> impl Iterator<Item = Range<usize>> {
-    let end = move |at| length - at * PIECE;
-    (0..length.div_ceil(PIECE)).map(move |at| end(at).saturating_sub(PIECE)..end(at))
+/// Returns the buckets of an array of `length` elements in reduction order. All but the last have [`BUCKET_LEN`]
+/// elements.
+pub fn buckets(length: usize) -> impl Iterator<Item = Range<usize>> {
+    let end = move |index| length - index * BUCKET_LEN;
+    (0..length.div_ceil(BUCKET_LEN)).map(move |index| end(index).saturating_sub(BUCKET_LEN)..end(index))
 }
 
-/// What is given away of an array while the rest of it is computed.
+/// A handle that releases finished buckets of an array while the rest is still being computed.
 #[derive(Debug)]
-pub struct Leaving {
-    pieces: Sender<Vec<f32>>,
-    /// How many have left.
-    gone: Cell<usize>,
+pub struct BucketSender {
+    buckets: Sender<Vec<f32>>,
+    /// Number of buckets released.
+    released: Cell<usize>,
 }
 
-impl Leaving {
-    /// And where the pieces arrive.
-    pub fn new() -> (Leaving, Receiver<Vec<f32>>) {
-        let (pieces, come) = channel();
-        (Leaving { pieces, gone: Cell::new(0) }, come)
+impl BucketSender {
+    /// Creates a sender and the receiver of its buckets.
+    pub fn new() -> (BucketSender, Receiver<Vec<f32>>) {
+        let (buckets, receiver) = channel();
+        (BucketSender { buckets, released: Cell::new(0) }, receiver)
     }
 
-    /// Says that `array` is final from number `start` on. The last piece stays: with it, there is nothing left to compute.
-    pub fn is_final(&self, array: &[f32], start: usize) {
-        let is_ready = |piece: &Range<usize>| piece.start >= start.max(1);
-        for piece in pieces(array.len()).skip(self.gone.get()).take_while(is_ready) {
-            // Who sums has ended only if a rank was lost, which is told when that is asked for.
-            let _ = self.pieces.send(array[piece].to_vec());
-            self.gone.set(self.gone.get() + 1);
+    /// Declares `array` final from index `start` on, and releases the buckets in that range. The last bucket
+    /// is never released, because no computation remains to overlap with it.
+    pub fn release_from(&self, array: &[f32], start: usize) {
+        let is_ready = |bucket: &Range<usize>| bucket.start >= start.max(1);
+        for bucket in buckets(array.len()).skip(self.released.get()).take_while(is_ready) {
+            // The reducer exits early only on a worker failure, which is reported when it is joined.
+            let _ = self.buckets.send(array[bucket].to_vec());
+            self.released.set(self.released.get() + 1);
         }
     }
 }
 
-/// The sums over all ranks of the pieces that come, until no more do.
+/// All-reduces each received bucket until the sender is dropped.
 ///
 /// # Blocking
-/// On the other ranks, and on who gives the pieces.
+/// Waits for the other ranks and for the sender.
 ///
 /// # Errors
-/// A loss or a time-out.
-pub fn sum(comm: &mut Comm, pieces: Receiver<Vec<f32>>) -> Result<Sums> {
-    let mut sums = Sums::new();
-    for mut piece in pieces {
-        comm.all_reduce(&mut piece, Op::Sum)?;
-        sums.push_back(piece);
+/// Returns an error on a worker failure or timeout.
+pub fn sum(comm: &mut Comm, buckets: Receiver<Vec<f32>>) -> Result<ReducedBuckets> {
+    let mut sums = ReducedBuckets::new();
+    for mut bucket in buckets {
+        comm.all_reduce(&mut bucket, Op::Sum)?;
+        sums.push_back(bucket);
     }
     Ok(sums)
 }
 
-/// What a strategy lends to have pieces summed while a lane computes.
-pub struct Ahead<'a> {
-    /// The worker's handle.
+/// The resources that a strategy lends to reduce buckets while a lane computes.
+pub struct OverlappedReduce<'a> {
+    /// The worker's communicator.
     pub comm: &'a mut Comm,
-    /// Where the sums go.
-    pub sums: &'a mut Sums,
+    /// The destination of the reduced buckets.
+    pub sums: &'a mut ReducedBuckets,
 }
 
-impl Ahead<'_> {
-    /// Does `work`, and sums meanwhile what it lets go.
+impl OverlappedReduce<'_> {
+    /// Runs `work` while reducing the buckets that it releases.
     ///
     /// # Errors
-    /// Of `work`; a loss or a time-out.
-    pub fn beside<T>(self, work: impl FnOnce(&Leaving) -> Result<T>) -> Result<T> {
-        let (Ahead { comm, sums }, (leaving, come)) = (self, Leaving::new());
+    /// Returns any error from `work`, or an error on a worker failure or timeout.
+    pub fn run<T>(self, work: impl FnOnce(&BucketSender) -> Result<T>) -> Result<T> {
+        let (OverlappedReduce { comm, sums }, (sender, receiver)) = (self, BucketSender::new());
         std::thread::scope(|scope| {
-            let summed = scope.spawn(move || sum(comm, come));
-            let done = work(&leaving);
-            drop(leaving);
+            let summed = scope.spawn(move || sum(comm, receiver));
+            let done = work(&sender);
+            drop(sender);
             let summed = summed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             let done = done?;
             *sums = summed?;
@@ -98,18 +102,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_leave_from_the_end_once_they_are_final() {
-        let length = 2 * PIECE + 5;
-        assert!(pieces(length).eq([PIECE + 5..length, 5..PIECE + 5, 0..5]));
-        assert_eq!(pieces(0).count(), 0);
-        let array: Vec<f32> = (0..length).map(|at| at as f32).collect();
-        let (leaving, come) = Leaving::new();
-        leaving.is_final(&array, PIECE + 6);
-        assert!(come.try_recv().is_err(), "one number of it is missing");
-        leaving.is_final(&array, PIECE);
-        assert_eq!(come.try_recv().unwrap(), array[PIECE + 5..]);
-        leaving.is_final(&array, 0);
-        drop(leaving);
-        assert_eq!(come.iter().collect::<Vec<_>>(), [&array[5..PIECE + 5]]);
+    fn buckets_are_released_from_the_end_once_final() {
+        let length = 2 * BUCKET_LEN + 5;
+        assert!(buckets(length).eq([BUCKET_LEN + 5..length, 5..BUCKET_LEN + 5, 0..5]));
+        assert_eq!(buckets(0).count(), 0);
+        let array: Vec<f32> = (0..length).map(|index| index as f32).collect();
+        let (sender, receiver) = BucketSender::new();
+        sender.release_from(&array, BUCKET_LEN + 6);
+        assert!(receiver.try_recv().is_err(), "the bucket lacks one element");
+        sender.release_from(&array, BUCKET_LEN);
+        assert_eq!(receiver.try_recv().unwrap(), array[BUCKET_LEN + 5..]);
+        sender.release_from(&array, 0);
+        drop(sender);
+        assert_eq!(receiver.iter().collect::<Vec<_>>(), [&array[5..BUCKET_LEN + 5]]);
     }
 }

@@ -1,96 +1,100 @@
-//! Strategies for replicas as users name them.
+//! Names and parsing of replica strategies.
 
 use super::gossip::{Gossip, Graph, Pairs};
-use super::{Agree, AllReduce, auto::Auto, downpour::Downpour, easgd::Elastic, local_sgd::Local};
+use super::{AllReduce, ReplicaSync, auto::Auto, downpour::Downpour, easgd::Easgd, local_sgd::LocalSgd};
 use crate::codec::quantization::Format;
 use std::fmt::{Display, Formatter};
 
-/// A strategy under which every lane has parameters of its own.
+/// A strategy under which every lane has its own parameters.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ReplicaSpec {
-    /// Alone for some steps, then the mean of all, or an outer step from there.
+    /// Local SGD: independent steps, followed by averaging or an outer optimizer step.
     Local {
-        /// Steps from one meeting to the next.
+        /// Steps between averaging rounds.
         every: u64,
         /// Momentum of the outer step; 0 for none.
         momentum: f32,
-        /// Its rate; 1 for none.
+        /// Learning rate of the outer step; 1 for plain averaging.
         rate: f32,
     },
-    /// As under `allreduce`, but for the slowest workers of a step.
+    /// All-reduce that does not wait for the slowest workers of a step.
     Backup {
-        /// How many of them are not waited for.
+        /// Number of workers that a step does not wait for.
         count: usize,
     },
-    /// Push-sum.
+    /// Push-sum gossip.
     Gossip {
-        /// Steps from one letter to the next.
+        /// Steps between messages.
         every: u64,
-        /// Whom lanes write to.
+        /// The peer selection rule.
         graph: Graph,
     },
-    /// Pairs that take their mean.
+    /// Symmetric gossip, in which random pairs average their parameters.
     Pairs {
-        /// Steps from one meeting to the next.
+        /// Steps between exchanges.
         every: u64,
     },
-    /// Elastic averaging.
+    /// Elastic averaging SGD.
     Elastic {
-        /// Steps from one exchange with the centre to the next.
+        /// Steps between exchanges with the center.
         every: u64,
     },
     /// An asynchronous parameter server.
     Downpour,
-    /// In lock-step first, then as seldom as pays.
+    /// Lockstep at first, then as little synchronization as is worthwhile.
     Auto,
 }
 
-/// Momentum and rate are numbers.
+/// Parsing never produces a NaN momentum or rate.
 impl Eq for ReplicaSpec {}
 
-/// What there is, for messages.
+/// The list of replica strategies, for error messages.
 pub const ALLOWED: &str = "allreduce:every=T, allreduce:backup=B, gossip, gossip:exponential, gossip:pairs, easgd:T, downpour and auto";
 
-/// One of each, for whoever asks for all.
+/// One example of each replica strategy.
 pub const WORDS: &[&str] =
     &["allreduce:every=8", "allreduce:backup=1", "gossip", "easgd:4", "downpour", "auto"];
 
-/// Steps from one exchange to the next, where nobody says: oftener costs more than it gains, on slow networks also accuracy.
-const OFTEN: u64 = 4;
-/// Momentum and rate of the outer step, where nobody says: with adamw lanes learn as much so as in lock-step, and less without.
-pub(super) const OUTER: [f32; 2] = [0.9, 0.7];
-/// The most steps between two meetings.
-const MOST: u64 = 1_000_000;
+/// Default steps between exchanges. More frequent exchanges cost more than they gain, and on slow networks
+/// they also reduce accuracy.
+const DEFAULT_INTERVAL: u64 = 4;
+/// Default momentum and rate of the outer step. With these, `adamw` lanes learn as well as in lockstep;
+/// without an outer step they learn less.
+pub(super) const DEFAULT_OUTER_STEP: [f32; 2] = [0.9, 0.7];
+/// Maximum number of steps between exchanges.
+const MAX_INTERVAL: u64 = 1_000_000;
 
 impl ReplicaSpec {
-    /// What `word` and what stands after its colon name; `None` if `word` is another kind of strategy.
+    /// Parses the strategy name `name` with the options `options` that follow its colon. Returns `None` if it is
+    /// not a replica strategy.
     ///
     /// # Errors
-    /// What is wrong, and what is allowed.
-    pub fn parse(word: &str, rest: Option<&str>) -> Option<Result<ReplicaSpec, String>> {
-        let spec = match (word, rest) {
+    /// The inner error describes the problem and the allowed values.
+    pub fn parse(name: &str, options: Option<&str>) -> Option<Result<ReplicaSpec, String>> {
+        let spec = match (name, options) {
             ("allreduce", None) => return None,
-            ("allreduce", Some(rest)) => match rest.strip_prefix("backup=") {
+            ("allreduce", Some(options)) => match options.strip_prefix("backup=") {
                 Some(count) => backup(count),
-                None => local(rest),
+                None => local(options),
             },
-            ("gossip", rest) => gossip(rest.unwrap_or_default()),
-            ("easgd", rest) => match rest {
-                None => Ok(ReplicaSpec::Elastic { every: OFTEN }),
-                Some(rest) => {
-                    steps(rest.trim_start_matches("every=")).map(|every| ReplicaSpec::Elastic { every })
+            ("gossip", options) => gossip(options.unwrap_or_default()),
+            ("easgd", options) => match options {
+                None => Ok(ReplicaSpec::Elastic { every: DEFAULT_INTERVAL }),
+                Some(options) => {
+                    steps(options.trim_start_matches("every=")).map(|every| ReplicaSpec::Elastic { every })
                 }
             },
             ("auto", None) => Ok(ReplicaSpec::Auto),
-            ("auto", Some(rest)) => Err(format!("auto takes no \":{rest}\"")),
+            ("auto", Some(options)) => Err(format!("auto takes no \":{options}\"")),
             ("downpour", None) => Ok(ReplicaSpec::Downpour),
-            ("downpour", Some(rest)) => Err(format!("downpour takes no \":{rest}\"")),
+            ("downpour", Some(options)) => Err(format!("downpour takes no \":{options}\"")),
             _ => return None,
         };
         Some(spec)
     }
 
-    /// True if numbers may travel in `format`: of parameters as they are a hundredth would not do.
+    /// Returns whether the strategy supports `format`. `top` is unsuitable for strategies that send
+    /// parameters rather than differences.
     pub fn suits(&self, format: Format) -> bool {
         match self {
             ReplicaSpec::Local { .. } | ReplicaSpec::Backup { .. } => true,
@@ -99,17 +103,17 @@ impl ReplicaSpec {
         }
     }
 
-    /// True if what lanes learn does not depend on who is quick.
-    pub fn repeats(&self) -> bool {
+    /// Returns whether results are reproducible regardless of timing.
+    pub fn is_reproducible(&self) -> bool {
         matches!(self, ReplicaSpec::Local { .. } | ReplicaSpec::Pairs { .. })
     }
 
-    /// True if a lane may go on whether others do or not.
-    pub fn is_free(&self) -> bool {
-        !self.repeats() && self.backup().is_none()
+    /// Returns whether a lane can advance without waiting for others.
+    pub fn is_asynchronous(&self) -> bool {
+        !self.is_reproducible() && self.backup().is_none()
     }
 
-    /// How many workers a step does not wait for, if all others are waited for.
+    /// Returns the number of workers that a step does not wait for, under `allreduce:backup`.
     pub fn backup(&self) -> Option<usize> {
         match self {
             ReplicaSpec::Backup { count } => Some(*count),
@@ -117,21 +121,21 @@ impl ReplicaSpec {
         }
     }
 
-    /// True if all lanes do the same step at a time, or may come to.
-    pub fn keeps_step(&self) -> bool {
-        !self.is_free() || *self == ReplicaSpec::Auto
+    /// Returns whether all lanes advance in lockstep, at least in some phases.
+    pub fn is_lockstep(&self) -> bool {
+        !self.is_asynchronous() || *self == ReplicaSpec::Auto
     }
 
-    /// The strategy itself.
-    pub fn agree(&self) -> Box<dyn Agree> {
+    /// Creates the synchronization algorithm.
+    pub fn build(&self) -> Box<dyn ReplicaSync> {
         match *self {
             ReplicaSpec::Local { every, momentum, rate } => {
-                Box::new(Local { every, momentum, rate, ways: Vec::new() })
+                Box::new(LocalSgd { every, momentum, rate, ways: Vec::new() })
             }
             ReplicaSpec::Backup { .. } => Box::new(AllReduce),
             ReplicaSpec::Gossip { every, graph } => Box::new(Gossip { every, graph }),
             ReplicaSpec::Pairs { every } => Box::new(Pairs { every }),
-            ReplicaSpec::Elastic { every } => Box::new(Elastic { every, asked: Vec::new() }),
+            ReplicaSpec::Elastic { every } => Box::new(Easgd { every, asked: Vec::new() }),
             ReplicaSpec::Downpour => Box::new(Downpour::default()),
             ReplicaSpec::Auto => Box::new(Auto::default()),
         }
@@ -139,27 +143,28 @@ impl ReplicaSpec {
 }
 
 fn steps(text: &str) -> Result<u64, String> {
-    let steps = text.parse().ok().filter(|steps| (1..=MOST).contains(steps));
-    steps.ok_or_else(|| format!("\"{text}\"; a number of steps from 1 to {MOST}"))
+    let steps = text.parse().ok().filter(|steps| (1..=MAX_INTERVAL).contains(steps));
+    steps.ok_or_else(|| format!("\"{text}\"; expected a number of steps from 1 to {MAX_INTERVAL}"))
 }
 
 fn backup(text: &str) -> Result<ReplicaSpec, String> {
     let count = text.parse().ok().filter(|count| *count > 0);
-    let wrong = || {
+    let invalid = || {
         format!(
-            "\"backup={text}\"; how many of the workers a step does not wait for, at least 1, and nothing beside it, as in allreduce:backup=1"
+            "\"backup={text}\"; expected the number of workers that a step does not wait for, at least \
+             1, and no other options, as in allreduce:backup=1"
         )
     };
-    count.map(|count| ReplicaSpec::Backup { count }).ok_or_else(wrong)
+    count.map(|count| ReplicaSpec::Backup { count }).ok_or_else(invalid)
 }
 
-/// `every=T`, `momentum=M`, `rate=R`, with commas between.
+/// Parses the comma-separated options `every=T`, `momentum=M` and `rate=R`.
 fn local(text: &str) -> Result<ReplicaSpec, String> {
-    let (mut every, mut momentum, mut rate) = (8, OUTER[0], OUTER[1]);
+    let (mut every, mut momentum, mut rate) = (8, DEFAULT_OUTER_STEP[0], DEFAULT_OUTER_STEP[1]);
     for part in text.split(',') {
-        let number = |value: &str, most: f32| {
-            let number = value.parse().ok().filter(|number: &f32| (0.0..=most).contains(number));
-            number.ok_or_else(|| format!("\"{part}\"; a number from 0 to {most}"))
+        let number = |value: &str, max: f32| {
+            let number = value.parse().ok().filter(|number: &f32| (0.0..=max).contains(number));
+            number.ok_or_else(|| format!("\"{part}\"; expected a number from 0 to {max}"))
         };
         match part.split_once('=') {
             Some(("every", value)) => every = steps(value)?,
@@ -168,7 +173,7 @@ fn local(text: &str) -> Result<ReplicaSpec, String> {
             Some(("rate", value)) => rate = number(value, 10.0)?,
             _ => {
                 return Err(format!(
-                    "\"{part}\"; after allreduce: there is every=T, momentum=M and rate=R, as in \
+                    "\"{part}\"; allreduce accepts every=T, momentum=M and rate=R, as in \
                      allreduce:every=50,momentum=0,rate=1, or backup=B"
                 ));
             }
@@ -177,9 +182,9 @@ fn local(text: &str) -> Result<ReplicaSpec, String> {
     Ok(ReplicaSpec::Local { every, momentum, rate })
 }
 
-/// `exponential`, `pairs`, `every=T`, with commas between.
+/// Parses the comma-separated options `exponential`, `pairs` and `every=T`.
 fn gossip(text: &str) -> Result<ReplicaSpec, String> {
-    let (mut every, mut graph, mut pairs) = (OFTEN, Graph::Uniform, false);
+    let (mut every, mut graph, mut pairs) = (DEFAULT_INTERVAL, Graph::Uniform, false);
     for part in text.split(',').filter(|part| !part.is_empty()) {
         match part.split_once('=') {
             None if part == "pairs" => pairs = true,
@@ -187,14 +192,15 @@ fn gossip(text: &str) -> Result<ReplicaSpec, String> {
             Some(("every", value)) => every = steps(value)?,
             _ => {
                 return Err(format!(
-                    "\"{part}\"; after gossip: there is pairs, exponential and every=T, as in gossip:pairs,every=2"
+                    "\"{part}\"; gossip accepts pairs, exponential and every=T, as in \
+                     gossip:pairs,every=2"
                 ));
             }
         }
     }
     match pairs {
         true if graph == Graph::Exponential => {
-            Err("pairs are drawn by chance; exponential is for gossip without them".into())
+            Err("pairs are chosen at random and cannot be combined with exponential".into())
         }
         true => Ok(ReplicaSpec::Pairs { every }),
         false => Ok(ReplicaSpec::Gossip { every, graph }),
@@ -203,10 +209,10 @@ fn gossip(text: &str) -> Result<ReplicaSpec, String> {
 
 impl Display for ReplicaSpec {
     fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
-        let (word, every) = match self {
+        let (name, every) = match self {
             ReplicaSpec::Local { every, momentum, rate } => {
                 write!(f, "allreduce:every={every}")?;
-                let plain = [*momentum, *rate] == OUTER;
+                let plain = [*momentum, *rate] == DEFAULT_OUTER_STEP;
                 return if plain { Ok(()) } else { write!(f, ",momentum={momentum},rate={rate}") };
             }
             ReplicaSpec::Backup { count } => return write!(f, "allreduce:backup={count}"),
@@ -217,10 +223,10 @@ impl Display for ReplicaSpec {
             ReplicaSpec::Gossip { every, graph: Graph::Exponential } => ("exponential", every),
             ReplicaSpec::Pairs { every } => ("pairs", every),
         };
-        let every = if *every == OFTEN { String::new() } else { format!("every={every}") };
-        let words: Vec<&str> = [word, &every].into_iter().filter(|word| !word.is_empty()).collect();
+        let every = if *every == DEFAULT_INTERVAL { String::new() } else { format!("every={every}") };
+        let options_text: Vec<&str> = [name, &every].into_iter().filter(|name| !name.is_empty()).collect();
         f.write_str("gossip")?;
-        if words.is_empty() { Ok(()) } else { write!(f, ":{}", words.join(",")) }
+        if options_text.is_empty() { Ok(()) } else { write!(f, ":{}", options_text.join(",")) }
     }
 }
 
@@ -229,10 +235,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_come_back_as_they_were_written_or_are_refused() {
+    fn specs_round_trip_or_are_rejected() {
         let parse = |text: &str| {
-            let (word, rest) = text.split_once(':').map_or((text, None), |(word, rest)| (word, Some(rest)));
-            ReplicaSpec::parse(word, rest)
+            let (name, options) =
+                text.split_once(':').map_or((text, None), |(name, options)| (name, Some(options)));
+            ReplicaSpec::parse(name, options)
         };
         for text in WORDS.iter().copied().chain([
             "allreduce:every=50,momentum=0,rate=1",
