@@ -1,21 +1,21 @@
 //! Scheduled coordinate descent: `schedule`, `push`, `pull` (STRADS: Lee et al. 2014, Kim et al. 2016).
 //!
-//! A round picks some variables ([`Scheduler`]); every block adds its share to their partial sums (`push`), the shares
-//! of all lanes are added up, the rule is applied to the sums (`pull`), and every block brings what depends on the
-//! variables up to date (`apply`). Every worker has the same sums and draws from the same streams, so that each of them
-//! schedules for itself and no pick is ever sent.
+//! A round picks some variables ([`Scheduler`]). Every block contributes to their partial sums (`push`), the
+//! contributions of all lanes are added up, the update rule is applied to the totals (`pull`), and every
+//! block updates its dependent state (`apply`). All workers have the same sums and random streams, so each
+//! runs the scheduler itself and picks are never sent.
 //!
 //! ```text
 //! candidates ──drawn by priority──▶ Independence ──▶ picks ──push, summed over lanes──▶ pull ──▶ changes ──▶ priorities
 //!      └── x_j'x_k of candidates of a later round, in the same sums ──▶ Independence
 //! ```
-//! Two variables that depend on each other overshoot if they are updated together. So the picks of `dependency` and
-//! `workingset` are pairwise correlated by less than θ, and no pick by more than 1 with all others together: then the
-//! Gram matrix of a round is dominated by its diagonal, and updating all at once descends as far as one after the other
-//! would be sure to.
+//! Correlated variables overshoot when updated together. The picks of `dependency` and `workingset` therefore
+//! have pairwise correlations below θ, and each pick's correlations with all others sum to less than 1. The
+//! Gram matrix of a round is then diagonally dominant, and a parallel update has the same descent guarantee
+//! as sequential ones.
 //!
-//! Everything here is a state machine: no clocks, no messages. Reading order: [`Scheduled`], `spec`, `tree`, `shard`,
-//! `scheduler`, `independence`, `pipeline`.
+//! This module contains only I/O-free state machines. Read [`Scheduled`] first, then `spec`, `tree`, `shard`,
+//! `scheduler`, `independence` and `pipeline`.
 
 mod independence;
 mod pipeline;
@@ -36,91 +36,99 @@ use crate::Sums;
 use crate::data::Block;
 use crate::table::Params;
 
-/// What `pull` made of a variable.
+/// The update of one variable by `pull`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Change {
-    /// Which.
+    /// The variable.
     pub variable: u32,
-    /// What it was.
+    /// Its previous value.
     pub old: f64,
-    /// What it is.
+    /// Its new value.
     pub new: f64,
 }
 
-/// Two variables whose product x_j'x_k is asked for; with j = k the square ‖x_j‖².
+/// Two variables whose column product x_j'x_k is requested. For j = k this is ‖x_j‖².
 pub type Pair = (u32, u32);
 
-/// What a model offers that can be trained variable by variable: coordinate descent. `Local` is its state of a block,
-/// such as the residuals of its rows.
+/// The interface of a model that can be trained by coordinate descent. `Local` is its per-block state, such
+/// as the residuals of the rows.
 ///
-/// With several lanes the variables of a round are pushed together, then pulled together; with one lane one after the
-/// other. Nothing here waits.
+/// With several lanes, the variables of a round are pushed together and then pulled together. With one lane
+/// they are processed sequentially. No method may block.
 pub trait Scheduled<Local> {
-    /// Number of variables J; they are numbered from 0.
+    /// Returns the number of variables J, which are numbered from 0.
     fn variables(&self) -> usize;
 
-    /// Numbers that the partial sums of one variable have.
+    /// Returns the number of partial sums per variable.
     fn partials(&self) -> usize {
         1
     }
 
-    /// Called for each block before the first round, also of a run that goes on from a checkpoint: makes what is not
-    /// kept with `local` in a checkpoint, such as the block's columns.
+    /// Builds the part of `local` that checkpoints omit, such as the block's columns. Called for each block
+    /// before the first round, including after a resume.
     ///
     /// # Errors
-    /// [`crate::Error::Data`] if the block cannot be used.
+    /// Returns [`crate::Error::Data`] if the block cannot be used.
     fn prepare(&self, _block: &Block, _params: &Params, _local: &mut Local) -> Result<()> {
         Ok(())
     }
 
-    /// What becomes of the numbers that lanes add up in a round, for lanes that have some columns of all rows
-    /// ([`Cut::Columns`](crate::algorithm::Cut::Columns)); asked for once, where a run begins or goes on. By
-    /// default they are what `pull` and the schedulers want.
+    /// Returns a custom encoding of a round's sums, for data partitioned by columns
+    /// ([`Cut::Columns`](crate::algorithm::Cut::Columns)). Called once when a run starts or resumes. By
+    /// default, `pull` and the scheduler use the sums directly.
     fn exchange(&self) -> Option<Box<dyn Exchange>> {
         None
     }
 
-    /// Adds the share of `block` to the partial sums of `variables`: [`Scheduled::partials`] numbers each, variable by
-    /// variable. For the lasso x_j'r over the rows of the block. With an [`Exchange`] it has as many numbers as that says.
+    /// Adds the contribution of `block` to the partial sums of `variables`, which have
+    /// [`Scheduled::partials`] consecutive elements each. For the lasso this is x_j'r over the block's rows.
+    /// With an [`Exchange`], that determines the length of `partial`.
     fn push(&self, variables: &[u32], block: &Block, params: &Params, local: &Local, partial: &mut [f64]);
 
-    /// Applies the rule to the sums over all blocks, sets the variables in the tables, and gives one [`Change`] for each,
-    /// also if it stays what it was. Called on every rank with the same bits.
+    /// Applies the update rule to the sums over all blocks, writes the variables to the tables and appends
+    /// one [`Change`] per variable, even if it is unchanged. Called on every rank with bitwise identical
+    /// input.
     fn pull(&self, variables: &[u32], sums: &[f64], params: &mut Params, changes: &mut Vec<Change>);
 
-    /// Brings the state of `block` up to date: changes in order, so that two calls are as good as one with both lists.
-    /// The tables may hold later changes.
+    /// Applies `changes` in order to the state of `block`, so that two calls equal one call with both lists.
+    /// The tables may already contain later changes.
     fn apply(&self, changes: &[Change], block: &Block, params: &Params, local: &mut Local);
 
-    /// Adds the share of `block` to x_j'x_k of each pair; for standardised data that of the standardised columns. `out`
-    /// has one number a pair, or as many as an [`Exchange`] says. Only their ratios to x_j'x_j and x_k'x_k matter.
+    /// Adds the contribution of `block` to x_j'x_k for each pair, using the standardized columns if the data
+    /// is standardized. `out` has one element per pair unless an [`Exchange`] defines its length. Only the
+    /// ratios to x_j'x_j and x_k'x_k matter.
     fn products(&self, pairs: &[Pair], block: &Block, params: &Params, local: &Local, out: &mut [f64]);
 
-    /// Numbers that are added up over all blocks at each measuring, for [`Scheduled::judge`]; by default none.
+    /// Returns the number of statistics that each evaluation sums over all blocks for [`Scheduled::judge`].
+    /// The default is 0.
     fn survey_numbers(&self) -> usize {
         0
     }
 
-    /// Adds the share of `block` to them: what a bound on the optimum needs of all variables at once, as x_j'r of every
-    /// column does the duality gap of the lasso.
+    /// Adds the contribution of `block` to those statistics. They hold what an optimality bound needs from
+    /// all variables at once, such as every column's x_j'r for the duality gap of the lasso.
     fn survey(&self, _block: &Block, _params: &Params, _local: &Local, _out: &mut [f64]) {}
 
-    /// Puts what follows from the sums over all blocks, added along the tree of lanes, among the measures of the training
-    /// data. Called on every rank with the same bits, before the model's metrics.
+    /// Derives training measures from the statistics, summed along the lane tree, and adds them to `train`.
+    /// Called on every rank with bitwise identical input, before the model's metrics.
     fn judge(&self, _sums: &[f64], _params: &Params, _train: &mut Sums) {}
 }
 
-/// What travels besides partial sums and products, where lanes have some columns of all rows. Then only one lane knows a
-/// variable's column, but its change concerns all, and no lane knows both columns of every pair. So the changes that all are
-/// to hear of, and columns, are among the numbers that lanes add up; a number that one lane alone gives is there to the bit.
+/// A custom encoding of a round's sums for data partitioned by columns.
 ///
-/// A worker has one, and hands it the sums of all lanes: tables that it writes are the same everywhere.
+/// Only one lane then has a variable's column, although its change affects all lanes, and no lane has both
+/// columns of every pair. Changes and columns are therefore included in the summed values. A value to which
+/// only one lane contributes arrives exactly.
+///
+/// Each worker has one instance and passes it the totals of all lanes, so the tables that it writes are
+/// identical everywhere.
 pub trait Exchange: Send {
-    /// The numbers that [`Scheduled::push`] is given for the picks of `round`, and [`Scheduled::products`] for its pairs. Alike
-    /// on every worker.
+    /// Returns the lengths of the buffers for [`Scheduled::push`] and [`Scheduled::products`] in `round`. The
+    /// result must be identical on every worker.
     fn numbers(&self, round: &Round, params: &Params) -> [usize; 2];
 
-    /// Called before `pull` with these numbers of `round`, those of its picks first, added up over all lanes: brings the
-    /// tables up to date, and gives [`Scheduled::partials`] sums for each pick, then the product of each pair. Nothing waits.
+    /// Decodes the totals of `round`, with those of the picks first, and updates the tables. Returns
+    /// [`Scheduled::partials`] sums per pick, followed by the product of each pair. Called before `pull`, and
+    /// must not block.
     fn receive(&self, round: &Round, sums: &[f64], params: &mut Params) -> Vec<f64>;
 }

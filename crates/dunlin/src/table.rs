@@ -1,10 +1,10 @@
-//! Shared parameters: tables of rows that read like global variables.
+//! Shared parameters, stored as tables of rows that a model accesses like global variables.
 //!
-//! A model describes its tables ([`TableSpec`]) and gets typed handles on them ([`Table`], [`TableMut`]) from
-//! [`Params`]. Behind a handle is one flat array in which every row starts at a multiple of a (half) cache
-//! line. Where updates must be known (more than one lane), a second array, the *base*, holds the table as it was
-//! at the start of the clock, and a byte a row notes which rows were written; their update is row − base. Outside
-//! a lane's clock both arrays are equal.
+//! A model declares its tables ([`TableSpec`]) and gets typed handles ([`Table`], [`TableMut`]) from
+//! [`Params`]. Each table is one flat array whose rows are aligned to whole or half cache lines. With more
+//! than one lane, updates must be tracked: a second array, the *base*, holds the table as of the start of the
+//! clock, and one flag per row records writes. A row's update is row − base. Outside a lane's clock, both
+//! arrays are equal.
 
 mod geometry;
 mod handle;
@@ -15,31 +15,32 @@ pub mod sums;
 pub(crate) use geometry::with_type;
 pub use geometry::{CHUNK_BYTES, Geometry, shard_of};
 pub use handle::{Table, TableMut, prefetch};
-pub use storage::{Element, Lines, Storage};
+pub use storage::{AlignedVec, Element, Storage};
 
 use serde::{Deserialize, Serialize};
 
-/// What the rows of a table follow; decides where they live and who reads them.
+/// The entity that a table's rows correspond to, which determines where they are stored and which lanes read
+/// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Axis {
-    /// One row per row of the data (user): lives with the lane that owns the data, is never sent.
+    /// One row per data row (user). Rows stay with the lane that owns the data and are not synchronized.
     Example,
     /// One row per column of the data (feature, item, word).
     Feature,
     /// One row per class.
     Output,
-    /// Rows that everybody reads.
+    /// Rows that every lane reads.
     Whole,
 }
 
 impl Axis {
-    /// True if such rows go round the lanes under `rotation`.
+    /// Returns whether such rows rotate between lanes under `rotation`.
     pub fn rotates(self) -> bool {
         matches!(self, Axis::Feature | Axis::Output)
     }
 }
 
-/// How the updates of lanes are combined.
+/// The way in which the updates of lanes are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Merge {
     /// base + the sum of the lanes' updates.
@@ -59,21 +60,22 @@ pub enum Type {
     I32,
 }
 
-/// How a table starts.
+/// The initialization of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Init {
     /// All zero.
     Zero,
     /// Uniform in [−scale, scale), from the stream of (seed, table, row).
     Uniform {
-        /// Half the width.
+        /// Half the width of the interval.
         scale: f64,
     },
-    /// The same, but for the last number of a row, which is in [−last, last): for what is in another unit than the rest.
+    /// Like `Uniform`, but the last element of a row is in [−last, last). Use it when that element has a
+    /// different unit.
     UniformAnd {
-        /// Half the width.
+        /// Half the width of the interval.
         scale: f64,
-        /// Half the width for the last number.
+        /// Half the width of the interval for the last element.
         last: f64,
     },
     /// Normal with mean 0, from the stream of (seed, table, row).
@@ -83,7 +85,7 @@ pub enum Init {
     },
 }
 
-/// A shared table, as its model describes it.
+/// The declaration of a shared table.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TableSpec {
     /// Its name in messages and in saved models.
@@ -94,22 +96,22 @@ pub struct TableSpec {
     pub width: usize,
     /// Type of the elements.
     pub element: Type,
-    /// What the rows follow.
+    /// The entity that the rows correspond to.
     pub axis: Axis,
-    /// How updates are combined.
+    /// The way in which updates are combined.
     pub merge: Merge,
-    /// How it starts.
+    /// The initialization.
     pub init: Init,
-    /// False for working memory that is not part of the model (gradients, solver state): not saved with the
-    /// model, though it is checkpointed.
+    /// Whether the table is saved with the model. Working memory, such as gradients or solver state, is only
+    /// checkpointed.
     pub saved: bool,
-    /// For a table of one row that is several arrays, one after the other: name and sizes of each, under which it is saved. What is left
-    /// of the row belongs to none and is not. Empty for a plain table.
+    /// For a one-row table that concatenates several tensors: the name and shape under which each is saved.
+    /// Any remainder of the row is not saved. Empty for a plain table.
     pub parts: Vec<(String, Vec<usize>)>,
 }
 
 impl TableSpec {
-    /// A table of f32 on the feature axis that starts at zero and whose updates are added.
+    /// Returns a zero-initialized `f32` table on the feature axis whose updates are summed.
     pub fn new(name: &str, rows: usize, width: usize) -> TableSpec {
         TableSpec {
             name: name.into(),
@@ -124,43 +126,44 @@ impl TableSpec {
         }
     }
 
-    /// The same on another axis.
+    /// Sets the axis.
     pub fn axis(self, axis: Axis) -> TableSpec {
         TableSpec { axis, ..self }
     }
 
-    /// The same with another way to combine updates.
+    /// Sets the way in which updates are combined.
     pub fn merge(self, merge: Merge) -> TableSpec {
         TableSpec { merge, ..self }
     }
 
-    /// The same with another start.
+    /// Sets the initialization.
     pub fn init(self, init: Init) -> TableSpec {
         TableSpec { init, ..self }
     }
 
-    /// The same with other elements.
+    /// Sets the element type.
     pub fn element(self, element: Type) -> TableSpec {
         TableSpec { element, ..self }
     }
 
-    /// The same as several arrays.
+    /// Splits the table into named tensors for saving.
     pub fn parts(self, parts: Vec<(String, Vec<usize>)>) -> TableSpec {
         TableSpec { parts, ..self }
     }
 
-    /// The same, but not saved with the model.
+    /// Marks the table as working memory, which is not saved with the model.
     pub fn working(self) -> TableSpec {
         TableSpec { saved: false, ..self }
     }
 
-    /// Bytes from one row to the next.
+    /// Returns the bytes per row, including padding.
     pub fn bytes_per_row(&self) -> usize {
         self.stride() * self.element.bytes()
     }
 
-    /// Elements from one row to the next: the width, rounded up to whole cache lines, or to half lines where
-    /// whole ones would waste more than a quarter; rows of up to 4 elements to a power of two.
+    /// Returns the elements per row, including padding. The width is rounded up to whole cache lines, or to
+    /// half lines if whole ones would waste more than a quarter. Widths up to 4 are rounded to a power of
+    /// two.
     ///
     /// # Examples
     /// ```
@@ -176,32 +179,37 @@ impl TableSpec {
         if self.width <= 4 {
             return self.width.max(1).next_power_of_two();
         }
-        let whole = self.width.next_multiple_of(line);
-        if (whole - self.width) * 4 > whole { self.width.next_multiple_of(line / 2) } else { whole }
+        let full_lines = self.width.next_multiple_of(line);
+        if (full_lines - self.width) * 4 > full_lines {
+            self.width.next_multiple_of(line / 2)
+        } else {
+            full_lines
+        }
     }
 }
 
 /// A rank's copy of one table.
 #[derive(Clone, Debug)]
 pub struct Replica {
-    /// What it is a copy of.
+    /// The table's declaration.
     pub spec: TableSpec,
-    /// rows x stride elements; while a block of rows is visiting ([`Replica::first`]), those of the block.
+    /// rows x stride elements, or only the rows of a visiting row block ([`Replica::first`]).
     pub values: Storage,
-    /// The first row that is there: 0 unless a block of rows is visiting.
+    /// The first row in `values`; 0 unless a row block is visiting.
     pub first: usize,
-    /// If tracked, the rows as they were at the start of this clock; else empty.
+    /// The rows as of the start of this clock; empty if the table is not tracked.
     pub base: Storage,
     /// Per row: 1 if it was written in this clock.
     pub touched: Vec<u8>,
-    /// Per chunk: true if it still holds a taken update that the sum of all lanes is to replace; empty if none does.
+    /// Per chunk: whether it still holds an extracted update that the sum of all lanes will overwrite. Empty
+    /// if none does.
     pub left: Vec<bool>,
-    /// True if updates must be known.
+    /// Whether updates are tracked.
     pub tracked: bool,
 }
 
 impl Replica {
-    /// A zeroed copy; with `tracked`, updates can be told from the base.
+    /// Creates a zeroed copy, with a base for computing updates if `tracked` is true.
     pub fn new(spec: TableSpec, tracked: bool) -> Replica {
         let length = spec.rows * spec.stride();
         let values = Storage::zeroed(spec.element, length);
@@ -210,8 +218,9 @@ impl Replica {
         Replica { spec, values, first: 0, base, touched, left: Vec::new(), tracked }
     }
 
-    /// Has the system map the memory of a tracked table now, by writing to every page of it. Later it would be read
-    /// first, then written, which costs an interrupt of the other processors a page where threads share the memory.
+    /// Pre-faults a tracked table by writing to every page. Otherwise each page would be read first and
+    /// written later, which interrupts the other CPU cores once per page when threads share the address
+    /// space.
     pub fn map(&mut self) {
         for storage in [&mut self.values, &mut self.base] {
             let bytes = std::hint::black_box(storage.bytes_mut());
@@ -219,14 +228,14 @@ impl Replica {
         }
     }
 
-    /// Sets rows `rows` to the table's start; each depends on (seed, table, row) alone.
+    /// Initializes the rows `rows`. Each depends only on (seed, table, row).
     pub fn initialise(&mut self, table: usize, seed: u64, rows: std::ops::Range<usize>) {
         self.spec.start(table, seed, rows, self.first, &mut self.values);
     }
 }
 
 impl TableSpec {
-    /// Rows `rows` of this table, which is number `table`, as they start.
+    /// Returns the initial values of `rows`, given that this is table number `table`.
     pub fn started(&self, table: usize, seed: u64, rows: std::ops::Range<usize>) -> Storage {
         let mut values = Storage::zeroed(self.element, rows.len() * self.stride());
         self.start(table, seed, rows.clone(), rows.start, &mut values);
@@ -245,32 +254,32 @@ impl TableSpec {
             return;
         }
         let stream = |row: usize| crate::rng::stream(seed, "init", &[table as u64, row as u64]);
-        let places = rows.map(|row| (row - first, stream(row)));
+        let row_streams = rows.map(|row| (row - first, stream(row)));
         match values {
-            Storage::F32(lines) => start_rows(lines.as_mut_slice(), self, places),
-            Storage::F64(lines) => start_rows(lines.as_mut_slice(), self, places),
-            Storage::I32(lines) => start_rows(lines.as_mut_slice(), self, places),
+            Storage::F32(array) => init_rows(array.as_mut_slice(), self, row_streams),
+            Storage::F64(array) => init_rows(array.as_mut_slice(), self, row_streams),
+            Storage::I32(array) => init_rows(array.as_mut_slice(), self, row_streams),
         }
     }
 }
 
-/// Draws the numbers of rows, each at its place from its own stream.
-fn start_rows<T: Element>(
+/// Initializes rows, each at its index and from its own random stream.
+fn init_rows<T: Element>(
     values: &mut [T],
     spec: &TableSpec,
-    places: impl Iterator<Item = (usize, crate::rng::Stream)>,
+    row_streams: impl Iterator<Item = (usize, crate::rng::Stream)>,
 ) {
     let (stride, width, init) = (spec.stride(), spec.width, spec.init);
-    for (place, mut rng) in places {
-        let numbers = &mut values[place * stride..][..width];
+    for (row, mut rng) in row_streams {
+        let numbers = &mut values[row * stride..][..width];
         match init {
             Init::Zero => numbers.fill(T::zeroed()),
             Init::Uniform { scale } => {
                 numbers.iter_mut().for_each(|n| *n = T::from_f64(scale * (2.0 * rng.unit() - 1.0)));
             }
             Init::UniformAnd { scale, last } => {
-                for (at, number) in numbers.iter_mut().enumerate() {
-                    let scale = if at + 1 == width { last } else { scale };
+                for (index, number) in numbers.iter_mut().enumerate() {
+                    let scale = if index + 1 == width { last } else { scale };
                     *number = T::from_f64(scale * (2.0 * rng.unit() - 1.0));
                 }
             }
@@ -282,63 +291,64 @@ fn start_rows<T: Element>(
 }
 
 impl Replica {
-    /// The numbers of rows `rows`, with padding, as bytes.
+    /// Returns the padded bytes of `rows`.
     pub fn row_bytes(&self, rows: std::ops::Range<usize>) -> &[u8] {
         let row_bytes = self.spec.bytes_per_row();
         &self.values.bytes()[rows.start * row_bytes..rows.end * row_bytes]
     }
 
-    /// Sets the rows from `first` on to what [`Replica::row_bytes`] gave; false if they do not fit.
+    /// Overwrites the rows starting at `first` with bytes from [`Replica::row_bytes`]. Returns false if they
+    /// do not fit.
     pub fn set_row_bytes(&mut self, first: usize, bytes: &[u8]) -> bool {
         let row_bytes = self.spec.bytes_per_row();
         let start = first.checked_mul(row_bytes).filter(|_| bytes.len().is_multiple_of(row_bytes));
         let range = start.and_then(|start| Some(start..start.checked_add(bytes.len())?));
-        let place = range.and_then(|range| self.values.bytes_mut().get_mut(range));
-        place.map(|place| place.copy_from_slice(bytes)).is_some()
+        let target = range.and_then(|range| self.values.bytes_mut().get_mut(range));
+        target.map(|target| target.copy_from_slice(bytes)).is_some()
     }
 }
 
-/// A rank's copies of all tables: what a model's functions are given.
+/// A rank's copies of all tables, as passed to a model's methods.
 #[derive(Debug)]
 pub struct Params {
     /// The copies, by table number.
     pub replicas: Vec<Replica>,
-    /// Number of lanes: by how many the updates of a clock are combined.
+    /// Number of lanes whose updates are combined in a clock.
     pub lanes: usize,
 }
 
 impl Params {
-    /// Table number `table`, to read.
+    /// Returns a read handle for table number `table`.
     ///
     /// # Panics
-    /// If there is no such table or its elements are no `T`: a bug of the model.
+    /// Panics if the table does not exist or its elements are not `T`, which is a bug in the model.
     #[inline]
     pub fn table<T: Element>(&self, table: usize) -> Table<'_, T> {
         let replica = &self.replicas[table];
         let Some(values) = T::slot(&replica.values) else { wrong_type(&replica.spec, T::TYPE) };
         let (stride, width) = (replica.spec.stride(), replica.spec.width);
-        Table { values: values.as_slice(), before: replica.first * stride, stride, width }
+        Table { values: values.as_slice(), offset: replica.first * stride, stride, width }
     }
 
-    /// Table number `table`, to write.
+    /// Returns a write handle for table number `table`.
     ///
     /// # Panics
-    /// As [`Params::table`].
+    /// Panics like [`Params::table`].
     #[inline]
     pub fn table_mut<T: Element>(&mut self, table: usize) -> TableMut<'_, T> {
         let [handle] = self.tables_mut([table]);
         handle
     }
 
-    /// Several tables of one element type, to write at once.
+    /// Returns write handles for several tables of one element type.
     ///
     /// # Panics
-    /// As [`Params::table`], or if one is named twice.
+    /// Panics like [`Params::table`], or if a table is listed twice.
     #[inline]
     pub fn tables_mut<T: Element, const N: usize>(&mut self, tables: [usize; N]) -> [TableMut<'_, T>; N] {
         match self.replicas.get_disjoint_mut(tables) {
             Ok(replicas) => replicas.map(handle),
-            Err(_) => panic!("tables {tables:?}: no such tables, or one named twice"),
+            Err(_) => panic!("tables {tables:?}: a table does not exist or is listed twice"),
         }
     }
 }
@@ -347,10 +357,14 @@ fn handle<T: Element>(replica: &mut Replica) -> TableMut<'_, T> {
     let (stride, width) = (replica.spec.stride(), replica.spec.width);
     let Replica { spec, values, first, touched, .. } = replica;
     let Some(values) = T::slot_mut(values) else { wrong_type(spec, T::TYPE) };
-    TableMut { values: values.as_mut_slice(), before: *first * stride, touched, stride, width }
+    TableMut { values: values.as_mut_slice(), offset: *first * stride, touched, stride, width }
 }
 
 #[cold]
-fn wrong_type(spec: &TableSpec, asked: Type) -> ! {
-    panic!("table {} holds {:?}, not {asked:?}", spec.name, spec.element)
+fn wrong_type(spec: &TableSpec, requested: Type) -> ! {
+    panic!("table {} holds {:?}, not {requested:?}", spec.name, spec.element)
 }
+
+// Aliases for the names of earlier releases.
+#[doc(hidden)]
+pub use self::AlignedVec as Lines;

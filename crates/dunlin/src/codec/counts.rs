@@ -1,5 +1,7 @@
-//! Counts that travel as they are, in row blocks: most of them are small or zero, so between processes they go chunk by
-//! chunk in their smallest form. Floats go as they are: few are zero, and a −0 would not come back as one.
+//! Compact encoding of row blocks of counts.
+//!
+//! Most counts are small or zero, so each chunk is sent in its smallest encoding. Floats are sent unchanged,
+//! because few are zero and a −0 would be lost.
 
 use super::{Entry, Numbers, Part, Writer};
 use crate::Result;
@@ -9,12 +11,12 @@ use dunlin_comm::{Buffer, Message};
 use dunlin_math::isa::{self, Kernel};
 use std::sync::Arc;
 
-/// The chunks of `bytes` bytes of counts, whatever rows they are.
+/// Returns the chunking of `bytes` bytes of counts, ignoring their row structure.
 fn chunks(bytes: usize) -> Geometry {
     Geometry::new(&TableSpec::new("counts", bytes / size_of::<i32>(), 1).element(Type::I32))
 }
 
-/// `numbers` of type `element` for another process: a part without entries if they go as they are.
+/// Encodes `numbers` of type `element` for another process. A part without entries holds them unencoded.
 ///
 /// # Examples
 /// ```
@@ -43,11 +45,11 @@ pub fn pack_counts(element: Type, numbers: Arc<Buffer>) -> Part {
     writer.finish()
 }
 
-/// The `bytes` bytes of numbers of type `element` that `message` carries, written as `entries` say: as they are if
-/// there are none. `what` they are is for the message.
+/// Decodes `bytes` bytes of type `element` from `message`. Empty `entries` mean that they are unencoded.
+/// `what` describes them in errors.
 ///
 /// # Errors
-/// A message that names the sender, if they are not all there or more than wanted.
+/// Returns an error naming the sender if the message has too little or too much data.
 pub fn unpack_counts(
     message: &mut Message,
     entries: Vec<Entry>,
@@ -58,16 +60,16 @@ pub fn unpack_counts(
     if entries.is_empty() {
         if message.body.len() != bytes {
             let given = message.body.len();
-            return Err(message.bad(format!("{what} in {given} bytes; it has {bytes}")).into());
+            return Err(message.bad(format!("{what} in {given} bytes; expected {bytes}")).into());
         }
         return Ok(std::mem::take(&mut message.body));
     }
     let geometry = [chunks(bytes)];
     if element != Type::I32 || entries.len() != geometry[0].chunks {
-        let (given, wanted) = (entries.len(), geometry[0].chunks);
+        let (given, expected) = (entries.len(), geometry[0].chunks);
         let text = match element {
-            Type::I32 => format!("{what} in {given} chunks of counts; it has {wanted}"),
-            _ => format!("{what}, floats that are written like counts"),
+            Type::I32 => format!("{what} in {given} chunks of counts; expected {expected}"),
+            _ => format!("{what} with floats encoded as counts"),
         };
         return Err(message.bad(text).into());
     }
@@ -107,13 +109,13 @@ struct Unpack<'a> {
 impl Kernel for Unpack<'_> {
     type Out = ();
 
-    /// Adds to zeros, so that pages of zeros are not even mapped.
+    /// Adds into zeroed memory, so that all-zero pages are never mapped.
     #[inline(always)]
     fn run(self) {
         for entry in &self.part.entries {
             let numbers: Option<Numbers<'_, i32>> = self.part.numbers(entry, self.geometry);
-            let place = self.geometry[0].elements(entry.chunk as usize);
-            numbers.into_iter().for_each(|numbers| numbers.add_to(&mut self.counts[place.clone()]));
+            let range = self.geometry[0].elements(entry.chunk as usize);
+            numbers.into_iter().for_each(|numbers| numbers.add_to(&mut self.counts[range.clone()]));
         }
     }
 }

@@ -1,9 +1,11 @@
-//! Floats of 16 bits, on the wire alone: a part is packed when it leaves and unpacked when it has arrived. Only numbers
-//! that 16 bits hold are packed, so that this changes bytes, never values; who rounds them is [`crate::codec::update::Carry`].
+//! The 16-bit wire encoding of floats. A part is packed when it is sent and unpacked on arrival.
+//!
+//! Only values that 16 bits represent exactly are packed, so this step is lossless. The rounding happens
+//! earlier, in [`crate::codec::update::ErrorFeedback`].
 
 use super::{Encoding, Entry, Layout, Numbers, Part, bad};
 use crate::Result;
-use crate::codec::quantization::{Bf16, F16, Format, Sixteen};
+use crate::codec::quantization::{Bf16, F16, Format, HalfFloat};
 use crate::table::Type;
 use crate::table::{Geometry, with_type};
 use dunlin_comm::{Buffer, Message};
@@ -11,8 +13,8 @@ use dunlin_math::isa::{self, Kernel};
 use std::sync::Arc;
 
 impl Part {
-    /// The same numbers, those of each chunk in 16 bits if its table's format in `formats` says so and holds all of
-    /// them.
+    /// Converts each chunk to its table's 16-bit format in `formats`, if that represents all of its values
+    /// exactly.
     pub fn packed(self, formats: &[Format], geometry: &[Geometry]) -> Part {
         let is_rounded = |entry: &Entry| {
             formats.get(usize::from(entry.table)).is_some_and(|format| *format != Format::F32)
@@ -33,7 +35,7 @@ impl Part {
         Part { entries, body: Arc::new(body) }
     }
 
-    /// Writes the chunk in 16 bits, if these hold its numbers.
+    /// Writes a chunk in 16 bits. Returns `None` if that would lose precision.
     fn pack(
         &self,
         entry: &Entry,
@@ -41,63 +43,63 @@ impl Part {
         geometry: &[Geometry],
         body: &mut Buffer,
     ) -> Option<(Encoding, usize)> {
-        let (layout, before, numbers) = match self.numbers::<f32>(entry, geometry)? {
-            Numbers::Dense(numbers) => (Layout::Dense, Before::Nothing, numbers),
-            Numbers::Rows(bits, rows, _) => (Layout::Rows, Before::Bits(bits), rows),
-            Numbers::Pairs(places, numbers) => (Layout::Pairs, Before::Places(places), numbers),
+        let (layout, index, numbers) = match self.numbers::<f32>(entry, geometry)? {
+            Numbers::Dense(numbers) => (Layout::Dense, ChunkIndex::Nothing, numbers),
+            Numbers::Rows(bits, rows, _) => (Layout::Rows, ChunkIndex::Bits(bits), rows),
+            Numbers::Pairs(positions, numbers) => (Layout::Pairs, ChunkIndex::Positions(positions), numbers),
             _ => return None,
         };
         let mut bits = vec![0u16; numbers.len()];
         if !isa::run(Convert { format, task: Narrow { numbers, bits: &mut bits } }) {
             return None;
         }
-        let offset = before.write(body);
+        let offset = index.write(body);
         let start = body.extend(&bits);
         Some((Encoding::Packed(format, layout), offset.unwrap_or(start)))
     }
 
-    /// Copies the bytes of the chunk as they are.
+    /// Copies a chunk unchanged.
     fn copy(&self, entry: &Entry, geometry: &[Geometry], body: &mut Buffer) -> usize {
         with_type!(geometry[usize::from(entry.table)].element, T => match self.numbers::<T>(entry, geometry) {
             Some(Numbers::Dense(numbers)) => body.extend(numbers),
             Some(Numbers::Narrow8(numbers)) => body.extend(numbers),
             Some(Numbers::Narrow16(numbers)) => body.extend(numbers),
-            Some(Numbers::Rows(bits, rows, _)) => after(Before::Bits(bits), rows, body),
-            Some(Numbers::Pairs(places, numbers)) => after(Before::Places(places), numbers, body),
-            Some(Numbers::Pairs8(places, numbers)) => after(Before::Places(places), numbers, body),
-            None => body.len(), // the receiver says what is wrong with it
+            Some(Numbers::Rows(bits, rows, _)) => write_indexed(ChunkIndex::Bits(bits), rows, body),
+            Some(Numbers::Pairs(positions, numbers)) => write_indexed(ChunkIndex::Positions(positions), numbers, body),
+            Some(Numbers::Pairs8(positions, numbers)) => write_indexed(ChunkIndex::Positions(positions), numbers, body),
+            None => body.len(), // The receiver reports the invalid chunk.
         })
     }
 }
 
-/// What lies before the numbers of a chunk.
-enum Before<'a> {
+/// The index that precedes the elements of a chunk.
+enum ChunkIndex<'a> {
     Nothing,
     Bits(&'a [u8]),
-    Places(&'a [u16]),
+    Positions(&'a [u16]),
 }
 
-impl Before<'_> {
+impl ChunkIndex<'_> {
     fn write(self, body: &mut Buffer) -> Option<usize> {
         match self {
-            Before::Nothing => None,
-            Before::Bits(bits) => Some(body.extend(bits)),
-            Before::Places(places) => Some(super::writer::write_places(body, places)),
+            ChunkIndex::Nothing => None,
+            ChunkIndex::Bits(bits) => Some(body.extend(bits)),
+            ChunkIndex::Positions(positions) => Some(super::writer::write_positions(body, positions)),
         }
     }
 }
 
-fn after<N: bytemuck::Pod>(before: Before<'_>, numbers: &[N], body: &mut Buffer) -> usize {
-    let offset = before.write(body);
+fn write_indexed<N: bytemuck::Pod>(index: ChunkIndex<'_>, numbers: &[N], body: &mut Buffer) -> usize {
+    let offset = index.write(body);
     let start = body.extend(numbers);
     offset.unwrap_or(start)
 }
 
-/// The part of `message`, whose chunks exist and ascend, with all numbers as wide as tables have them. Where nothing is
-/// packed, numbers are not looked at.
+/// Takes the part from `message` and widens any packed chunks. The entries must already be valid and sorted.
+/// If nothing is packed, the body is not inspected.
 ///
 /// # Errors
-/// A message that names the sender and what is wrong.
+/// Returns an error naming the sender and the problem.
 pub(super) fn unpacked(
     message: &mut Message,
     mut entries: Vec<Entry>,
@@ -108,12 +110,12 @@ pub(super) fn unpacked(
     }
     let mut body = Buffer::new();
     body.reserve(2 * message.body.len());
-    let whole = Part { entries: Vec::new(), body: message.body.clone() };
+    let received = Part { entries: Vec::new(), body: message.body.clone() };
     for entry in &mut entries {
         let table = &geometry[usize::from(entry.table)];
-        let missing = "its numbers are not all there";
+        let missing = "its data is truncated or invalid";
         if let Encoding::Packed(format, layout) = entry.encoding {
-            let offset = unpack(&whole.body, entry, (format, layout), table, &mut body);
+            let offset = unpack(&received.body, entry, (format, layout), table, &mut body);
             let Some(offset) = offset else { return Err(bad(message, entry, missing)) };
             entry.offset = offset as u32;
             entry.encoding = match layout {
@@ -122,17 +124,19 @@ pub(super) fn unpacked(
                 Layout::Pairs => Encoding::Pairs,
             };
         } else {
-            let is_there = with_type!(table.element, T => whole.numbers::<T>(entry, geometry).is_some());
-            if !is_there {
+            let is_complete =
+                with_type!(table.element, T => received.numbers::<T>(entry, geometry).is_some());
+            if !is_complete {
                 return Err(bad(message, entry, missing));
             }
-            entry.offset = whole.copy(entry, geometry, &mut body) as u32;
+            entry.offset = received.copy(entry, geometry, &mut body) as u32;
         }
     }
     Ok((entries, Arc::new(body)))
 }
 
-/// Writes one packed chunk wide; where it starts, or `None` if it is not all there. Positions are not looked at.
+/// Widens one packed chunk into `body` and returns its offset, or `None` if it is truncated. Positions are
+/// not validated.
 fn unpack(
     from: &Buffer,
     entry: &Entry,
@@ -143,22 +147,23 @@ fn unpack(
     if table.element != Type::F32 || format == Format::F32 {
         return None;
     }
-    let (at, count) = (entry.offset as usize, table.elements(entry.chunk as usize).len());
-    let (before, numbers) = match layout {
-        Layout::Dense => (Before::Nothing, from.slice::<u16>(at, count)?),
+    let (chunk_offset, count) = (entry.offset as usize, table.elements(entry.chunk as usize).len());
+    let (index, numbers) = match layout {
+        Layout::Dense => (ChunkIndex::Nothing, from.slice::<u16>(chunk_offset, count)?),
         Layout::Rows => {
-            let bits = from.slice::<u8>(at, (count / table.stride).div_ceil(8))?;
+            let bits = from.slice::<u8>(chunk_offset, (count / table.stride).div_ceil(8))?;
             let filled: usize = bits.iter().map(|bits| bits.count_ones() as usize).sum();
-            let start = (at + bits.len()).next_multiple_of(8);
-            (Before::Bits(bits), from.slice(start, filled * table.stride)?)
+            let start = (chunk_offset + bits.len()).next_multiple_of(8);
+            (ChunkIndex::Bits(bits), from.slice(start, filled * table.stride)?)
         }
         Layout::Pairs => {
-            let filled = *from.slice::<u32>(at, 1)?.first()? as usize;
-            let start = (at + 8).checked_add(filled.checked_mul(2)?)?.checked_next_multiple_of(8)?;
-            (Before::Places(from.slice(at + 8, filled)?), from.slice(start, filled)?)
+            let filled = *from.slice::<u32>(chunk_offset, 1)?.first()? as usize;
+            let start =
+                (chunk_offset + 8).checked_add(filled.checked_mul(2)?)?.checked_next_multiple_of(8)?;
+            (ChunkIndex::Positions(from.slice(chunk_offset + 8, filled)?), from.slice(start, filled)?)
         }
     };
-    let offset = before.write(body);
+    let offset = index.write(body);
     let start = body.len().next_multiple_of(8);
     body.resize(start + size_of_val(numbers) * 2);
     let wide = body.slice_mut::<f32>(start, numbers.len())?;
@@ -166,10 +171,10 @@ fn unpack(
     Some(offset.unwrap_or(start))
 }
 
-/// A loop over numbers of one of the formats.
+/// A loop that is generic over the 16-bit format.
 trait Task {
     type Out;
-    fn run<S: Sixteen>(self) -> Self::Out;
+    fn run<S: HalfFloat>(self) -> Self::Out;
 }
 
 struct Convert<T> {
@@ -189,7 +194,7 @@ impl<T: Task> Kernel for Convert<T> {
     }
 }
 
-/// True if all `numbers` come back from `bits`.
+/// Narrows `numbers` into `bits` and returns whether that was lossless.
 struct Narrow<'a> {
     numbers: &'a [f32],
     bits: &'a mut [u16],
@@ -199,13 +204,13 @@ impl Task for Narrow<'_> {
     type Out = bool;
 
     #[inline(always)]
-    fn run<S: Sixteen>(self) -> bool {
-        let mut lost = 0;
+    fn run<S: HalfFloat>(self) -> bool {
+        let mut changed_bits = 0;
         for (bits, number) in self.bits.iter_mut().zip(self.numbers) {
             *bits = S::narrow(*number);
-            lost |= S::widen(*bits).to_bits() ^ number.to_bits();
+            changed_bits |= S::widen(*bits).to_bits() ^ number.to_bits();
         }
-        lost == 0
+        changed_bits == 0
     }
 }
 
@@ -218,7 +223,7 @@ impl Task for Widen<'_> {
     type Out = ();
 
     #[inline(always)]
-    fn run<S: Sixteen>(self) {
+    fn run<S: HalfFloat>(self) {
         self.numbers.iter_mut().zip(self.bits).for_each(|(number, bits)| *number = S::widen(*bits));
     }
 }

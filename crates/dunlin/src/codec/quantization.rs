@@ -1,17 +1,17 @@
-//! In how many bits updates travel (`--transfer`).
+//! Gradient and update quantization (`--transfer`).
 //!
-//! An update that is rounded to 16 bits loses something. What it loses, the *carry*, is kept by the lane and added to
-//! its next update of the same number ([`crate::codec::update::Carry`]), so that in the long run nothing is lost: at any time
-//! the sum of what was sent plus the carry is the sum of the updates.
+//! Rounding an update to 16 bits introduces an error. With *error feedback*, the lane keeps that residual and
+//! adds it to its next update of the same element ([`crate::codec::update::ErrorFeedback`]). At any time, the sum of
+//! the sent values plus the residual equals the sum of the updates.
 //!
 //! ```text
-//! f32   1 sign  8 exponent  23 fraction      as it is
+//! f32   1 sign  8 exponent  23 fraction      unchanged
 //! bf16  1 sign  8 exponent   7 fraction      the range of f32, 2 to 3 digits
 //! f16   1 sign  5 exponent  10 fraction      up to 65504, 3 to 4 digits; steps of 6e-8 near zero
 //! ```
-//! Numbers are rounded to the nearest, ties to even. One beyond the largest is sent as the largest, and the rest waits
-//! in the carry; one below half the smallest is sent as zero and waits whole. Infinities and NaN are sent as they are,
-//! with nothing carried, so that a run which diverges is found out as ever.
+//! Values are rounded to nearest, with ties to even. A value that is too large is clamped and the excess
+//! stays in the residual. A value below half the smallest step is sent as zero and stays there entirely.
+//! Infinities and NaN are sent unchanged and leave no residual, so that divergence is still detected.
 
 use crate::table::{TableSpec, Type};
 use crate::{Error, Result};
@@ -20,25 +20,26 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Formatter};
 use std::str::FromStr;
 
-/// How the numbers of a table's updates travel.
+/// The wire format of a table's updates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
-    /// As they are.
+    /// No quantization.
     #[default]
     F32,
     /// The upper half of an f32.
     Bf16,
     /// IEEE 754 binary16.
     F16,
-    /// A byte, in steps of the largest of 256 neighbours / 127; between lanes with parameters of their own.
+    /// One byte per value, scaled by the largest of 256 consecutive values / 127. Only for replica
+    /// strategies.
     Int8,
-    /// The largest hundredth of all numbers, the others later; between such lanes likewise.
+    /// The largest 1% of the values; the others are deferred. Only for replica strategies.
     Top,
 }
 
 impl Format {
-    /// The word for it.
+    /// Returns the format's name.
     pub fn word(self) -> &'static str {
         match self {
             Format::F32 => "f32",
@@ -54,53 +55,54 @@ impl Format {
         all.into_iter().find(|format| format.word() == word)
     }
 
-    /// `value` as it arrives. Never −0.
+    /// Returns `value` after quantization, which is never −0.
     ///
     /// # Examples
     /// ```
-    /// use dunlin::transfer::Format;
+    /// use dunlin::codec::quantization::Format;
     /// assert_eq!(Format::Bf16.round(1.003), 1.0);
     /// assert_eq!(Format::F16.round(1e6), 65504.0, "the rest is carried");
     /// ```
     pub fn round(self, value: f32) -> f32 {
         match self {
-            Format::F32 | Format::Int8 | Format::Top => value, // these two know no number by itself
+            // `Int8` and `Top` apply to whole arrays, not to single values.
+            Format::F32 | Format::Int8 | Format::Top => value,
             Format::Bf16 => Bf16::round(value),
             Format::F16 => F16::round(value),
         }
     }
 }
 
-/// Sixteen bits that stand for a float.
-pub(crate) trait Sixteen {
-    /// The largest number.
-    const LARGEST: f32;
-    /// The nearest bits for a number that is at most the largest, an infinity or NaN.
+/// A 16-bit floating-point format.
+pub(crate) trait HalfFloat {
+    /// The largest finite value.
+    const MAX: f32;
+    /// Returns the nearest encoding of a value that is in range, infinite or NaN.
     fn nearest(value: f32) -> u16;
-    /// What the bits stand for.
+    /// Decodes `bits`.
     fn widen(bits: u16) -> f32;
 
-    /// The bits for any number: beyond the largest they are those of the largest.
+    /// Encodes any value, clamping finite values to the range.
     #[inline(always)]
     fn narrow(value: f32) -> u16 {
-        let clamped = value.clamp(-Self::LARGEST, Self::LARGEST);
+        let clamped = value.clamp(-Self::MAX, Self::MAX);
         Self::nearest(if value.is_finite() { clamped } else { value })
     }
 
-    /// As [`Format::round`].
+    /// Implements [`Format::round`].
     #[inline(always)]
     fn round(value: f32) -> f32 {
         Self::widen(Self::narrow(value)) + 0.0
     }
 
-    /// Adds each carry to its update and rounds that; what is lost becomes the carry.
+    /// Adds each residual to its update, quantizes the sum and stores the new residual.
     #[inline(always)]
-    fn round_all(updates: &mut [f32], carries: &mut [f32]) {
-        for (update, carry) in updates.iter_mut().zip(carries) {
-            let whole = *update + *carry;
-            *update = Self::round(whole);
-            let rest = whole - *update;
-            *carry = if rest.is_finite() { rest } else { 0.0 };
+    fn round_all(updates: &mut [f32], residuals: &mut [f32]) {
+        for (update, residual) in updates.iter_mut().zip(residuals) {
+            let corrected = *update + *residual;
+            *update = Self::round(corrected);
+            let residual_after = corrected - *update;
+            *residual = if residual_after.is_finite() { residual_after } else { 0.0 };
         }
     }
 }
@@ -108,8 +110,8 @@ pub(crate) trait Sixteen {
 /// bfloat16.
 pub(crate) struct Bf16;
 
-impl Sixteen for Bf16 {
-    const LARGEST: f32 = f32::from_bits(0x7f7f_0000);
+impl HalfFloat for Bf16 {
+    const MAX: f32 = f32::from_bits(0x7f7f_0000);
 
     #[inline(always)]
     fn nearest(value: f32) -> u16 {
@@ -127,14 +129,15 @@ impl Sixteen for Bf16 {
 /// binary16.
 pub(crate) struct F16;
 
-impl Sixteen for F16 {
-    const LARGEST: f32 = 65504.0;
+impl HalfFloat for F16 {
+    const MAX: f32 = 65504.0;
 
     #[inline(always)]
     fn nearest(value: f32) -> u16 {
         let (sign, size) = (value.to_bits() >> 16 & 0x8000, value.to_bits() & 0x7fff_ffff);
         let normal = size.wrapping_add(0xfff + (size >> 13 & 1)).wrapping_sub(112 << 23) >> 13;
-        // Below 2^-14 steps are 2^-24, as those of an f32 from 0.5 on: the sum is rounded where it has to be.
+        // Below 2^-14 the step is 2^-24, the same as for an f32 just above 0.5, so adding 0.5 rounds
+        // correctly.
         let small = (f32::from_bits(size) + 0.5).to_bits().wrapping_sub(0.5f32.to_bits());
         let finite = if size < 113 << 23 { small } else { normal };
         let rounded = if size < 0x7f80_0000 { finite } else { 0x7c00 } | sign;
@@ -144,36 +147,37 @@ impl Sixteen for F16 {
     #[inline(always)]
     fn widen(bits: u16) -> f32 {
         let (sign, size) = (u32::from(bits & 0x8000) << 16, u32::from(bits & 0x7fff) << 13);
-        let scaled = f32::from_bits(size) * f32::from_bits((127 + 112) << 23); // exact, below 2^-14 too
+        let scaled = f32::from_bits(size) * f32::from_bits((127 + 112) << 23); // Exact, even below 2^-14.
         let size = if size >= 0x7c00 << 13 { size | 0x7f80_0000 } else { scaled.to_bits() };
         f32::from_bits(size | sign)
     }
 }
 
-/// How updates travel, as a user says it: `bf16`, or `bf16,totals=f32` for single tables.
+/// A quantization setting, such as `bf16`, or `bf16,totals=f32` with per-table overrides.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
+#[doc(alias = "compression")]
 pub struct Transfer {
-    /// For tables that have no format of their own.
+    /// The format of tables without an override.
     pub format: Format,
-    /// Of single tables, by name.
+    /// Overrides by table name.
     pub tables: BTreeMap<String, Format>,
 }
 
 impl Transfer {
-    /// True if a table of a parameter server can travel so.
+    /// Returns whether the parameter server supports all of these formats.
     pub fn suits_servers(&self) -> bool {
         let suits = |format: &Format| !matches!(format, Format::Int8 | Format::Top);
         suits(&self.format) && self.tables.values().all(suits)
     }
 
-    /// True if nothing is rounded.
+    /// Returns whether nothing is quantized.
     pub fn is_exact(&self) -> bool {
         self.format == Format::F32 && self.tables.values().all(|format| *format == Format::F32)
     }
 
-    /// The format of `table`. Integers and f64 always travel as they are: counts must be exact, and a model takes f64
-    /// where 32 bits are too few.
+    /// Returns the format of `table`. Integers and `f64` are never quantized: counts must be exact, and a
+    /// model uses `f64` where 32 bits are too few.
     pub fn of(&self, table: &TableSpec) -> Format {
         match table.element {
             Type::F32 => self.tables.get(&table.name).copied().unwrap_or(self.format),
@@ -181,36 +185,43 @@ impl Transfer {
         }
     }
 
+    /// Checks the setting against the tables of `model`.
+    ///
     /// # Errors
-    /// [`Error::Usage`] if a table is named that `model` does not have or that is not rounded, or if no table would be.
+    /// Returns [`Error::Usage`] if it names a table that does not exist or cannot be quantized, or if it
+    /// would quantize no table.
     pub fn check(&self, model: &str, tables: &[TableSpec]) -> Result<()> {
-        let wrong = |what: String| Err(Error::Usage(format!("--transfer {self}: {what}")));
+        let invalid = |what: String| Err(Error::Usage(format!("--transfer {self}: {what}")));
         let names: Vec<String> = tables.iter().map(|table| table.name.clone()).collect();
         for (name, format) in &self.tables {
             let Some(table) = tables.iter().find(|table| table.name == *name) else {
-                let near = crate::util::humanize::did_you_mean(name, &names);
-                return wrong(format!("{model} has no table {name}{near} (it has {})", names.join(", ")));
+                let suggestion = crate::util::humanize::did_you_mean(name, &names);
+                return invalid(format!(
+                    "{model} has no table {name}{suggestion} (it has {})",
+                    names.join(", ")
+                ));
             };
             if self.of(table) != *format {
-                return wrong(format!("table {name} of {model} {}", exact(table.element)));
+                return invalid(format!("table {name} of {model} {}", unquantized_reason(table.element)));
             }
         }
         let shared = || tables.iter().filter(|table| table.axis != crate::Axis::Example);
         if !self.is_exact() && shared().all(|table| self.of(table) == Format::F32) {
-            let reason = shared().next().map_or("is not shared", |table| exact(table.element));
-            return wrong(format!(
-                "there is nothing to round: {model} shares no table of f32; each {reason}"
+            let reason = shared().next().map_or("is not shared", |table| unquantized_reason(table.element));
+            return invalid(format!(
+                "nothing to quantize: {model} has no shared f32 table to which this applies; each \
+                 {reason}"
             ));
         }
         Ok(())
     }
 }
 
-/// Why a table of such elements is not rounded.
-fn exact(element: Type) -> &'static str {
+/// Returns the reason why a table with this element type is not quantized.
+fn unquantized_reason(element: Type) -> &'static str {
     match element {
-        Type::I32 => "holds counts, which travel exactly (in one or two bytes where they fit)",
-        Type::F64 => "holds f64, which travel exactly: 32 bits are too few for it",
+        Type::I32 => "holds counts, which are sent exactly (in one or two bytes where they fit)",
+        Type::F64 => "holds f64 values, which are sent exactly because 32 bits are too few",
         Type::F32 => "holds f32",
     }
 }
@@ -225,20 +236,21 @@ impl Display for Transfer {
 impl FromStr for Transfer {
     type Err = Error;
 
-    /// `FORMAT`, `FORMAT,TABLE=FORMAT,...`.
+    /// Parses `FORMAT` or `FORMAT,TABLE=FORMAT,...`.
     fn from_str(text: &str) -> Result<Transfer> {
         let format = |word: &str| {
             Format::parse(word).ok_or_else(|| {
                 Error::Usage(format!(
-                    "--transfer {text}: \"{word}\"; there is f32, bf16 and f16, and single tables as in bf16,totals=f32; for networks also int8 and top"
+                    "--transfer {text}: unknown format \"{word}\"; expected f32, bf16 or f16, with \
+                     optional tables as in bf16,totals=f32; neural networks also support int8 and top"
                 ))
             })
         };
         let mut transfer = Transfer::default();
-        for (place, part) in text.split(',').enumerate() {
+        for (index, part) in text.split(',').enumerate() {
             match part.split_once('=') {
                 Some((table, word)) => drop(transfer.tables.insert(table.into(), format(word)?)),
-                None if place == 0 => transfer.format = format(part)?,
+                None if index == 0 => transfer.format = format(part)?,
                 None => {
                     return Err(Error::Usage(format!("--transfer {text}: \"{part}\" after another format")));
                 }
@@ -266,14 +278,14 @@ mod tests {
     use super::*;
     use crate::rng::stream;
 
-    /// All finite numbers of a format, ascending.
-    fn all<S: Sixteen>() -> Vec<f32> {
+    /// Returns all finite values of a format in ascending order.
+    fn all<S: HalfFloat>() -> Vec<f32> {
         let mut all: Vec<f32> = (0..=u16::MAX).map(S::widen).filter(|value| value.is_finite()).collect();
         all.sort_by(f32::total_cmp);
         all
     }
 
-    fn each_number_comes_back_and_others_go_to_the_nearest<S: Sixteen>() {
+    fn check_rounding<S: HalfFloat>() {
         for bits in 0..=u16::MAX {
             let value = S::widen(bits);
             let back = S::narrow(value);
@@ -286,22 +298,26 @@ mod tests {
         let mut rng = stream(7, "transfer-test", &[]);
         for _ in 0..100_000 {
             let value = f32::from_bits(rng.next() as u32);
-            if !value.is_finite() || value.abs() > S::LARGEST {
+            if !value.is_finite() || value.abs() > S::MAX {
                 continue;
             }
             let above = all.partition_point(|number| *number < value).min(all.len() - 1);
             let [low, high] = [all[above.saturating_sub(1)], all[above]].map(f64::from);
             let (value, rounded) = (f64::from(value), f64::from(S::round(value)));
-            let least = (value - low).abs().min((high - value).abs());
-            assert_eq!((value - rounded).abs(), least, "{value} to {rounded}, between {low} and {high}");
+            let min_distance = (value - low).abs().min((high - value).abs());
+            assert_eq!(
+                (value - rounded).abs(),
+                min_distance,
+                "{value} to {rounded}, between {low} and {high}"
+            );
         }
     }
 
     #[test]
     fn numbers_are_rounded_to_the_nearest() {
-        each_number_comes_back_and_others_go_to_the_nearest::<Bf16>();
-        each_number_comes_back_and_others_go_to_the_nearest::<F16>();
-        // Ties go to even; half of 2^-24 is one, between 0 and 2^-24.
+        check_rounding::<Bf16>();
+        check_rounding::<F16>();
+        // Ties round to even. 2^-25 is a tie between 0 and 2^-24.
         assert_eq!(Format::Bf16.round(1.0 + 1.0 / 256.0), 1.0);
         assert_eq!(Format::Bf16.round(1.0 + 3.0 / 256.0), 1.0 + 1.0 / 64.0);
         assert_eq!(Format::F16.round(2f32.powi(-25)), 0.0);
@@ -310,30 +326,34 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_largest_the_rest_is_carried_and_what_is_no_number_stays_so() {
-        for (format, largest) in [(Format::F16, F16::LARGEST), (Format::Bf16, Bf16::LARGEST)] {
+    fn overflow_goes_to_the_residual_and_non_finite_values_pass_through() {
+        for (format, largest) in [(Format::F16, F16::MAX), (Format::Bf16, Bf16::MAX)] {
             assert_eq!(format.round(f32::MAX), largest, "{format:?}");
             assert_eq!(format.round(f32::INFINITY), f32::INFINITY);
             assert_eq!(format.round(f32::NEG_INFINITY), f32::NEG_INFINITY);
             assert!(format.round(-f32::NAN).is_nan() && format.round(f32::from_bits(0x7f80_0001)).is_nan());
         }
-        let (mut updates, mut carries) = ([2e5f32, f32::NAN, f32::INFINITY, 1e-9], [0.0f32, 0.5, 0.5, 0.0]);
-        F16::round_all(&mut updates, &mut carries);
-        assert_eq!((updates[0], carries[0]), (65504.0, 2e5 - 65504.0));
-        assert!(updates[1].is_nan() && updates[2] == f32::INFINITY && carries[1..3] == [0.0; 2]);
-        assert_eq!((updates[3], carries[3]), (0.0, 1e-9), "too small to be sent: it waits");
+        let (mut updates, mut residuals) = ([2e5f32, f32::NAN, f32::INFINITY, 1e-9], [0.0f32, 0.5, 0.5, 0.0]);
+        F16::round_all(&mut updates, &mut residuals);
+        assert_eq!((updates[0], residuals[0]), (65504.0, 2e5 - 65504.0));
+        assert!(updates[1].is_nan() && updates[2] == f32::INFINITY && residuals[1..3] == [0.0; 2]);
+        assert_eq!(
+            (updates[3], residuals[3]),
+            (0.0, 1e-9),
+            "a value too small to send stays in the residual"
+        );
         let mut sent = f64::from(updates[0]);
         for _ in 0..3 {
             updates = [0.0; 4];
-            F16::round_all(&mut updates, &mut carries);
+            F16::round_all(&mut updates, &mut residuals);
             sent += f64::from(updates[0]);
         }
-        assert_eq!(sent + f64::from(carries[0]), 2e5, "all of it has arrived, but for what is still carried");
-        assert!(carries[0].abs() < 32.0);
+        assert_eq!(sent + f64::from(residuals[0]), 2e5, "sent values plus the residual equal the update");
+        assert!(residuals[0].abs() < 32.0);
     }
 
     #[test]
-    fn words_come_back_or_are_refused_with_what_is_allowed() {
+    fn settings_round_trip_or_list_the_allowed_values() {
         for text in ["f32", "bf16", "f16", "bf16,totals=f32", "f32,items=f16"] {
             assert_eq!(text.parse::<Transfer>().unwrap().to_string(), text);
         }
@@ -341,23 +361,23 @@ mod tests {
             let message = text.parse::<Transfer>().unwrap_err().to_string();
             assert!(message.contains("--transfer"), "{text}: {message}");
         }
-        assert!("f64".parse::<Transfer>().unwrap_err().to_string().contains("there is f32, bf16 and f16"));
+        assert!("f64".parse::<Transfer>().unwrap_err().to_string().contains("expected f32, bf16 or f16"));
     }
 
     #[test]
-    fn tables_that_are_not_rounded_are_named() {
+    fn errors_name_tables_that_cannot_be_quantized() {
         let tables = [TableSpec::new("items", 4, 2), TableSpec::new("counts", 4, 1).element(Type::I32)];
-        let refused = |text: &str, tables: &[TableSpec]| {
+        let rejection = |text: &str, tables: &[TableSpec]| {
             text.parse::<Transfer>().unwrap().check("a-model", tables).unwrap_err().to_string()
         };
         assert!("bf16".parse::<Transfer>().unwrap().check("a-model", &tables).is_ok());
         assert!(
-            refused("bf16,counts=f16", &tables)
-                .contains("counts of a-model holds counts, which travel exactly")
+            rejection("bf16,counts=f16", &tables)
+                .contains("counts of a-model holds counts, which are sent exactly")
         );
-        assert!(refused("bf16,itemz=f16", &tables).contains("did you mean items?"));
-        assert!(refused("bf16", &tables[1..]).contains("there is nothing to round"));
-        assert!(refused("bf16,items=f32", &tables).contains("there is nothing to round"));
+        assert!(rejection("bf16,itemz=f16", &tables).contains("did you mean items?"));
+        assert!(rejection("bf16", &tables[1..]).contains("nothing to quantize"));
+        assert!(rejection("bf16,items=f32", &tables).contains("nothing to quantize"));
         assert!("f32".parse::<Transfer>().unwrap().check("a-model", &tables[1..]).is_ok());
     }
 }

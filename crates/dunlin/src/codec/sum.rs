@@ -1,4 +1,4 @@
-//! Adding parts along the lane tree, chunk by chunk.
+//! Summation of parts along the lane tree, one chunk at a time.
 
 use super::{Entry, Numbers, Part, Sink, Writer, set_bits};
 use crate::table::Element;
@@ -8,9 +8,11 @@ use dunlin_comm::collective::{Folder, Node};
 use dunlin_math::isa::{self, Kernel};
 use std::sync::Arc;
 
-/// Adds parts along the lane tree: those of neighbours first, so that floats come out the same whoever adds.
-/// Chunk by chunk, so that numbers stay in the nearest caches. `parts` cover different lanes, in their order, and
-/// all belong below one node of the tree over `lanes`.
+/// Sums `parts` along the lane tree and passes the result to `sink`.
+///
+/// Neighbors are added first, so that floating-point results do not depend on which rank does the work.
+/// Chunks are processed one at a time to stay in cache. `parts` must cover disjoint lanes in order, all below
+/// one node of the tree over `lanes`.
 pub fn add_up(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &mut impl Sink) {
     isa::run(AddUp { parts, lanes, geometry, sink });
 }
@@ -40,14 +42,14 @@ fn each_sum(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &
         let Some(key) = heads.map(Entry::key).min() else { return };
         let (table, chunk) = (usize::from(key.0), key.1 as usize);
         with_type!(geometry[table].element, T => {
-            let mut folder = Folder::new(lanes);
+            let mut reducer = Folder::new(lanes);
             for ((node, part), next) in parts.iter().zip(&mut next) {
                 let entry = part.entries.get(*next).filter(|entry| entry.key() == key);
                 *next += usize::from(entry.is_some());
                 let sum = entry.and_then(|entry| part.numbers::<T>(entry, geometry)).map_or(Sum::Nothing, Sum::One);
-                folder.push(*node, sum, |left, right| left.add(right, &geometry[table], chunk, &mut spare));
+                reducer.push(*node, sum, |left, right| left.add(right, &geometry[table], chunk, &mut spare));
             }
-            for (_, sum) in folder.into_parts() {
+            for (_, sum) in reducer.into_parts() {
                 sum.numbers(&geometry[table], chunk).into_iter().for_each(|numbers| sink.take(table, chunk, numbers));
                 spare.extend(sum.into_buffer());
             }
@@ -59,14 +61,14 @@ fn each_sum(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &
 enum Sum<'a, T> {
     Nothing,
     One(Numbers<'a, T>),
-    /// Bits, and the rows that have one.
+    /// A row bitmap and the rows whose bit is set.
     Rows(Vec<u8>, Buffer),
-    /// All numbers.
-    Many(Buffer),
+    /// All elements.
+    Dense(Buffer),
 }
 
 impl<T: Element> Sum<'_, T> {
-    /// The sum as numbers of `chunk`.
+    /// Returns a view of the sum as elements of `chunk`.
     fn numbers(&self, table: &Geometry, chunk: usize) -> Option<Numbers<'_, T>> {
         match self {
             Sum::Nothing => None,
@@ -75,18 +77,18 @@ impl<T: Element> Sum<'_, T> {
                 let rows = rows.slice(0, rows.len() / size_of::<T>())?;
                 Some(Numbers::Rows(bits, rows, table.stride))
             }
-            Sum::Many(buffer) => buffer.slice(0, table.elements(chunk).len()).map(Numbers::Dense),
+            Sum::Dense(buffer) => buffer.slice(0, table.elements(chunk).len()).map(Numbers::Dense),
         }
     }
 
     fn into_buffer(self) -> Option<Buffer> {
         match self {
-            Sum::Rows(_, buffer) | Sum::Many(buffer) => Some(buffer),
+            Sum::Rows(_, buffer) | Sum::Dense(buffer) => Some(buffer),
             Sum::Nothing | Sum::One(_) => None,
         }
     }
 
-    /// Adds `right`, both being sums of the same chunk.
+    /// Adds `right`, which is a sum of the same chunk.
     #[inline(always)]
     fn add(&mut self, right: Self, table: &Geometry, chunk: usize, spare: &mut Vec<Buffer>) {
         let left = std::mem::replace(self, Sum::Nothing);
@@ -100,9 +102,9 @@ impl<T: Element> Sum<'_, T> {
             add_rows(&first, &second, &bits, table.stride, &mut buffer);
             spare.extend(left.into_buffer());
             *self = Sum::Rows(bits, buffer);
-        } else if let Sum::Many(mut buffer) = left {
+        } else if let Sum::Dense(mut buffer) = left {
             buffer.slice_mut(0, count).into_iter().for_each(|sums| second.add_to(sums));
-            *self = Sum::Many(buffer);
+            *self = Sum::Dense(buffer);
         } else {
             let mut buffer = spare.pop().unwrap_or_default();
             buffer.resize(count * size_of::<T>());
@@ -111,13 +113,13 @@ impl<T: Element> Sum<'_, T> {
                 second.add_to(sums);
             });
             spare.extend(left.into_buffer());
-            *self = Sum::Many(buffer);
+            *self = Sum::Dense(buffer);
         }
         spare.extend(right.into_buffer());
     }
 }
 
-/// The rows that `first` or `second` has something in, if both are sparse and so are they together.
+/// Returns the bitmap of rows that are nonzero in `first` or `second`, if both and their union are sparse.
 fn joint_rows<T: Element>(
     first: &Numbers<T>,
     second: &Numbers<T>,
@@ -132,8 +134,8 @@ fn joint_rows<T: Element>(
     for numbers in [first, second] {
         match numbers {
             Numbers::Rows(own, ..) => bits.iter_mut().zip(*own).for_each(|(bits, own)| *bits |= own),
-            Numbers::Pairs(places, _) | Numbers::Pairs8(places, _) if places.len() * 4 < count => {
-                for row in places.iter().map(|at| usize::from(*at) / stride) {
+            Numbers::Pairs(positions, _) | Numbers::Pairs8(positions, _) if positions.len() * 4 < count => {
+                for row in positions.iter().map(|position| usize::from(*position) / stride) {
                     bits[row / 8] |= 1 << (row % 8);
                 }
             }
@@ -144,7 +146,7 @@ fn joint_rows<T: Element>(
     (filled as usize * 4 < rows).then_some(bits)
 }
 
-/// Puts the sums of the rows `bits` into `buffer`.
+/// Writes the sums of the rows in `bits` to `buffer`.
 fn add_rows<T: Element>(
     first: &Numbers<T>,
     second: &Numbers<T>,
@@ -159,20 +161,20 @@ fn add_rows<T: Element>(
     sums.fill(T::zeroed());
     for numbers in [first, second] {
         let mut rows = set_bits(bits).enumerate().peekable();
-        numbers.each_run(|at, numbers| {
-            // Runs ascend, as the rows do: each is found by going on from the last.
-            while rows.peek().is_some_and(|(_, row)| *row < at / stride) {
+        numbers.each_run(|position, numbers| {
+            // Runs and rows both ascend, so the search continues from the previous row.
+            while rows.peek().is_some_and(|(_, row)| *row < position / stride) {
                 rows.next();
             }
-            let start = rows.peek().map_or(0, |(place, _)| place * stride) + at % stride;
+            let start = rows.peek().map_or(0, |(index, _)| index * stride) + position % stride;
             let sums = sums.get_mut(start..).unwrap_or_default();
             sums.iter_mut().zip(numbers).for_each(|(sum, number)| *sum = sum.plus(*number));
         });
     }
 }
 
-/// Adds up neighbouring lanes' parts as far as the lane tree goes: what is left are the largest subtrees that
-/// `parts`, in the order of their lanes, cover.
+/// Sums the parts of neighboring lanes and returns one part per maximal subtree that they cover. `parts` must
+/// be in lane order.
 pub fn add_neighbours(
     parts: Vec<(Node, Part)>,
     lanes: usize,

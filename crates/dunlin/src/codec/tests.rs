@@ -3,7 +3,7 @@ use crate::TableSpec;
 use crate::rng::{Stream, stream};
 use dunlin_comm::collective::{Folder, Node};
 
-/// A chunk of `count` numbers, some of them zero, in rows of `stride`.
+/// Returns a random, partly zero chunk of `count` elements in rows of `stride`.
 fn random_chunk<T: Element>(rng: &mut Stream, count: usize, stride: usize) -> Vec<T> {
     let density = [0.0, 0.01, 0.3, 1.0][rng.below(4)];
     let (clustered, scale) = (rng.below(2) == 1, [1.0, 100.0, 30_000.0, 1e9][rng.below(4)]);
@@ -26,9 +26,9 @@ fn dense<T: Element>(part: &Part, entry: &Entry, geometry: &[Geometry]) -> Vec<T
     numbers
 }
 
-/// Random chunks of every density and size of number come back as they went, in every element type.
+/// Covers every density, magnitude and element type.
 #[test]
-fn chunks_come_back_as_they_went() {
+fn chunks_round_trip() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..300u64 {
         let mut rng = stream(seed, "codec-test", &[]);
@@ -56,7 +56,8 @@ fn chunks_come_back_as_they_went() {
     assert_eq!(seen.len(), 6, "every encoding was used: {seen:?}");
 }
 
-/// Adding parts up chunk by chunk gives the bits of adding whole tables along the tree, however the lanes are grouped.
+/// Summing parts chunk by chunk is bitwise identical to summing dense tables along the tree, for any grouping
+/// of lanes.
 #[test]
 fn parts_add_up_along_the_tree() {
     for seed in 0..60u64 {
@@ -65,7 +66,7 @@ fn parts_add_up_along_the_tree() {
         let (table, lanes) = (geometry[0], 1 + rng.below(6));
         with_type!(table.element, T => {
             let mut parts = Vec::new();
-            let mut whole = Folder::new(lanes);
+            let mut reference = Folder::new(lanes);
             for lane in 0..lanes {
                 let mut writer = Writer::new(&geometry, Buffer::new());
                 let mut flat = vec![T::from_i32(0); table.elements(table.chunks - 1).end];
@@ -75,11 +76,11 @@ fn parts_add_up_along_the_tree() {
                     writer.chunk(0, chunk, &numbers);
                 }
                 parts.push((Node::leaf(lane), writer.finish()));
-                whole.push(Node::leaf(lane), flat, |left: &mut Vec<T>, right| {
+                reference.push(Node::leaf(lane), flat, |left: &mut Vec<T>, right| {
                     left.iter_mut().zip(right).for_each(|(sum, n)| *sum = sum.plus(n));
                 });
             }
-            let expected = whole.into_parts().pop().unwrap().1;
+            let expected = reference.into_parts().pop().unwrap().1;
             let cut = rng.below(lanes + 1);
             let mut groups = add_neighbours(parts[..cut].to_vec(), lanes, &geometry, &mut Vec::new());
             groups.extend(add_neighbours(parts[cut..].to_vec(), lanes, &geometry, &mut Vec::new()));
@@ -90,14 +91,13 @@ fn parts_add_up_along_the_tree() {
             for entry in &sum.entries {
                 flat[table.elements(entry.chunk as usize)].copy_from_slice(&dense::<T>(&sum, entry, &geometry));
             }
-            assert_eq!(flat, expected, "seed {seed}: {lanes} lanes cut at {cut}");
+            assert_eq!(flat, expected, "seed {seed}: {lanes} lanes split at {cut}");
         });
     }
 }
 
-/// Single numbers at places.
 #[test]
-fn pairs_are_numbers_at_places() {
+fn pairs_decode_to_their_positions() {
     let geometry = [Geometry::new(&TableSpec::new("t", 10, 1))];
     let mut writer = Writer::new(&geometry, Buffer::new());
     writer.pairs(0, 0, &[2, 9], &[1.5f32, -2.0]);
@@ -106,9 +106,9 @@ fn pairs_are_numbers_at_places() {
     assert_eq!(numbers, [0.0, 0.0, 1.5, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0, -2.0]);
 }
 
-/// A body that is cut short, a chunk that does not exist, or a place outside its chunk is refused, never a panic.
+/// A truncated body, a missing chunk or an out-of-range position is an error, never a panic.
 #[test]
-fn refuses_what_is_not_all_there() {
+fn invalid_parts_are_rejected() {
     let geometry = [Geometry::new(&TableSpec::new("t", 40, 20))];
     let numbers: Vec<f32> =
         (0..40 * geometry[0].stride).map(|n| if n % 7 == 0 { n as f32 } else { 0.0 }).collect();
@@ -121,23 +121,26 @@ fn refuses_what_is_not_all_there() {
     let bytes = part.body.bytes();
     for length in 0..bytes.len() {
         let error = receive(Buffer::from(&bytes[..length]), part.entries.clone());
-        assert!(error.unwrap_err().contains("not all there"), "{length} of {} bytes", bytes.len());
+        assert!(error.unwrap_err().contains("truncated or invalid"), "{length} of {} bytes", bytes.len());
     }
     let entry = part.entries[0];
-    let refused = |entry: Entry| receive((*part.body).clone(), vec![entry]).unwrap_err();
-    assert!(refused(Entry { chunk: 9, ..entry }).contains("chunk 9 of table 0: there is no such chunk"));
-    assert!(refused(Entry { table: 1, ..entry }).contains("there is no such chunk"));
-    assert!(refused(Entry { offset: u32::MAX, ..entry }).contains("not all there"));
-    assert!(refused(Entry { encoding: Encoding::Narrow8, ..entry }).contains("not all there"), "no integers");
+    let rejection = |entry: Entry| receive((*part.body).clone(), vec![entry]).unwrap_err();
+    assert!(rejection(Entry { chunk: 9, ..entry }).contains("chunk 9 of table 0: no such chunk"));
+    assert!(rejection(Entry { table: 1, ..entry }).contains("no such chunk"));
+    assert!(rejection(Entry { offset: u32::MAX, ..entry }).contains("truncated or invalid"));
+    assert!(
+        rejection(Entry { encoding: Encoding::Narrow8, ..entry }).contains("truncated or invalid"),
+        "not an integer table"
+    );
     let twice = receive((*part.body).clone(), vec![entry, entry]).unwrap_err();
-    assert!(twice.contains("chunks must ascend"), "{twice}");
+    assert!(twice.contains("ascending order"), "{twice}");
     let mut writer = Writer::new(&geometry, Buffer::new());
     writer.pairs(0, 0, &[40 * geometry[0].stride as u16], &[1.0f32]);
     let outside = writer.finish();
-    assert!(receive((*outside.body).clone(), outside.entries.clone()).is_err(), "a place past the end");
+    assert!(receive((*outside.body).clone(), outside.entries.clone()).is_err(), "a position past the end");
 }
 
-/// Random bytes and random entries never panic, whatever they claim.
+/// Random bytes and entries never cause a panic.
 #[test]
 fn survives_any_bytes() {
     for seed in 0..3000u64 {
@@ -168,9 +171,10 @@ fn survives_any_bytes() {
     }
 }
 
-/// Rounded numbers travel in half the bytes and arrive as they were; what 16 bits do not hold travels as it is.
+/// Quantized values use half the bytes and arrive unchanged. Values that do not fit 16 bits are sent
+/// unpacked.
 #[test]
-fn packed_parts_come_back_as_they_went() {
+fn packed_parts_round_trip() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..300u64 {
         let mut rng = stream(seed, "packed-test", &[]);
@@ -202,7 +206,7 @@ fn packed_parts_come_back_as_they_went() {
             }
             let cut = Buffer::from(&bytes.bytes()[..bytes.len().saturating_sub(1)]);
             let cut = Part::received(&mut Message::new(&(), cut), packed.entries.clone(), &geometry);
-            assert!(bytes.is_empty() || cut.is_err(), "seed {seed}: cut short");
+            assert!(bytes.is_empty() || cut.is_err(), "seed {seed}: truncated");
         });
     }
     for layout in ["Dense", "Rows", "Pairs"] {

@@ -1,14 +1,15 @@
-//! Updates: what a lane wrote to the shared tables in one clock, in chunks.
+//! Extraction and application of updates: the changes that a lane made to the shared tables in one clock.
 //!
-//! A table is cut into chunks of consecutive rows of about 64 KiB; a row wider than that is itself cut. Chunks
-//! are dealt to shards in turn (table number + chunk number, modulo the shards): as even as hashing at its best,
-//! also for tables of a few chunks. A chunk's update is written down in its smallest form while it is in the nearest
-//! cache ([`crate::codec`]) and stays in that form, in memory and on the wire, until it is added to a table.
+//! A table is split into chunks of consecutive rows of about 64 KiB; wider rows are split too. Chunks are
+//! assigned to shards round-robin, by (table + chunk) modulo the shard count. That is as even as the best
+//! hash, even for tables with few chunks. A chunk's update is encoded while it is still in cache
+//! ([`crate::codec`]) and stays encoded, in memory and on the wire, until it is added to a table. There are
+//! no dense copies.
 
 mod error_feedback;
 mod rebase;
 
-pub use error_feedback::Carry;
+pub use error_feedback::ErrorFeedback;
 
 use crate::codec::quantization::Format;
 use crate::codec::{Entry, Numbers, Part, Sink, Writer, add_up};
@@ -19,27 +20,28 @@ use dunlin_math::isa::{self, Kernel};
 use std::marker::PhantomData;
 use std::ops::Range;
 
-/// What becomes of the tables once a lane's updates have been taken.
+/// The state in which the tables are left after a lane's updates are extracted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Afterwards {
-    /// They go back to what they were at the start of the clock: lock-step, more lanes of this worker to come.
+    /// Reset to the start of the clock. Used in lockstep when more lanes of this worker follow.
     Restore,
-    /// They are left, because the sum of all lanes' updates will be set over all chunks of the update before they
-    /// are read again: lock-step, last lane of this worker.
+    /// Left as they are, because the sum of all lanes overwrites every updated chunk before the next read.
+    /// Used in lockstep for the worker's last lane.
     Leave,
-    /// They keep the update (for a mean: its share of it): the lane sees its own writes.
+    /// The update stays applied (for averaged tables, the lane's share of it), so the lane reads its own
+    /// writes.
     Keep,
 }
 
 impl Params {
-    /// How the tables are cut, by table number.
+    /// Returns the chunking of each table.
     pub fn geometry(&self) -> Vec<Geometry> {
         self.replicas.iter().map(|replica| Geometry::new(&replica.spec)).collect()
     }
 
-    /// Takes what was written since the last call as one [`Part`] per shard. Updates of tables with
-    /// [`Merge::Mean`] are divided by the number of lanes. Tables on the example axis are no part of it. The
-    /// numbers go into buffers of `spare` as long as there are any.
+    /// Extracts the updates since the last call as one [`Part`] per shard, reusing the buffers in `spare`.
+    /// Updates of [`Merge::Mean`] tables are divided by the number of lanes. Example-axis tables are
+    /// excluded.
     pub fn take_updates(
         &mut self,
         geometry: &[Geometry],
@@ -47,16 +49,16 @@ impl Params {
         afterwards: Afterwards,
         spare: &mut Vec<Buffer>,
     ) -> Vec<Part> {
-        self.take_rounded(geometry, shards, afterwards, &mut Carry::default(), spare)
+        self.take_rounded(geometry, shards, afterwards, &mut ErrorFeedback::default(), spare)
     }
 
-    /// The same, each number rounded as `carry` says, which gets what that loses.
+    /// Extracts updates like [`Params::take_updates`], and quantizes them with the error feedback in `feedback`.
     pub fn take_rounded(
         &mut self,
         geometry: &[Geometry],
         shards: usize,
         afterwards: Afterwards,
-        carry: &mut Carry,
+        feedback: &mut ErrorFeedback,
         spare: &mut Vec<Buffer>,
     ) -> Vec<Part> {
         let mut parts: Vec<Writer> =
@@ -73,7 +75,7 @@ impl Params {
                 }
                 let part = &mut parts[shard_of(number, chunk, shards)];
                 with_type!(table.element, T => isa::run(TakeChunk::<T> {
-                    replica, table, number, chunk, lanes, afterwards, carry: carry.of(number), part,
+                    replica, table, number, chunk, lanes, afterwards, feedback: feedback.residuals_mut(number), part,
                     scratch: &mut scratch, element: PhantomData,
                 }));
             }
@@ -82,23 +84,23 @@ impl Params {
         parts.into_iter().map(Writer::finish).collect()
     }
 
-    /// Adds the sum of `parts` along the lane tree to the tables as they were at the start of the clock.
+    /// Sums `parts` along the lane tree and adds the result to the tables as of the start of the clock.
     pub fn add(&mut self, parts: &[(Node, Part)], geometry: &[Geometry]) {
         let lanes = self.lanes;
         add_up(parts, lanes, geometry, &mut Add { replicas: &mut self.replicas, geometry });
     }
 
-    /// Adds the numbers of some chunks to the tables as they were at the start of the clock.
+    /// Adds the chunks of `part` that `keep` accepts to the tables as of the start of the clock.
     pub fn add_part(&mut self, part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry]) {
         each_chunk(part, keep, geometry, &mut Add { replicas: &mut self.replicas, geometry });
     }
 
-    /// Sets the chunks of `part` to its numbers.
+    /// Overwrites the chunks of `part` with its values.
     pub fn set(&mut self, part: &Part, geometry: &[Geometry]) {
         each_chunk(part, |_| true, geometry, &mut Set { replicas: &mut self.replicas, geometry });
     }
 
-    /// The current numbers of the chunks that `wanted` names, in ascending order, as a part.
+    /// Encodes the current values of the (table, chunk) pairs in `wanted`, which must ascend.
     pub fn read(&self, wanted: impl Iterator<Item = (usize, usize)>, geometry: &[Geometry]) -> Part {
         let mut writer = Writer::new(geometry, Buffer::new());
         for (table, chunk) in wanted {
@@ -112,7 +114,8 @@ impl Params {
         writer.finish()
     }
 
-    /// Takes the tables as they are for the start of the clock: for writes that are the same on all ranks.
+    /// Makes the current values the base of the next clock. Use it after writes that are identical on all
+    /// ranks.
     pub fn settle(&mut self) {
         for replica in
             self.replicas.iter_mut().filter(|replica| replica.tracked && replica.touched.contains(&1))
@@ -123,10 +126,10 @@ impl Params {
 }
 
 impl Replica {
-    /// Makes the whole base equal to the values: once they have been set from outside.
+    /// Copies all values to the base. Use it after setting the values directly.
     pub fn rebase(&mut self) {
         if self.tracked {
-            self.base.bytes_mut().copy_from_slice(self.values.bytes()); // of one length, as long as updates are tracked
+            self.base.bytes_mut().copy_from_slice(self.values.bytes()); // Both have the same length in a tracked table.
             self.touched.fill(0);
             self.left.clear();
         }
@@ -144,7 +147,7 @@ fn settle_rows<T: Element>(replica: &mut Replica) {
     }
 }
 
-/// Hands the chunks of `part` that are to be kept to `sink`.
+/// Passes the chunks of `part` that `keep` accepts to `sink`.
 fn each_chunk(part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry], sink: &mut impl Sink) {
     for entry in part.entries.iter().filter(|entry| keep(entry)) {
         let table = usize::from(entry.table);
@@ -156,7 +159,7 @@ fn each_chunk(part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry],
     }
 }
 
-/// Adds chunks to tables.
+/// A sink that adds chunks to tables.
 struct Add<'a> {
     replicas: &'a mut [Replica],
     geometry: &'a [Geometry],
@@ -176,8 +179,8 @@ impl Sink for Add<'_> {
         let base = &mut base.as_mut_slice()[range];
         let was_left = left.get_mut(chunk).is_some_and(std::mem::take);
         let sparse = !was_left
-            && numbers.each_run(|at, numbers| {
-                let range = at..at + numbers.len();
+            && numbers.each_run(|offset, numbers| {
+                let range = offset..offset + numbers.len();
                 if let (Some(base), Some(values)) = (base.get_mut(range.clone()), values.get_mut(range)) {
                     base.iter_mut().zip(numbers).for_each(|(base, number)| *base = base.plus(*number));
                     values.copy_from_slice(base);
@@ -190,7 +193,7 @@ impl Sink for Add<'_> {
     }
 }
 
-/// Sets chunks of tables.
+/// A sink that overwrites chunks of tables.
 struct Set<'a> {
     replicas: &'a mut [Replica],
     geometry: &'a [Geometry],
@@ -210,8 +213,8 @@ impl Sink for Set<'_> {
     }
 }
 
-/// The rows of `chunk` that were touched: each one's place in the table and in an array that has all rows of the
-/// chunk or, if it is `compact`, only these. A row wider than a chunk is there with the part that is in it.
+/// Returns, for each touched row of `chunk`, its range in the table and in an array of the chunk's rows. A
+/// `compact` array holds only the touched rows. A row that is wider than a chunk is clipped to the chunk.
 #[inline(always)]
 fn touched_rows<'a>(
     touched: &'a [u8],
@@ -222,13 +225,13 @@ fn touched_rows<'a>(
     let (elements, stride) = (table.elements(chunk), table.stride);
     let rows = table.rows(chunk).filter(|row| touched[*row] == 1).enumerate();
     rows.map(move |(number, row)| {
-        let place = (row * stride).max(elements.start)..((row + 1) * stride).min(elements.end);
-        let start = if compact { number * stride } else { place.start - elements.start };
-        (place.clone(), start..start + place.len())
+        let table_range = (row * stride).max(elements.start)..((row + 1) * stride).min(elements.end);
+        let start = if compact { number * stride } else { table_range.start - elements.start };
+        (table_range.clone(), start..start + table_range.len())
     })
 }
 
-/// Writes the update of one chunk to `part` and leaves the table as `afterwards` says.
+/// A kernel that writes one chunk's update to `part` and leaves the table as `afterwards` specifies.
 struct TakeChunk<'a, 'w, T> {
     replica: &'a mut Replica,
     table: &'a Geometry,
@@ -237,8 +240,8 @@ struct TakeChunk<'a, 'w, T> {
     chunk: usize,
     lanes: usize,
     afterwards: Afterwards,
-    /// If it is rounded: how, and the carries of the table.
-    carry: Option<(Format, &'a mut [f32])>,
+    /// The format and residuals of the table, if it is quantized.
+    feedback: Option<(Format, &'a mut [f32])>,
     part: &'a mut Writer<'w>,
     scratch: &'a mut Buffer,
     element: PhantomData<T>,
@@ -249,8 +252,9 @@ impl<T: Element> Kernel for TakeChunk<'_, '_, T> {
 
     #[inline(always)]
     fn run(self) {
-        let TakeChunk { replica, table, number, chunk, lanes, afterwards, mut carry, part, scratch, .. } =
-            self;
+        let TakeChunk {
+            replica, table, number, chunk, lanes, afterwards, mut feedback, part, scratch, ..
+        } = self;
         let Replica { spec, values, base, touched, left, .. } = replica;
         let (Some(values), Some(base)) = (T::slot_mut(values), T::slot_mut(base)) else { return };
         let (values, base) = (values.as_mut_slice(), base.as_mut_slice());
@@ -263,15 +267,15 @@ impl<T: Element> Kernel for TakeChunk<'_, '_, T> {
         if !compact && filled < rows.len() {
             update.fill(T::zeroed());
         }
-        for (place, at) in touched_rows(touched, table, chunk, compact) {
-            let update = &mut update[at];
-            let rows = values[place.clone()].iter().zip(&base[place.clone()]);
+        for (table_range, offset) in touched_rows(touched, table, chunk, compact) {
+            let update = &mut update[offset];
+            let rows = values[table_range.clone()].iter().zip(&base[table_range.clone()]);
             update.iter_mut().zip(rows).for_each(|(update, (value, base))| *update = value.minus(*base));
             if spec.merge == Merge::Mean {
                 update.iter_mut().for_each(|update| *update = update.divided(lanes));
             }
-            if let Some(carry) = carry.as_mut().filter(|_| T::TYPE == Type::F32) {
-                error_feedback::round(bytemuck::cast_slice_mut(update), carry, place);
+            if let Some(feedback) = feedback.as_mut().filter(|_| T::TYPE == Type::F32) {
+                error_feedback::round(bytemuck::cast_slice_mut(update), feedback, table_range);
             }
         }
         let sparse = match compact {
@@ -284,16 +288,17 @@ impl<T: Element> Kernel for TakeChunk<'_, '_, T> {
             }
             false => !part.chunk(number, chunk, &*update).is_dense(),
         };
-        // What is sparse goes back now, so that a sparse sum can be added without a look at the rest.
+        // Sparse updates are reverted now, so that a sparse sum can be applied without scanning the whole
+        // chunk.
         if afterwards == Afterwards::Leave && !sparse {
             left.resize(table.chunks, false);
             left[chunk] = true;
             return;
         }
-        for (place, at) in touched_rows(touched, table, chunk, compact) {
-            let (values, base) = (&mut values[place.clone()], &mut base[place]);
+        for (table_range, offset) in touched_rows(touched, table, chunk, compact) {
+            let (values, base) = (&mut values[table_range.clone()], &mut base[table_range]);
             if afterwards == Afterwards::Keep {
-                base.iter_mut().zip(&update[at]).for_each(|(base, update)| *base = base.plus(*update));
+                base.iter_mut().zip(&update[offset]).for_each(|(base, update)| *base = base.plus(*update));
             }
             values.copy_from_slice(base);
         }

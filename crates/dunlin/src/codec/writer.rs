@@ -1,4 +1,4 @@
-//! Writing a part: each chunk in the form that suits it.
+//! Encoding of a part, with the best encoding chosen for each chunk.
 
 use super::{Encoding, Entry, Numbers, Part, Sink, set_bits};
 use crate::table::Geometry;
@@ -6,7 +6,7 @@ use crate::table::{Element, Type};
 use dunlin_comm::Buffer;
 use std::sync::Arc;
 
-/// Writes a [`Part`], chunk by chunk.
+/// A builder that encodes a [`Part`] one chunk at a time.
 #[derive(Debug)]
 pub struct Writer<'a> {
     geometry: &'a [Geometry],
@@ -16,13 +16,14 @@ pub struct Writer<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// A writer into the memory of `spare`: fresh memory costs as much as the work.
+    /// Creates a writer that reuses the memory of `spare`. Allocating would cost as much as encoding.
     pub fn new(geometry: &'a [Geometry], mut spare: Buffer) -> Writer<'a> {
         spare.clear();
         Writer { geometry, entries: Vec::new(), body: spare, scratch: Buffer::new() }
     }
 
-    /// Writes all numbers of a chunk in the smallest form, which it returns. Chunks must come in ascending order.
+    /// Writes a dense chunk in its smallest encoding and returns that encoding. Chunks must be in ascending
+    /// order.
     #[inline(always)]
     pub fn chunk<T: Element>(&mut self, table: usize, chunk: usize, numbers: &[T]) -> Encoding {
         let stride = self.geometry[table].stride;
@@ -34,35 +35,36 @@ impl<'a> Writer<'a> {
             (Encoding::Rows, _) => write_rows(body, numbers, stride),
             (Encoding::Pairs | Encoding::Pairs8, _) => {
                 let zero = T::zeroed();
-                let mut places = vec![0u16; numbers.len() + 1];
+                let mut positions = vec![0u16; numbers.len() + 1];
                 let mut filled = 0;
                 for (group, numbers) in numbers.chunks(16).enumerate() {
                     if count_filled(numbers) == 0 {
                         continue;
                     }
-                    for (at, number) in numbers.iter().enumerate() {
-                        places[filled] = (16 * group + at) as u16; // overwritten unless it counts: no branch to guess
+                    for (position, number) in numbers.iter().enumerate() {
+                        // Branch-free: the slot is overwritten unless the element is nonzero.
+                        positions[filled] = (16 * group + position) as u16;
                         filled += usize::from(*number != zero);
                     }
                 }
-                places.truncate(filled);
-                let offset = write_places(body, &places);
-                let place = |at: &u16| usize::from(*at);
+                positions.truncate(filled);
+                let offset = write_positions(body, &positions);
+                let to_index = |position: &u16| usize::from(*position);
                 match (encoding, integers(numbers)) {
                     (Encoding::Pairs8, Some(numbers)) => {
-                        gather(body, places.iter().map(|at| numbers[place(at)] as i8))
+                        gather(body, positions.iter().map(|position| numbers[to_index(position)] as i8))
                     }
-                    _ => gather(body, places.iter().map(|at| numbers[place(at)])),
+                    _ => gather(body, positions.iter().map(|position| numbers[to_index(position)])),
                 }
                 offset
             }
             _ => body.extend(numbers),
         };
-        self.enter(table, chunk, offset, encoding);
+        self.push_entry(table, chunk, offset, encoding);
         encoding
     }
 
-    /// Writes a chunk of which only some rows are not all zero: a bit for each row, and those rows that have it.
+    /// Writes a row-sparse chunk, given one bit per row and the rows whose bit is set.
     #[inline(always)]
     pub fn rows<T: Element>(&mut self, table: usize, chunk: usize, bits: &[u8], rows: &[T]) {
         let (stride, zero) = (self.geometry[table].stride, T::zeroed());
@@ -74,16 +76,16 @@ impl<'a> Writer<'a> {
         {
             let offset = self.body.extend(bits);
             self.body.extend(rows);
-            return self.enter(table, chunk, offset, Encoding::Rows);
+            return self.push_entry(table, chunk, offset, Encoding::Rows);
         }
-        let (mut places, mut numbers) = (Vec::with_capacity(filled), Vec::with_capacity(filled));
+        let (mut positions, mut numbers) = (Vec::with_capacity(filled), Vec::with_capacity(filled));
         for (row, of_row) in set_bits(bits).zip(rows.chunks_exact(stride)) {
-            for (at, number) in (row * stride..).zip(of_row).filter(|(_, number)| **number != zero) {
-                places.push(at as u16);
+            for (position, number) in (row * stride..).zip(of_row).filter(|(_, number)| **number != zero) {
+                positions.push(position as u16);
                 numbers.push(*number);
             }
         }
-        let offset = write_places(&mut self.body, &places);
+        let offset = write_positions(&mut self.body, &positions);
         let encoding = match integers(&numbers).filter(|_| small) {
             Some(numbers) => {
                 gather(&mut self.body, numbers.iter().map(|number| *number as i8));
@@ -94,22 +96,22 @@ impl<'a> Writer<'a> {
                 Encoding::Pairs
             }
         };
-        self.enter(table, chunk, offset, encoding);
+        self.push_entry(table, chunk, offset, encoding);
     }
 
-    /// Writes single numbers of a chunk: `numbers[i]` at `places[i]` within it, ascending.
-    pub fn pairs<T: Element>(&mut self, table: usize, chunk: usize, places: &[u16], numbers: &[T]) {
-        let offset = write_places(&mut self.body, places);
+    /// Writes a sparse chunk with `numbers[i]` at `places[i]`. Positions must ascend.
+    pub fn pairs<T: Element>(&mut self, table: usize, chunk: usize, positions: &[u16], numbers: &[T]) {
+        let offset = write_positions(&mut self.body, positions);
         self.body.extend(numbers);
-        self.enter(table, chunk, offset, Encoding::Pairs);
+        self.push_entry(table, chunk, offset, Encoding::Pairs);
     }
 
-    fn enter(&mut self, table: usize, chunk: usize, offset: usize, encoding: Encoding) {
+    fn push_entry(&mut self, table: usize, chunk: usize, offset: usize, encoding: Encoding) {
         let (table, chunk, offset) = (table as u16, chunk as u32, offset as u32);
         self.entries.push(Entry { table, chunk, offset, encoding });
     }
 
-    /// The part.
+    /// Returns the encoded part.
     pub fn finish(self) -> Part {
         Part { entries: self.entries, body: Arc::new(self.body) }
     }
@@ -124,7 +126,7 @@ impl Sink for Writer<'_> {
                 return;
             }
             Numbers::Rows(bits, rows, _) => return self.rows(table, chunk, bits, rows),
-            Numbers::Pairs(places, numbers) => return self.pairs(table, chunk, places, numbers),
+            Numbers::Pairs(positions, numbers) => return self.pairs(table, chunk, positions, numbers),
             _ => {}
         }
         let count = self.geometry[table].elements(chunk).len();
@@ -138,14 +140,14 @@ impl Sink for Writer<'_> {
     }
 }
 
-/// The numbers as integers, if they are.
+/// Returns `numbers` as integers if `T` is `i32`.
 #[inline(always)]
 fn integers<T: Element>(numbers: &[T]) -> Option<&[i32]> {
     (T::TYPE == Type::I32).then(|| bytemuck::cast_slice(numbers))
 }
 
-/// The best way to write `numbers` down: the smallest, but pairs only if they are a quarter of the size of a dense form,
-/// since picking numbers out costs more than copying them, and rows only if they are half.
+/// Chooses the smallest encoding. Extracting elements costs more than copying them, so pairs must be at most
+/// a quarter of the dense size, and rows at most half.
 #[inline(always)]
 fn choose<T: Element>(numbers: &[T], stride: usize) -> Encoding {
     let size = size_of::<T>();
@@ -174,40 +176,40 @@ fn choose<T: Element>(numbers: &[T], stride: usize) -> Encoding {
     best.0
 }
 
-/// How many of at most 65,535 numbers are not zero.
+/// Counts the nonzero elements among at most 65,535.
 #[inline(always)]
 fn count_filled<T: Element>(numbers: &[T]) -> usize {
     let zero = T::zeroed();
     numbers.iter().fold(0u32, |count, number| count + u32::from(*number != zero)) as usize
 }
 
-/// An integer with at least as many bits as any of `numbers`, its sign apart; `i32::MAX` if they are no integers.
+/// Returns an integer with at least as many magnitude bits as any of `numbers`, or `i32::MAX` for floats.
 #[inline(always)]
 fn largest_bits<T: Element>(numbers: &[T]) -> i32 {
-    integers(numbers).map_or(i32::MAX, |numbers| numbers.iter().fold(0, |most, n| most | (n ^ (n >> 31))))
+    integers(numbers).map_or(i32::MAX, |numbers| numbers.iter().fold(0, |mask, n| mask | (n ^ (n >> 31))))
 }
 
 #[inline(always)]
 fn narrow<N: bytemuck::Pod>(body: &mut Buffer, numbers: &[i32], to: impl Fn(i32) -> N) -> usize {
     let offset = body.len().next_multiple_of(8);
     body.resize(offset + numbers.len() * size_of::<N>());
-    if let Some(place) = body.slice_mut::<N>(offset, numbers.len()) {
-        place.iter_mut().zip(numbers).for_each(|(narrow, number)| *narrow = to(*number));
+    if let Some(target) = body.slice_mut::<N>(offset, numbers.len()) {
+        target.iter_mut().zip(numbers).for_each(|(narrow, number)| *narrow = to(*number));
     }
     offset
 }
 
-pub(super) fn write_places(body: &mut Buffer, places: &[u16]) -> usize {
-    let offset = body.extend(&[places.len() as u32, 0]);
-    body.extend(places);
+pub(super) fn write_positions(body: &mut Buffer, positions: &[u16]) -> usize {
+    let offset = body.extend(&[positions.len() as u32, 0]);
+    body.extend(positions);
     offset
 }
 
 fn gather<N: bytemuck::Pod>(body: &mut Buffer, numbers: impl ExactSizeIterator<Item = N>) {
     let (offset, count) = (body.len().next_multiple_of(8), numbers.len());
     body.resize(offset + count * size_of::<N>());
-    let place = body.slice_mut::<N>(offset, count).unwrap_or_default();
-    place.iter_mut().zip(numbers).for_each(|(place, number)| *place = number);
+    let target = body.slice_mut::<N>(offset, count).unwrap_or_default();
+    target.iter_mut().zip(numbers).for_each(|(target, number)| *target = number);
 }
 
 fn write_rows<T: Element>(body: &mut Buffer, numbers: &[T], stride: usize) -> usize {
@@ -219,8 +221,8 @@ fn write_rows<T: Element>(body: &mut Buffer, numbers: &[T], stride: usize) -> us
     let start = body.len().next_multiple_of(8);
     let count = filled.iter().filter(|filled| **filled).count() * stride;
     body.resize(start + count * size_of::<T>());
-    let place = body.slice_mut::<T>(start, count).unwrap_or_default();
+    let target = body.slice_mut::<T>(start, count).unwrap_or_default();
     let rows = numbers.chunks(stride).zip(&filled).filter(|(_, filled)| **filled);
-    place.chunks_exact_mut(stride).zip(rows).for_each(|(place, (row, _))| place.copy_from_slice(row));
+    target.chunks_exact_mut(stride).zip(rows).for_each(|(target, (row, _))| target.copy_from_slice(row));
     offset
 }

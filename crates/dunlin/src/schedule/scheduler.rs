@@ -1,35 +1,35 @@
-//! All shards of a schedule, who take turns.
+//! The scheduler, whose shards take turns.
 
 use super::shard::{HEADER, Shard};
 use super::{Change, Plan};
 use crate::rng::stream;
 
-/// Rows of two numbers that hold what is saved of a shard besides its variables.
+/// Number of two-value rows in a shard's saved header.
 const HEADER_ROWS: usize = HEADER / 2;
 
-/// In one of so many rounds, a variable is updated because it is its turn. Not the first of them: at the beginning of a stretch
-/// nothing is updated.
-const TURNS: u64 = 4;
+/// In one of this many rounds, the next due variable is updated regardless of priority. It is not the first
+/// round, which updates nothing at the start of a stretch.
+const FORCED_TURN_PERIOD: u64 = 4;
 
-/// Which variables are next: the same on every rank that tells it the same changes. There is nothing random to save:
-/// each round draws from a stream of its own.
+/// A deterministic variable scheduler: ranks that record the same changes draw the same variables. Each round
+/// has its own random stream, so there is no generator state to save.
 #[derive(Clone, Debug)]
 pub struct Scheduler {
     plan: Plan,
     seed: u64,
     shards: Vec<Shard>,
-    /// Marks variables while a round is drawn; else all false.
+    /// Marks the variables in use during a draw; otherwise all false.
     busy: Vec<bool>,
 }
 
 impl Scheduler {
-    /// Of a run with `seed` that has not begun.
+    /// Creates the initial scheduler of a run with `seed`.
     pub fn new(plan: &Plan, seed: u64) -> Scheduler {
         let shards = (0..plan.shards).map(|shard| Shard::new(plan, shard, seed)).collect();
         Scheduler { plan: plan.clone(), seed, shards, busy: vec![false; plan.variables] }
     }
 
-    /// Up to `count` different variables for `round`, from the shard whose turn it is, none of those in `except`.
+    /// Draws up to `count` distinct variables for `round` from its shard, excluding those in `except`.
     pub fn draw(&mut self, round: u64, count: usize, except: &[&[u32]]) -> Vec<u32> {
         let shard = self.turn(round);
         let mut rng = stream(self.seed, "schedule", &[round]);
@@ -40,7 +40,7 @@ impl Scheduler {
             taken += usize::from(is_new && range.contains(&(*variable as usize)));
         }
         let mut out = Vec::with_capacity(count);
-        let is_turn = round / self.plan.shards as u64 % TURNS == 1;
+        let is_turn = round / self.plan.shards as u64 % FORCED_TURN_PERIOD == 1;
         self.shards[shard].draw(count, range.len() - taken, is_turn, &mut rng, &mut self.busy, &mut out);
         self.clear(except);
         self.clear(&[&out]);
@@ -55,13 +55,13 @@ impl Scheduler {
         (round % self.plan.shards as u64) as usize
     }
 
-    /// Those drawn for `round` that were left out of it.
+    /// Records the variables that were drawn for `round` but skipped.
     pub fn left_out(&mut self, round: u64, variables: impl Iterator<Item = u32>) {
         let shard = self.turn(round);
         self.shards[shard].defer(variables);
     }
 
-    /// Learns what became of variables.
+    /// Records the changes of updated variables.
     pub fn finished(&mut self, changes: &[Change]) {
         for change in changes {
             let shard = self.shard_of(change.variable);
@@ -73,20 +73,20 @@ impl Scheduler {
         self.shards.partition_point(|shard| shard.range().end <= variable as usize)
     }
 
-    /// Which of several drawn for a round are to be taken first: those of greater rank. It is a number that is the greatest
-    /// for variables that were never updated and for one of each shard that is to be updated next, and else grows with how
-    /// often one was left out, if that was often; then how much it moved when it was last updated. Alike for policies that
-    /// do not ask.
+    /// Returns a candidate's precedence; higher values are picked first. The first component is maximal for
+    /// variables that were never updated and for each shard's next due variable, and otherwise counts skips
+    /// once they are frequent. The second is the size of the last change. Policies without priorities return
+    /// a constant.
     pub fn rank(&self, variable: u32) -> (u16, f64) {
         self.shards[self.shard_of(variable)].rank(variable)
     }
 
-    /// Rows of two numbers that [`Scheduler::save`] gives.
+    /// Returns the number of rows that [`Scheduler::save`] produces.
     pub fn rows(plan: &Plan) -> usize {
         plan.variables + plan.shards * HEADER_ROWS
     }
 
-    /// What is to be saved, at a point where nothing that was drawn is on its way.
+    /// Returns the state to checkpoint. No drawn variable may be in flight.
     pub fn save(&self) -> Vec<[f64; 2]> {
         let mut rows = vec![[0.0; 2]; Scheduler::rows(&self.plan)];
         let (variables, headers) = rows.split_at_mut(self.plan.variables);
@@ -96,7 +96,7 @@ impl Scheduler {
         rows
     }
 
-    /// Goes on from what was saved.
+    /// Restores a saved state.
     pub fn load(&mut self, rows: &[[f64; 2]]) {
         let (variables, headers) = rows.split_at(self.plan.variables.min(rows.len()));
         for (shard, header) in self.shards.iter_mut().zip(headers.chunks(HEADER_ROWS)) {

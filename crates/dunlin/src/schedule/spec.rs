@@ -1,28 +1,29 @@
-//! What a user says of scheduling, and what is made of it for a number of variables and lanes.
+//! Parsing of scheduling options, and their resolution for a given number of variables and lanes.
 
 use crate::{Error, Result};
 use std::fmt::{Display, Formatter};
 use std::ops::Range;
 
-/// Which variables are updated next.
+/// The rule that selects the next variables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
-    /// All at once, in every round.
+    /// All variables in every round.
     All,
-    /// One after the other, in their order.
+    /// Variables in cyclic order.
     RoundRobin,
-    /// Drawn anew in each round, all alike.
+    /// Variables drawn uniformly at random in each round.
     Random,
-    /// Drawn in proportion to how much they changed last: p(j) ∝ |δβ_j| + η.
+    /// Variables drawn in proportion to their last change: p(j) ∝ |δβ_j| + η.
     Priority,
-    /// The same, and only such as hardly depend on each other.
+    /// Like `Priority`, restricted to nearly uncorrelated variables.
     Dependency,
-    /// Those that are not zero or moved, again and again; now and then all. Only such as hardly depend on each other.
+    /// Repeated sweeps over the variables that are nonzero or have changed, with occasional full sweeps.
+    /// Restricted to nearly uncorrelated variables.
     WorkingSet,
 }
 
 impl Policy {
-    /// All of them.
+    /// All policies.
     pub const ALL: [Policy; 6] = [
         Policy::All,
         Policy::RoundRobin,
@@ -32,7 +33,7 @@ impl Policy {
         Policy::WorkingSet,
     ];
 
-    /// The word for it.
+    /// Returns the policy's name.
     pub fn word(self) -> &'static str {
         match self {
             Policy::All => "all",
@@ -45,19 +46,19 @@ impl Policy {
     }
 }
 
-/// How variables are scheduled, as a user says it: `POLICY,want=32,depth=1,shards=1,theta=0.1,eta=0.2`. What is left
-/// out is chosen.
+/// Scheduling options, such as `POLICY,want=32,depth=1,shards=1,theta=0.1,eta=0.2`. Omitted options get
+/// defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Schedule {
-    /// Which variables are next.
+    /// The selection policy.
     pub policy: Option<Policy>,
-    /// Variables a round.
+    /// Variables per round.
     pub want: Option<u32>,
-    /// Rounds that are on their way at a time.
+    /// Number of rounds in flight.
     pub depth: Option<u32>,
-    /// Schedulers that each own a slice of the variables and take turns.
+    /// Number of schedulers, which each own a slice of the variables and take turns.
     pub shards: Option<u32>,
-    /// Two variables of a round are correlated by less than this many millionths.
+    /// The bound on the correlation of two variables in a round, in millionths.
     pub theta: Option<u32>,
     /// η in millionths of the mean of |δβ|.
     pub eta: Option<u32>,
@@ -65,55 +66,65 @@ pub struct Schedule {
 
 const MILLION: f64 = 1e6;
 
-/// The most variables a round where they are chosen.
-const MOST_WANTED: u32 = 4096;
+/// Maximum value of `want`.
+const MAX_WANT: u32 = 4096;
 
 impl Schedule {
-    /// What `text`, behind `scheduled:`, says.
+    /// Parses the text after `scheduled:`.
     ///
     /// # Errors
-    /// [`Error::Usage`] with what is wrong with it, to go behind the strategy's name.
+    /// Returns [`Error::Usage`] with a message to append to the strategy's name.
     pub(crate) fn parse(text: &str) -> Result<Schedule> {
         let mut schedule = Schedule::default();
-        for (place, part) in text.split(',').enumerate() {
+        for (index, part) in text.split(',').enumerate() {
             match part.split_once('=') {
                 Some((key, value)) => schedule.set(key, value)?,
-                None if place == 0 => schedule.policy = Some(policy(part)?),
-                None => return Err(Error::Usage(format!("\"{part}\"; behind the policy come {OPTIONS}"))),
+                None if index == 0 => schedule.policy = Some(policy(part)?),
+                None => {
+                    return Err(Error::Usage(format!(
+                        "\"{part}\"; the policy may be followed only by {OPTIONS}"
+                    )));
+                }
             }
         }
         Ok(schedule)
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<()> {
-        let refuse = |allowed: &str| Error::Usage(format!("\"{key}={value}\"; {allowed}"));
-        let whole = |allowed: Range<u32>, words: &str| {
+        let reject = |allowed: &str| Error::Usage(format!("\"{key}={value}\"; {allowed}"));
+        let integer = |allowed: Range<u32>, allowed_text: &str| {
             let number = value.parse().ok().filter(|number| allowed.contains(number));
-            number.map(Some).ok_or_else(|| refuse(words))
+            number.map(Some).ok_or_else(|| reject(allowed_text))
         };
-        let real = |least: f64, words: &str| {
-            let number = value.parse().ok().filter(|number: &f64| (least..=1.0).contains(number));
-            number.map(|number| Some((number * MILLION).round() as u32)).ok_or_else(|| refuse(words))
+        let real = |min: f64, allowed_text: &str| {
+            let number = value.parse().ok().filter(|number: &f64| (min..=1.0).contains(number));
+            number.map(|number| Some((number * MILLION).round() as u32)).ok_or_else(|| reject(allowed_text))
         };
         match key {
-            "want" => self.want = whole(1..MOST_WANTED + 1, "variables a round, from 1 to 4096")?,
-            "depth" => self.depth = whole(1..17, "rounds on their way at a time, from 1 to 16")?,
-            "shards" => self.shards = whole(1..65, "slices of the variables, from 1 to 64")?,
-            "theta" => self.theta = real(1e-6, "the correlation to stay below, above 0; 1 looks at none")?,
-            "eta" => self.eta = real(0.0, "in units of the mean change, from 0 to 1")?,
+            "want" => {
+                self.want =
+                    integer(1..MAX_WANT + 1, "expected the number of variables per round, from 1 to 4096")?
+            }
+            "depth" => self.depth = integer(1..17, "expected the number of rounds in flight, from 1 to 16")?,
+            "shards" => self.shards = integer(1..65, "expected the number of variable slices, from 1 to 64")?,
+            "theta" => {
+                self.theta =
+                    real(1e-6, "expected a correlation bound above 0 and at most 1; 1 disables the check")?
+            }
+            "eta" => self.eta = real(0.0, "expected a multiple of the mean change, from 0 to 1")?,
             _ => {
-                let near =
+                let suggestion =
                     crate::util::humanize::did_you_mean(key, &["want", "depth", "shards", "theta", "eta"]);
-                return Err(Error::Usage(format!("no option {key}{near}; there is {OPTIONS}")));
+                return Err(Error::Usage(format!("no option {key}{suggestion}; expected {OPTIONS}")));
             }
         }
         Ok(())
     }
 
-    /// What it means for `variables` variables and `lanes` lanes.
+    /// Resolves the options for `variables` variables and `lanes` lanes.
     ///
     /// # Errors
-    /// [`Error::Usage`] if there are too few variables for it.
+    /// Returns [`Error::Usage`] if there are too few variables.
     ///
     /// # Examples
     /// ```
@@ -128,26 +139,27 @@ impl Schedule {
         let policy = self.policy.unwrap_or(Policy::Dependency);
         let (depth, shards) = (self.depth.unwrap_or(1) as usize, self.shards.unwrap_or(1) as usize);
         let slice = variables / shards;
-        let alone = lanes == 1;
+        let is_serial = lanes == 1;
         if slice < depth + 1 || (policy == Policy::All && (depth > 1 || shards > 1)) {
-            let why = match policy {
-                Policy::All => "all variables at once leave none for a second round or shard",
-                _ => "every shard needs more variables than rounds are on their way",
+            let reason = match policy {
+                Policy::All => "updating all variables at once leaves none for a second round or shard",
+                _ => "every shard needs more variables than there are rounds in flight",
             };
             return Err(Error::Usage(format!(
-                "--strategy scheduled:{self}: {variables} variables, {shards} shards, depth {depth}; {why}"
+                "--strategy scheduled:{self}: {variables} variables, {shards} shards, depth {depth}; {reason}"
             )));
         }
         let checked = matches!(policy, Policy::Dependency | Policy::WorkingSet) || self.theta.is_some();
         let theta = f64::from(self.theta.unwrap_or(100_000)) / MILLION;
-        let theta = Some(theta).filter(|theta| checked && *theta < 1.0 && !alone && policy != Policy::All);
+        let theta =
+            Some(theta).filter(|theta| checked && *theta < 1.0 && !is_serial && policy != Policy::All);
         let want = match policy {
             Policy::All => variables,
             _ => (self.want.unwrap_or(32) as usize).min(slice / (depth + 1)),
         };
         let candidates = if theta.is_some() { (want + want / 2).min(slice / (depth + 1)) } else { want };
         let eta = f64::from(self.eta.unwrap_or(200_000)) / MILLION;
-        let depth = if alone { 1 } else { depth };
+        let depth = if is_serial { 1 } else { depth };
         Ok(Plan { policy, variables, want, candidates, depth, shards, theta, eta })
     }
 }
@@ -155,12 +167,14 @@ impl Schedule {
 const OPTIONS: &str = "want=, depth=, shards=, theta= and eta=, e.g. scheduled:dependency,want=32,theta=0.1";
 
 fn policy(word: &str) -> Result<Policy> {
-    let words = Policy::ALL.map(Policy::word);
+    let names = Policy::ALL.map(Policy::word);
     let found = Policy::ALL.into_iter().find(|policy| policy.word() == word);
     found.ok_or_else(|| {
-        let near = crate::util::humanize::did_you_mean(word, &words);
-        let words = words.join(", ");
-        Error::Usage(format!("no policy {word}{near}; there is {words}, and behind it {OPTIONS}"))
+        let suggestion = crate::util::humanize::did_you_mean(word, &names);
+        let names = names.join(", ");
+        Error::Usage(format!(
+            "no policy {word}{suggestion}; expected one of {names}, optionally followed by {OPTIONS}"
+        ))
     })
 }
 
@@ -182,51 +196,51 @@ impl Display for Schedule {
     }
 }
 
-/// A [`Schedule`] with everything decided.
+/// A fully resolved [`Schedule`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// Which variables are next.
+    /// The selection policy.
     pub policy: Policy,
-    /// How many there are.
+    /// Number of variables.
     pub variables: usize,
-    /// The most that are updated in a round.
+    /// Maximum number of variables updated per round.
     pub want: usize,
-    /// Those that are drawn for it, of which some may be left out.
+    /// Number of candidates drawn per round, some of which may be skipped.
     pub candidates: usize,
-    /// Rounds on their way at a time: a push may miss the changes of the depth − 1 rounds before it.
+    /// Number of rounds in flight. A push may miss the changes of the previous depth − 1 rounds.
     pub depth: usize,
-    /// Schedulers that take turns.
+    /// Number of schedulers that take turns.
     pub shards: usize,
-    /// Bound on the correlation of two variables of a round; `None` looks at none.
+    /// The bound on the correlation of two variables in a round; `None` disables the check.
     pub theta: Option<f64>,
     /// η in units of the mean of |δβ|.
     pub eta: f64,
 }
 
-/// The most rounds from one point at which the run may stop, with nothing on its way, to the next.
-const MOST_ROUNDS: usize = 256;
+/// Maximum number of rounds in a stretch, after which the pipeline drains and the run can stop.
+const MAX_STRETCH_ROUNDS: usize = 256;
 
 impl Plan {
-    /// The stretches that an epoch has, and rounds in each that update variables.
+    /// Returns the number of stretches per epoch, and of updating rounds per stretch.
     fn stretches(&self) -> (usize, usize) {
         let rounds = self.variables.div_ceil(self.want);
-        let stretches = rounds.div_ceil(MOST_ROUNDS);
+        let stretches = rounds.div_ceil(MAX_STRETCH_ROUNDS);
         (stretches, rounds.div_ceil(stretches))
     }
 
-    /// Clocks from one point with nothing on its way to the next. Where correlations are looked at, the first of them
-    /// does that for the first candidates and updates nothing.
+    /// Returns the number of clocks in a *stretch*, the span between two points at which the pipeline is
+    /// empty. If correlations are checked, the first clock only computes those of the first candidates.
     pub fn stretch(&self) -> usize {
         self.stretches().1 + usize::from(self.theta.is_some())
     }
 
-    /// Clocks, which are rounds, in an epoch: at least as many updates as there are variables, if each round has as
-    /// many as it wants.
+    /// Returns the number of clocks (rounds) per epoch. If every round is full, an epoch has at least as many
+    /// updates as variables.
     pub fn clocks_per_epoch(&self) -> usize {
         self.stretches().0 * self.stretch()
     }
 
-    /// The variables of shard `shard`.
+    /// Returns the variables of shard `shard`.
     pub fn slice(&self, shard: usize) -> Range<usize> {
         crate::placement::share(self.variables, self.shards, shard)
     }
@@ -238,7 +252,7 @@ mod tests {
     use crate::strategy::StrategySpec;
 
     #[test]
-    fn words_come_back_as_they_were_written() {
+    fn specs_round_trip_through_text() {
         for text in [
             "scheduled",
             "scheduled:all",
@@ -251,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn other_words_are_refused_with_what_is_allowed() {
+    fn invalid_specs_list_the_allowed_values() {
         let message = |text: &str| text.parse::<StrategySpec>().unwrap_err().to_string();
         assert!(
             message("scheduled:prority").contains("did you mean priority?"),
@@ -260,16 +274,19 @@ mod tests {
         );
         assert!(message("schedule").contains("did you mean scheduled?"));
         assert!(message("scheduled:random,wnat=3").contains("did you mean want?"));
-        assert!(message("scheduled:random,want=0").contains("\"want=0\"; variables a round, from 1 to 4096"));
-        assert!(message("scheduled:random,theta=2").contains("1 looks at none"));
+        assert!(
+            message("scheduled:random,want=0")
+                .contains("\"want=0\"; expected the number of variables per round, from 1 to 4096")
+        );
+        assert!(message("scheduled:random,theta=2").contains("1 disables the check"));
         assert!(message("scheduled:random,depth=x").contains("from 1 to 16"));
-        assert!(message("scheduled:random,priority").contains("behind the policy come want="));
+        assert!(message("scheduled:random,priority").contains("may be followed only by want="));
         assert!(message("scheduled:").contains("no policy"));
         assert!(message("scheduled:eta=nan").contains("from 0 to 1"));
     }
 
     #[test]
-    fn a_plan_fits_the_variables_or_is_refused() {
+    fn plan_covers_the_variables_or_is_rejected() {
         let plan = |text: &str, variables, lanes| Schedule::parse(text).unwrap().resolve(variables, lanes);
         for (text, variables) in
             [("dependency", 1), ("random,depth=4", 4), ("priority,shards=8", 15), ("all,depth=2", 9)]
@@ -282,7 +299,7 @@ mod tests {
                 let plan = plan(text, variables, 3).unwrap();
                 assert!(plan.want >= 1 && plan.candidates >= plan.want, "{text}, {variables}: {plan:?}");
                 let (stretches, rounds) = plan.stretches();
-                assert!(stretches * rounds * plan.want >= variables && rounds <= MOST_ROUNDS);
+                assert!(stretches * rounds * plan.want >= variables && rounds <= MAX_STRETCH_ROUNDS);
             }
         }
         assert_eq!(plan("random,want=1", 1000, 2).unwrap().clocks_per_epoch(), 1000);

@@ -1,17 +1,17 @@
-//! How tables are cut into chunks, and chunks dealt to shards.
+//! Division of tables into chunks, and assignment of chunks to shards.
 
 use super::{TableSpec, Type};
 use std::ops::Range;
 
-/// Bytes that a chunk has at most.
+/// Maximum size of a chunk in bytes.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
-/// How a table is cut into chunks.
+/// The division of a table into chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
     /// Type of the elements.
     pub element: Type,
-    /// Elements from one row to the next.
+    /// Elements per row, including padding.
     pub stride: usize,
     /// Number of chunks.
     pub chunks: usize,
@@ -21,7 +21,7 @@ pub struct Geometry {
 }
 
 impl Geometry {
-    /// How the table `spec` is cut.
+    /// Returns the chunking of the table `spec`.
     ///
     /// # Examples
     /// ```
@@ -40,7 +40,7 @@ impl Geometry {
         Geometry { element: spec.element, stride, chunks, rows, rows_per_chunk, pieces_per_row }
     }
 
-    /// The rows that `chunk` has or is a piece of.
+    /// Returns the rows that `chunk` contains or is a part of.
     pub fn rows(&self, chunk: usize) -> Range<usize> {
         if self.pieces_per_row > 1 {
             let row = chunk / self.pieces_per_row;
@@ -50,21 +50,21 @@ impl Geometry {
         start..(start + self.rows_per_chunk).min(self.rows)
     }
 
-    /// The elements of `chunk` within the flat table.
+    /// Returns the range of `chunk` in the flat table.
     pub fn elements(&self, chunk: usize) -> Range<usize> {
         let rows = self.rows(chunk);
         if self.pieces_per_row == 1 {
             return rows.start * self.stride..rows.end * self.stride;
         }
         let piece = chunk % self.pieces_per_row;
-        let cut =
+        let boundary =
             |piece: usize| (self.stride * piece / self.pieces_per_row).next_multiple_of(16).min(self.stride);
-        rows.start * self.stride + cut(piece)..rows.start * self.stride + cut(piece + 1)
+        rows.start * self.stride + boundary(piece)..rows.start * self.stride + boundary(piece + 1)
     }
 }
 
 impl Type {
-    /// Bytes of one element.
+    /// Returns the size of one element in bytes.
     pub fn bytes(self) -> usize {
         match self {
             Type::F32 | Type::I32 => 4,
@@ -73,12 +73,12 @@ impl Type {
     }
 }
 
-/// The shard that owns `chunk` of `table`.
+/// Returns the shard that owns `chunk` of `table`.
 pub fn shard_of(table: usize, chunk: usize, shards: usize) -> usize {
     (table + chunk) % shards
 }
 
-/// Calls `$body` with `$t` the element type that `$tag` names.
+/// Evaluates `$body` with `$t` bound to the element type that `$tag` denotes.
 macro_rules! with_type {
     ($tag:expr, $t:ident => $body:expr) => {
         match $tag {

@@ -1,4 +1,4 @@
-//! Tables on disk, in safetensors: readable without us.
+//! Storage of tables in the safetensors format, with checksums and atomic file writes.
 
 use crate::table::{Element, Params, Replica, Storage, TableSpec, Type};
 use crate::{Error, Result};
@@ -10,23 +10,24 @@ use std::io::{ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use twox_hash::XxHash3_64;
 
-/// Name of the file of a trained model's tables in its run folder.
+/// Name of the file that holds a trained model's tables.
 pub const MODEL: &str = "model.safetensors";
 
-/// The tables that `keep` picks, each as a (rows, width) tensor under its name, or as those of its parts.
+/// Serializes the tables that `keep` accepts. Each becomes a (rows, width) tensor under its name, or one
+/// tensor per part.
 ///
 /// # Errors
-/// [`Error::Damaged`] if a table cannot be written down; a bug of ours.
+/// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
 pub fn to_bytes(params: &Params, keep: impl Fn(&Replica) -> bool) -> Result<Vec<u8>> {
-    let kept = params.replicas.iter().filter(|replica| keep(replica));
-    let tensors = kept.flat_map(|replica| {
+    let selected = params.replicas.iter().filter(|replica| keep(replica));
+    let tensors = selected.flat_map(|replica| {
         let numbered = tensors_of(&replica.spec).into_iter();
         numbered.map(move |(name, shape, first)| (name, Tensor { replica, shape, first }))
     });
-    safetensors::serialize(tensors, None).map_err(|e| broken("model", e))
+    safetensors::serialize(tensors, None).map_err(|e| damaged("model", e))
 }
 
-/// The tensors that a table is saved as: name, sizes, and the place of the first number.
+/// Returns the name, shape and first element of each tensor that a table is saved as.
 fn tensors_of(spec: &TableSpec) -> Vec<(&str, Vec<usize>, usize)> {
     if spec.parts.is_empty() {
         return vec![(&spec.name, vec![spec.rows, spec.width], 0)];
@@ -40,8 +41,8 @@ fn tensors_of(spec: &TableSpec) -> Vec<(&str, Vec<usize>, usize)> {
     tensors
 }
 
-/// A table, or a part of one, as a tensor. Serialising copies it once, and once more only where rows are padded: a checkpoint
-/// holds training up for as long.
+/// A tensor view of a table or one of its parts. Serialization copies it once, or twice if rows are padded; a
+/// checkpoint pauses training for that long.
 struct Tensor<'a> {
     replica: &'a Replica,
     shape: Vec<usize>,
@@ -72,25 +73,26 @@ impl View for Tensor<'_> {
     }
 }
 
-/// Sets the tables of `params` that `keep` picks from bytes that [`to_bytes`] made.
+/// Loads the tables of `params` that `keep` accepts from the output of [`to_bytes`].
 ///
 /// # Errors
-/// [`Error::Damaged`] naming `place` and the table if one is missing or has another shape or type.
+/// Returns [`Error::Damaged`], naming `source` and the table, if a table is missing or has another shape or
+/// type.
 pub fn from_bytes(
     bytes: &[u8],
-    place: &str,
+    source: &str,
     params: &mut Params,
     keep: impl Fn(&Replica) -> bool,
 ) -> Result<()> {
-    let tensors = SafeTensors::deserialize(bytes).map_err(|e| broken(place, e))?;
+    let tensors = SafeTensors::deserialize(bytes).map_err(|e| damaged(source, e))?;
     for replica in params.replicas.iter_mut().filter(|replica| keep(replica)) {
         let spec = replica.spec.clone();
-        for (name, wanted, first) in tensors_of(&spec) {
-            let tensor = tensors.tensor(name).map_err(|e| broken(&format!("{place}: table {name}"), e))?;
-            if tensor.shape() != wanted || tensor.dtype() != dtype(spec.element) {
+        for (name, expected, first) in tensors_of(&spec) {
+            let tensor = tensors.tensor(name).map_err(|e| damaged(&format!("{source}: table {name}"), e))?;
+            if tensor.shape() != expected || tensor.dtype() != dtype(spec.element) {
                 let found = (tensor.dtype(), tensor.shape());
                 return Err(Error::Damaged(format!(
-                    "{place}: table {name} is {found:?}, this run has {wanted:?}"
+                    "{source}: table {name} is {found:?}, but this run expects {expected:?}"
                 )));
             }
             if !spec.parts.is_empty() {
@@ -114,7 +116,7 @@ pub fn from_bytes(
     Ok(())
 }
 
-fn broken(what: &str, error: safetensors::SafeTensorError) -> Error {
+fn damaged(what: &str, error: safetensors::SafeTensorError) -> Error {
     Error::Damaged(format!("{what}: {error}"))
 }
 
@@ -152,19 +154,20 @@ fn padded<T: Element>(replica: &mut Replica, bytes: &[u8], read: impl Fn(&[u8]) 
     }
 }
 
-/// A file of tables, the same as [`to_bytes`] makes, written a few rows at a time: for tables that are nowhere whole.
+/// A writer that streams rows into a file in the format of [`to_bytes`], for tables that no rank holds in
+/// full.
 #[derive(Debug)]
 pub struct TablesFile {
     file: File,
     path: PathBuf,
     temporary: PathBuf,
-    /// By table number: its place in the file, unless it is not kept.
-    places: Vec<Option<Place>>,
+    /// The location of each table in the file; `None` if it is not saved.
+    layouts: Vec<Option<TableLayout>>,
 }
 
-/// Where a table is in the file, and how a row of it gets there.
+/// The file offset and row layout of a table.
 #[derive(Clone, Debug)]
-struct Place {
+struct TableLayout {
     offset: u64,
     rows: usize,
     bytes: usize,
@@ -172,33 +175,33 @@ struct Place {
 }
 
 impl TablesFile {
-    /// For the tables of `specs` that are saved with a model; rows that are never written are zero.
+    /// Creates a file for the saved tables among `specs`. Rows that are never written are zero.
     ///
     /// # Errors
-    /// [`Error::Io`] naming the path.
+    /// Returns [`Error::Io`] naming the path.
     pub fn create(path: &Path, specs: &[&TableSpec]) -> Result<TablesFile> {
         let mut order: Vec<usize> = (0..specs.len()).filter(|table| specs[*table].saved).collect();
-        // In the order of `to_bytes`, which has numbers aligned: wide elements first, then by name.
+        // Use the order of `to_bytes`, which keeps elements aligned: widest type first, then by name.
         order.sort_by_key(|table| {
             let spec = specs[*table];
             (std::cmp::Reverse(dtype(spec.element)), spec.name.as_str())
         });
-        let (mut header, mut places, mut end) = (serde_json::Map::new(), vec![None; specs.len()], 0);
+        let (mut header, mut layouts, mut end) = (serde_json::Map::new(), vec![None; specs.len()], 0);
         for table in order {
             let (spec, start) = (specs[table], end);
             let (rows, bytes) = (spec.rows, spec.width * spec.element.bytes());
             end += rows * bytes;
-            let about = serde_json::json!({
+            let entry = serde_json::json!({
                 "dtype": dtype(spec.element), "shape": [rows, spec.width], "data_offsets": [start, end]
             });
-            header.insert(spec.name.clone(), about);
+            header.insert(spec.name.clone(), entry);
             let padded_bytes = spec.bytes_per_row();
-            places[table] = Some(Place { offset: start as u64, rows, bytes, padded_bytes });
+            layouts[table] = Some(TableLayout { offset: start as u64, rows, bytes, padded_bytes });
         }
         let mut text = serde_json::to_vec(&header).map_err(|e| Error::Damaged(e.to_string()))?;
         text.resize(text.len().next_multiple_of(8), b' ');
         let body = 8 + text.len() as u64;
-        places.iter_mut().flatten().for_each(|place| place.offset += body);
+        layouts.iter_mut().flatten().for_each(|layout| layout.offset += body);
         let temporary = temporary(path);
         let start = || {
             let mut file = File::create(&temporary)?;
@@ -208,35 +211,35 @@ impl TablesFile {
             Ok(file)
         };
         let file = start().map_err(cannot_write(path))?;
-        Ok(TablesFile { file, path: path.into(), temporary: temporary.clone(), places })
+        Ok(TablesFile { file, path: path.into(), temporary: temporary.clone(), layouts })
     }
 
-    /// Sets the rows of `table` from `first` on to `numbers`, which have the table's padding.
+    /// Writes the padded rows `numbers` of `table`, starting at row `first`.
     ///
     /// # Errors
-    /// [`Error::Io`] naming the path; [`Error::Damaged`] for rows that the table does not have.
+    /// Returns [`Error::Io`] naming the path, or [`Error::Damaged`] if the rows are out of range.
     pub fn write_rows(&mut self, table: usize, first: usize, numbers: &[u8]) -> Result<()> {
-        let wrong = || Error::Damaged(format!("table {table} has no such rows from {first} on"));
-        let Some(place) = self.places.get(table).ok_or_else(wrong)? else { return Ok(()) };
-        let rows = numbers.len() / place.padded_bytes;
-        if first.checked_add(rows).is_none_or(|end| end > place.rows)
-            || !numbers.len().is_multiple_of(place.padded_bytes)
+        let out_of_range = || Error::Damaged(format!("rows starting at {first} do not fit table {table}"));
+        let Some(layout) = self.layouts.get(table).ok_or_else(out_of_range)? else { return Ok(()) };
+        let rows = numbers.len() / layout.padded_bytes;
+        if first.checked_add(rows).is_none_or(|end| end > layout.rows)
+            || !numbers.len().is_multiple_of(layout.padded_bytes)
         {
-            return Err(wrong());
+            return Err(out_of_range());
         }
-        let mut bytes = Vec::with_capacity(rows * place.bytes);
-        numbers.chunks(place.padded_bytes).for_each(|row| bytes.extend_from_slice(&row[..place.bytes]));
+        let mut bytes = Vec::with_capacity(rows * layout.bytes);
+        numbers.chunks(layout.padded_bytes).for_each(|row| bytes.extend_from_slice(&row[..layout.bytes]));
         let write = self
             .file
-            .seek(SeekFrom::Start(place.offset + (first * place.bytes) as u64))
+            .seek(SeekFrom::Start(layout.offset + (first * layout.bytes) as u64))
             .and_then(|_| self.file.write_all(&bytes));
         write.map_err(cannot_write(&self.path))
     }
 
-    /// The file is complete: takes the place of what was there.
+    /// Syncs the file and atomically moves it into place.
     ///
     /// # Errors
-    /// [`Error::Io`] naming the path.
+    /// Returns [`Error::Io`] naming the path.
     pub fn finish(self) -> Result<()> {
         let end = || {
             self.file.sync_all()?;
@@ -249,29 +252,29 @@ impl TablesFile {
 
 impl Drop for TablesFile {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.temporary); // gone already once it is complete
+        let _ = std::fs::remove_file(&self.temporary); // After `finish`, the file no longer exists.
     }
 }
 
-/// xxh3-64 of `bytes`, in hexadecimal.
+/// Returns the xxh3-64 of `bytes` in hexadecimal.
 pub fn checksum(bytes: &[u8]) -> String {
     format!("{:016x}", XxHash3_64::oneshot(bytes))
 }
 
-/// The [`checksum`] of a file, of which a piece at a time is in memory.
+/// Returns the [`checksum`] of a file without loading all of it into memory.
 ///
 /// # Errors
-/// [`Error::Io`] naming the path.
+/// Returns [`Error::Io`] naming the path.
 pub fn checksum_of_file(path: &Path) -> Result<String> {
-    let cannot = || Error::io(format!("cannot read {}", path.display()));
-    let mut file = File::open(path).map_err(cannot())?;
-    let (mut hasher, mut piece) = (XxHash3_64::new(), vec![0; 1 << 20]);
+    let io_error = || Error::io(format!("cannot read {}", path.display()));
+    let mut file = File::open(path).map_err(io_error())?;
+    let (mut hasher, mut buffer) = (XxHash3_64::new(), vec![0; 1 << 20]);
     loop {
-        match file.read(&mut piece) {
+        match file.read(&mut buffer) {
             Ok(0) => return Ok(format!("{:016x}", hasher.finish())),
-            Ok(bytes) => hasher.write(&piece[..bytes]),
+            Ok(bytes) => hasher.write(&buffer[..bytes]),
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(cannot()(error)),
+            Err(error) => return Err(io_error()(error)),
         }
     }
 }
@@ -286,10 +289,10 @@ fn cannot_write(path: &Path) -> impl Fn(std::io::Error) -> Error + use<> {
     move |source| Error::Io { what: what.clone(), source }
 }
 
-/// Writes `bytes` so that `path` holds all of them or what it held before: temporary file, fsync, rename.
+/// Replaces `path` with `bytes` atomically, through a temporary file, fsync and rename.
 ///
 /// # Errors
-/// [`Error::Io`] naming the path.
+/// Returns [`Error::Io`] naming the path.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     let temporary = temporary(path);
     let write = || {
@@ -300,18 +303,18 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
         path.parent().map_or(Ok(()), sync_folder)
     };
     write().map_err(|source| {
-        let _ = std::fs::remove_file(&temporary); // half a file helps nobody
+        let _ = std::fs::remove_file(&temporary); // Do not leave a partial file behind.
         cannot_write(path)(source)
     })
 }
 
-/// Makes renames within `folder` last.
+/// Syncs a directory, which makes renames within it durable.
 ///
 /// # Errors
-/// What the system says.
-pub fn sync_folder(folder: &Path) -> std::io::Result<()> {
-    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-    File::open(folder)?.sync_all()
+/// Returns any error from the operating system.
+pub fn sync_folder(dir: &Path) -> std::io::Result<()> {
+    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]
@@ -320,7 +323,7 @@ mod tests {
     use crate::table::Axis;
 
     #[test]
-    fn rows_written_one_by_one_make_the_file_that_is_written_at_once() {
+    fn streamed_rows_load_like_a_serialized_file() {
         let specs = [
             TableSpec::new("narrow", 7, 3).element(Type::I32),
             TableSpec::new("working", 9, 2).working(),
@@ -333,14 +336,14 @@ mod tests {
             let (stride, width) = (replica.spec.stride(), replica.spec.width);
             let bytes = replica.spec.element.bytes();
             for (at, byte) in replica.values.bytes_mut().iter_mut().enumerate() {
-                next = (next * 31 + 7) % 61; // small, so that no float is not a number
+                next = (next * 31 + 7) % 61; // Small bytes never form a NaN.
                 let is_padding = (at / bytes) % stride >= width;
                 *byte = if is_padding { 0 } else { next as u8 };
             }
         }
-        let folder = std::env::temp_dir().join(format!("dunlin-saved-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let path = folder.join("model.safetensors");
+        let dir = std::env::temp_dir().join(format!("dunlin-saved-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let path = dir.join("model.safetensors");
         let specs: Vec<&TableSpec> = params.replicas.iter().map(|replica| &replica.spec).collect();
         let mut file = TablesFile::create(&path, &specs).unwrap();
         for (table, replica) in params.replicas.iter().enumerate() {
@@ -349,7 +352,7 @@ mod tests {
             }
         }
         assert!(file.write_rows(0, 7, params.replicas[0].row_bytes(0..1)).is_err());
-        assert!(!path.exists(), "complete or not there");
+        assert!(!path.exists(), "the file must not exist before it is complete");
         file.finish().unwrap();
         assert_eq!(checksum_of_file(&path).unwrap(), checksum(&std::fs::read(&path).unwrap()));
         let mut read = Params {
@@ -365,6 +368,6 @@ mod tests {
         {
             assert_eq!(read.values.bytes(), written.values.bytes(), "{}", read.spec.name);
         }
-        std::fs::remove_dir_all(&folder).unwrap();
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

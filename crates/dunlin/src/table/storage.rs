@@ -1,28 +1,28 @@
-//! Elements of tables and the flat arrays that hold them, aligned to cache lines.
+//! Table elements, and the cache-line-aligned arrays that hold them.
 
 use super::Type;
 use bytemuck::Pod;
 use dunlin_comm::Buffer;
 
-/// An element of a table.
+/// An element type of a table.
 pub trait Element: Pod + PartialEq + Send + Sync + std::fmt::Debug {
-    /// Its tag.
+    /// The runtime tag of this type.
     const TYPE: Type;
-    /// The storage of a table of this type, if it is one.
-    fn slot(storage: &Storage) -> Option<&Lines<Self>>;
-    /// The same, to write.
-    fn slot_mut(storage: &mut Storage) -> Option<&mut Lines<Self>>;
-    /// From a double; integers round.
+    /// Returns the array in `storage` if it has this element type.
+    fn slot(storage: &Storage) -> Option<&AlignedVec<Self>>;
+    /// Returns the mutable array in `storage` if it has this element type.
+    fn slot_mut(storage: &mut Storage) -> Option<&mut AlignedVec<Self>>;
+    /// Converts from `f64`, rounding for integers.
     fn from_f64(value: f64) -> Self;
-    /// To a double.
+    /// Converts to `f64`.
     fn to_f64(self) -> f64;
-    /// From a small integer, exactly.
+    /// Converts a small integer exactly.
     fn from_i32(value: i32) -> Self;
-    /// self + other; wraps for integers.
+    /// Returns self + other, wrapping for integers.
     fn plus(self, other: Self) -> Self;
-    /// (self − other) + 0, so that no update is −0; wraps for integers.
+    /// Returns (self − other) + 0, so that no update is −0. Wraps for integers.
     fn minus(self, other: Self) -> Self;
-    /// self / count; integers round towards zero.
+    /// Returns self / count, rounding toward zero for integers.
     fn divided(self, count: usize) -> Self;
 }
 
@@ -30,11 +30,11 @@ macro_rules! elements {
     ($($t:ty, $tag:ident, $from:expr, $plus:expr, $minus:expr;)*) => {$(
         impl Element for $t {
             const TYPE: Type = Type::$tag;
-            fn slot(storage: &Storage) -> Option<&Lines<$t>> {
-                match storage { Storage::$tag(lines) => Some(lines), _ => None }
+            fn slot(storage: &Storage) -> Option<&AlignedVec<$t>> {
+                match storage { Storage::$tag(array) => Some(array), _ => None }
             }
-            fn slot_mut(storage: &mut Storage) -> Option<&mut Lines<$t>> {
-                match storage { Storage::$tag(lines) => Some(lines), _ => None }
+            fn slot_mut(storage: &mut Storage) -> Option<&mut AlignedVec<$t>> {
+                match storage { Storage::$tag(array) => Some(array), _ => None }
             }
             fn from_f64(value: f64) -> $t { let f: fn(f64) -> $t = $from; f(value) }
             fn to_f64(self) -> f64 { self as f64 }
@@ -55,90 +55,90 @@ elements! {
     i32, I32, |v| v.round() as i32, |a, b| a.wrapping_add(b), |a, b| a.wrapping_sub(b);
 }
 
-/// A flat array whose start is aligned to a cache line. Its memory can leave it as a [`Buffer`] and come back, so that
-/// it travels without a copy.
+/// A flat array that starts on a cache line. It converts to and from a [`Buffer`], so it can be sent without
+/// a copy.
 #[derive(Clone, Debug, Default)]
-pub struct Lines<T> {
+pub struct AlignedVec<T> {
     buffer: Buffer,
     element: std::marker::PhantomData<T>,
 }
 
-impl<T: Pod> Lines<T> {
-    /// `length` zeros. Pages are mapped when they are first written.
-    pub fn zeroed(length: usize) -> Lines<T> {
-        Lines::from(Buffer::zeroed(length * size_of::<T>()))
+impl<T: Pod> AlignedVec<T> {
+    /// Creates `length` zeros. Pages are mapped on first write.
+    pub fn zeroed(length: usize) -> AlignedVec<T> {
+        AlignedVec::from(Buffer::zeroed(length * size_of::<T>()))
     }
 
-    /// The elements.
+    /// Returns the elements.
     #[inline(always)]
     pub fn as_slice(&self) -> &[T] {
         bytemuck::cast_slice(self.buffer.bytes())
     }
 
-    /// The elements, to write.
+    /// Returns the elements mutably.
     #[inline(always)]
     pub fn as_mut_slice(&mut self) -> &mut [T] {
         bytemuck::cast_slice_mut(self.buffer.bytes_mut())
     }
 }
 
-impl<T: Pod> From<Buffer> for Lines<T> {
-    /// The whole elements that `buffer` holds.
-    fn from(mut buffer: Buffer) -> Lines<T> {
+impl<T: Pod> From<Buffer> for AlignedVec<T> {
+    /// Takes over `buffer`, dropping any trailing partial element.
+    fn from(mut buffer: Buffer) -> AlignedVec<T> {
         buffer.resize(buffer.len() / size_of::<T>() * size_of::<T>());
-        Lines { buffer, element: std::marker::PhantomData }
+        AlignedVec { buffer, element: std::marker::PhantomData }
     }
 }
 
-/// The elements of a table, whatever their type.
+/// The elements of a table, of any type.
 #[derive(Clone, Debug)]
 pub enum Storage {
     /// 32-bit floats.
-    F32(Lines<f32>),
+    F32(AlignedVec<f32>),
     /// 64-bit floats.
-    F64(Lines<f64>),
+    F64(AlignedVec<f64>),
     /// 32-bit counts.
-    I32(Lines<i32>),
+    I32(AlignedVec<i32>),
 }
 
 impl Storage {
-    /// `length` zeros of type `element`.
+    /// Creates `length` zeros of type `element`.
     pub fn zeroed(element: Type, length: usize) -> Storage {
         Storage::from_buffer(element, Buffer::zeroed(length * element.bytes()))
     }
 
-    /// The elements of type `element` that `buffer` holds.
+    /// Takes over `buffer` as elements of type `element`.
     pub fn from_buffer(element: Type, buffer: Buffer) -> Storage {
         match element {
-            Type::F32 => Storage::F32(Lines::from(buffer)),
-            Type::F64 => Storage::F64(Lines::from(buffer)),
-            Type::I32 => Storage::I32(Lines::from(buffer)),
+            Type::F32 => Storage::F32(AlignedVec::from(buffer)),
+            Type::F64 => Storage::F64(AlignedVec::from(buffer)),
+            Type::I32 => Storage::I32(AlignedVec::from(buffer)),
         }
     }
 
-    /// The memory of the elements.
+    /// Returns the underlying buffer.
     pub fn into_buffer(self) -> Buffer {
         match self {
-            Storage::F32(lines) => lines.buffer,
-            Storage::F64(lines) => lines.buffer,
-            Storage::I32(lines) => lines.buffer,
+            Storage::F32(array) => array.buffer,
+            Storage::F64(array) => array.buffer,
+            Storage::I32(array) => array.buffer,
         }
     }
 
-    /// The memory of the elements, to write.
+    /// Returns the underlying bytes mutably.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         match self {
-            Storage::F32(lines) => lines.buffer.bytes_mut(),
-            Storage::F64(lines) => lines.buffer.bytes_mut(),
-            Storage::I32(lines) => lines.buffer.bytes_mut(),
+            Storage::F32(array) => array.buffer.bytes_mut(),
+            Storage::F64(array) => array.buffer.bytes_mut(),
+            Storage::I32(array) => array.buffer.bytes_mut(),
         }
     }
 
-    /// Σ |own − other| and Σ |other|; `None` for another type.
+    /// Returns Σ |self − other| and Σ |other|, or `None` if the element types differ.
     pub fn distance(&self, other: &Storage) -> Option<[f64; 2]> {
-        fn sums<T: Element>(own: &Lines<T>, other: &Lines<T>) -> [f64; 2] {
+        fn sums<T: Element>(own: &AlignedVec<T>, other: &AlignedVec<T>) -> [f64; 2] {
             let pairs = own.as_slice().iter().zip(other.as_slice()).map(|(a, b)| (a.to_f64(), b.to_f64()));
-            pairs.fold([0.0; 2], |[apart, size], (a, b)| [apart + (a - b).abs(), size + b.abs()])
+            pairs.fold([0.0; 2], |[distance, size], (a, b)| [distance + (a - b).abs(), size + b.abs()])
         }
         match (self, other) {
             (Storage::F32(own), Storage::F32(other)) => Some(sums(own, other)),
@@ -148,7 +148,7 @@ impl Storage {
         }
     }
 
-    /// The type of the elements.
+    /// Returns the element type.
     pub fn element(&self) -> Type {
         match self {
             Storage::F32(_) => Type::F32,
@@ -157,12 +157,12 @@ impl Storage {
         }
     }
 
-    /// The memory of the elements, to read.
+    /// Returns the underlying bytes.
     pub fn bytes(&self) -> &[u8] {
         match self {
-            Storage::F32(lines) => lines.buffer.bytes(),
-            Storage::F64(lines) => lines.buffer.bytes(),
-            Storage::I32(lines) => lines.buffer.bytes(),
+            Storage::F32(array) => array.buffer.bytes(),
+            Storage::F64(array) => array.buffer.bytes(),
+            Storage::I32(array) => array.buffer.bytes(),
         }
     }
 }

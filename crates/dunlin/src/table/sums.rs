@@ -1,4 +1,4 @@
-//! Named sums, as models measure them.
+//! Named sums that models accumulate during training and evaluation.
 
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 #[serde(transparent)]
 pub struct Sums {
     by_name: BTreeMap<Cow<'static, str>, f64>,
-    /// What measuring a block carries from one visit of a row block to the next; empty at the first. It belongs to the block
-    /// and is not summed.
+    /// Per-block state that evaluation carries from one row-block visit to the next. It is empty at the first
+    /// visit and is never summed.
     #[serde(skip)]
     pub carried: Vec<f32>,
 }
@@ -21,22 +21,22 @@ impl Sums {
         *self.by_name.entry(Cow::Borrowed(name)).or_default() += value;
     }
 
-    /// The sum called `name`; 0 if nothing was added.
+    /// Returns the sum called `name`, or 0 if nothing was added.
     pub fn get(&self, name: &str) -> f64 {
         self.by_name.get(name).copied().unwrap_or(0.0)
     }
 
-    /// Adds `value` to number `index` of the sums called `name`: one per class, say.
+    /// Adds `value` to element `index` of the sums called `name`, for example one per class.
     pub fn add_at(&mut self, name: &str, index: usize, value: f64) {
         *self.by_name.entry(Cow::Owned(format!("{name} {index}"))).or_default() += value;
     }
 
-    /// Number `index` of the sums called `name`; 0 if nothing was added.
+    /// Returns element `index` of the sums called `name`, or 0 if nothing was added.
     pub fn get_at(&self, name: &str, index: usize) -> f64 {
         self.get(&format!("{name} {index}"))
     }
 
-    /// All sums, by name.
+    /// Returns all sums, ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, f64)> {
         self.by_name.iter().map(|(name, value)| (&**name, *value))
     }
@@ -48,7 +48,7 @@ impl Sums {
         }
     }
 
-    /// True if nothing was added.
+    /// Returns whether nothing was added.
     pub fn is_empty(&self) -> bool {
         self.by_name.is_empty()
     }

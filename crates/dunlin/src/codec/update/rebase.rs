@@ -1,4 +1,4 @@
-//! Values that arrive while a lane is in the middle of a clock: they go under what it has written so far.
+//! Application of remote values in the middle of a clock, beneath the lane's uncommitted writes.
 
 use super::each_chunk;
 use crate::codec::{Entry, Numbers, Part, Sink};
@@ -6,27 +6,27 @@ use crate::table::Geometry;
 use crate::table::{Element, Params, Replica};
 
 impl Params {
-    /// As [`Params::add_part`], in the middle of a clock: what was written in it stays, on top.
+    /// Adds chunks like [`Params::add_part`], preserving the writes of the current clock.
     pub fn add_under(&mut self, part: &Part, keep: impl Fn(&Entry) -> bool, geometry: &[Geometry]) {
-        each_chunk(part, keep, geometry, &mut Under { replicas: &mut self.replicas, geometry, adds: true });
+        each_chunk(part, keep, geometry, &mut Rebase { replicas: &mut self.replicas, geometry, adds: true });
     }
 
-    /// As [`Params::set`], in the middle of a clock: what was written in it stays, on top.
+    /// Overwrites chunks like [`Params::set`], preserving the writes of the current clock.
     pub fn set_under(&mut self, part: &Part, geometry: &[Geometry]) {
-        let mut under = Under { replicas: &mut self.replicas, geometry, adds: false };
-        each_chunk(part, |_| true, geometry, &mut under);
+        let mut rebase = Rebase { replicas: &mut self.replicas, geometry, adds: false };
+        each_chunk(part, |_| true, geometry, &mut rebase);
     }
 }
 
-/// Changes the base of tables, and the values with it.
-struct Under<'a> {
+/// A sink that changes the base of tables and shifts their values by the same amount.
+struct Rebase<'a> {
     replicas: &'a mut [Replica],
     geometry: &'a [Geometry],
-    /// Adds to the base; else sets it.
+    /// Whether to add to the base rather than overwrite it.
     adds: bool,
 }
 
-impl Sink for Under<'_> {
+impl Sink for Rebase<'_> {
     #[inline(always)]
     fn take<T: Element>(&mut self, table: usize, chunk: usize, numbers: Numbers<'_, T>) {
         let range = self.geometry[table].elements(chunk);
@@ -35,7 +35,7 @@ impl Sink for Under<'_> {
         let (Some(values), Some(base)) =
             (values.as_mut_slice().get_mut(range.clone()), base.as_mut_slice().get_mut(range))
         else {
-            return; // untracked: nobody writes to it
+            return; // The table is untracked, so no lane writes to it.
         };
         if self.adds {
             numbers.add_to(base);
