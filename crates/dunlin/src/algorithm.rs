@@ -1,14 +1,14 @@
-//! The trait that a model implements: what to compute. How updates travel and where ranks live is not its
-//! business.
+//! The [`Algorithm`] trait, which defines what a model computes independently of the synchronization strategy
+//! and the cluster backend.
 
 pub mod metadata;
 pub mod serial;
 pub mod strategy_spec;
 
-use crate::algorithm::metadata::About;
+use crate::algorithm::metadata::ModelInfo;
 pub use crate::algorithm::strategy_spec::StrategyKind;
 use crate::data::{Block, Names, ReadOptions, Shape};
-use crate::replica::overlap::Leaving;
+use crate::replica::overlap::BucketSender;
 use crate::rng::{Stream, stream};
 use crate::schedule::Scheduled;
 use crate::table::{Params, TableSpec};
@@ -16,43 +16,47 @@ use crate::{Error, Result, Sums};
 use serde::{Serialize, de::DeserializeOwned};
 use std::ops::ControlFlow;
 
-/// A piece of work: one block, in one clock of one epoch, by one lane.
+/// A unit of work: one block, processed by one lane in one clock of one epoch.
 #[derive(Clone, Copy, Debug)]
 pub struct Unit<'a> {
     /// The data.
     pub block: &'a Block,
-    /// Which pass over the data, from 0. In `begin`, the round.
+    /// The epoch, counted from 0. In `begin`, the initialization round.
     pub epoch: usize,
-    /// Clock within the run, from 0; every lane has as many clocks in an epoch. Under `rotation:async`, where lanes may
-    /// be in two epochs at a time, those of the epochs before and [`Unit::visit`].
+    /// The clock within the run, counted from 0. All lanes have the same number of clocks per epoch. Under
+    /// `rotation:async`, where a lane may work on two epochs at once, this is the clocks of all earlier
+    /// epochs plus [`Unit::visit`].
     pub clock: usize,
     /// The lane that owns the block.
     pub lane: usize,
     /// Number of lanes.
     pub lanes: usize,
-    /// Under `rotation`: which block of rows is visiting; `block` holds the entries of these columns only, and a
-    /// data block has as many units in an epoch as there are row blocks. Elsewhere 0.
+    /// Under `rotation`, the visiting row block; otherwise 0. `block` then holds only the entries in that row
+    /// block's columns, so a data block yields one unit per row block and epoch.
     pub row_block: usize,
-    /// Which of the [`Unit::visits`] of this epoch to the lane it is, from 0: the first may begin what is gathered over
-    /// all row blocks, the last may end it. For models that take blocks in parts ([`Plan::in_parts`]), which visit to the block.
-    /// Elsewhere 0.
+    /// The index of this visit among the lane's [`Unit::visits`] in this epoch, counted from 0. A model may
+    /// initialize an accumulation over all row blocks at the first visit and finalize it at the last. For
+    /// models that process blocks in parts ([`Plan::in_parts`]), the index of the visit to the block.
+    /// Otherwise 0.
     pub visit: usize,
-    /// Visits of row blocks in an epoch, or to the block: 1 where all rows are at hand and blocks are taken whole.
+    /// Number of row-block visits per epoch, or of visits to the block. It is 1 if all rows are available and
+    /// blocks are processed whole.
     pub visits: usize,
-    /// While measuring: true for one unit of all to which the rows at hand are at hand. It adds what is measured of the tables
-    /// themselves, such as a penalty, so that each row counts once.
+    /// During evaluation: true for exactly one of the units that see the current table rows. That unit adds
+    /// terms that depend only on the tables, such as a penalty, so that each row counts once.
     pub counts_rows: bool,
-    /// While measuring a test block, for models that ask for it ([`About::measures_beside`]): the training block of the same rows, if
-    /// it is known.
+    /// When evaluating a test block: the training block with the same rows, if it is known and the model
+    /// requests it ([`ModelInfo::measures_beside`]).
     pub beside: Option<&'a Block>,
     /// The run's seed.
     pub seed: u64,
-    /// Where a step may give away its gradient ([`Plan::replicas`]) while it computes the rest, if anybody waits for that.
-    pub leaving: Option<&'a Leaving>,
+    /// If present, a step can use this to release finished parts of its gradient ([`Plan::replicas`]) while
+    /// it computes the rest.
+    pub leaving: Option<&'a BucketSender>,
 }
 
 impl<'a> Unit<'a> {
-    /// The first epoch of one lane that has `block` and all rows.
+    /// Returns a unit for the first epoch of a single lane that has `block` and all table rows.
     pub fn alone(block: &'a Block) -> Unit<'a> {
         Unit {
             block,
@@ -70,24 +74,26 @@ impl<'a> Unit<'a> {
         }
     }
 
-    /// True at the last visit of an epoch to the lane; always where all rows are at hand.
+    /// Returns whether this is the lane's last visit of the epoch. Always true if all rows are available.
     pub fn is_last_visit(&self) -> bool {
         self.visit + 1 >= self.visits
     }
 
-    /// The random stream of this block, epoch and row block for `purpose`: the same whichever worker or lane asks.
+    /// Returns the random stream for `purpose` in this block, epoch and row block. It does not depend on the
+    /// worker or lane.
     pub fn rng(&self, purpose: &str) -> Stream {
         let keys = [u64::from(self.block.id), self.epoch as u64, self.row_block as u64];
         stream(self.seed, purpose, if self.row_block == 0 { &keys[..2] } else { &keys })
     }
 }
 
-/// The strategies over shared tables, for models that allow any of them.
+/// All strategies that work on shared tables.
 pub const ANY_TABLE_STRATEGY: &[StrategyKind] =
     &[StrategyKind::Bsp, StrategyKind::Ssp, StrategyKind::Essp, StrategyKind::Asp, StrategyKind::AllReduce];
 
-/// The same and `rotation`: for models whose work on an entry reads and writes one row of each rotating table.
-/// `rotation` is the fastest for these: rows travel once a lap, not an update a clock.
+/// [`ANY_TABLE_STRATEGY`] plus `rotation`, for models whose work on an entry touches one row of each rotating
+/// table. `rotation` is the fastest for such models, because rows move once per lap instead of updates moving
+/// every clock.
 pub const ANY_STRATEGY: &[StrategyKind] = &[
     StrategyKind::Rotation,
     StrategyKind::Bsp,
@@ -97,80 +103,89 @@ pub const ANY_STRATEGY: &[StrategyKind] = &[
     StrategyKind::AllReduce,
 ];
 
-/// Gives the blocks of a lane to a function, one after the other, until it has seen enough.
+/// A function that passes each block of a lane to a callback until the callback breaks.
 pub type LaneBlocks<'a> = dyn FnMut(usize, &mut dyn FnMut(&Block) -> ControlFlow<()>) -> Result<()> + 'a;
 
-/// All that is known when a model is made: the data, and how it will be trained on them.
+/// The data shape and run setup that are known when an algorithm is constructed.
 #[derive(Clone, Copy, Debug)]
-pub struct Conditions<'a> {
-    /// Of the training data.
+pub struct TrainingContext<'a> {
+    /// The shape of the training data.
     pub shape: &'a Shape,
-    /// How updates travel.
+    /// The synchronization strategy.
     pub strategy: StrategyKind,
-    /// At clock c a read holds at least all updates of clocks before c − this; `None` knows no bound.
+    /// The staleness bound s: a read at clock c includes all updates of clocks before c − s. `None` means
+    /// unbounded.
     pub staleness: Option<u64>,
     /// Number of lanes.
     pub lanes: usize,
-    /// Passes over the data that the run has at most.
+    /// Maximum number of epochs.
     pub epochs: usize,
-    /// False where no process has all rows in memory (`--memory`): then data are cut by rows.
+    /// Whether a process has all rows in memory. If not (`--memory`), the data must be partitioned by rows.
+    #[doc(alias = "in_memory")]
     pub at_hand: bool,
 }
 
-impl<'a> Conditions<'a> {
-    /// One lane in lock-step with itself, all rows in memory.
-    pub fn alone(strategy: StrategyKind, shape: &'a Shape) -> Conditions<'a> {
-        Conditions { shape, strategy, staleness: Some(0), lanes: 1, epochs: 1, at_hand: true }
+impl<'a> TrainingContext<'a> {
+    /// Returns the context of a single lane with all rows in memory.
+    pub fn alone(strategy: StrategyKind, shape: &'a Shape) -> TrainingContext<'a> {
+        TrainingContext { shape, strategy, staleness: Some(0), lanes: 1, epochs: 1, at_hand: true }
     }
 }
 
-/// How the data are cut for several lanes.
+/// The partitioning of the data across lanes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Cut {
     /// Each lane has some rows with all columns.
     #[default]
     Rows,
-    /// Each lane has some columns of all rows: one block, which has its number as id, all rows with their targets, and the columns
-    /// [`share`](crate::placement::share)(columns, lanes, lane) alone, counted from 0. Test blocks are cut by rows as ever.
+    /// Each lane has some columns of all rows, in one block whose ID is the lane number. The block holds all
+    /// rows with their targets, but only the columns [`share`](crate::placement::share)(columns, lanes,
+    /// lane), renumbered from 0. Test data is still partitioned by rows.
     Columns,
 }
 
-/// What the engine has to know of a model that was made.
+/// The properties of a constructed algorithm that the engine needs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
-    /// The shared tables. Their order gives their numbers.
+    /// The shared tables. A table's number is its index in this list.
     pub tables: Vec<TableSpec>,
-    /// How the data are cut.
+    /// The partitioning of the data.
     pub cut: Cut,
-    /// Clocks that `begin` takes.
+    /// Number of initialization rounds, in each of which `begin` is called for every block.
     pub rounds: usize,
-    /// Bytes of local state of all blocks together that stay in memory, about.
+    /// Approximate total bytes of local state that stay in memory.
     pub local_bytes: f64,
-    /// Under `rotation`: true if a unit reads and writes, of the tables that rotate, only what belongs to features
-    /// (columns, items, words) that are in its block: these rows of tables on [`Axis::Feature`](crate::Axis::Feature),
-    /// these columns of tables on [`Axis::Output`](crate::Axis::Output) and those beyond the features. Then what the data of a worker
-    /// do not touch need not travel to it, and is zero there. Units that count rows ([`Unit::counts_rows`]) may read everything.
+    /// Under `rotation`: whether a unit reads and writes only the parts of rotating tables that belong to the
+    /// features (columns, items, words) in its block. Those are the matching rows of
+    /// [`Axis::Feature`](crate::Axis::Feature) tables, and the matching columns of
+    /// [`Axis::Output`](crate::Axis::Output) tables plus any columns beyond the features. Features that a
+    /// worker's data does not touch then need not be sent to it, and read as zero there. Units with
+    /// [`Unit::counts_rows`] may read everything.
     pub keeps_to_its_features: bool,
-    /// True if a clock may have a part of a block: with more clocks an epoch than a lane has blocks, each block is visited several
-    /// times ([`Unit::visits`]), and the model takes other samples of it each time; `begin` looks at them only. Else clocks without a block do nothing.
+    /// Whether a clock may process part of a block. With more clocks per epoch than blocks per lane, each
+    /// block is then visited several times ([`Unit::visits`]) and the model uses different samples each time;
+    /// `begin` only inspects them. Otherwise, clocks without a block do nothing.
     pub in_parts: bool,
-    /// For a model whose lanes may each have parameters of their own.
+    /// The tables to replicate, if the model allows each lane its own parameters.
     pub replicas: Option<Replicated>,
 }
 
-/// Which tables those have that every lane may have for itself: flat arrays, one row of f32 each. All tables are then the lane's own;
-/// `begin` writes to none of them, and `end_clock` sees the gradient of the lanes that it is for.
+/// The parameter and gradient tables of a model that supports per-lane replicas. Each is a flat array: one
+/// row of `f32`.
+///
+/// With replicas, all tables are private to a lane. `begin` must not write to them, and `end_clock` sees the
+/// gradient that the strategy produced for that lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replicated {
-    /// The table of θ, which strategies average.
+    /// The table of parameters θ, which strategies average.
     pub parameters: usize,
-    /// That of the gradient, Σ ∇f over samples, which `step` adds to and `end_clock` sets to 0 again. Its last two numbers are how many
-    /// samples that are, and Σ f.
+    /// The table of the gradient, Σ ∇f over samples, which `step` adds to and `end_clock` resets to 0. Its
+    /// last two elements are the sample count and Σ f.
     pub gradient: usize,
 }
 
 impl Plan {
-    /// These tables, rows for each lane, and one clock to begin.
+    /// Returns a plan with these tables, data partitioned by rows and one initialization round.
     pub fn new(tables: Vec<TableSpec>) -> Plan {
         Plan {
             tables,
@@ -184,31 +199,35 @@ impl Plan {
     }
 }
 
-/// What an evaluation has found.
+/// The result of an evaluation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Measured {
-    /// Names and values, e.g. `("train_objective", ..)`, `("test_rmse", ..)`, in the order in which they are told.
+    /// Metric names and values in reporting order, such as `("train_objective", ..)` and `("test_rmse", ..)`.
     pub metrics: Vec<(&'static str, f64)>,
-    /// Whether the model is done by them (duality gap below tolerance); `None` if it could never tell. Epochs that are used up
-    /// before it is are told as such.
+    /// Whether the model has converged, for example because the duality gap is below its tolerance. `None` if
+    /// the model has no convergence test. Runs that reach their epoch limit without converging report this.
     pub converged: Option<bool>,
 }
 
-/// Of a model that never tells that it is done.
+/// Converts the metrics of a model that has no convergence test.
 impl From<Vec<(&'static str, f64)>> for Measured {
     fn from(metrics: Vec<(&'static str, f64)>) -> Measured {
         Measured { metrics, converged: None }
     }
 }
 
-/// Settings of a model, every field documented with meaning, unit, range and default; and what they say before there are data.
-/// Unknown keys are errors (`#[serde(deny_unknown_fields, default)]`).
+/// The settings of a model.
+///
+/// Document each field with its meaning, unit, range and default, and reject unknown keys with
+/// `#[serde(deny_unknown_fields, default)]`. The methods are called before any data is read.
 pub trait Settings: Serialize + DeserializeOwned + Default + Clone + Send + Sync {
-    /// Adds what they say of how data are read, such as a file of pairs: models open no files.
+    /// Applies settings that affect how data is read, such as a file of pairs. Models never open files
+    /// themselves.
     fn reading(&self, _options: &mut ReadOptions) {}
 
-    /// True if several workers on one machine train data of this shape faster than one does; `None` asks whether there are
-    /// such data at all. By sizes alone: the same run is always shared out alike.
+    /// Returns whether several workers on one machine train data of this shape faster than one. For `None`,
+    /// returns whether any such data exists. The answer must depend only on sizes, so that a given run is
+    /// always parallelized the same way.
     fn gains_from_workers(&self, _shape: Option<&Shape>) -> bool {
         false
     }
@@ -222,93 +241,103 @@ pub trait Build<A: Algorithm>: Settings {
     /// Constructs the algorithm, as [`Algorithm::new`] does.
     ///
     /// # Errors
-    /// [`Error::Usage`] with the invalid setting, its value and the allowed values.
-    fn build(&self, at: &Conditions) -> Result<(A, Plan)>;
+    /// Returns [`Error::Usage`] with the invalid setting, its value and the allowed values.
+    fn build(&self, context: &TrainingContext) -> Result<(A, Plan)>;
 }
 
-/// A learning algorithm: what to compute on a block of data with shared tables.
+/// A learning algorithm, defined by what it computes on a block of data and the shared tables.
 ///
-/// The engine calls, on every rank, for the blocks of the lanes it hosts: `begin` once per round, then `step`
-/// for every block in every epoch, and between clocks combines what the lanes wrote to the tables. With one
-/// lane nothing is copied and the calls are the plain serial algorithm.
+/// On every rank, the engine calls `begin` once per initialization round and then `step` once per epoch for
+/// each block of the hosted lanes. Between clocks it combines what the lanes wrote to the tables. With one
+/// lane nothing is copied, and the calls amount to the serial algorithm.
 pub trait Algorithm: Sized + Send + Sync + 'static {
-    /// What is the same for every run of it.
-    const ABOUT: &'static About;
-    /// What a user can set.
+    /// Static metadata of the model.
+    const ABOUT: &'static ModelInfo;
+    /// The user-facing settings.
     type Config: Settings;
-    /// State that belongs to a data block (assignments, duals): stays with it, and is checkpointed.
+    /// Per-block state, such as assignments or dual variables. It moves with the block and is checkpointed.
     type Local: Serialize + DeserializeOwned + Send + 'static;
 
-    /// Makes the model, on every rank alike, and says what the engine has to know of it: checks the settings against the data and
-    /// against how it will be trained, and suits its steps to both.
+    /// Constructs the algorithm and its plan, identically on every rank. Validates the settings against the
+    /// data and the run setup, and adapts step sizes to both.
     ///
     /// # Errors
-    /// [`Error::Usage`] naming the setting, what was given and what is allowed.
-    fn new(config: &Self::Config, at: &Conditions) -> Result<(Self, Plan)>;
+    /// Returns [`Error::Usage`] with the invalid setting, its value and the allowed values.
+    fn new(config: &Self::Config, context: &TrainingContext) -> Result<(Self, Plan)>;
 
-    /// Looks over the training data once, on every rank alike: refuses what cannot be learned from, and says how many clocks an
-    /// epoch needs so that the sum of the updates of `lanes` lanes does not overshoot. `blocks(lane, take)` gives the blocks of a lane
-    /// to `take`, wherever they are.
+    /// Inspects the training data once, identically on every rank, and rejects data that cannot be learned
+    /// from. Returns the number of clocks per epoch needed to keep the summed updates of `lanes` lanes from
+    /// overshooting. `blocks(lane, take)` passes each block of any lane to `take`.
     ///
     /// # Errors
-    /// [`Error::Data`] or [`Error::Usage`]: what the data lack, and what to do; what `blocks` gives.
+    /// Returns [`Error::Data`] or [`Error::Usage`] with the problem and its fix, or any error from `blocks`.
     fn survey(&self, _lanes: usize, _seed: u64, _blocks: &mut LaneBlocks) -> Result<usize> {
         Ok(1)
     }
 
-    /// Puts the rows of a training block into the order in which `step` wants them. Called once, before
-    /// `begin`; test blocks stay as they are. Must depend on the block and the seed alone.
+    /// Reorders the rows of a training block for `step`. Called once before `begin`, and not for test blocks.
+    /// The order must depend only on the block and the seed.
     fn arrange(&self, _block: &mut Block, _seed: u64) {}
 
-    /// Makes a block's local state; may write tables. In round r > 0 it is given round r − 1's.
+    /// Creates a block's local state, and may write to the tables. In round r > 0, `local` is the state from
+    /// round r − 1.
     ///
     /// # Errors
-    /// [`Error::Data`] if the block cannot be used.
+    /// Returns [`Error::Data`] if the block cannot be used.
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Self::Local>) -> Result<Self::Local>;
 
-    /// One pass over a block. The engine keeps units at most about 50 ms long by the size of blocks.
+    /// Runs one pass over a block. The engine sizes blocks so that a unit takes at most about 50 ms.
     ///
     /// # Errors
-    /// [`Error::Diverged`] where going on makes no sense.
+    /// Returns [`Error::Diverged`] if training cannot continue.
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Self::Local, sums: &mut Sums) -> Result<()>;
 
-    /// Called once per clock with the sums of all lanes and the combined tables, with the same bits on every
-    /// rank; only strategies that keep whole replicas in lock-step (`allreduce`, `bsp`, one lane) can offer that. Models that
-    /// need it name no others. For models with [`Plan::replicas`] it may be called for each lane by itself, with the lane's own sums and tables.
+    /// Finishes a clock, given the sums of all lanes and the combined tables, which are bitwise identical on
+    /// every rank.
+    ///
+    /// Only strategies that keep complete tables in lockstep (`allreduce`, `bsp`, one lane) can provide this,
+    /// so a model that needs it must allow no others. With [`Plan::replicas`], it may be called separately
+    /// for each lane with that lane's sums and tables.
     ///
     /// # Errors
-    /// As `step`.
+    /// Returns the same errors as [`Algorithm::step`].
     fn end_clock(&self, _sums: &Sums, _params: &mut Params) -> Result<()> {
         Ok(())
     }
 
-    /// How it is trained variable by variable, for models that allow [`StrategyKind::Scheduled`].
+    /// Returns the coordinate-descent interface, for models that allow [`StrategyKind::Scheduled`].
     fn scheduled(&self) -> Option<&dyn Scheduled<Self::Local>> {
         None
     }
 
-    /// Adds the measures of a block under the current parameters: with its local state for a training block, `None` for a
-    /// test block.
+    /// Evaluates a block with the current parameters and adds the results to `sums`. `local` is the state of
+    /// a training block, or `None` for a test block.
     ///
-    /// Under `rotation` it is called for all visits of row blocks in turn; what can only be told once all have been (the largest of
-    /// all classes' scores) is carried in [`Sums::carried`] until [`Unit::is_last_visit`]. With [`About::measures_by_lap`] only the rows
-    /// of [`Unit::row_block`] are at hand, else all rows.
+    /// Under `rotation` this is called once per row-block visit. Values that depend on all visits, such as
+    /// the maximum score over all classes, are kept in [`Sums::carried`] until [`Unit::is_last_visit`]. With
+    /// [`ModelInfo::measures_by_lap`], only the rows of [`Unit::row_block`] are available; otherwise all rows
+    /// are.
+    #[doc(alias = "evaluate")]
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Self::Local>, sums: &mut Sums);
 
-    /// What the sums over all training blocks and, if there are any, all test blocks come to. Called on every rank with the same sums;
-    /// may read the tables (regularisation terms).
+    /// Computes the metrics from the sums over all training blocks and any test blocks. Called on every rank
+    /// with the same sums. It may read the tables, for example for regularization terms.
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
 
-    /// Predictions for each row of `block`, in order: `out(row, values)`.
+    /// Calls `out(row, values)` with the prediction for each row of `block`, in order.
     ///
     /// # Errors
-    /// [`Error::Usage`] where the model predicts nothing.
+    /// Returns [`Error::Usage`] if the model makes no predictions.
     fn predict(&self, _block: &Block, _params: &Params, _out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         Err(Error::Usage(format!("{} makes no predictions", Self::ABOUT.name)))
     }
 
-    /// What a person would want to read of a trained model: `out(file name, text)` for every file that goes beside
-    /// it into the run folder. Shape and names are those of the training data.
+    /// Calls `out(file name, text)` for each human-readable file to save next to the model. The shape and
+    /// names are those of the training data.
     fn readable(&self, _shape: &Shape, _names: &Names, _params: &Params, _out: &mut dyn FnMut(&str, String)) {
     }
 }
+
+// Aliases for the names of earlier releases.
+#[doc(hidden)]
+pub use self::TrainingContext as Conditions;

@@ -4,35 +4,40 @@
 
 #[doc(hidden)]
 pub mod ahead {
-    pub use crate::replica::overlap::{Ahead, Leaving, PIECE, Sums, pieces, sum};
+    pub use crate::replica::overlap::{
+        BUCKET_LEN as PIECE, BucketSender as Leaving, OverlappedReduce as Ahead, ReducedBuckets as Sums,
+        buckets as pieces, sum,
+    };
 }
 
 #[doc(hidden)]
 pub mod best {
-    pub use crate::run::best_model::{Best, Named, watched};
+    pub use crate::run::best_model::{Best, MetricValues as Named, monitored_metric as watched};
 }
 
 #[doc(hidden)]
 pub mod bring {
-    pub use crate::train::staging::{Brought, bring, files};
+    pub use crate::train::staging::{StagedInputs as Brought, files, stage_inputs as bring};
 }
 
 #[doc(hidden)]
 pub mod channel {
     pub use crate::util::channel::{
-        BRING, CONTROL, FILES, FROM_SHARD, LETTERS, MOVE, NEVER, REACH, ROTATION, SAVED, SCHEDULE, THERE,
-        WAKE,
+        CONTROL, FEATURE_USAGE as REACH, FILES, FROM_SHARD, LANE_MESSAGES as LETTERS, MIGRATION as MOVE,
+        NEVER, PROGRESS as THERE, ROTATION, SAVED, SCHEDULE, STAGING as BRING, WAKE,
     };
 }
 
 #[doc(hidden)]
 pub mod details {
-    pub use crate::algorithm::metadata::{About, MetricNote, Predicted, Setting, TableNote, validation_name};
+    pub use crate::algorithm::metadata::{
+        MetricNote, ModelInfo as About, Predicted, Setting, TableNote, validation_name,
+    };
 }
 
 #[doc(hidden)]
 pub mod earlier {
-    pub use crate::checkpoint::run_metadata::{Described, earlier};
+    pub use crate::checkpoint::run_metadata::{RunMetadata as Described, previous_run as earlier};
 }
 
 #[doc(hidden)]
@@ -47,7 +52,7 @@ pub mod fit {}
 
 #[doc(hidden)]
 pub mod hosting {
-    pub use crate::placement::{Due, Hosting, block_order, due, share};
+    pub use crate::placement::{Due, Placement as Hosting, block_order, due, share};
 }
 
 #[doc(hidden)]
@@ -57,7 +62,7 @@ pub mod location {
 
 #[doc(hidden)]
 pub mod member {
-    pub use crate::data_parallel::{Member, View};
+    pub use crate::data_parallel::{DataParallel as Member, View};
 }
 
 #[doc(hidden)]
@@ -67,7 +72,7 @@ pub mod memory {
 
 #[doc(hidden)]
 pub mod passing {
-    pub use crate::util::temp_dir::Passing;
+    pub use crate::util::temp_dir::TempDir as Passing;
 }
 
 #[doc(hidden)]
@@ -104,12 +109,262 @@ pub mod transfer {
 
 #[doc(hidden)]
 pub mod update {
-    pub use crate::codec::update::{Afterwards, Carry};
+    pub use crate::codec::update::{Afterwards, ErrorFeedback as Carry};
 }
 
 #[doc(hidden)]
 pub mod words {
-    pub use crate::util::humanize::{did_you_mean, in_words, of_types, parse_bytes};
+    pub use crate::util::humanize::{
+        describe_types as of_types, did_you_mean, format_bytes as in_words, parse_bytes,
+    };
 }
 
+// The path by which `data` refers to this module.
 pub(crate) use crate::util::resources;
+
+/// Forwarding methods with the names of earlier releases.
+mod methods {
+    use crate::Result;
+    use crate::algorithm::metadata::ModelInfo;
+    use crate::algorithm::strategy_spec::{StrategyKind, StrategySpec};
+    use crate::checkpoint::Position;
+    use crate::data::Data;
+    use crate::data_parallel::DataParallel;
+    use crate::placement::Placement;
+    use crate::replica::overlap::{BucketSender, OverlappedReduce};
+    use crate::replica::{Mailbox, ReplicaSpec, ReplicaSync};
+    use crate::run::Run;
+    use crate::run::best_model::{Best, MetricValues};
+    use crate::run::event::KeptBy;
+    use crate::run::memory::{Estimate, Needs};
+    use crate::schedule::Pipeline;
+    use crate::strategy::async_rotation::AsyncRotation;
+    use crate::strategy::replicas::Replicas;
+    use crate::strategy::rotation::Rotation;
+    use crate::strategy::scheduled::Scheduled;
+    use crate::strategy::sparse_transfer::FeatureUsage;
+    use crate::train::Source;
+    use crate::util::stats::Managed;
+    use std::path::Path;
+
+    #[doc(hidden)]
+    impl Source {
+        pub fn go_on_from(self, earlier: &Source) -> Source {
+            self.recover_from(earlier)
+        }
+
+        pub fn kept(self) -> Source {
+            self.reusable()
+        }
+
+        pub fn in_passing(train: Data, test: Option<Data>) -> Source {
+            Self::without_fingerprint(train, test)
+        }
+
+        pub fn left_at(&self) -> Option<u64> {
+            self.recovered_clock()
+        }
+    }
+
+    #[doc(hidden)]
+    impl Run {
+        pub fn keeps(&self) -> Option<&Path> {
+            self.checkpoint_dir()
+        }
+
+        pub fn is_limited(&self) -> bool {
+            self.has_memory_limit()
+        }
+    }
+
+    #[doc(hidden)]
+    impl Placement {
+        pub fn dealt(work: &[f64], speeds: &[f64]) -> Placement {
+            Self::balanced(work, speeds)
+        }
+
+        pub fn dealt_within(work: &[f64], speeds: &[f64], max_lanes: usize) -> Option<Placement> {
+            Self::balanced_within(work, speeds, max_lanes)
+        }
+    }
+
+    #[doc(hidden)]
+    impl Best {
+        pub fn hear(
+            best: &mut Option<Best>,
+            metric: (String, bool),
+            epochs: usize,
+            metrics: &MetricValues,
+        ) -> bool {
+            Self::record(best, metric, epochs, metrics)
+        }
+    }
+
+    #[doc(hidden)]
+    impl DataParallel {
+        pub fn telling(
+            self,
+            state_provider: impl FnMut() -> Result<Vec<u8>> + Send + 'static,
+        ) -> DataParallel {
+            self.with_state_provider(state_provider)
+        }
+
+        pub fn told(&mut self) -> Option<Vec<u8>> {
+            self.take_received_state()
+        }
+
+        pub fn at_least(self, min_ranks: usize) -> DataParallel {
+            self.with_min_ranks(min_ranks)
+        }
+    }
+
+    #[doc(hidden)]
+    impl DataParallel {
+        pub fn goes_ahead(&self, parameters: usize) -> bool {
+            self.can_overlap(parameters)
+        }
+
+        pub fn ahead(&mut self, gradient: &[f32], start: usize, samples: f32) -> Result<()> {
+            self.reduce_finished(gradient, start, samples)
+        }
+    }
+
+    #[doc(hidden)]
+    impl Position {
+        pub fn words(&self) -> String {
+            self.describe()
+        }
+    }
+
+    #[doc(hidden)]
+    impl Estimate {
+        pub fn words(&self) -> String {
+            self.describe()
+        }
+    }
+
+    #[doc(hidden)]
+    impl Needs {
+        pub fn most_lanes(&self, run: &Run) -> usize {
+            self.max_lanes(run)
+        }
+    }
+
+    #[doc(hidden)]
+    impl KeptBy {
+        pub fn words(&self) -> String {
+            self.describe()
+        }
+    }
+
+    #[doc(hidden)]
+    impl Managed {
+        pub fn words(&self) -> Option<String> {
+            self.describe()
+        }
+    }
+
+    #[doc(hidden)]
+    impl ModelInfo {
+        pub fn of_unseen_data(&self) -> Vec<&'static str> {
+            self.held_out_metrics()
+        }
+    }
+
+    #[doc(hidden)]
+    impl StrategyKind {
+        pub fn told(self) -> &'static str {
+            self.display_names()
+        }
+    }
+
+    #[doc(hidden)]
+    impl StrategySpec {
+        pub fn repeats(&self) -> bool {
+            self.is_reproducible()
+        }
+    }
+
+    #[doc(hidden)]
+    impl ReplicaSpec {
+        pub fn repeats(&self) -> bool {
+            self.is_reproducible()
+        }
+
+        pub fn is_free(&self) -> bool {
+            self.is_asynchronous()
+        }
+
+        pub fn agree(&self) -> Box<dyn ReplicaSync> {
+            self.build()
+        }
+
+        pub fn keeps_step(&self) -> bool {
+            self.is_lockstep()
+        }
+    }
+
+    #[doc(hidden)]
+    impl OverlappedReduce<'_> {
+        pub fn beside<T>(self, work: impl FnOnce(&BucketSender) -> Result<T>) -> Result<T> {
+            self.run(work)
+        }
+    }
+
+    #[doc(hidden)]
+    impl BucketSender {
+        pub fn is_final(&self, array: &[f32], start: usize) {
+            self.release_from(array, start)
+        }
+    }
+
+    #[doc(hidden)]
+    impl Pipeline {
+        pub fn on_their_way(&self) -> usize {
+            self.rounds_in_flight()
+        }
+
+        pub fn most_before(&self, number: u64) -> usize {
+            self.max_in_flight(number)
+        }
+    }
+
+    #[doc(hidden)]
+    impl Scheduled {
+        pub fn all_told(&mut self) {
+            self.clear_changes()
+        }
+    }
+
+    #[doc(hidden)]
+    impl Replicas {
+        pub fn all_the_same(self) -> Replicas {
+            self.identical()
+        }
+
+        pub fn with_post(self, mailbox: Mailbox) -> Replicas {
+            self.with_mailbox(mailbox)
+        }
+    }
+
+    #[doc(hidden)]
+    impl Rotation {
+        pub fn with_reach(self, usage: Option<FeatureUsage>) -> Rotation {
+            self.with_sparse_transfer(usage)
+        }
+    }
+
+    #[doc(hidden)]
+    impl Rotation {
+        pub fn with_pace(self, paced: bool) -> Rotation {
+            self.with_backpressure(paced)
+        }
+    }
+
+    #[doc(hidden)]
+    impl AsyncRotation {
+        pub fn with_reach(self, usage: Option<FeatureUsage>) -> AsyncRotation {
+            self.with_sparse_transfer(usage)
+        }
+    }
+}

@@ -1,48 +1,49 @@
-//! What can go wrong, sorted by whose fault it is; the command line turns the sort into an exit code.
+//! The error type, with one variant per cause. The CLI maps each variant to an exit code.
 
-/// Results of this crate.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// An error of the library.
+/// An error from this crate.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A setting or argument that cannot be: place, what was given, what is allowed. Exit code 2.
+    /// An invalid setting or argument. The message names it, its value and the allowed values. Exit code 2.
     #[error("{0}")]
     Usage(String),
-    /// Input data that cannot be used: file, line, what is wrong, what is allowed. Exit code 2.
+    /// Unusable input data. The message gives the file, the line, the problem and what is allowed. Exit code
+    /// 2.
     #[error("{0}")]
     Data(String),
-    /// The run was asked to stop; it can be resumed. Exit code 3.
+    /// The run was interrupted and can be resumed. Exit code 3.
     #[error("{0}")]
     Interrupted(String),
-    /// A rank was lost, or the cluster could not be formed. Exit code 4 for a loss.
+    /// A rank failed (exit code 4), or the cluster could not be formed.
     #[error(transparent)]
     Comm(#[from] dunlin_comm::Error),
-    /// The objective is no number or explodes; says which setting to change. Exit code 5.
+    /// The objective became non-finite or exploded. The message suggests a setting to change. Exit code 5.
     #[error("{0}")]
     Diverged(String),
-    /// The operating system refused.
+    /// An I/O operation failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried, with the path.
+        /// The attempted operation and its path.
         what: String,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// A file of ours that is damaged or of another version.
+    /// A file written by Dunlin is corrupt or has an incompatible version.
     #[error("{0}")]
     Damaged(String),
 }
 
 impl Error {
-    /// An [`Error::Io`] that says what was tried.
+    /// Returns a function that wraps an I/O error in [`Error::Io`], with `what` as the attempted operation.
     pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {
         let what = what.into();
         move |source| Error::Io { what, source }
     }
 
-    /// The exit status of a program that ends with this error: 2 usage or input data, 3 interrupted and resumable,
-    /// 4 a rank was lost, 5 diverged, 1 anything else.
+    /// Returns the exit code for this error: 2 for invalid usage or data, 3 for a resumable interruption, 4
+    /// for a failed rank, 5 for divergence and 1 otherwise.
     pub fn status(&self) -> u8 {
         match self {
             Error::Usage(_) | Error::Data(_) => 2,
@@ -55,7 +56,7 @@ impl Error {
 }
 
 impl From<Error> for dunlin_comm::Error {
-    /// What a rank's body hands down: text and status, for the other ranks and the last line.
+    /// Converts the error to a message and exit code that can be sent to other ranks.
     fn from(error: Error) -> dunlin_comm::Error {
         match error {
             Error::Comm(error) => error,

@@ -1,4 +1,4 @@
-//! A model without its types: what a list of models holds, and a saved model.
+//! Type-erased models for model registries, and saved models.
 
 mod defaults;
 mod erased;
@@ -6,13 +6,13 @@ mod trained;
 mod validate;
 
 pub use defaults::{default_eval_every, lanes_for};
-use erased::Made;
-pub(crate) use erased::{Learner, State};
+use erased::ErasedAlgorithm;
+pub(crate) use erased::{DynAlgorithm, State};
 
 use crate::Sums;
-use crate::algorithm::metadata::{About, Predicted, as_meant};
+use crate::algorithm::metadata::{ModelInfo, Predicted, migrate_settings};
 use crate::algorithm::strategy_spec::StrategySpec;
-use crate::algorithm::{Algorithm, Build, Conditions, Settings, StrategyKind, Unit};
+use crate::algorithm::{Algorithm, Build, Settings, StrategyKind, TrainingContext, Unit};
 use crate::data::{Data, Kind, Missing, Names, Pairing, ReadOptions, Schema, Shape};
 use crate::run::Run;
 use crate::table::io::{self, write_atomically};
@@ -26,62 +26,62 @@ use std::path::Path;
 /// Metrics by name.
 pub type Metrics = Vec<(&'static str, f64)>;
 
-/// What receives predictions: row, values.
+/// A callback that receives a row index and its predicted values.
 pub type Predictions<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
-/// What receives readable files: name, text.
+/// A callback that receives the name and text of a human-readable file.
 pub type Texts<'a> = &'a mut dyn FnMut(&str, String);
 
-/// An entry in the list of models; made by [`model`].
+/// An entry in a model registry, created by [`model`].
 #[derive(Clone, Copy, Debug)]
 pub struct Model {
-    /// The word that chooses it.
+    /// The name that selects the model.
     pub name: &'static str,
-    /// One line.
+    /// A one-line summary.
     pub about: &'static str,
     /// The kind of data it takes.
     pub data: Kind,
     /// The strategies it allows; the first is the default.
     pub strategies: &'static [StrategyKind],
-    /// Blocks a lane by default, if the model wants a certain number.
+    /// Default number of blocks per lane, if the model has a preference.
     pub blocks_per_lane: Option<usize>,
-    /// Epochs at most, unless the user says how many.
+    /// Default maximum number of epochs.
     pub epochs: usize,
-    /// True if, under `rotation`, tables that go round are never whole in one place.
+    /// Whether rotating tables stay partitioned across workers under `rotation`.
     pub spreads: bool,
-    /// True if a worker may be in several passes at once.
+    /// Whether a lane may work on two epochs at once.
     pub(crate) interleaves_passes: bool,
-    /// What to do if numbers grow without end.
+    /// Advice shown when training diverges.
     pub(crate) diverged_advice: &'static str,
-    /// What it tells about itself.
-    pub details: &'static About,
-    /// All settings with their defaults.
+    /// The model's static metadata.
+    pub details: &'static ModelInfo,
+    /// Returns all settings with their defaults.
     pub defaults: fn() -> Value,
-    /// Checks settings against their types; complete on return.
+    /// Type-checks settings and fills in the defaults.
     check: fn(Value) -> std::result::Result<Value, String>,
     reading: fn(&Value, &mut ReadOptions) -> Result<()>,
     gains: fn(&Value, Option<&Shape>) -> Result<bool>,
     create: Create,
 }
 
-/// The entry of algorithm `A`.
+/// Returns the registry entry of algorithm `A`.
 pub const fn model<A: Algorithm>() -> Model {
-    entry::<A, A::Config>(|settings, at| {
+    entry::<A, A::Config>(|settings, context| {
         let config = config::<A, A::Config>(settings)?;
-        Ok(Box::new(Made::new(model::<A>(), at, || A::new(&config, at))?))
+        Ok(Box::new(ErasedAlgorithm::new(model::<A>(), context, || A::new(&config, context))?))
     })
 }
 
 /// Returns the entry of algorithm `A`, configured by settings of type `S` instead of [`Algorithm::Config`].
 pub const fn model_with<A: Algorithm, S: Build<A>>() -> Model {
-    entry::<A, S>(|settings, at| {
+    entry::<A, S>(|settings, context| {
         let config = config::<A, S>(settings)?;
-        Ok(Box::new(Made::new(model_with::<A, S>(), at, || config.build(at))?))
+        Ok(Box::new(ErasedAlgorithm::new(model_with::<A, S>(), context, || config.build(context))?))
     })
 }
 
 /// A constructor of a type-erased algorithm from its JSON settings.
-type Create = fn(&Value, &Conditions) -> Result<Box<dyn Learner>>;
+type Create = fn(&Value, &TrainingContext) -> Result<Box<dyn DynAlgorithm>>;
 
 const fn entry<A: Algorithm, S: Settings>(create: Create) -> Model {
     Model {
@@ -115,81 +115,87 @@ fn config<A: Algorithm, S: Settings>(settings: &Value) -> Result<S> {
 }
 
 impl Model {
-    /// The model of these settings, for these data and this way to train it.
+    /// Constructs the algorithm from its settings and the training context.
     ///
     /// # Errors
-    /// [`Error::Usage`] naming the setting, what was given and what is allowed.
-    pub(crate) fn create(&self, settings: &Value, at: &Conditions) -> Result<Box<dyn Learner>> {
-        (self.create)(settings, at)
+    /// Returns [`Error::Usage`] with the invalid setting, its value and the allowed values.
+    pub(crate) fn create(
+        &self,
+        settings: &Value,
+        context: &TrainingContext,
+    ) -> Result<Box<dyn DynAlgorithm>> {
+        (self.create)(settings, context)
     }
 
-    /// The tables that it has with these settings for data of this shape, where one lane trains alone.
+    /// Returns the model's tables for these settings and this data shape, assuming a single lane.
     ///
     /// # Errors
-    /// [`Error::Usage`] naming the setting, what was given and what is allowed.
+    /// Returns [`Error::Usage`] with the invalid setting, its value and the allowed values.
     pub fn tables(&self, settings: &Value, shape: &Shape) -> Result<Vec<TableSpec>> {
-        Ok(self.create(settings, &Conditions::alone(self.strategies[0], shape))?.plan().tables.clone())
+        Ok(self.create(settings, &TrainingContext::alone(self.strategies[0], shape))?.plan().tables.clone())
     }
 
-    /// The settings that `pairs` of key and value make of the defaults. A value is a number, true, false, or else
-    /// text.
+    /// Returns the default settings with the (key, value) `pairs` applied. A value is parsed as JSON if
+    /// possible, and is otherwise a string.
     ///
     /// # Errors
-    /// [`Error::Usage`] for an unknown key, with a near name, or a value of another type.
+    /// Returns [`Error::Usage`] for an unknown key, with a suggestion, or for a value of the wrong type.
     pub fn settings<'a>(&self, pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Value> {
         let mut settings = (self.defaults)();
         for (key, text) in pairs {
             let known: Vec<String> =
                 settings.as_object().into_iter().flat_map(|map| map.keys().cloned()).collect();
-            let Some(place) = settings.get_mut(key) else {
-                let near = humanize::did_you_mean(key, &known);
+            let Some(slot) = settings.get_mut(key) else {
+                let suggestion = humanize::did_you_mean(key, &known);
                 let known = known.join(", ");
                 return Err(Error::Usage(format!(
-                    "{} has no setting {key}{near} (it has {known})",
+                    "{} has no setting {key}{suggestion} (it has {known})",
                     self.name
                 )));
             };
-            let default = place.to_string();
-            let told = self.details.settings.iter().find(|setting| setting.name == key);
-            let allowed = told.map_or(String::new(), |setting| format!("allowed is {}; ", setting.range));
-            *place = serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.into()));
-            settings = (self.check)(settings).map_err(|why| {
-                let why = humanize::of_types(&why);
-                Error::Usage(format!("--set {key}={text}: {why} ({allowed}the default is {default})"))
+            let default = slot.to_string();
+            let description = self.details.settings.iter().find(|setting| setting.name == key);
+            let allowed =
+                description.map_or(String::new(), |setting| format!("expected {}; ", setting.range));
+            *slot = serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.into()));
+            settings = (self.check)(settings).map_err(|reason| {
+                let reason = humanize::describe_types(&reason);
+                Error::Usage(format!("--set {key}={text}: {reason} ({allowed}the default is {default})"))
             })?;
         }
         Ok(settings)
     }
 
-    /// True if several workers on one machine train data of this shape faster than one does; `None` asks whether there are
-    /// such data at all.
+    /// Returns whether several workers on one machine train data of this shape faster than one. For `None`,
+    /// returns whether any such data exists.
     ///
     /// # Errors
-    /// [`Error::Usage`] if these are not the model's settings.
+    /// Returns [`Error::Usage`] if the settings are invalid.
     pub fn gains_from_workers(&self, settings: &Value, shape: Option<&Shape>) -> Result<bool> {
         (self.gains)(settings, shape)
     }
 
-    /// `options` with what the model and its `settings` say of how data are read.
+    /// Returns `options` with the read options that the model and its `settings` require.
     ///
     /// # Errors
-    /// [`Error::Usage`] if these are not the model's settings.
+    /// Returns [`Error::Usage`] if the settings are invalid.
     pub fn reading(&self, settings: &Value, options: ReadOptions) -> Result<ReadOptions> {
         let mut options = ReadOptions { kind: Some(self.data), ..options };
         (self.reading)(settings, &mut options)?;
         Ok(options)
     }
 
-    /// All settings of an earlier run of this model that wrote down `then`, as they were meant.
-    pub(crate) fn as_meant(&self, then: &Value, is_old: bool) -> Value {
-        as_meant(then, (self.defaults)(), self.details.settings, is_old)
+    /// Completes and migrates the settings `stored` that an earlier run stored.
+    pub(crate) fn migrate_settings(&self, stored: &Value, is_old: bool) -> Value {
+        migrate_settings(stored, (self.defaults)(), self.details.settings, is_old)
     }
 
-    /// Writes a model that was trained on `data` into the run folder `out`: what a person reads of it, then what [`SavedModel::load`]
-    /// reads, the card last. Without `params` the tables are there already, and what a person reads is left out.
+    /// Writes a trained model to the run directory `out`: first the human-readable files, then those for
+    /// [`SavedModel::load`], with the card last. If `params` is `None`, the tables must already be there and
+    /// the human-readable files are skipped.
     ///
     /// # Errors
-    /// [`Error::Io`] naming the file.
+    /// Returns [`Error::Io`] naming the file.
     pub fn save(
         &self,
         out: &Path,
@@ -203,7 +209,7 @@ impl Model {
     /// Saves a model as [`Model::save`] does, together with the schema of its training data.
     ///
     /// # Errors
-    /// [`Error::Io`] naming the file.
+    /// Returns [`Error::Io`] naming the file.
     pub fn save_with_schema(
         &self,
         out: &Path,
@@ -211,31 +217,31 @@ impl Model {
         (shape, names, schema): (&Shape, &Names, &Schema),
         params: Option<&Params>,
     ) -> Result<()> {
-        let at = run.conditions(shape, !run.is_limited());
-        let learner = params.map(|_| self.create(&run.settings, &at)).transpose()?;
-        write_model(out, Card::new(run, shape), (names, schema), learner.as_deref().zip(params))
+        let context = run.training_context(shape, !run.has_memory_limit());
+        let algorithm = params.map(|_| self.create(&run.settings, &context)).transpose()?;
+        write_model(out, Card::new(run, shape), (names, schema), algorithm.as_deref().zip(params))
     }
 
-    /// The model of a card, as one that is trained no further.
-    fn alone(&self, card: &Card) -> Result<Box<dyn Learner>> {
+    /// Constructs the algorithm of a saved model for inference.
+    fn create_for_inference(&self, card: &Card) -> Result<Box<dyn DynAlgorithm>> {
         let strategy = card.run.strategy.as_ref().map_or(self.strategies[0], StrategySpec::kind);
-        self.create(&card.settings, &Conditions::alone(strategy, &card.shape))
+        self.create(&card.settings, &TrainingContext::alone(strategy, &card.shape))
     }
 }
 
-/// Writes the files of a model: what a person reads of it, the tables, the names, and the card last. Without `trained` the tables are
-/// there already.
+/// Writes the human-readable files, the tables, the names and finally the card. If `trained` is `None`, the
+/// tables must already be there.
 fn write_model(
     out: &Path,
     mut card: Card,
     (names, schema): (&Names, &Schema),
-    trained: Option<(&dyn Learner, &Params)>,
+    trained: Option<(&dyn DynAlgorithm, &Params)>,
 ) -> Result<()> {
     let tables = out.join(io::MODEL);
     card.xxh3 = Some(match trained {
-        Some((learner, params)) => {
+        Some((algorithm, params)) => {
             let mut written = Ok(());
-            learner.readable(&card.shape, names, params, &mut |name, text| {
+            algorithm.readable(&card.shape, names, params, &mut |name, text| {
                 if written.is_ok() {
                     written = write_atomically(&out.join(name), text.as_bytes());
                 }
@@ -248,7 +254,7 @@ fn write_model(
         None => io::checksum_of_file(&tables)?,
     });
     write_atomically(&out.join(NAMES), &json(&NamesFile { names, schema })?)?;
-    write_atomically(&out.join(CARD), &json_in_lines(&card)?)
+    write_atomically(&out.join(CARD), &pretty_json(&card)?)
 }
 
 /// The contents of `names.json`.
@@ -263,38 +269,39 @@ fn json(value: &impl Serialize) -> Result<Vec<u8>> {
     serde_json::to_vec(value).map_err(|error| Error::Damaged(error.to_string()))
 }
 
-/// For files that people look into.
-fn json_in_lines(value: &impl Serialize) -> Result<Vec<u8>> {
+/// Serializes `value` as indented JSON, for files that users read.
+fn pretty_json(value: &impl Serialize) -> Result<Vec<u8>> {
     serde_json::to_vec_pretty(value).map_err(|error| Error::Damaged(error.to_string()))
 }
 
-/// The card of a saved model: everything but the numbers.
+/// The metadata of a saved model, stored in `model.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Card {
-    /// The number of the format; the first had none.
+    /// The format version; absent in the first format.
     #[serde(default)]
     pub format: u32,
-    /// Version of the program that wrote it; for people.
+    /// The release that wrote it; informational only.
     pub version: String,
     /// The model's name.
     pub model: String,
     /// Its settings.
     pub settings: Value,
-    /// Of the run that made it, what is needed to use it.
+    /// The parts of the run that are needed to use the model.
     pub run: CardRun,
     /// Shape of the training data.
     pub shape: Shape,
-    /// xxh3-64 of `model.safetensors`, in hexadecimal; models of older programs have none.
+    /// xxh3-64 of `model.safetensors` in hexadecimal; absent in models from older releases.
     #[serde(default)]
     pub xxh3: Option<String>,
 }
 
-/// How the run that made a model read its data. Cards of older programs have the whole run here.
+/// The read options and strategy of the run that trained a model. Cards from older releases store the whole
+/// run here.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CardRun {
-    /// How others are read like them.
+    /// The options with which further data should be read.
     pub read: ReadOptions,
-    /// How updates travelled: what `auto` came to mean may depend on it.
+    /// The strategy, on which the meaning of `auto` settings may depend.
     #[serde(default)]
     pub strategy: Option<StrategySpec>,
 }
@@ -305,10 +312,10 @@ const CARD: &str = "model.json";
 /// Name of the file with the names of rows, columns and classes.
 const NAMES: &str = "names.json";
 
-/// The format of `model.json` that is written.
+/// The current format version of `model.json`.
 const CARD_FORMAT: u32 = 2;
 
-/// A model in a run folder: `model.json` (the card), `names.json` (original ids), `model.safetensors`.
+/// A trained model, stored as `model.json` (the card), `names.json` (original IDs) and `model.safetensors`.
 #[derive(Debug)]
 pub struct SavedModel {
     /// The card.
@@ -317,21 +324,22 @@ pub struct SavedModel {
     pub names: Names,
     /// The tables.
     pub params: Params,
-    learner: Box<dyn Learner>,
+    algorithm: Box<dyn DynAlgorithm>,
     pub(crate) schema: Schema,
 }
 
 impl SavedModel {
-    /// Reads the model of run folder `out`; `models` are those that this program knows.
+    /// Loads the model in the run directory `out`. `models` lists the known models.
     ///
     /// # Errors
-    /// [`Error::Io`], [`Error::Damaged`] naming the file; [`Error::Usage`] if the folder has no model.
+    /// Returns [`Error::Io`] or [`Error::Damaged`] naming the file, or [`Error::Usage`] if the directory has
+    /// no model.
     pub fn load(out: &Path, models: &[Model]) -> Result<SavedModel> {
         let read = |name: &str| {
             let path = out.join(name);
             std::fs::read(&path).map_err(|source| match source.kind() {
                 std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => Error::Usage(format!(
-                    "{}: no {name} there; a run folder has one once training has ended",
+                    "{}: {name} not found; a run directory contains it only after training has finished",
                     out.display()
                 )),
                 _ => Error::Io { what: format!("cannot read {}", path.display()), source },
@@ -340,7 +348,8 @@ impl SavedModel {
         SavedModel::from_files(&out.display().to_string(), &read, models)
     }
 
-    /// Data without blocks that stand for the training data when others are read like them.
+    /// Returns the shape and names of the training data, without blocks, as a reference for reading further
+    /// data.
     pub fn like(&self) -> Data {
         Data { shape: self.card.shape.clone(), names: self.names.clone(), blocks: Vec::new() }
     }
@@ -363,15 +372,15 @@ impl SavedModel {
         ReadOptions { pairing: Pairing::None, missing, ..options }
     }
 
-    /// Predictions for all rows of `data`, in order.
+    /// Passes the prediction for each row of `data` to `out`, in order.
     ///
     /// # Errors
-    /// [`Error::Usage`] where the model predicts nothing.
+    /// Returns [`Error::Usage`] if the model makes no predictions.
     pub fn predict(&self, data: &Data, out: Predictions) -> Result<()> {
         if self.target_origin() != 0.0 {
             return self.predict_f64(data, &mut |row, values| out(row, &[values[0] as f32]));
         }
-        data.blocks.iter().try_for_each(|block| self.learner.predict(block, &self.params, out))
+        data.blocks.iter().try_for_each(|block| self.algorithm.predict(block, &self.params, out))
     }
 
     /// Returns the offset that is added to regression outputs. If it is not zero, use [`SavedModel::predict_f64`].
@@ -382,7 +391,7 @@ impl SavedModel {
     /// Predicts in double precision, which large targets such as Unix times need.
     ///
     /// # Errors
-    /// As [`SavedModel::predict`].
+    /// Returns the errors of [`SavedModel::predict`].
     pub fn predict_f64(&self, data: &Data, out: &mut dyn FnMut(usize, &[f64])) -> Result<()> {
         let (origin, mut wide) = (self.target_origin(), Vec::new());
         let mut widen = |row: usize, values: &[f32]| {
@@ -390,12 +399,12 @@ impl SavedModel {
             wide.extend(values.iter().map(|value| origin + f64::from(*value)));
             out(row, &wide);
         };
-        data.blocks.iter().try_for_each(|block| self.learner.predict(block, &self.params, &mut widen))
+        data.blocks.iter().try_for_each(|block| self.algorithm.predict(block, &self.params, &mut widen))
     }
 
     /// Returns the meaning of the predicted values, which for `mlp` depends on the task.
     pub fn predicted(&self) -> Predicted {
-        let predicted = self.learner.model().details.predicted;
+        let predicted = self.algorithm.model().details.predicted;
         if self.card.run.read.targets && predicted.is_of_classes() {
             Predicted::Named(&["target"])
         } else {
@@ -403,26 +412,26 @@ impl SavedModel {
         }
     }
 
-    /// The test metrics on `data`.
+    /// Returns the test metrics on `data`.
     ///
     /// # Errors
-    /// If the model cannot be made again.
+    /// Returns an error if the model cannot be reconstructed.
     pub fn evaluate(&self, data: &Data) -> Result<Metrics> {
         self.evaluate_beside(data, None)
     }
 
-    /// The same with the training data at hand, in the same blocks, for models that ask for them
-    /// ([`About::measures_beside`]).
+    /// Returns the test metrics on `data`, for models that also need the training data with the same blocks
+    /// ([`ModelInfo::measures_beside`]).
     ///
     /// # Errors
-    /// As [`SavedModel::evaluate`].
+    /// Returns the errors of [`SavedModel::evaluate`].
     pub fn evaluate_beside(&self, data: &Data, trained: Option<&Data>) -> Result<Metrics> {
         let mut sums = Sums::default();
-        for (at, block) in data.blocks.iter().enumerate() {
-            let beside = trained.and_then(|trained| trained.blocks.get(at));
-            self.learner.measure(&Unit { beside, ..Unit::alone(block) }, &self.params, None, &mut sums);
+        for (index, block) in data.blocks.iter().enumerate() {
+            let beside = trained.and_then(|trained| trained.blocks.get(index));
+            self.algorithm.measure(&Unit { beside, ..Unit::alone(block) }, &self.params, None, &mut sums);
         }
-        let metrics = self.learner.metrics(&Sums::default(), Some(&sums), &self.params).metrics.into_iter();
+        let metrics = self.algorithm.metrics(&Sums::default(), Some(&sums), &self.params).metrics.into_iter();
         Ok(metrics.filter(|(name, _)| name.starts_with("test") || name.starts_with("heldout")).collect())
     }
 }

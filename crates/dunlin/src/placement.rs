@@ -112,9 +112,9 @@ impl Placement {
     ///
     /// # Examples
     /// ```
-    /// use dunlin::placement::Hosting;
-    /// let dealt = Hosting::balanced(&[1.0; 24], &[1.0, 0.5, 1.0, 1.0]);
-    /// assert_eq!(dealt.cuts(), [0, 7, 10, 17, 24]);
+    /// use dunlin::placement::Placement;
+    /// let balanced = Placement::balanced(&[1.0; 24], &[1.0, 0.5, 1.0, 1.0]);
+    /// assert_eq!(balanced.cuts(), [0, 7, 10, 17, 24]);
     /// ```
     pub fn balanced(work: &[f64], speeds: &[f64]) -> Placement {
         Placement::balance(work, speeds, work.len())
@@ -125,10 +125,10 @@ impl Placement {
     ///
     /// # Examples
     /// ```
-    /// use dunlin::placement::Hosting;
-    /// let dealt = |most| Hosting::balanced_within(&[1.0; 12], &[1.0, 0.5, 1.0], most);
-    /// assert_eq!(dealt(12).unwrap().cuts(), [0, 5, 7, 12]);
-    /// assert_eq!((dealt(4).unwrap().cuts(), dealt(3)), (&[0, 4, 8, 12][..], None));
+    /// use dunlin::placement::Placement;
+    /// let balanced = |limit| Placement::balanced_within(&[1.0; 12], &[1.0, 0.5, 1.0], limit);
+    /// assert_eq!(balanced(12).unwrap().cuts(), [0, 5, 7, 12]);
+    /// assert_eq!((balanced(4).unwrap().cuts(), balanced(3)), (&[0, 4, 8, 12][..], None));
     /// ```
     pub fn balanced_within(work: &[f64], speeds: &[f64], max_lanes: usize) -> Option<Placement> {
         let max_lanes = max_lanes.min(work.len());

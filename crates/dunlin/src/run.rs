@@ -1,4 +1,4 @@
-//! A run: everything that decides what is computed, checked, and enough to repeat it.
+//! The configuration of a run: everything that determines what is computed, sufficient to repeat it.
 
 pub mod best_model;
 mod communication;
@@ -12,7 +12,7 @@ pub use communication::parse_bandwidth;
 pub use early_stopping::{Keep, Patience};
 pub use stragglers::Slow;
 
-use crate::algorithm::Conditions;
+use crate::algorithm::TrainingContext;
 use crate::algorithm::strategy_spec::StrategySpec;
 use crate::codec::quantization::Transfer;
 use crate::data::{ReadOptions, Shape};
@@ -22,113 +22,118 @@ use std::fmt::{Display, Formatter};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// Seconds between checkpoints where there is a folder for them and nobody says otherwise: little is lost, and none is noticed.
+/// Default seconds between checkpoints when there is a run directory. Little work is lost, and the cost is
+/// negligible.
 pub const CHECKPOINT_SECONDS: f64 = 300.0;
 
-/// The most epochs: with all blocks as clocks, their number still fits.
-const MOST_EPOCHS: usize = 1_000_000_000;
+/// Maximum number of epochs, chosen so that the clock count cannot overflow even with one clock per block.
+const MAX_EPOCHS: usize = 1_000_000_000;
 
-/// A checked run. Written into the run folder as it is.
+/// The configuration of a training run. It is stored unchanged in the run directory.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
     /// The model's name.
     pub model: String,
-    /// Its settings, complete.
+    /// All of the model's settings.
     pub settings: serde_json::Value,
-    /// Where the training data come from.
+    /// The source of the training data.
     pub train: String,
-    /// Where test data come from, if there are any.
+    /// The source of the test data, if any.
     pub test: Option<String>,
-    /// The share of the training data that is held out for validation.
+    /// The fraction of the training data that is held out for validation.
     #[serde(default)]
     pub validation: Option<f64>,
-    /// How to read them.
+    /// Options for reading the data.
     pub read: ReadOptions,
     /// Number of workers.
     pub workers: usize,
-    /// Ranks that are server shards and nothing else; with 0 every worker has a shard.
+    /// Number of dedicated parameter-server ranks. With 0, every worker hosts a shard.
     pub servers: usize,
-    /// Number of lanes: decides, with the data and the seed, what is learned.
+    /// Number of lanes (logical workers). Together with the data and the seed, it determines the result.
     pub lanes: usize,
-    /// How updates travel.
+    /// The synchronization strategy.
     pub strategy: StrategySpec,
-    /// Where the ranks live, as the user said it.
+    /// The cluster backend, as given by the user.
     pub cluster: String,
-    /// When to stop.
+    /// The stop criteria.
     pub stop: Stop,
-    /// When to stop because it gets no better.
+    /// The early-stopping criterion.
     #[serde(default)]
     pub patience: Option<Patience>,
-    /// Which model is left; `None` for the best if there is [`Run::patience`], else the last.
+    /// The model to save. `None` selects the best if [`Run::patience`] is set, and otherwise the last.
     #[serde(default)]
     pub keep: Option<Keep>,
-    /// Clocks in an epoch; `None` lets the model say.
+    /// Clocks per epoch; `None` lets the model choose.
     pub clocks_per_epoch: Option<usize>,
-    /// Epochs from one evaluation to the next.
+    /// Epochs between evaluations.
     pub eval_every: usize,
     /// Seed of all random streams.
     pub seed: u64,
-    /// When to write checkpoints.
+    /// The checkpoint schedule.
     pub checkpoint: CheckpointPolicy,
-    /// Workers that are made slow on purpose.
+    /// Injected stragglers.
     pub slow: Vec<Slow>,
-    /// Simulator: computing cost of one sample, in nanoseconds.
+    /// Simulated compute time per sample, in nanoseconds.
     pub compute_ns: f64,
-    /// Longest wait, in seconds.
+    /// Timeout of any wait, in seconds.
     pub stall_timeout: f64,
-    /// Folder of the run, if anything is to be kept.
+    /// The run directory, if results are saved.
     pub out: Option<PathBuf>,
-    /// Folder for checkpoints where there is no `out`: of use after a loss, for as long as the run lasts.
+    /// A temporary directory for recovery checkpoints, used when there is no `out`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[doc(alias = "recovery_dir")]
     pub spare: Option<PathBuf>,
-    /// True to go on from the newest checkpoint in `out`, or else in `spare`.
+    /// Whether to resume from the newest checkpoint in `out`, or else in `spare`.
     pub resume: bool,
-    /// Under `rotation:async`: where to write the order of visits.
+    /// Under `rotation:async`: the file to which the visit order is logged.
     #[serde(default)]
     pub log_order: Option<PathBuf>,
-    /// Under `rotation:async`, on one worker: an order of visits to go through again.
+    /// Under `rotation:async` on one worker: a visit log to replay.
     #[serde(default)]
     pub replay: Option<PathBuf>,
-    /// Bytes that a worker may take for data and model; then the data stay on disk. `None`: what it takes.
+    /// A worker's memory limit for data and model, in bytes. If it is set, the data stays on disk.
     #[serde(default)]
     pub memory: Option<u64>,
-    /// In how many bits updates travel.
+    /// The quantization of updates.
     #[serde(default)]
     pub transfer: Transfer,
-    /// Bytes a second that a worker may send to have updates travel early; `None`: at the end of a clock.
+    /// A worker's budget for sending updates early, in bytes per second. With `None`, updates are sent at the
+    /// end of a clock.
     #[serde(default)]
     pub bandwidth: Option<u64>,
-    /// Under `rotation`: true if lanes may move from slow workers to fast ones, which changes nothing of what is
-    /// learned.
+    /// Under `rotation`: whether lanes may migrate from slow workers to fast ones. This does not change the
+    /// result.
     #[serde(default)]
+    #[doc(alias = "migrate")]
     pub rehost: bool,
 }
 
-/// When a run ends: whatever comes first. The seconds are looked at after each clock, the others where the run is evaluated.
+/// The stop criteria; the first one met ends the run. The time limit is checked after every clock, the others
+/// at evaluations.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Stop {
-    /// After so many epochs.
+    /// Maximum number of epochs.
     pub epochs: usize,
-    /// Once a metric has reached a value.
+    /// A target value of a metric.
     pub until: Option<Until>,
-    /// After so many seconds of training.
+    /// Maximum training time in seconds.
     pub seconds: Option<f64>,
 }
 
-/// A metric and the value that ends the run.
+/// A metric target that ends the run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Until {
     /// Name of the metric.
     pub metric: String,
-    /// True if the metric must be at most the value, false if at least.
+    /// True for an upper bound, false for a lower bound.
     pub at_most: bool,
-    /// The value.
+    /// The target value.
     pub value: f64,
 }
 
 impl Until {
-    /// True if `value` of the metric ends the run.
+    /// Returns whether `value` meets the target.
     pub fn reached(&self, value: f64) -> bool {
         if self.at_most { value <= self.value } else { value >= self.value }
     }
@@ -137,18 +142,18 @@ impl Until {
 impl FromStr for Until {
     type Err = Error;
 
-    /// `metric<=x` or `metric>=x`.
+    /// Parses `metric<=x` or `metric>=x`.
     fn from_str(text: &str) -> Result<Until> {
-        let wrong =
-            || Error::Usage(format!("--until {text}: write metric<=x or metric>=x, e.g. test_rmse<=0.93"));
+        let invalid =
+            || Error::Usage(format!("--until {text}: expected metric<=x or metric>=x, e.g. test_rmse<=0.93"));
         let (metric, value, at_most) = match (text.split_once("<="), text.split_once(">=")) {
             (Some((metric, value)), None) => (metric, value, true),
             (None, Some((metric, value))) => (metric, value, false),
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        let value = value.trim().parse().ok().filter(|value: &f64| value.is_finite()).ok_or_else(wrong)?;
+        let value = value.trim().parse().ok().filter(|value: &f64| value.is_finite()).ok_or_else(invalid)?;
         let metric = metric.trim().to_string();
-        if metric.is_empty() { Err(wrong()) } else { Ok(Until { metric, at_most, value }) }
+        if metric.is_empty() { Err(invalid()) } else { Ok(Until { metric, at_most, value }) }
     }
 }
 
@@ -171,30 +176,30 @@ impl From<Until> for String {
     }
 }
 
-/// When checkpoints are written.
+/// The checkpoint schedule.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct CheckpointPolicy {
-    /// Every so many epochs, at the first evaluation after they are done; 0 is never.
+    /// Epochs between checkpoints, each written at the next evaluation; 0 disables them.
     pub epochs: usize,
-    /// Every so many seconds of training, at the next clock; oftener where clocks last, so that a run can be left at any
-    /// time. `None` is never.
+    /// Seconds of training between checkpoints, each written at the next clock; `None` disables them. Runs
+    /// with long clocks checkpoint more often, so that they can be interrupted at any time.
     pub seconds: Option<f64>,
 }
 
 impl CheckpointPolicy {
-    /// `seconds`, if somebody has asked for them, and not only for a folder that may hold checkpoints.
-    pub(crate) fn asked_seconds(&self) -> Option<f64> {
+    /// Returns `seconds` if it was requested explicitly rather than implied by a run directory.
+    pub(crate) fn explicit_seconds(&self) -> Option<f64> {
         self.seconds.filter(|every| *every != CHECKPOINT_SECONDS)
     }
 
-    /// True if somebody has asked for checkpoints.
+    /// Returns whether the user requested checkpoints explicitly.
     pub fn is_asked(&self) -> bool {
-        self.epochs > 0 || self.asked_seconds().is_some()
+        self.epochs > 0 || self.explicit_seconds().is_some()
     }
 }
 
 impl Default for Run {
-    /// One worker, one lane, `bsp`, 20 epochs; model and data are still to be named.
+    /// Returns a run with one worker, one lane, `bsp` and 20 epochs. The model and data are unset.
     fn default() -> Run {
         Run {
             model: String::new(),
@@ -232,37 +237,38 @@ impl Default for Run {
 }
 
 impl Run {
-    /// True if blocks of rows go round the lanes; one lane has all of them.
+    /// Returns whether row blocks rotate, which requires a rotation strategy and more than one lane.
     pub fn rotates(&self) -> bool {
         self.strategy.rotates() && self.lanes > 1
     }
 
-    /// What a model is told of how it will be trained on data of this shape, all of them `at_hand` in memory or not.
-    pub(crate) fn conditions<'a>(&self, shape: &'a Shape, at_hand: bool) -> Conditions<'a> {
+    /// Returns the training context for data of this shape. `at_hand` is true if all of it is in memory.
+    pub(crate) fn training_context<'a>(&self, shape: &'a Shape, at_hand: bool) -> TrainingContext<'a> {
         let (strategy, staleness) = (self.strategy.kind(), self.strategy.staleness());
-        Conditions { shape, strategy, staleness, lanes: self.lanes, epochs: self.stop.epochs, at_hand }
+        TrainingContext { shape, strategy, staleness, lanes: self.lanes, epochs: self.stop.epochs, at_hand }
     }
 
-    /// The folder that has checkpoints, if any are written.
-    pub fn keeps(&self) -> Option<&Path> {
+    /// Returns the directory that holds checkpoints, if there is one.
+    pub fn checkpoint_dir(&self) -> Option<&Path> {
         self.out.as_deref().or(self.spare.as_deref())
     }
 
-    /// True if a worker's memory is limited.
-    pub fn is_limited(&self) -> bool {
+    /// Returns whether workers have a memory limit.
+    pub fn has_memory_limit(&self) -> bool {
         self.memory.is_some()
     }
 
-    /// Checks what goes with the strategy, whatever the data are.
+    /// Checks the options that depend on the strategy but not on the data.
     ///
     /// # Errors
-    /// [`Error::Usage`] with what was given and what is allowed.
+    /// Returns [`Error::Usage`] with the invalid value and what is allowed.
     pub fn check_strategy(&self) -> Result<()> {
         let (servers, lanes, strategy) = (self.servers, self.lanes, &self.strategy);
         let serves = strategy.has_servers();
         if servers > 0 && (lanes == 1 || !serves) {
             return Err(Error::Usage(format!(
-                "--servers {servers} with --lanes {lanes} and --strategy {strategy}: there is nothing to serve; servers need two lanes or more and bsp, ssp, essp or asp"
+                "--servers {servers} with --lanes {lanes} and --strategy {strategy}: there is nothing \
+                 to serve; servers need at least two lanes and bsp, ssp, essp or asp"
             )));
         }
         self.check_order()?;
@@ -270,77 +276,80 @@ impl Run {
         self.check_bandwidth()?;
         if let (Some(clocks), StrategySpec::Scheduled(_)) = (self.clocks_per_epoch, strategy) {
             return Err(Error::Usage(format!(
-                "--clocks-per-epoch {clocks} with --strategy {strategy}: an epoch has as many rounds as it takes to update as \
-                 many variables as there are; say with want= how many a round has"
+                "--clocks-per-epoch {clocks} with --strategy {strategy}: an epoch consists of enough \
+                 rounds to make one update per variable; use want= to set the number of variables per \
+                 round"
             )));
         }
         match self.clocks_per_epoch.filter(|_| self.rotates()) {
             None => Ok(()),
             Some(clocks) if *strategy == StrategySpec::RotationAsync => Err(Error::Usage(format!(
-                "--clocks-per-epoch {clocks} with --strategy rotation:async: an epoch has a visit of each row block to each \
-                 lane; leave it out"
+                "--clocks-per-epoch {clocks} with --strategy rotation:async: an epoch is one visit of \
+                 each row block to each lane; remove the option"
             ))),
             Some(clocks) => Err(Error::Usage(format!(
-                "--clocks-per-epoch {clocks} with --strategy rotation: an epoch has R sub-steps, one for each of the R row \
-                 blocks (with --lanes {lanes}, R is {} or, if the tables are large, a multiple of it); leave it out",
+                "--clocks-per-epoch {clocks} with --strategy rotation: an epoch has R sub-steps, one \
+                 for each of the R row blocks (with --lanes {lanes}, R is {} or, if the tables are \
+                 large, a multiple of it); remove the option",
                 2 * lanes
             ))),
         }
     }
 
-    /// Orders of visits are there to be written or replayed under `rotation:async` only.
+    /// Checks `--log-order` and `--replay`, which apply only to `rotation:async`.
     fn check_order(&self) -> Result<()> {
-        let wanders = self.rotates() && self.strategy == StrategySpec::RotationAsync;
-        let asked = [("--log-order", &self.log_order), ("--replay", &self.replay)];
+        let is_async = self.rotates() && self.strategy == StrategySpec::RotationAsync;
+        let options = [("--log-order", &self.log_order), ("--replay", &self.replay)];
         for (flag, path) in
-            asked.into_iter().filter_map(|(flag, path)| Some((flag, path.as_ref()?.display())))
+            options.into_iter().filter_map(|(flag, path)| Some((flag, path.as_ref()?.display())))
         {
-            if !wanders {
+            if !is_async {
                 let (strategy, lanes) = (&self.strategy, self.lanes);
                 return Err(Error::Usage(format!(
-                    "{flag} {path} with --strategy {strategy} and --lanes {lanes}: the order of visits is always the same; \
-                     use it with rotation:async and two lanes or more"
+                    "{flag} {path} with --strategy {strategy} and --lanes {lanes}: the order of visits \
+                     is always the same; this option needs rotation:async and at least two lanes"
                 )));
             }
             if self.resume {
                 return Err(Error::Usage(format!(
-                    "{flag} {path} with --resume: an order begins where its run began; leave one of them out, or start afresh \
-                     in another --out"
+                    "{flag} {path} with --resume: a visit log covers a run from its start; remove one \
+                     of the options, or start a new run in another --out"
                 )));
             }
             if flag == "--replay" && self.workers > 1 {
                 let (workers, lanes) = (self.workers, self.lanes);
                 return Err(Error::Usage(format!(
-                    "{flag} {path} with --workers {workers}: one worker goes through the order; use --workers 1 --lanes {lanes}"
+                    "{flag} {path} with --workers {workers}: a replay runs on one worker; use --workers \
+                     1 --lanes {lanes}"
                 )));
             }
         }
         Ok(())
     }
 
-    /// Checks what the parts say together; `blocks` is what the data were cut into.
+    /// Checks that the options are consistent, for data with `blocks` blocks.
     ///
     /// # Errors
-    /// [`Error::Usage`] with what was given and what is allowed.
+    /// Returns [`Error::Usage`] with the invalid value and what is allowed.
     pub fn check(&self, blocks: usize) -> Result<()> {
-        let wrong = |text: String| Err(Error::Usage(text));
+        let invalid = |text: String| Err(Error::Usage(text));
         if self.workers == 0 || self.workers > 1000 {
-            return wrong(format!("--workers {}: from 1 to 1000", self.workers));
+            return invalid(format!("--workers {}: must be from 1 to 1000", self.workers));
         }
         if self.lanes < self.workers {
             let (lanes, workers) = (self.lanes, self.workers);
-            return wrong(format!(
+            return invalid(format!(
                 "--lanes {lanes} for --workers {workers}: every worker needs at least one lane"
             ));
         }
         if self.lanes > blocks {
             let lanes = self.lanes;
-            return wrong(format!(
-                "--lanes {lanes}: the data have {blocks} blocks, and a lane needs at least one"
+            return invalid(format!(
+                "--lanes {lanes}: the data has {blocks} blocks, and every lane needs at least one"
             ));
         }
         if self.servers > 1000 {
-            return wrong(format!("--servers {}: from 0 to 1000", self.servers));
+            return invalid(format!("--servers {}: must be from 0 to 1000", self.servers));
         }
         self.out.as_deref().map_or(Ok(()), crate::util::location::require_local)?;
         self.check_strategy()?;
@@ -350,24 +359,31 @@ impl Run {
             ("--eval-every", self.eval_every),
             ("--checkpoint-epochs", self.checkpoint.epochs),
         ];
-        if let Some((flag, count)) = counts.iter().find(|(_, count)| *count > MOST_EPOCHS) {
-            return wrong(format!("{flag} {count}: at most {MOST_EPOCHS}"));
+        if let Some((flag, count)) = counts.iter().find(|(_, count)| *count > MAX_EPOCHS) {
+            return invalid(format!("{flag} {count}: must be at most {MAX_EPOCHS}"));
         }
         if self.clocks_per_epoch == Some(0) || self.eval_every == 0 {
-            return wrong("--clocks-per-epoch and --eval-every: at least 1".into());
+            return invalid("--clocks-per-epoch and --eval-every: must be at least 1".into());
         }
         if let Some(slow) =
             self.slow.iter().find(|slow| matches!(slow, Slow::Rank { rank, .. } if *rank >= self.workers))
         {
-            return wrong(format!("--slow {slow}: no such worker; there are {}, from 0", self.workers));
+            return invalid(format!(
+                "--slow {slow}: no such worker; there are {}, numbered from 0",
+                self.workers
+            ));
         }
-        if self.keeps().is_none() && (self.checkpoint.epochs > 0 || self.checkpoint.seconds.is_some()) {
-            return wrong(
-                "--checkpoint-epochs and --checkpoint-seconds: say with --out where to write them".into(),
+        if self.checkpoint_dir().is_none()
+            && (self.checkpoint.epochs > 0 || self.checkpoint.seconds.is_some())
+        {
+            return invalid(
+                "--checkpoint-epochs and --checkpoint-seconds: set --out to the run directory for the \
+                 checkpoints"
+                    .into(),
             );
         }
-        if self.resume && self.keeps().is_none() {
-            return wrong("--resume: say with --out which run folder to go on with".into());
+        if self.resume && self.checkpoint_dir().is_none() {
+            return invalid("--resume: set --out to the run directory to resume".into());
         }
         Ok(())
     }
@@ -378,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn until_and_slow_are_read_or_refused() {
+    fn until_and_slow_are_parsed_or_rejected() {
         let until: Until = "test_rmse<=0.93".parse().unwrap();
         assert!(until.reached(0.93) && !until.reached(0.931) && !until.reached(f64::NAN));
         assert!("accuracy>=0.9".parse::<Until>().unwrap().reached(0.95));
@@ -393,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotating_straggler_is_one_worker_a_clock() {
+    fn rotating_straggler_slows_one_worker_per_clock() {
         let slow = Slow::Rotating { factor: 4.0 };
         for clock in 0..100 {
             let extra: Vec<f64> = (0..4).map(|rank| slow.extra_seconds(rank, 4, clock, 1.0, 7)).collect();

@@ -1,151 +1,155 @@
-//! What a model tells a person about itself: `dunlin models NAME` prints it. Types and defaults are not said here;
-//! they are those of the model's `Config`.
+//! Descriptions of a model's settings, tables and metrics, as printed by `dunlin models NAME`. Types and
+//! defaults come from the model's `Config` instead.
 
 use crate::algorithm::strategy_spec::StrategyKind;
 use crate::data::Kind;
 use serde_json::{Map, Value};
 
-/// A field of a model's `Config`.
+/// The description of one field of a model's `Config`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Setting {
     /// Its name, as in `--set NAME=VALUE`.
     pub name: &'static str,
-    /// The values it may take, with their unit if they have one.
+    /// The allowed values, with their unit if any.
     pub range: &'static str,
-    /// What it decides.
+    /// Its effect.
     pub meaning: &'static str,
-    /// For one that is newer than checkpoints that people have: the value that these runs had, as `--set` would say it.
-    /// So for `auto` where it has come to choose otherwise: the value that it meant then.
+    /// The value that runs from before this setting existed implicitly used, in `--set` syntax. If the
+    /// meaning of `auto` has changed, this is the value that it used to select.
     pub before: Option<&'static str>,
-    /// What a run that keeps the default tells at its start, where the default decides much.
+    /// A hint shown at the start of runs that keep the default, for settings where the default matters.
     pub hint: Option<&'static str>,
 }
 
 impl Setting {
-    /// The same, with [`Setting::before`].
+    /// Sets [`Setting::before`].
     pub const fn before(self, value: &'static str) -> Setting {
         Setting { before: Some(value), ..self }
     }
 
-    /// The same, with [`Setting::hint`].
+    /// Sets [`Setting::hint`].
     pub const fn hint(self, text: &'static str) -> Setting {
         Setting { hint: Some(text), ..self }
     }
 }
 
-/// A shared table.
+/// The description of a shared table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableNote {
     /// Its name, as in `--strategy ssp:4,NAME=0` and in `model.safetensors`.
     pub name: &'static str,
-    /// How many rows of how many elements, in words.
+    /// A description of its dimensions.
     pub shape: &'static str,
-    /// What a row holds.
+    /// The meaning of a row.
     pub meaning: &'static str,
 }
 
-/// A metric.
+/// The description of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetricNote {
     /// Its name, as in `--until NAME<=X`.
     pub name: &'static str,
-    /// Its formula or meaning, with unit and where its optimum is: one that `rises` in these words is the better the greater it is,
-    /// any other the better the less it is.
+    /// Its formula or meaning, with unit and optimum. Higher is better if this text contains the word
+    /// "rises"; otherwise lower is better.
     pub meaning: &'static str,
-    /// True if it is there only with `--test`.
+    /// Whether it is reported only with `--test`.
     pub needs_test: bool,
 }
 
 impl MetricNote {
-    /// True if more of it is better.
+    /// Returns whether higher values are better.
     pub fn rises(&self) -> bool {
         self.meaning.contains("rises")
     }
 }
 
-/// What a metric of test data is called where it is one of validation data: `validation_rmse` for `test_rmse`.
+/// Returns the validation name of a test metric, such as `validation_rmse` for `test_rmse`.
 pub fn validation_name(name: &str) -> String {
     let kind = ["test_", "heldout_"].iter().find_map(|data| name.strip_prefix(data));
     format!("validation_{}", kind.unwrap_or(name))
 }
 
-/// What the numbers of a line of `dunlin predict` are called.
+/// The naming of the values in a line of `dunlin predict`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Predicted {
-    /// One for each class, called as its label; for two classes it may be one alone, above 0 for the second.
+    /// One value per class, named after its label. With two classes there may be a single value, positive for
+    /// the second class.
     Classes,
-    /// The same, but margins, of any size, and no probabilities.
+    /// Like `Classes`, but unbounded margins instead of probabilities.
     Margins,
-    /// These.
+    /// Values with these names.
     Named(&'static [&'static str]),
-    /// Many of a kind, counted from 0.
+    /// Unnamed values, numbered from 0.
     #[default]
     Values,
-    /// Many of this kind, counted from 0.
+    /// Values with this prefix, numbered from 0.
     Each(&'static str),
 }
 
 impl Predicted {
-    /// True if the numbers choose a class.
+    /// Returns whether the values select a class.
     pub fn is_of_classes(self) -> bool {
         matches!(self, Predicted::Classes | Predicted::Margins)
     }
 }
 
-/// What is the same for every run of a model, told once: help, checks and the engine read it.
+/// Static metadata of a model, used by the help text, validation and the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct About {
-    /// The word that chooses it.
+pub struct ModelInfo {
+    /// The name that selects the model.
     pub name: &'static str,
-    /// One line for the list of models.
+    /// A one-line summary for the list of models.
     pub line: &'static str,
     /// The kind of data it takes.
     pub data: Kind,
-    /// The strategies that its mathematics allows; the first is the default.
+    /// The strategies for which the algorithm is valid. The first is the default.
     pub strategies: &'static [StrategyKind],
-    /// Blocks that the data of a lane are cut into unless the user says how many; `None` leaves it to the engine.
-    /// A model that works on all rows of a lane together wants one.
+    /// Default number of blocks per lane; `None` lets the engine choose. A model that processes all rows of a
+    /// lane together should use 1.
     pub blocks_per_lane: Option<usize>,
-    /// Epochs at most, unless the user says how many (`--epochs`).
+    /// Default for `--epochs`.
     pub epochs: usize,
-    /// True if, under `rotation`, it measures with the rows of one row block at hand ([`Algorithm::measure`](crate::Algorithm::measure)),
-    /// and `metrics` reads no table that rotates. Such tables are never whole in one place while training, so that the model may be
-    /// larger than a worker.
+    /// Whether, under `rotation`, [`Algorithm::measure`](crate::Algorithm::measure) needs only one row block
+    /// at a time and `metrics` reads no rotating table. Rotating tables then stay partitioned during
+    /// training, so the model may exceed a worker's memory.
     pub measures_by_lap: bool,
-    /// True if rows may have weights ([`Block::weights`](crate::Block::weights)): one of weight w counts like w rows.
+    /// Whether the model supports sample weights ([`Block::weights`](crate::Block::weights)). A row of weight
+    /// w counts as w rows.
     pub takes_weights: bool,
-    /// True if test blocks are measured with the training block of the same rows at hand ([`Unit::beside`](crate::Unit::beside)).
+    /// Whether evaluating a test block needs the training block with the same rows
+    /// ([`Unit::beside`](crate::Unit::beside)).
     pub measures_beside: bool,
-    /// Under `rotation:async`: true if a lane may be visited in one pass before the last visit of the pass before, so
-    /// that units of two values of [`Unit::epoch`](crate::Unit::epoch) take turns on a block. False has every lane end a
-    /// pass first: right for models that gather something from the first [`Unit::visit`](crate::Unit::visit) of a pass to the last.
+    /// Under `rotation:async`: whether a lane may start an epoch before it has finished the previous one, so
+    /// that units of two values of [`Unit::epoch`](crate::Unit::epoch) alternate on a block. Use false for
+    /// models that accumulate state from the first [`Unit::visit`](crate::Unit::visit) of an epoch to the
+    /// last.
     pub interleaves_passes: bool,
-    /// What to change when the loss explodes.
+    /// Advice shown when training diverges.
     pub diverged_advice: &'static str,
-    /// All fields of `Config`, in its order.
+    /// All fields of `Config`, in declaration order.
     pub settings: &'static [Setting],
     /// All shared tables that it may have.
     pub tables: &'static [TableNote],
     /// All metrics that it may have.
     pub metrics: &'static [MetricNote],
-    /// What a line of `dunlin predict` holds.
+    /// A description of a line of `dunlin predict`.
     pub predicts: &'static str,
-    /// What its numbers are called.
+    /// The names of the predicted values.
     pub predicted: Predicted,
-    /// A command line that runs as it stands.
+    /// An example command that runs unchanged.
     pub example: &'static str,
 }
 
-impl About {
-    /// A model called `name`, which does in `line` words what it does, on such data, under these strategies. It works its data in
-    /// whatever blocks, for 20 epochs, and tells no more of itself.
+impl ModelInfo {
+    /// Returns metadata with the given name, one-line summary, data kind and strategies. The other fields get
+    /// defaults: any number of blocks, 20 epochs and no descriptions.
     pub const fn new(
         name: &'static str,
         line: &'static str,
         data: Kind,
         strategies: &'static [StrategyKind],
-    ) -> About {
-        About {
+    ) -> ModelInfo {
+        ModelInfo {
             name,
             line,
             data,
@@ -166,7 +170,7 @@ impl About {
         }
     }
 
-    /// True for a metric of test data.
+    /// Returns whether `metric` is computed on test data.
     pub fn needs_test(&self, metric: &str) -> bool {
         match self.metrics.iter().find(|note| note.name == metric) {
             Some(note) => note.needs_test,
@@ -174,43 +178,46 @@ impl About {
         }
     }
 
-    /// What is told of a metric, also where it is one of validation data.
+    /// Returns the description of a metric, which may be given by its validation name.
     pub fn metric(&self, name: &str) -> Option<&'static MetricNote> {
-        let is_it =
+        let is_match =
             |note: &&MetricNote| note.name == name || (note.needs_test && validation_name(note.name) == name);
-        self.metrics.iter().find(is_it)
+        self.metrics.iter().find(is_match)
     }
 
-    /// The metrics that tell how good it is on data that it has not learned from, the one first that tells it best: a loss sees every change,
-    /// which a share of right answers does not.
-    pub fn of_unseen_data(&self) -> Vec<&'static str> {
+    /// Returns the held-out metrics, most informative first. Losses precede scores such as accuracy, because
+    /// a loss reflects every change.
+    pub fn held_out_metrics(&self) -> Vec<&'static str> {
         let mut notes: Vec<&MetricNote> = self.metrics.iter().filter(|note| note.needs_test).collect();
         notes.sort_by_key(|note| note.rises());
         notes.into_iter().map(|note| note.name).collect()
     }
 }
 
-/// All settings of an earlier run that wrote down `then`: what it lacks had the value [`Setting::before`], or that of
-/// `defaults`. So had `auto`, if the run is `is_old`.
-pub(crate) fn as_meant(then: &Value, defaults: Value, settings: &[Setting], is_old: bool) -> Value {
+/// Completes the settings `stored` that an earlier run stored. A missing setting gets its [`Setting::before`]
+/// value or else its default. If `is_old` is true, so does `auto`.
+pub(crate) fn migrate_settings(stored: &Value, defaults: Value, settings: &[Setting], is_old: bool) -> Value {
     let before = |name: &str| {
         let text = settings.iter().find(|setting| setting.name == name)?.before?;
         Some(serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.into())))
     };
-    let Value::Object(defaults) = defaults else { return then.clone() };
-    let meant = defaults.into_iter().map(|(name, default)| {
-        let value = match then.get(&name) {
-            Some(Value::String(word)) if is_old && word == "auto" => before(&name).unwrap_or("auto".into()),
+    let Value::Object(defaults) = defaults else { return stored.clone() };
+    let migrated = defaults.into_iter().map(|(name, default)| {
+        let value = match stored.get(&name) {
+            Some(Value::String(value_text)) if is_old && value_text == "auto" => {
+                before(&name).unwrap_or("auto".into())
+            }
             Some(value) => value.clone(),
             None => before(&name).unwrap_or(default),
         };
         (name, value)
     });
-    let mut meant: Map<String, Value> = meant.collect();
-    for (name, value) in then.as_object().into_iter().flatten() {
-        meant.entry(name.clone()).or_insert_with(|| value.clone()); // no setting any more: shows as a difference
+    let mut migrated: Map<String, Value> = migrated.collect();
+    for (name, value) in stored.as_object().into_iter().flatten() {
+        // Keep removed settings, so that they are reported as a difference.
+        migrated.entry(name.clone()).or_insert_with(|| value.clone());
     }
-    Value::Object(meant)
+    Value::Object(migrated)
 }
 
 #[cfg(test)]
@@ -219,7 +226,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_setting_that_came_later_means_what_was_done_before() {
+    fn missing_settings_get_their_legacy_values() {
         let setting = |name, before| Setting { name, range: "", meaning: "", before, hint: None };
         let settings = [
             setting("sampler", Some("sparse")),
@@ -228,10 +235,14 @@ mod tests {
             setting("c", None),
         ];
         let defaults = json!({"sampler": "auto", "solver": "auto", "rate": 0.1, "c": 1.0});
-        let meant = |then: Value, is_old| as_meant(&then, defaults.clone(), &settings, is_old);
+        let migrated = |stored: Value, is_old| migrate_settings(&stored, defaults.clone(), &settings, is_old);
         let expected = json!({"sampler": "sparse", "solver": "dual", "rate": 0.5, "c": 1.0});
-        assert_eq!(meant(json!({"solver": "auto", "rate": 0.5}), true), expected);
-        assert_eq!(meant(json!({"solver": "auto"}), false)["solver"], "auto", "it says what it means by now");
-        assert_eq!(meant(json!({"solver": "lbfgs"}), true)["solver"], "lbfgs");
+        assert_eq!(migrated(json!({"solver": "auto", "rate": 0.5}), true), expected);
+        assert_eq!(
+            migrated(json!({"solver": "auto"}), false)["solver"],
+            "auto",
+            "a current format keeps auto"
+        );
+        assert_eq!(migrated(json!({"solver": "lbfgs"}), true)["solver"], "lbfgs");
     }
 }

@@ -1,17 +1,18 @@
-//! The plain meaning of lanes, clocks and merges: one loop in one thread, nothing clever.
+//! A single-threaded reference implementation of lanes, clocks and merges.
 //!
-//! With one lane this is the serial algorithm. With more, every lane works a clock on its own copy of the
-//! tables and the updates are added along the lane tree. The engine must give the same bits; tests compare.
+//! With one lane this is the serial algorithm. With more, every lane computes a clock on its own copy of the
+//! tables, and the updates are summed along the lane tree. Tests check that the engine produces bitwise
+//! identical results.
 
 use crate::Sums;
-use crate::algorithm::{Algorithm, Conditions, Measured, Plan, Unit};
+use crate::algorithm::{Algorithm, Measured, Plan, TrainingContext, Unit};
 use crate::data::{Block, Data};
 use crate::placement::{Due, block_order, due, share};
 use crate::table::{Axis, Element, Merge, Params, Replica, Storage};
 use crate::{Error, Result};
 use dunlin_comm::collective::{Folder, Node};
 
-/// A model being trained in this thread.
+/// A model that is trained on the current thread.
 #[derive(Debug)]
 pub struct Serial<A: Algorithm> {
     /// The model.
@@ -29,10 +30,10 @@ pub struct Serial<A: Algorithm> {
 }
 
 impl<A: Algorithm> Serial<A> {
-    /// Makes the model and runs `begin` on all blocks.
+    /// Constructs the model and runs `begin` on all blocks.
     ///
     /// # Errors
-    /// What the model says.
+    /// Returns any error from the model.
     pub fn new(
         config: &A::Config,
         mut data: Data,
@@ -40,10 +41,10 @@ impl<A: Algorithm> Serial<A> {
         clocks_per_epoch: usize,
         seed: u64,
     ) -> Result<Serial<A>> {
-        // Data are cut by rows here, as if they were on disk.
-        let alone = Conditions::alone(A::ABOUT.strategies[0], &data.shape);
+        // Always partition by rows, as for on-disk data.
+        let single_lane_context = TrainingContext::alone(A::ABOUT.strategies[0], &data.shape);
         let (algorithm, Plan { tables, rounds, in_parts, .. }) =
-            A::new(config, &Conditions { lanes, at_hand: false, ..alone })?;
+            A::new(config, &TrainingContext { lanes, at_hand: false, ..single_lane_context })?;
         let mut replicas: Vec<Replica> = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
         for (table, replica) in replicas.iter_mut().enumerate() {
             replica.initialise(table, seed, 0..replica.spec.rows);
@@ -70,10 +71,10 @@ impl<A: Algorithm> Serial<A> {
         Ok(serial)
     }
 
-    /// One pass over the data.
+    /// Trains for one epoch.
     ///
     /// # Errors
-    /// What the model says.
+    /// Returns any error from the model.
     pub fn epoch(&mut self) -> Result<()> {
         let mut locals = std::mem::take(&mut self.locals);
         for part in 0..self.clocks_per_epoch {
@@ -87,16 +88,16 @@ impl<A: Algorithm> Serial<A> {
         Ok(())
     }
 
-    /// The metrics on the training data and, if given, on test data.
+    /// Returns the metrics on the training data and, if given, the test data.
     pub fn metrics(&self, test: Option<&Data>) -> Vec<(&'static str, f64)> {
         self.measure(test).metrics
     }
 
-    /// The same, and whether the model is done.
+    /// Returns the metrics and whether the model has converged.
     pub fn measure(&self, test: Option<&Data>) -> Measured {
         let (mut train, mut held_out) = (Sums::default(), Sums::default());
-        for (at, (block, local)) in self.data.blocks.iter().zip(&self.locals).enumerate() {
-            let unit = Unit { counts_rows: at == 0, ..Unit::alone(block) };
+        for (index, (block, local)) in self.data.blocks.iter().zip(&self.locals).enumerate() {
+            let unit = Unit { counts_rows: index == 0, ..Unit::alone(block) };
             self.algorithm.measure(&unit, &self.params, Some(local), &mut train);
         }
         for block in test.iter().flat_map(|test| &test.blocks) {
@@ -106,12 +107,13 @@ impl<A: Algorithm> Serial<A> {
         self.algorithm.metrics(&train, test.map(|_| &held_out), &self.params)
     }
 
-    /// The training data, as the model arranged them.
+    /// Returns the training blocks, as arranged by the model.
     pub fn blocks(&self) -> &[Block] {
         &self.data.blocks
     }
 
-    /// One clock: every lane does its part `part` of `parts` with `work`, from the same tables.
+    /// Runs one clock: starting from the same tables, every lane calls `work` on part `part` of `parts` of
+    /// its blocks.
     fn clock(
         &mut self,
         epoch: usize,
@@ -124,30 +126,30 @@ impl<A: Algorithm> Serial<A> {
         if lanes > blocks.max(1) {
             return Err(Error::Usage(format!("{lanes} lanes for {blocks} blocks of data")));
         }
-        let mut folder = Folder::new(lanes);
+        let mut reducer = Folder::new(lanes);
         let start = (lanes > 1).then(|| self.params.replicas.clone());
         let mut all_sums = Folder::new(lanes);
         for lane in 0..lanes {
             let mut sums = Sums::default();
             let owned = share(blocks, lanes, lane);
             let order = block_order(self.seed, lane, epoch, owned.len());
-            let Due { blocks: places, visits: [visit, visits] } =
+            let Due { blocks: positions, visits: [visit, visits] } =
                 due(owned.len(), parts, part, self.in_parts);
-            for place in &order[places] {
-                let block = &self.data.blocks[owned.start + place];
-                let at = Unit { epoch, clock, lane, lanes, seed: self.seed, ..Unit::alone(block) };
-                let unit = Unit { visit, visits, ..at };
+            for index in &order[positions] {
+                let block = &self.data.blocks[owned.start + index];
+                let base = Unit { epoch, clock, lane, lanes, seed: self.seed, ..Unit::alone(block) };
+                let unit = Unit { visit, visits, ..base };
                 work(&self.algorithm, &unit, &mut self.params, &mut sums)?;
             }
             all_sums.push(Node::leaf(lane), sums, |left, right| left.merge(&right));
             if let Some(start) = &start {
                 let updates = update(&mut self.params.replicas, start, lanes);
-                folder.push(Node::leaf(lane), updates, |left, right| {
+                reducer.push(Node::leaf(lane), updates, |left, right| {
                     left.iter_mut().zip(&right).for_each(|(left, right)| on_storage(left, right, Add));
                 });
             }
         }
-        for (_, updates) in folder.into_parts() {
+        for (_, updates) in reducer.into_parts() {
             for (replica, update) in self.params.replicas.iter_mut().zip(&updates) {
                 on_storage(&mut replica.values, update, Add);
             }
@@ -157,8 +159,8 @@ impl<A: Algorithm> Serial<A> {
     }
 }
 
-/// What a lane wrote, as values − start (divided by the lanes for a mean); sets the values back to the start.
-/// Tables on the example axis stay as they are: each row belongs to one lane.
+/// Returns a lane's updates as values − start, divided by the lane count for averaged tables, and resets the
+/// values. Example-axis tables are left unchanged, because each row belongs to one lane.
 fn update(replicas: &mut [Replica], start: &[Replica], lanes: usize) -> Vec<Storage> {
     let mut updates = Vec::new();
     for (replica, start) in replicas.iter_mut().zip(start) {
@@ -207,6 +209,6 @@ fn on_storage(left: &mut Storage, right: &Storage, op: impl Pairwise) {
         (Storage::F32(left), Storage::F32(right)) => zip(left.as_mut_slice(), right.as_slice(), op),
         (Storage::F64(left), Storage::F64(right)) => zip(left.as_mut_slice(), right.as_slice(), op),
         (Storage::I32(left), Storage::I32(right)) => zip(left.as_mut_slice(), right.as_slice(), op),
-        _ => unreachable!("copies of one table have one type"),
+        _ => unreachable!("all copies of a table have the same element type"),
     }
 }

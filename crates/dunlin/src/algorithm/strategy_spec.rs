@@ -1,4 +1,4 @@
-//! Strategies as models and users name them.
+//! Names and parsing of synchronization strategies.
 
 use crate::replica::{self, ReplicaSpec};
 use crate::schedule::Schedule;
@@ -9,29 +9,29 @@ use std::collections::BTreeMap;
 use std::fmt::{Display, Formatter};
 use std::str::FromStr;
 
-/// How updates travel, as a model names it. Which of them its mathematics allows is the model's to say.
+/// A family of synchronization strategies. Each model lists the families for which it is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StrategyKind {
-    /// Parameter server, lock-step.
+    /// Parameter server in lockstep.
     Bsp,
-    /// Parameter server, bounded staleness, pulled.
+    /// Parameter server with bounded staleness and pulls.
     Ssp,
-    /// Parameter server, bounded staleness, pushed ahead of need.
+    /// Parameter server with bounded staleness and eager pushes.
     Essp,
-    /// Parameter server, no bound.
+    /// Parameter server with unbounded staleness.
     Asp,
-    /// Replicas and an all-reduce a clock.
+    /// One all-reduce per clock.
     AllReduce,
-    /// Blocks of rows that go round the lanes, in lock-step or not.
+    /// Row blocks that rotate between lanes, synchronously or asynchronously.
     Rotation,
-    /// Some variables a round, chosen by a scheduler.
+    /// Rounds that update variables chosen by a scheduler.
     Scheduled,
-    /// Parameters of its own for every lane, which are averaged in one way or another.
+    /// Per-lane parameters that are averaged by some algorithm.
     Replicas,
 }
 
 impl StrategyKind {
-    /// The word for it.
+    /// Returns the family's name.
     pub fn word(self) -> &'static str {
         match self {
             StrategyKind::Bsp => "bsp",
@@ -45,15 +45,15 @@ impl StrategyKind {
         }
     }
 
-    /// All of this kind, in words.
-    pub fn told(self) -> &'static str {
+    /// Returns a list of the family's strategies for use in messages.
+    pub fn display_names(self) -> &'static str {
         match self {
             StrategyKind::Replicas => "allreduce:every, gossip, easgd, downpour, auto",
             kind => kind.word(),
         }
     }
 
-    /// One strategy of each sort that there is of this kind, as users name them.
+    /// Returns one example of each strategy in the family, in `--strategy` syntax.
     pub fn words(self) -> Vec<&'static str> {
         match self {
             StrategyKind::Rotation => vec!["rotation", "rotation:async"],
@@ -63,7 +63,7 @@ impl StrategyKind {
     }
 }
 
-/// The first words of all strategies.
+/// The names of all strategies, without options.
 const WORDS: [&str; 11] = [
     "bsp",
     "ssp",
@@ -78,57 +78,57 @@ const WORDS: [&str; 11] = [
     "auto",
 ];
 
-/// Bound of `ssp` and `essp` if none is given.
+/// Default staleness bound of `ssp` and `essp`.
 pub const DEFAULT_STALENESS: u64 = 4;
 
-/// A strategy, as a user names it.
+/// A synchronization strategy with its options, as given to `--strategy`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum StrategySpec {
-    /// Parameter server in lock-step: a read at clock c holds exactly all updates of clocks before c and the
+    /// Parameter server in lockstep: a read at clock c includes exactly the updates of earlier clocks and the
     /// lane's own.
     Bsp,
-    /// Parameter server with bounded staleness, rows pulled when they are too old.
+    /// Parameter server with bounded staleness; stale rows are pulled.
     Ssp(Staleness),
-    /// The same, rows pushed as soon as the slowest lane has moved on.
+    /// Like `Ssp`, but rows are pushed as soon as the slowest lane advances.
     Essp(Staleness),
-    /// Parameter server without a bound.
+    /// Parameter server with unbounded staleness.
     Asp,
-    /// A replica on every worker and one all-reduce a clock.
+    /// A replica on every worker, with one all-reduce per clock.
     AllReduce,
-    /// Blocks of rows go round the lanes in lock-step; each is in one place at any time.
+    /// Row blocks rotate between lanes in lockstep, and each is in one place at a time.
     Rotation,
-    /// The same without barriers: rows wander over the lanes as these are ready for them.
+    /// Rotation without barriers: row blocks move to whichever lane is ready.
     RotationAsync,
-    /// Some variables a round, chosen by a scheduler; the sums of all lanes decide what becomes of them.
+    /// Each round updates variables chosen by a scheduler, based on the sums of all lanes.
     Scheduled(Schedule),
-    /// Every lane has parameters of its own, and these are brought to agree.
+    /// Every lane has its own parameters, which are synchronized by the given algorithm.
     Replicas(ReplicaSpec),
 }
 
-/// How many clocks old a read may be: at least all updates of clocks before c − S are in it.
+/// A staleness bound S: a read at clock c includes all updates of clocks before c − S.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Staleness {
-    /// S, for tables that have no bound of their own.
+    /// The bound for tables without their own.
     pub clocks: u64,
-    /// S of single tables, by name.
+    /// Bounds of individual tables, by name.
     pub tables: BTreeMap<String, u64>,
 }
 
 impl Staleness {
-    /// S of the table called `name`.
+    /// Returns the bound of the table `name`.
     pub fn of(&self, name: &str) -> u64 {
         self.tables.get(name).copied().unwrap_or(self.clocks)
     }
 }
 
 impl StrategySpec {
-    /// True if a read may lack updates of earlier clocks.
+    /// Returns whether a read may lack updates of earlier clocks.
     pub fn is_stale(&self) -> bool {
         matches!(self, StrategySpec::Ssp(_) | StrategySpec::Essp(_) | StrategySpec::Asp)
     }
 
-    /// How many clocks old a read may be, in the table that may be oldest; `None` if there is no bound.
+    /// Returns the largest staleness bound of any table, or `None` if it is unbounded.
     pub fn staleness(&self) -> Option<u64> {
         match self {
             StrategySpec::Ssp(staleness) | StrategySpec::Essp(staleness) => {
@@ -139,38 +139,38 @@ impl StrategySpec {
         }
     }
 
-    /// True if blocks of rows go round the lanes.
+    /// Returns whether row blocks rotate between lanes.
     pub fn rotates(&self) -> bool {
         self.kind() == StrategyKind::Rotation
     }
 
-    /// True if shards serve the tables, which ranks of their own may have.
+    /// Returns whether the strategy uses parameter-server shards, which may run on dedicated ranks.
     pub fn has_servers(&self) -> bool {
         matches!(self, StrategySpec::Bsp | StrategySpec::Ssp(_) | StrategySpec::Essp(_) | StrategySpec::Asp)
     }
 
-    /// True if runs with the same lanes end in the same bits, whoever is quick.
-    pub fn repeats(&self) -> bool {
+    /// Returns whether runs with the same number of lanes are bitwise reproducible regardless of timing.
+    pub fn is_reproducible(&self) -> bool {
         match self {
-            StrategySpec::Replicas(spec) => spec.repeats(),
+            StrategySpec::Replicas(spec) => spec.is_reproducible(),
             spec => !spec.is_stale() && *spec != StrategySpec::RotationAsync,
         }
     }
 
-    /// True if all lanes are at the same clock, or may come to be.
-    pub(crate) fn keeps_step(&self) -> bool {
+    /// Returns whether all lanes advance in lockstep, at least in some phases.
+    pub(crate) fn is_lockstep(&self) -> bool {
         match self {
-            StrategySpec::Replicas(spec) => spec.keeps_step(),
-            spec => spec.repeats(),
+            StrategySpec::Replicas(spec) => spec.is_lockstep(),
+            spec => spec.is_reproducible(),
         }
     }
 
-    /// True if numbers between replicas may travel in `format`.
+    /// Returns whether replicas can exchange values in `format` under this strategy.
     pub fn suits(&self, format: crate::codec::quantization::Format) -> bool {
         !matches!(self, StrategySpec::Replicas(spec) if !spec.suits(format))
     }
 
-    /// Which kind it is, as models name it.
+    /// Returns the strategy's family.
     pub fn kind(&self) -> StrategyKind {
         match self {
             StrategySpec::Bsp => StrategyKind::Bsp,
@@ -207,40 +207,43 @@ impl Display for StrategySpec {
 impl FromStr for StrategySpec {
     type Err = Error;
 
-    /// `bsp`, `ssp`, `ssp:S`, `ssp:S,TABLE=S,...`, `essp...` likewise, `asp`, `allreduce`, `rotation`,
-    /// `rotation:async`, `scheduled`, `scheduled:POLICY,OPTION=X,...`; those of [`ReplicaSpec::parse`].
+    /// Parses `bsp`, `ssp`, `ssp:S`, `ssp:S,TABLE=S,...`, the same for `essp`, `asp`, `allreduce`,
+    /// `rotation`, `rotation:async`, `scheduled`, `scheduled:POLICY,OPTION=X,...`, and the forms of
+    /// [`ReplicaSpec::parse`].
     fn from_str(text: &str) -> Result<StrategySpec> {
-        let (word, rest) = text.split_once(':').map_or((text, None), |(word, rest)| (word, Some(rest)));
-        let plain = |spec| match rest {
+        let (name, options) =
+            text.split_once(':').map_or((text, None), |(name, options)| (name, Some(options)));
+        let plain = |spec| match options {
             None => Ok(spec),
-            Some(rest) => Err(Error::Usage(format!("strategy {text}: {word} takes no \":{rest}\""))),
+            Some(options) => Err(Error::Usage(format!("strategy {text}: {name} takes no \":{options}\""))),
         };
-        if let Some(spec) = ReplicaSpec::parse(word, rest) {
-            let wrong = |why| Error::Usage(format!("strategy {text}: {why}"));
-            return spec.map(StrategySpec::Replicas).map_err(wrong);
+        if let Some(spec) = ReplicaSpec::parse(name, options) {
+            let invalid = |reason| Error::Usage(format!("strategy {text}: {reason}"));
+            return spec.map(StrategySpec::Replicas).map_err(invalid);
         }
-        match word {
+        match name {
             "bsp" => plain(StrategySpec::Bsp),
             "asp" => plain(StrategySpec::Asp),
             "allreduce" => plain(StrategySpec::AllReduce),
-            "rotation" => match rest {
+            "rotation" => match options {
                 None => Ok(StrategySpec::Rotation),
                 Some("async") => Ok(StrategySpec::RotationAsync),
-                Some(rest) => Err(Error::Usage(format!(
-                    "strategy {text}: rotation takes no \":{rest}\"; there is rotation and rotation:async"
+                Some(options) => Err(Error::Usage(format!(
+                    "strategy {text}: rotation takes no \":{options}\"; expected rotation or rotation:async"
                 ))),
             },
-            "ssp" => parse_staleness(text, rest).map(StrategySpec::Ssp),
-            "essp" => parse_staleness(text, rest).map(StrategySpec::Essp),
-            "scheduled" => match rest.map_or_else(|| Ok(Schedule::default()), Schedule::parse) {
+            "ssp" => parse_staleness(text, options).map(StrategySpec::Ssp),
+            "essp" => parse_staleness(text, options).map(StrategySpec::Essp),
+            "scheduled" => match options.map_or_else(|| Ok(Schedule::default()), Schedule::parse) {
                 Ok(schedule) => Ok(StrategySpec::Scheduled(schedule)),
-                Err(Error::Usage(why)) => Err(Error::Usage(format!("strategy {text}: {why}"))),
+                Err(Error::Usage(reason)) => Err(Error::Usage(format!("strategy {text}: {reason}"))),
                 Err(other) => Err(other),
             },
             _ => Err(Error::Usage(format!(
-                "strategy {text}{}: there is bsp, ssp:S, essp:S, asp, allreduce, rotation, rotation:async and scheduled:POLICY (S = clocks of staleness, e.g. ssp:4); and for \
-                 networks {}",
-                did_you_mean(word, &WORDS),
+                "strategy {text}{}: expected bsp, ssp:S, essp:S, asp, allreduce, rotation, \
+                 rotation:async or scheduled:POLICY (S = staleness in clocks, e.g. ssp:4); neural \
+                 networks also support {}",
+                did_you_mean(name, &WORDS),
                 replica::spec::ALLOWED
             ))),
         }
@@ -249,8 +252,7 @@ impl FromStr for StrategySpec {
 
 fn parse_staleness(text: &str, rest: Option<&str>) -> Result<Staleness> {
     let number = |part: &str| {
-        let allowed =
-            "a staleness is a whole number of clocks from 0 to 1000000, e.g. ssp:4 or ssp:4,totals=0";
+        let allowed = "staleness must be an integer from 0 to 1000000 clocks, e.g. ssp:4 or ssp:4,totals=0";
         let clocks = part.parse().ok().filter(|clocks| *clocks <= 1_000_000);
         clocks.ok_or_else(|| Error::Usage(format!("strategy {text}: \"{part}\"; {allowed}")))
     };
@@ -282,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_come_back_as_they_were_written() {
+    fn specs_round_trip_through_text() {
         for text in
             ["bsp", "ssp:4", "essp:0", "asp", "allreduce", "rotation", "rotation:async", "ssp:4,totals=0"]
         {
@@ -292,13 +294,13 @@ mod tests {
     }
 
     #[test]
-    fn other_words_are_refused_with_what_is_allowed() {
+    fn invalid_specs_list_the_allowed_values() {
         let message = |text: &str| text.parse::<StrategySpec>().unwrap_err().to_string();
-        assert!(message("bps").contains("there is bsp, ssp:S"));
+        assert!(message("bps").contains("expected bsp, ssp:S"));
         assert!(message("bsp:3").contains("bsp takes no \":3\""));
-        assert!(message("rotation:sync").contains("there is rotation and rotation:async"));
-        assert!(message("ssp:-1").contains("\"-1\"; a staleness is a whole number"));
-        assert!(message("ssp:x=").contains("\"\"; a staleness"));
+        assert!(message("rotation:sync").contains("expected rotation or rotation:async"));
+        assert!(message("ssp:-1").contains("\"-1\"; staleness must be an integer"));
+        assert!(message("ssp:x=").contains("\"\"; staleness must be"));
         assert!(message("ssp:1000001").contains("from 0 to 1000000"));
         assert!("ssp:1000000".parse::<StrategySpec>().is_ok());
     }

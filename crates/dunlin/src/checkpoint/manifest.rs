@@ -1,6 +1,7 @@
-//! What says which files make a checkpoint, of what run it is, and that all of it is as it was written.
+//! The manifest, which lists a checkpoint's files with their checksums and identifies its run.
 //!
-//! A manifest has the xxh3 of its own text, taken with sixteen zeros in the place of that sum.
+//! The manifest also contains the xxh3 of its own text, computed with sixteen zeros in place of that
+//! checksum.
 
 use super::Position;
 use crate::run::Run;
@@ -9,117 +10,123 @@ use crate::table::io::checksum;
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 
-/// The format that is written.
+/// The current format version.
 const FORMAT: u32 = 5;
 
-/// The oldest format that is read. It had no sum of its own, and `auto` meant in it what it meant then.
-const OLDEST: u32 = 4;
+/// The oldest readable format. It has no checksum of its own, and `auto` has its former meanings.
+const OLDEST_FORMAT: u32 = 4;
 
-/// What stands in the place of the sum while it is taken.
-const NO_SUM: &str = "0000000000000000";
+/// The placeholder for the checksum while it is computed.
+const CHECKSUM_PLACEHOLDER: &str = "0000000000000000";
 
-/// What goes before the sum in the text.
-const BEFORE_SUM: &str = "\"xxh3\": \"";
+/// The text that precedes the checksum.
+const CHECKSUM_PREFIX: &str = "\"xxh3\": \"";
 
-/// What belongs to a checkpoint.
+/// The manifest of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The number of the format, which alone decides who can read the rest.
+    /// The format version, which alone determines compatibility.
     pub version: u32,
     /// xxh3-64 of this text, in hexadecimal.
     #[serde(default)]
     pub xxh3: String,
-    /// Version of the program that wrote it; for people.
+    /// The release that wrote it; informational only.
     #[serde(default)]
     pub program: String,
     /// The run that wrote it.
     pub run: Run,
     /// Fingerprint of the training data.
     pub data: String,
-    /// How far it had come.
+    /// The progress of the run.
     pub position: Position,
     /// Clocks in an epoch.
     pub clocks_per_epoch: usize,
-    /// Why the run has ended here, if it has and not by its epochs or by somebody's wish.
+    /// The stop reason, if the run ended here by convergence, `--until` or `--patience`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<String>,
-    /// The best evaluation before, if they are compared.
+    /// The best evaluation so far, if evaluations are compared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub best: Option<Best>,
-    /// All files. None of a run that had done nothing yet: it goes on by beginning.
+    /// All files. The list is empty for the initial checkpoint, from which a run starts from scratch.
     pub files: Vec<FileEntry>,
 }
 
 /// A file of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FileEntry {
-    /// Name within the folder.
+    /// Name within the checkpoint directory.
     pub name: String,
-    /// Its length.
+    /// Size in bytes.
     pub bytes: u64,
     /// xxh3-64 of its bytes, in hexadecimal.
     pub xxh3: String,
 }
 
 impl Manifest {
-    /// Of a checkpoint of `run` at `position` whose files are still to be written.
+    /// Returns a manifest without files for `run` at `position`.
     pub fn new(run: &Run, data: &str, position: Position, clocks_per_epoch: usize) -> Manifest {
-        let (program, files, xxh3) = (env!("CARGO_PKG_VERSION").into(), Vec::new(), NO_SUM.into());
+        let (program, files, xxh3) =
+            (env!("CARGO_PKG_VERSION").into(), Vec::new(), CHECKSUM_PLACEHOLDER.into());
         let (run, data) = (run.clone(), data.to_string());
         let (version, ended, best) = (FORMAT, None, None);
         Manifest { version, xxh3, program, run, data, position, clocks_per_epoch, ended, best, files }
     }
 
-    /// True if it is of the time when `auto` may have meant something else.
+    /// Returns whether the format predates a change in the meaning of `auto`.
     pub fn is_old(&self) -> bool {
         self.version < FORMAT
     }
 
-    /// Its text, with the sum.
+    /// Serializes the manifest, including its checksum.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if it cannot be written down; a bug of ours.
+    /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
     pub fn to_text(&self) -> Result<String> {
-        let unsummed = Manifest { xxh3: NO_SUM.into(), ..self.clone() };
+        let unsummed = Manifest { xxh3: CHECKSUM_PLACEHOLDER.into(), ..self.clone() };
         let text =
             serde_json::to_string_pretty(&unsummed).map_err(|e| Error::Damaged(format!("manifest: {e}")))?;
         let sum = checksum(text.as_bytes());
-        Ok(text.replacen(NO_SUM, &sum, 1))
+        Ok(text.replacen(CHECKSUM_PLACEHOLDER, &sum, 1))
     }
 
-    /// Reads what [`Manifest::to_text`] made, now or in an older format; `place` is where it is, for messages.
+    /// Parses and verifies the output of [`Manifest::to_text`] in any supported format. `source` names the
+    /// source in errors.
     ///
     /// # Errors
-    /// [`Error::Usage`] for a format that this program does not know, [`Error::Damaged`] for what is none.
-    pub fn from_text(place: &str, text: &[u8]) -> Result<Manifest> {
-        let damaged = |what: String| Error::Damaged(format!("{place}: {what}"));
-        let Formats { version, program } =
+    /// Returns [`Error::Usage`] for an unsupported format, or [`Error::Damaged`] for invalid contents.
+    pub fn from_text(source: &str, text: &[u8]) -> Result<Manifest> {
+        let damaged = |what: String| Error::Damaged(format!("{source}: {what}"));
+        let VersionHeader { version, program } =
             serde_json::from_slice(text).map_err(|error| damaged(error.to_string()))?;
-        if !(OLDEST..=FORMAT).contains(&version) {
+        if !(OLDEST_FORMAT..=FORMAT).contains(&version) {
             let program = if program.is_empty() { "an unknown version".into() } else { program };
             return Err(Error::Usage(format!(
-                "--resume: {place} was written by dunlin {program} in version {version} of the format; this is dunlin {}, \
-                 which reads the versions {OLDEST} to {FORMAT}; go on with a dunlin that reads it, or start afresh in \
-                 another --out",
+                "--resume: {source} was written by dunlin {program} in version {version} of the format, \
+                 but dunlin {} reads only versions {OLDEST_FORMAT} to {FORMAT}; resume with a compatible \
+                 release, or start a new run in another --out",
                 env!("CARGO_PKG_VERSION")
             )));
         }
         let manifest: Manifest = serde_json::from_slice(text).map_err(|error| damaged(error.to_string()))?;
         if !manifest.is_old() {
-            let told = format!("{BEFORE_SUM}{}", manifest.xxh3);
-            let unsummed = String::from_utf8_lossy(text).replacen(&told, &format!("{BEFORE_SUM}{NO_SUM}"), 1);
-            let found = checksum(unsummed.as_bytes());
-            if found != manifest.xxh3 {
-                return Err(damaged(format!("its checksum is {found}, and it says {}", manifest.xxh3)));
+            let recorded = format!("{CHECKSUM_PREFIX}{}", manifest.xxh3);
+            let unsummed = String::from_utf8_lossy(text).replacen(
+                &recorded,
+                &format!("{CHECKSUM_PREFIX}{CHECKSUM_PLACEHOLDER}"),
+                1,
+            );
+            let actual = checksum(unsummed.as_bytes());
+            if actual != manifest.xxh3 {
+                return Err(damaged(format!("its checksum is {actual}, but {} was recorded", manifest.xxh3)));
             }
         }
         Ok(manifest)
     }
 }
 
-/// Of a manifest only what says which program can read the rest.
+/// The fields of a manifest that every format has.
 #[derive(Deserialize)]
-struct Formats {
+struct VersionHeader {
     version: u32,
     #[serde(default)]
     program: String,
@@ -130,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_changed_letter_is_found_and_an_older_format_has_no_sum() {
+    fn corruption_is_detected_and_old_formats_have_no_checksum() {
         let run = Run { model: "mf".into(), ..Run::default() };
         let manifest = Manifest::new(&run, "0123", Position { epochs: 3, ..Position::default() }, 7);
         let text = manifest.to_text().unwrap();

@@ -1,4 +1,4 @@
-//! What an earlier run was told, as it was meant: `run.json`, and what a checkpoint says.
+//! Reading and migration of an earlier run's configuration, from `run.json` or a checkpoint.
 
 use crate::model::Model;
 use crate::run::Run;
@@ -8,74 +8,76 @@ use serde_json::Value;
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// The format of `run.json` that is written. The first, which had no number, is of the time when `auto` may have meant
-/// something else.
+/// The current format of `run.json`. In the first format, which had no number, `auto` may have had other
+/// meanings.
 const FORMAT: u32 = 2;
 
-/// What `run.json` says.
+/// The contents of `run.json`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Described {
-    /// The number of the format.
+pub struct RunMetadata {
+    /// The format version.
     #[serde(default)]
     format: u32,
     /// The run.
     #[serde(flatten)]
     pub run: Run,
-    /// Fingerprint of the training data; the oldest programs wrote none down.
+    /// Fingerprint of the training data; absent in files from the oldest releases.
     #[serde(default)]
     pub data: Option<String>,
 }
 
-impl Described {
-    /// Of `run` on training data with this fingerprint.
-    pub fn new(run: &Run, data: &str) -> Described {
-        Described { format: FORMAT, run: run.clone(), data: Some(data.into()) }
+impl RunMetadata {
+    /// Returns the metadata of `run` on training data with the fingerprint `data`.
+    pub fn new(run: &Run, data: &str) -> RunMetadata {
+        RunMetadata { format: FORMAT, run: run.clone(), data: Some(data.into()) }
     }
 
-    /// Reads the description in the run folder `out`, with all settings as they were meant; `None` if there is none. `models`
-    /// are those that this program knows.
+    /// Reads `run.json` from the run directory `out` and migrates its settings, using the known `models`.
+    /// Returns `None` if the file does not exist.
     ///
     /// # Errors
-    /// [`Error::Io`] and [`Error::Damaged`] naming the file; [`Error::Usage`] if a newer program wrote it.
-    pub fn read(out: &Path, models: &[Model]) -> Result<Option<Described>> {
+    /// Returns [`Error::Io`] or [`Error::Damaged`] naming the file, or [`Error::Usage`] if a newer release
+    /// wrote it.
+    pub fn read(out: &Path, models: &[Model]) -> Result<Option<RunMetadata>> {
         let path = out.join("run.json");
-        let place = path.display();
+        let file_name = path.display();
         let text = match std::fs::read(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            text => text.map_err(Error::io(format!("cannot read {place}")))?,
+            text => text.map_err(Error::io(format!("cannot read {file_name}")))?,
         };
-        let damaged = |error: serde_json::Error| Error::Damaged(format!("{place}: {error}"));
+        let damaged = |error: serde_json::Error| Error::Damaged(format!("{file_name}: {error}"));
         let value: Value = serde_json::from_slice(&text).map_err(damaged)?;
         if let Some(format) =
             value.get("format").and_then(Value::as_u64).filter(|format| *format > FORMAT.into())
         {
             return Err(Error::Usage(format!(
-                "{place} has format {format}; this is dunlin {}, which reads formats up to {FORMAT}; use a newer one",
+                "{file_name} has format {format}, but dunlin {} reads only formats up to {FORMAT}; use a \
+                 newer version",
                 env!("CARGO_PKG_VERSION")
             )));
         }
-        let described: Described = serde_json::from_value(value).map_err(damaged)?;
-        let run = meant(&described.run, models, described.format < FORMAT);
-        Ok(Some(Described { run, ..described }))
+        let metadata: RunMetadata = serde_json::from_value(value).map_err(damaged)?;
+        let run = with_migrated_settings(&metadata.run, models, metadata.format < FORMAT);
+        Ok(Some(RunMetadata { run, ..metadata }))
     }
 }
 
-/// What the run in the folder `out` was told, with all settings as they were meant then: by its newest checkpoint, or else by
-/// `run.json`. `None` if there is no run. `models` are those that this program knows.
+/// Returns the run stored in the directory `out` with migrated settings, from its newest checkpoint or else
+/// from `run.json`. Returns `None` if there is no run. `models` lists the known models.
 ///
 /// # Errors
-/// As [`Described::read`].
-pub fn earlier(out: &Path, models: &[Model]) -> Result<Option<Run>> {
+/// Returns the errors of [`RunMetadata::read`].
+pub fn previous_run(out: &Path, models: &[Model]) -> Result<Option<Run>> {
     match checkpoint::newest_manifest(out) {
-        Some(manifest) => Ok(Some(meant(&manifest.run, models, manifest.is_old()))),
-        None => Ok(Described::read(out, models)?.map(|described| described.run)),
+        Some(manifest) => Ok(Some(with_migrated_settings(&manifest.run, models, manifest.is_old()))),
+        None => Ok(RunMetadata::read(out, models)?.map(|metadata| metadata.run)),
     }
 }
 
-/// `run` with all settings as they were meant, if its model is among `models`.
-fn meant(run: &Run, models: &[Model], is_old: bool) -> Run {
+/// Returns `run` with migrated settings, if its model is in `models`.
+fn with_migrated_settings(run: &Run, models: &[Model], is_old: bool) -> Run {
     let settings = match models.iter().find(|model| model.name == run.model) {
-        Some(model) => model.as_meant(&run.settings, is_old),
+        Some(model) => model.migrate_settings(&run.settings, is_old),
         None => run.settings.clone(),
     };
     Run { settings, ..run.clone() }

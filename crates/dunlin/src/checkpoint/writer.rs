@@ -1,19 +1,19 @@
-//! A checkpoint on its way to the disk, while training goes on.
+//! The asynchronous checkpoint writer.
 //!
-//! Where all lanes have done the same clock, every rank copies what is its to save and hands the copy to a thread of
-//! its own, which writes and syncs the files. Once they are safe, the rank tells rank 0, looking between two clocks
-//! and never waiting. With the word of all ranks, rank 0 writes the manifest and moves the folder into place, again
-//! on a thread. Until that rename nothing of it is seen, and what was there before stays.
+//! At a synchronization point, every rank copies its state and passes the copy to a background thread, which
+//! writes and syncs the files. The rank polls between clocks and reports to rank 0 once the files are
+//! durable. When all ranks have reported, rank 0 writes the manifest and renames the directory, also in the
+//! background. The checkpoint is invisible until that rename, and earlier checkpoints are untouched.
 //!
 //! ```text
 //! rank 0   copy ┄ clock ┄ clock ┄ clock ┄ clock      rank 1   copy ┄ clock ┄ clock ┄ clock
 //!           └ files ─┐    ┌─ manifest, rename                  └ files ─────┐
 //!                    └────┴◀──────────── names, bytes, xxh3 ◀───────────────┘
 //! ```
-//! Ranks that do not see rank 0's disk hand it their files on the spot, and training waits.
-//! In the simulator, where a thread's pace would be no part of the story, everything is done on the spot.
+//! Ranks that do not share rank 0's disk send it their files synchronously, which pauses training. The
+//! simulator does everything synchronously, because thread timing would break its determinism.
 
-use super::remote::{fetch, hand_over};
+use super::remote::{fetch, serve_files};
 use super::{FileEntry, Manifest, Position, list};
 use crate::table::io::{checksum, sync_folder, write_atomically};
 use crate::util::channel::{NEVER, SAVED};
@@ -24,128 +24,139 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// What a rank says of its files: which they are, or the exit status and the words of what went wrong.
+/// A rank's report: the files that it wrote, or an exit status and error message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-enum Word {
+enum WriteReport {
     Saved(Vec<FileEntry>),
     Failed(u8, String),
 }
 
-/// Work that a thread does, or has done on the spot.
+/// A task that runs on a background thread or has already run inline.
 #[derive(Debug)]
-enum Beside<T> {
+enum BackgroundTask<T> {
     Thread(JoinHandle<Result<T>>),
     Done(Result<T>),
 }
 
-impl<T: Send + 'static> Beside<T> {
-    fn start(comm: &Comm, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<Beside<T>> {
+impl<T: Send + 'static> BackgroundTask<T> {
+    fn start(comm: &Comm, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<BackgroundTask<T>> {
         if comm.place() == Place::Simulator {
-            return Ok(Beside::Done(work()));
+            return Ok(BackgroundTask::Done(work()));
         }
         let thread = std::thread::Builder::new().name("checkpoint".into()).spawn(work);
-        Ok(Beside::Thread(thread.map_err(Error::io("cannot start a thread to write a checkpoint"))?))
+        Ok(BackgroundTask::Thread(thread.map_err(Error::io("cannot start a thread to write a checkpoint"))?))
     }
 
     fn is_done(&self) -> bool {
         match self {
-            Beside::Thread(thread) => thread.is_finished(),
-            Beside::Done(_) => true,
+            BackgroundTask::Thread(thread) => thread.is_finished(),
+            BackgroundTask::Done(_) => true,
         }
     }
 
     fn take(self) -> Result<T> {
-        let panicked = |_| Err(Error::Damaged("the thread that writes checkpoints panicked".into()));
+        let panicked = |_| Err(Error::Damaged("the checkpoint writer thread panicked".into()));
         match self {
-            Beside::Thread(thread) => thread.join().unwrap_or_else(panicked),
-            Beside::Done(outcome) => outcome,
+            BackgroundTask::Thread(thread) => thread.join().unwrap_or_else(panicked),
+            BackgroundTask::Done(outcome) => outcome,
         }
     }
 }
 
-/// A checkpoint that this rank helps to write; at most one at a time.
+/// This rank's part of a checkpoint write in progress. At most one may exist at a time.
 #[derive(Debug)]
-pub struct Writing {
-    /// `None` once they are on the disk and rank 0 knows.
-    files: Option<Beside<Vec<FileEntry>>>,
-    folder: PathBuf,
-    /// Rank 0: what is to become the manifest, until it is being written.
+pub struct CheckpointWriter {
+    /// The task that writes this rank's files; `None` once its result is reported.
+    files: Option<BackgroundTask<Vec<FileEntry>>>,
+    dir: PathBuf,
+    /// On rank 0: the manifest, until publishing starts.
     manifest: Option<Manifest>,
-    /// Rank 0: what each rank has said.
-    words: Vec<Option<Word>>,
-    /// Rank 0: the manifest and the rename.
-    publishing: Option<Beside<()>>,
+    /// On rank 0: the report of each rank.
+    reports: Vec<Option<WriteReport>>,
+    /// On rank 0: the task that writes the manifest and renames the directory.
+    publishing: Option<BackgroundTask<()>>,
     name: String,
     start: Time,
     held_seconds: f64,
 }
 
-/// A checkpoint that is complete.
+/// A completed checkpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Done {
-    /// Name of its folder.
+    /// Name of its directory.
     pub folder: String,
     /// Seconds from the copy to the rename.
     pub seconds: f64,
-    /// Seconds of these that training was held up.
+    /// The part of `seconds` during which training was paused.
     pub held_seconds: f64,
 }
 
-impl Writing {
-    /// Starts to write a checkpoint into the run folder `out`: `parts` are this rank's files, by name. Called on all
-    /// workers at the same clock, with the same manifest; `start` is when training was held up for it.
+impl CheckpointWriter {
+    /// Starts writing a checkpoint into the run directory `out`. All workers must call this at the same clock
+    /// with the same manifest. `parts` holds the names and contents of this rank's files, and `start` is the
+    /// time at which training paused.
     ///
     /// # Blocking
-    /// On rank 0, which makes the folder.
+    /// Waits for rank 0 to create the directory.
     ///
     /// # Errors
-    /// [`Error::Io`] naming the folder; earlier checkpoints stay as they are.
+    /// Returns [`Error::Io`] naming the directory. Earlier checkpoints are unaffected.
     pub fn begin(
         comm: &mut Comm,
         out: &Path,
         manifest: Manifest,
         parts: Vec<(String, Vec<u8>)>,
         start: Time,
-    ) -> Result<Writing> {
-        let (folder, name) = (out.join("checkpoints"), manifest.position.name());
-        let hidden = hidden(&folder, &name);
-        let mut words = vec![None; manifest.run.workers];
+    ) -> Result<CheckpointWriter> {
+        let (dir, name) = (out.join("checkpoints"), manifest.position.name());
+        let staging_dir = staging_dir(&dir, &name);
+        let mut reports = vec![None; manifest.run.workers];
         if comm.rank() == 0 {
-            forget_unfinished(&folder);
-            std::fs::create_dir_all(&hidden)
-                .map_err(Error::io(format!("cannot create {}", hidden.display())))?;
+            remove_partial(&dir);
+            std::fs::create_dir_all(&staging_dir)
+                .map_err(Error::io(format!("cannot create {}", staging_dir.display())))?;
         }
-        let is_seen = match comm.place().is_one_process() {
+        let is_shared = match comm.place().is_one_process() {
             true => comm.barrier().map(|()| true)?,
-            false => meet(comm, &hidden, &parts, &mut words)?,
+            false => upload_unless_shared(comm, &staging_dir, &parts, &mut reports)?,
         };
-        if !is_seen {
+        if !is_shared {
             let held_seconds = comm.now().since(start).as_secs_f64();
             let (files, manifest, publishing) = (None, Some(manifest), None);
-            return Ok(Writing { files, folder, manifest, words, publishing, name, start, held_seconds });
+            return Ok(CheckpointWriter {
+                files,
+                dir,
+                manifest,
+                reports,
+                publishing,
+                name,
+                start,
+                held_seconds,
+            });
         }
-        let write = move || parts.iter().map(|(name, bytes)| write_file(&hidden, name, bytes)).collect();
-        let files = Some(Beside::start(comm, write)?);
+        let write = move || parts.iter().map(|(name, bytes)| write_file(&staging_dir, name, bytes)).collect();
+        let files = Some(BackgroundTask::start(comm, write)?);
         let held_seconds = comm.now().since(start).as_secs_f64();
         let manifest = Some(manifest);
-        Ok(Writing { files, folder, manifest, words, publishing: None, name, start, held_seconds })
+        Ok(CheckpointWriter { files, dir, manifest, reports, publishing: None, name, start, held_seconds })
     }
 
-    /// Does what can be done without waiting; on rank 0, what has come of it once that is known.
+    /// Advances the write without blocking. On rank 0, returns the result once the checkpoint is complete.
     ///
     /// # Errors
-    /// On rank 0 the first rank's error, when all have said how they fared; on the others only a loss.
+    /// On rank 0, returns the first rank's error once all have reported. Other ranks return only worker
+    /// failures.
     pub fn poll(&mut self, comm: &mut Comm) -> Result<Option<Done>> {
         if let Some(files) = self.files.take_if(|files| files.is_done()) {
-            self.tell(comm, files.take())?;
+            self.send_report(comm, files.take())?;
         }
         if comm.rank() != 0 {
             return Ok(None);
         }
         while let Some(message) = comm.recv_deadline(SAVED, None, Time(0))? {
-            self.hear(&message)?;
+            self.record_report(&message)?;
         }
-        if self.words.iter().all(Option::is_some) {
+        if self.reports.iter().all(Option::is_some) {
             self.publish(comm)?;
         }
         match self.publishing.take_if(|publishing| publishing.is_done()) {
@@ -154,24 +165,24 @@ impl Writing {
         }
     }
 
-    /// The same, to the end.
+    /// Finishes the write.
     ///
     /// # Blocking
-    /// On the disk and, at rank 0, on the other ranks. Meanwhile this rank answers.
+    /// Waits for the disk and, on rank 0, for the other ranks. The rank keeps serving requests meanwhile.
     ///
     /// # Errors
-    /// As [`Writing::poll`].
+    /// Returns the errors of [`CheckpointWriter::poll`].
     pub fn wait(mut self, comm: &mut Comm) -> Result<Option<Done>> {
         if let Some(files) = self.files.take() {
             let files = wait_for(comm, files)?;
-            self.tell(comm, files)?;
+            self.send_report(comm, files)?;
         }
         if comm.rank() != 0 {
             return Ok(None);
         }
-        while !self.words.iter().all(Option::is_some) {
+        while !self.reports.iter().all(Option::is_some) {
             let message = comm.recv(SAVED, None, "the files of a checkpoint")?;
-            self.hear(&message)?;
+            self.record_report(&message)?;
         }
         self.publish(comm)?;
         let Some(publishing) = self.publishing.take() else { return Ok(None) };
@@ -179,40 +190,42 @@ impl Writing {
         self.done(comm, published).map(Some)
     }
 
-    /// Tells rank 0 how this rank fared.
-    fn tell(&mut self, comm: &mut Comm, files: Result<Vec<FileEntry>>) -> Result<()> {
-        let place = if comm.rank() == 0 { String::new() } else { format!("rank {}: ", comm.rank()) };
-        let word = match files {
-            Ok(files) => Word::Saved(files),
-            Err(error) => Word::Failed(error.status(), format!("{place}{error}")),
+    /// Reports this rank's result to rank 0.
+    fn send_report(&mut self, comm: &mut Comm, files: Result<Vec<FileEntry>>) -> Result<()> {
+        let prefix = if comm.rank() == 0 { String::new() } else { format!("rank {}: ", comm.rank()) };
+        let report = match files {
+            Ok(files) => WriteReport::Saved(files),
+            Err(error) => WriteReport::Failed(error.status(), format!("{prefix}{error}")),
         };
-        Ok(comm.send(0, SAVED, Message::new(&word, Buffer::new()))?)
+        Ok(comm.send(0, SAVED, Message::new(&report, Buffer::new()))?)
     }
 
-    fn hear(&mut self, message: &Message) -> Result<()> {
-        let word = message.head()?;
-        let place = self.words.get_mut(message.from);
-        *place.ok_or_else(|| message.bad("it has no files in a checkpoint"))? = Some(word);
+    fn record_report(&mut self, message: &Message) -> Result<()> {
+        let report = message.head()?;
+        let slot = self.reports.get_mut(message.from);
+        *slot.ok_or_else(|| message.bad("a checkpoint report from a rank that is not a worker"))? =
+            Some(report);
         Ok(())
     }
 
-    /// Rank 0, with the word of all ranks: finishes the checkpoint, or clears away what there is of it.
+    /// Publishes the checkpoint on rank 0 once all ranks have reported, or deletes it if any failed.
     fn publish(&mut self, comm: &Comm) -> Result<()> {
         let Some(mut manifest) = self.manifest.take() else { return Ok(()) };
-        let hidden = hidden(&self.folder, &self.name);
-        for word in std::mem::take(&mut self.words).into_iter().flatten() {
-            match word {
-                Word::Saved(files) => manifest.files.extend(files),
-                Word::Failed(status, text) => {
-                    let _ = std::fs::remove_dir_all(&hidden); // half a checkpoint on a full disk helps nobody
+        let staging_dir = staging_dir(&self.dir, &self.name);
+        for report in std::mem::take(&mut self.reports).into_iter().flatten() {
+            match report {
+                WriteReport::Saved(files) => manifest.files.extend(files),
+                WriteReport::Failed(status, text) => {
+                    // Free the space of the partial checkpoint, in case the disk is full.
+                    let _ = std::fs::remove_dir_all(&staging_dir);
                     return Err(dunlin_comm::Error::Failed { status, text }.into());
                 }
             }
         }
-        let (folder, path) = (self.folder.clone(), self.folder.join(&self.name));
-        self.publishing = Some(Beside::start(comm, move || {
-            publish(&manifest, &folder, &hidden, &path).inspect_err(|_| {
-                let _ = std::fs::remove_dir_all(&hidden); // as above
+        let (dir, path) = (self.dir.clone(), self.dir.join(&self.name));
+        self.publishing = Some(BackgroundTask::start(comm, move || {
+            publish(&manifest, &dir, &staging_dir, &path).inspect_err(|_| {
+                let _ = std::fs::remove_dir_all(&staging_dir); // Free the space of the partial checkpoint.
             })
         })?);
         Ok(())
@@ -224,112 +237,115 @@ impl Writing {
     }
 }
 
-/// What `work` comes to; meanwhile this rank answers.
-fn wait_for<T: Send + 'static>(comm: &mut Comm, work: Beside<T>) -> Result<Result<T>> {
+/// Waits for `work` while serving requests.
+fn wait_for<T: Send + 'static>(comm: &mut Comm, work: BackgroundTask<T>) -> Result<Result<T>> {
     while !work.is_done() {
         comm.recv_deadline(NEVER, None, comm.now() + Duration::from_millis(2))?;
     }
     Ok(work.take())
 }
 
-/// Finds out who sees the folder `hidden` that rank 0 has made; true if this rank does. The others hand their `parts`
-/// over to rank 0, which has their word with that.
-fn meet(
+/// Returns whether this rank sees the directory `staging_dir` that rank 0 created. Ranks that do not see it send
+/// their `parts` to rank 0, which records their reports.
+fn upload_unless_shared(
     comm: &mut Comm,
-    hidden: &Path,
+    staging_dir: &Path,
     parts: &[(String, Vec<u8>)],
-    words: &mut [Option<Word>],
+    reports: &mut [Option<WriteReport>],
 ) -> Result<bool> {
-    // A name that no other run has: elsewhere a folder of the same name may have been left by a kill.
-    let mark = format!("mark-{}-{}", std::process::id(), dunlin_comm::time::unix_seconds());
-    let mark: String = comm.broadcast(0, Message::new(&mark, Buffer::new()))?.head()?;
-    let place = hidden.join(&mark);
+    // Use a unique marker, because another host may have a directory of the same name from a killed run.
+    let marker = format!("mark-{}-{}", std::process::id(), dunlin_comm::time::unix_seconds());
+    let marker: String = comm.broadcast(0, Message::new(&marker, Buffer::new()))?.head()?;
+    let marker_path = staging_dir.join(&marker);
     if comm.rank() == 0 {
-        std::fs::write(&place, "").map_err(Error::io(format!("cannot write {}", place.display())))?;
+        std::fs::write(&marker_path, "")
+            .map_err(Error::io(format!("cannot write {}", marker_path.display())))?;
     }
     comm.barrier()?;
-    let is_seen = place.exists();
+    let is_shared = marker_path.exists();
     let entry = |(name, bytes): &(String, Vec<u8>)| FileEntry {
         name: name.clone(),
         bytes: bytes.len() as u64,
         xxh3: checksum(bytes),
     };
-    let own: Option<Vec<FileEntry>> = (!is_seen).then(|| parts.iter().map(entry).collect());
+    let own: Option<Vec<FileEntry>> = (!is_shared).then(|| parts.iter().map(entry).collect());
     let all = comm.all_gather(Message::new(&own, Buffer::new()))?;
     if comm.rank() == 0 {
-        let _ = std::fs::remove_file(&place); // what is not in the manifest does no harm
+        let _ = std::fs::remove_file(&marker_path); // Files that are not in the manifest are harmless.
         for message in all {
             if let Some(files) = message.head::<Option<Vec<FileEntry>>>()? {
                 if files.iter().any(|file| file.name.contains(['/', '\\'])) {
-                    return Err(message.bad("a file name with a folder in it").into());
+                    return Err(message.bad("a file name that contains a path separator").into());
                 }
-                fetch(comm, message.from, &files, hidden).inspect_err(|_| {
-                    let _ = std::fs::remove_dir_all(hidden); // half a checkpoint on a full disk helps nobody
+                fetch(comm, message.from, &files, staging_dir).inspect_err(|_| {
+                    let _ = std::fs::remove_dir_all(staging_dir); // Free the space of the partial checkpoint.
                 })?;
-                words[message.from] = Some(Word::Saved(files));
+                reports[message.from] = Some(WriteReport::Saved(files));
             }
         }
-    } else if !is_seen {
-        hand_over(comm, 1, |name, offset, most| {
+    } else if !is_shared {
+        serve_files(comm, 1, |name, offset, limit| {
             let part = parts.iter().find(|(part, _)| part == name).map(|(_, bytes)| &bytes[..]);
             let bytes = part.and_then(|bytes| bytes.get(offset as usize..)).unwrap_or_default();
-            Ok(bytes[..bytes.len().min(most as usize)].to_vec())
+            Ok(bytes[..bytes.len().min(limit as usize)].to_vec())
         })?;
     }
-    Ok(is_seen)
+    Ok(is_shared)
 }
 
-/// Writes the checkpoint of a run that has done nothing yet: `manifest` alone.
+/// Writes the initial checkpoint of a run, which consists only of `manifest`.
 pub(crate) fn write_start(out: &Path, manifest: &Manifest) -> Result<()> {
-    let (folder, name) = (out.join("checkpoints"), manifest.position.name());
-    let hidden = hidden(&folder, &name);
-    std::fs::create_dir_all(&hidden).map_err(Error::io(format!("cannot create {}", hidden.display())))?;
-    publish(manifest, &folder, &hidden, &folder.join(&name))
+    let (dir, name) = (out.join("checkpoints"), manifest.position.name());
+    let staging_dir = staging_dir(&dir, &name);
+    std::fs::create_dir_all(&staging_dir)
+        .map_err(Error::io(format!("cannot create {}", staging_dir.display())))?;
+    publish(manifest, &dir, &staging_dir, &dir.join(&name))
 }
 
-/// Takes the checkpoint of `position` away again, if it is there: its numbers turned out to be none.
+/// Deletes the checkpoint at `position`, if it exists, because its state has diverged.
 pub(crate) fn forget(out: &Path, position: Position) -> Result<()> {
     let path = out.join("checkpoints").join(position.name());
     remove(&path).map_err(Error::io(format!("cannot remove {}", path.display())))
 }
 
-fn hidden(folder: &Path, name: &str) -> PathBuf {
-    folder.join(format!(".{name}.tmp"))
+fn staging_dir(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!(".{name}.tmp"))
 }
 
-/// Removes what a run that was killed has left half done.
-fn forget_unfinished(folder: &Path) {
-    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+/// Removes partial checkpoints left by a killed run.
+fn remove_partial(dir: &Path) {
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(".epochs-") {
-            let _ = std::fs::remove_dir_all(entry.path()); // if it stays, making the folder says why
+            // If this fails, creating the new directory reports the error.
+            let _ = std::fs::remove_dir_all(entry.path());
         }
     }
 }
 
-fn write_file(folder: &Path, name: &str, bytes: &[u8]) -> Result<FileEntry> {
-    write_atomically(&folder.join(name), bytes)?;
+fn write_file(dir: &Path, name: &str, bytes: &[u8]) -> Result<FileEntry> {
+    write_atomically(&dir.join(name), bytes)?;
     let xxh3 = checksum(bytes);
     Ok(FileEntry { name: name.into(), bytes: bytes.len() as u64, xxh3 })
 }
 
-/// Writes the manifest into `hidden` and makes `path` of it; all but the two newest go.
-fn publish(manifest: &Manifest, folder: &Path, hidden: &Path, path: &Path) -> Result<()> {
-    write_atomically(&hidden.join("manifest.json"), manifest.to_text()?.as_bytes())?;
-    let place = || {
-        remove(path)?; // a damaged one that the run went back behind
-        std::fs::rename(hidden, path)?;
-        sync_folder(folder)?;
-        list(folder).iter().rev().skip(2).try_for_each(|old| remove(old))
+/// Writes the manifest into `staging_dir`, renames it to `path` and deletes all but the two newest checkpoints.
+fn publish(manifest: &Manifest, dir: &Path, staging_dir: &Path, path: &Path) -> Result<()> {
+    write_atomically(&staging_dir.join("manifest.json"), manifest.to_text()?.as_bytes())?;
+    let install = || {
+        remove(path)?; // Replace any corrupt checkpoint that the run fell back from.
+        std::fs::rename(staging_dir, path)?;
+        sync_folder(dir)?;
+        list(dir).iter().rev().skip(2).try_for_each(|old| remove(old))
     };
-    place().map_err(Error::io(format!("cannot finish {}", path.display())))
+    install().map_err(Error::io(format!("cannot finish {}", path.display())))
 }
 
-/// Removes a checkpoint, out of sight first: a kill in the middle leaves nothing that looks like one.
+/// Removes a checkpoint, renaming it first so that a kill cannot leave a partial one visible.
 fn remove(path: &Path) -> std::io::Result<()> {
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    let aside = path.with_file_name(format!(".{name}.old"));
-    match std::fs::rename(path, &aside) {
+    let renamed = path.with_file_name(format!(".{name}.old"));
+    match std::fs::rename(path, &renamed) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        moved => moved.and_then(|()| std::fs::remove_dir_all(&aside)),
+        moved => moved.and_then(|()| std::fs::remove_dir_all(&renamed)),
     }
 }

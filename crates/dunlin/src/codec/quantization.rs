@@ -61,7 +61,7 @@ impl Format {
     /// ```
     /// use dunlin::codec::quantization::Format;
     /// assert_eq!(Format::Bf16.round(1.003), 1.0);
-    /// assert_eq!(Format::F16.round(1e6), 65504.0, "the rest is carried");
+    /// assert_eq!(Format::F16.round(1e6), 65504.0, "the excess stays in the residual");
     /// ```
     pub fn round(self, value: f32) -> f32 {
         match self {

@@ -1,4 +1,4 @@
-//! What a run has where nobody says otherwise, the same from the program and from a library.
+//! Run defaults, shared by the CLI and the library.
 
 use super::Model;
 use crate::algorithm::strategy_spec::StrategySpec;
@@ -6,17 +6,18 @@ use crate::data::Kind;
 use crate::replica::ReplicaSpec;
 use crate::{Error, Result};
 
-/// Blocks that a lane has by default: enough to be cut into clocks, and few enough to be worth their start.
+/// Default blocks per lane: enough to divide an epoch into clocks, and few enough to amortize the per-block
+/// overhead.
 const BLOCKS_PER_LANE: usize = 32;
-/// The same for ratings in several lanes: an item that most users rate asks for many short clocks (some hundred of
-/// them where one of 500 items has a sixth of all ratings), and with fewer the summed updates diverge.
+/// Default blocks per lane for ratings on several lanes. An item that most users rate needs many short
+/// clocks, or the summed updates diverge: several hundred if one of 500 items has a sixth of all ratings.
 const RATINGS_BLOCKS_PER_LANE: usize = 256;
 
-/// The same under `rotation`, which cuts every block into cells.
+/// Default blocks per lane under `rotation`, which splits every block into cells.
 const ROTATED_BLOCKS_PER_LANE: usize = 8;
 
 impl Model {
-    /// Blocks that data are cut into for so many lanes.
+    /// Returns the default number of blocks for `lanes` lanes.
     pub fn default_blocks(&self, lanes: usize, strategy: &StrategySpec) -> usize {
         let per_lane = match (self.blocks_per_lane, self.data) {
             (Some(blocks), _) => blocks,
@@ -29,31 +30,36 @@ impl Model {
     }
 }
 
-/// Epochs between evaluations: each holds up lanes that would run ahead.
+/// Returns the default number of epochs between evaluations. It is higher for asynchronous strategies, where
+/// each evaluation stalls the faster lanes.
 pub fn default_eval_every(strategy: &StrategySpec) -> usize {
     if strategy.is_stale() || *strategy == StrategySpec::RotationAsync { 5 } else { 1 }
 }
 
-/// Lanes that a worker has where a slow one leaves some of them out.
-const LANES_TO_LEAVE_OUT: usize = 4;
+/// Default lanes per worker under `allreduce:backup`, where a straggler skips some of them.
+const BACKUP_LANES_PER_WORKER: usize = 4;
 
-/// The number of lanes, `given` or not.
+/// Returns the number of lanes: `given`, or the default for the strategy.
 ///
 /// # Errors
-/// [`Error::Usage`] if there is nobody to do without, or nothing to leave out.
+/// Returns [`Error::Usage`] if `allreduce:backup` would wait for no worker, or leaves stragglers no lanes to
+/// skip.
 pub fn lanes_for(strategy: &StrategySpec, workers: usize, given: Option<usize>) -> Result<usize> {
     let StrategySpec::Replicas(ReplicaSpec::Backup { count }) = strategy else {
         return Ok(given.unwrap_or(workers));
     };
-    let lanes = given.unwrap_or(LANES_TO_LEAVE_OUT * workers);
+    let lanes = given.unwrap_or(BACKUP_LANES_PER_WORKER * workers);
     if *count >= workers {
-        let text = format!("--strategy {strategy} with --workers {workers}: some workers must be waited for");
+        let text = format!(
+            "--strategy {strategy} with --workers {workers}: the backup count must be less than the number \
+         of workers"
+        );
         return Err(Error::Usage(text));
     }
     match lanes < 2 * workers {
         true => Err(Error::Usage(format!(
-            "--strategy {strategy} with --workers {workers} and --lanes {lanes}: slow workers leave out lanes that they have not begun; \
-             give each two or more"
+            "--strategy {strategy} with --workers {workers} and --lanes {lanes}: slow workers skip the \
+             lanes that they have not started, so each worker needs at least two"
         ))),
         false => Ok(lanes),
     }

@@ -1,16 +1,16 @@
-//! An algorithm without its types, as the engine sees it: one virtual call for a unit of work, so that the training
-//! loop is compiled once and not again for every model.
+//! Type-erased algorithms. The engine makes one virtual call per unit of work, so the training loop is
+//! compiled once rather than once per model.
 
 use super::Model;
 use crate::Sums;
-use crate::algorithm::{Algorithm, Conditions, LaneBlocks, Measured, Plan, Unit};
+use crate::algorithm::{Algorithm, LaneBlocks, Measured, Plan, TrainingContext, Unit};
 use crate::data::{Block, Names, Shape};
 use crate::schedule::{Change, Exchange, Pair, Scheduled};
 use crate::table::Params;
 use crate::{Error, Result};
 use std::any::Any;
 
-/// The local state of a block ([`Algorithm::Local`]). Only the model that made it looks inside.
+/// The type-erased local state of a block ([`Algorithm::Local`]).
 pub(crate) struct State(Box<dyn Any + Send>);
 
 impl State {
@@ -27,75 +27,79 @@ impl State {
     }
 }
 
-/// [`Algorithm`], method for method, with [`State`] in place of its own; every algorithm is one.
-pub(crate) trait Learner: Send + Sync {
-    /// What is the same for every run.
+/// An object-safe version of [`Algorithm`] that uses [`State`] for local state.
+pub(crate) trait DynAlgorithm: Send + Sync {
+    /// Returns the model's registry entry.
     fn model(&self) -> Model;
-    /// What it said of itself when it was made.
+    /// Returns the plan from the algorithm's constructor.
     fn plan(&self) -> &Plan;
-    /// [`Algorithm::survey`].
+    /// Calls [`Algorithm::survey`].
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize>;
-    /// [`Algorithm::arrange`].
+    /// Calls [`Algorithm::arrange`].
     fn arrange(&self, block: &mut Block, seed: u64);
-    /// [`Algorithm::begin`].
+    /// Calls [`Algorithm::begin`].
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<State>) -> Result<State>;
-    /// [`Algorithm::step`].
+    /// Calls [`Algorithm::step`].
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut State, sums: &mut Sums) -> Result<()>;
-    /// [`Algorithm::end_clock`].
+    /// Calls [`Algorithm::end_clock`].
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()>;
-    /// [`Algorithm::scheduled`].
+    /// Calls [`Algorithm::scheduled`].
     fn scheduled(&self) -> Option<Box<dyn Scheduled<State> + '_>>;
-    /// [`Algorithm::measure`].
+    /// Calls [`Algorithm::measure`].
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&State>, sums: &mut Sums);
-    /// [`Algorithm::metrics`].
+    /// Calls [`Algorithm::metrics`].
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured;
-    /// [`Algorithm::predict`].
+    /// Calls [`Algorithm::predict`].
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()>;
-    /// [`Algorithm::readable`].
+    /// Calls [`Algorithm::readable`].
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String));
-    /// A local state, if there is one, as bytes for a checkpoint or another worker.
+    /// Serializes an optional local state for a checkpoint or another worker.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if it cannot be encoded; a bug of ours.
+    /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
     fn pack(&self, local: Option<&State>) -> Result<Vec<u8>>;
-    /// What [`Learner::pack`] made; `None` for bytes that are no state of this model.
+    /// Deserializes the output of [`DynAlgorithm::pack`]. Returns `None` if the bytes are not a state of this
+    /// model.
     fn unpack(&self, bytes: &[u8]) -> Option<Option<State>>;
 }
 
-impl std::fmt::Debug for dyn Learner {
+impl std::fmt::Debug for dyn DynAlgorithm {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.write_str(self.model().name)
     }
 }
 
-/// An algorithm with its settings, and what it said of itself.
-pub(super) struct Made<A> {
+/// A constructed algorithm with its registry entry and plan.
+pub(super) struct ErasedAlgorithm<A> {
     model: Model,
     algorithm: A,
     plan: Plan,
 }
 
-impl<A: Algorithm> Made<A> {
+impl<A: Algorithm> ErasedAlgorithm<A> {
+    /// Constructs the algorithm with `build`.
+    ///
     /// # Errors
-    /// What [`Algorithm::new`] refuses; [`Error::Usage`] for weights of rows that it would not heed.
+    /// Returns any error from `build`, or [`Error::Usage`] if the data has sample weights that the model
+    /// would ignore.
     pub(super) fn new(
         model: Model,
-        at: &Conditions,
+        context: &TrainingContext,
         build: impl FnOnce() -> Result<(A, Plan)>,
-    ) -> Result<Made<A>> {
-        if at.shape.total_weight > 0.0 && !A::ABOUT.takes_weights {
+    ) -> Result<ErasedAlgorithm<A>> {
+        if context.shape.total_weight > 0.0 && !A::ABOUT.takes_weights {
             let name = A::ABOUT.name;
             return Err(Error::Usage(format!(
-                "{name}: the rows have weights, and to {name} all count alike; leave the weights out, or take one of the models that \
-                 heed them (`dunlin models NAME` says so)"
+                "{name}: the rows have weights, but {name} does not support sample weights; remove \
+                 them, or choose a model that does (see `dunlin models NAME`)"
             )));
         }
         let (algorithm, plan) = build()?;
-        Ok(Made { model, algorithm, plan })
+        Ok(ErasedAlgorithm { model, algorithm, plan })
     }
 }
 
-impl<A: Algorithm> Learner for Made<A> {
+impl<A: Algorithm> DynAlgorithm for ErasedAlgorithm<A> {
     fn model(&self) -> Model {
         self.model
     }
@@ -126,7 +130,7 @@ impl<A: Algorithm> Learner for Made<A> {
     }
 
     fn scheduled(&self) -> Option<Box<dyn Scheduled<State> + '_>> {
-        self.algorithm.scheduled().map(|model| Box::new(Untyped(model)) as Box<dyn Scheduled<State>>)
+        self.algorithm.scheduled().map(|model| Box::new(ErasedScheduled(model)) as Box<dyn Scheduled<State>>)
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&State>, sums: &mut Sums) {
@@ -156,10 +160,10 @@ impl<A: Algorithm> Learner for Made<A> {
     }
 }
 
-/// A model that is trained variable by variable, with [`State`] in place of its own.
-struct Untyped<'a, L>(&'a dyn Scheduled<L>);
+/// An adapter that erases the local state type of a [`Scheduled`] model.
+struct ErasedScheduled<'a, L>(&'a dyn Scheduled<L>);
 
-impl<L: Send + 'static> Scheduled<State> for Untyped<'_, L> {
+impl<L: Send + 'static> Scheduled<State> for ErasedScheduled<'_, L> {
     fn variables(&self) -> usize {
         self.0.variables()
     }

@@ -1,7 +1,7 @@
-//! A trained model that has not been in a folder: made of tables in memory, and saved when somebody asks for it.
+//! Conversion of saved models to and from in-memory tables and files.
 
 use super::{
-    CARD, CARD_FORMAT, Card, CardRun, Model, NAMES, NamesFile, SavedModel, json, json_in_lines, write_model,
+    CARD, CARD_FORMAT, Card, CardRun, Model, NAMES, NamesFile, SavedModel, json, pretty_json, write_model,
 };
 use crate::data::{Names, Schema, Shape};
 use crate::run::Run;
@@ -18,10 +18,10 @@ struct StoredSchema {
 }
 
 impl Model {
-    /// What [`SavedModel::load`] would give if the tables that `run` has trained on such data had been saved.
+    /// Builds the model that [`SavedModel::load`] would return if `params`, trained by `run`, had been saved.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if these are no tables of this model.
+    /// Returns [`Error::Damaged`] if the tables do not belong to this model.
     pub fn trained(
         &self,
         run: &Run,
@@ -29,9 +29,9 @@ impl Model {
         params: &Params,
     ) -> Result<SavedModel> {
         let card = Card::new(run, shape);
-        let learner = self.alone(&card)?;
+        let algorithm = self.create_for_inference(&card)?;
         let mut replicas = Vec::new();
-        for spec in &learner.plan().tables {
+        for spec in &algorithm.plan().tables {
             let mut replica = Replica::new(spec.clone(), false);
             if spec.saved {
                 let from = params.replicas.iter().find(|from| from.spec.name == spec.name);
@@ -42,7 +42,7 @@ impl Model {
                 let is_set = fits.is_some_and(|from| replica.set_row_bytes(0, from.row_bytes(0..spec.rows)));
                 if !is_set {
                     return Err(Error::Damaged(format!(
-                        "table {} is not as {} has it",
+                        "table {} is missing or does not match the model {}",
                         spec.name, self.name
                     )));
                 }
@@ -53,52 +53,60 @@ impl Model {
             card,
             names: names.clone(),
             params: Params { replicas, lanes: 1 },
-            learner,
+            algorithm,
             schema: Schema::default(),
         })
     }
 }
 
 impl SavedModel {
-    /// Writes it into the folder `out`, which is made if it is not there, as a run does: for [`SavedModel::load`] and for people.
+    /// Writes the model and its human-readable files to the directory `out`, which is created if necessary.
     ///
     /// # Errors
-    /// [`Error::Io`] naming the path.
+    /// Returns [`Error::Io`] naming the path.
     pub fn save(&self, out: &Path) -> Result<()> {
         std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())))?;
-        write_model(out, self.card.clone(), (&self.names, &self.schema), Some((&*self.learner, &self.params)))
+        write_model(
+            out,
+            self.card.clone(),
+            (&self.names, &self.schema),
+            Some((&*self.algorithm, &self.params)),
+        )
     }
 
-    /// The files that [`SavedModel::from_files`] asks for, by name: for those who keep models elsewhere than in folders.
+    /// Returns the names and contents of the files that [`SavedModel::from_files`] needs, for storage outside
+    /// a directory.
     ///
     /// # Errors
-    /// [`Error::Damaged`] if the model cannot be written down; a bug of ours.
+    /// Returns [`Error::Damaged`] if serialization fails, which indicates a bug.
     pub fn files(&self) -> Result<[(&'static str, Vec<u8>); 3]> {
         let tables = io::to_bytes(&self.params, |replica| replica.spec.saved)?;
         let card = Card { xxh3: Some(io::checksum(&tables)), ..self.card.clone() };
         Ok([
             (io::MODEL, tables),
             (NAMES, json(&NamesFile { names: &self.names, schema: &self.schema })?),
-            (CARD, json_in_lines(&card)?),
+            (CARD, pretty_json(&card)?),
         ])
     }
 
-    /// A model from wherever `read` finds its files; `place` is for messages, and `models` are those that this program knows.
+    /// Loads a model whose files are supplied by `read`. `source` names the source in errors, and `models`
+    /// lists the known models.
     ///
     /// # Errors
-    /// What `read` gives; [`Error::Damaged`] naming the file.
+    /// Returns any error from `read`, or [`Error::Damaged`] naming the file.
     pub fn from_files(
-        place: &str,
+        source: &str,
         read: &dyn Fn(&str) -> Result<Vec<u8>>,
         models: &[Model],
     ) -> Result<SavedModel> {
         let damaged = |name: &str, error: serde_json::Error| {
-            Error::Damaged(format!("{}: {error}", Path::new(place).join(name).display()))
+            Error::Damaged(format!("{}: {error}", Path::new(source).join(name).display()))
         };
         let mut card: Card = serde_json::from_slice(&read(CARD)?).map_err(|e| damaged(CARD, e))?;
         if card.format > CARD_FORMAT {
             return Err(Error::Usage(format!(
-                "{place}: model.json has format {}; this is dunlin {}, which reads formats up to {CARD_FORMAT}; use a newer one",
+                "{source}: model.json has format {}, but dunlin {} reads only formats up to \
+                 {CARD_FORMAT}; use a newer version",
                 card.format,
                 env!("CARGO_PKG_VERSION")
             )));
@@ -107,28 +115,30 @@ impl SavedModel {
         let StoredSchema { schema } = serde_json::from_slice(&names).map_err(|e| damaged(NAMES, e))?;
         let schema = schema.or_options(&card.run.read);
         let names = serde_json::from_slice(&names).map_err(|e| damaged(NAMES, e))?;
-        let model = models.iter().find(|model| model.name == card.model).copied().ok_or_else(|| {
-            Error::Damaged(format!("{place}: model {:?}, which this program has not", card.model))
-        })?;
-        card.settings = model.as_meant(&card.settings, card.format < CARD_FORMAT);
-        let learner = model.alone(&card)?;
-        let replicas = learner.plan().tables.iter().map(|spec| Replica::new(spec.clone(), false));
+        let model = models
+            .iter()
+            .find(|model| model.name == card.model)
+            .copied()
+            .ok_or_else(|| Error::Damaged(format!("{source}: unknown model {:?}", card.model)))?;
+        card.settings = model.migrate_settings(&card.settings, card.format < CARD_FORMAT);
+        let algorithm = model.create_for_inference(&card)?;
+        let replicas = algorithm.plan().tables.iter().map(|spec| Replica::new(spec.clone(), false));
         let mut params = Params { replicas: replicas.collect(), lanes: 1 };
-        let place = Path::new(place).join(io::MODEL).display().to_string();
+        let source = Path::new(source).join(io::MODEL).display().to_string();
         let tables = read(io::MODEL)?;
-        let found = io::checksum(&tables);
-        if let Some(wanted) = card.xxh3.as_ref().filter(|wanted| **wanted != found) {
+        let actual = io::checksum(&tables);
+        if let Some(expected) = card.xxh3.as_ref().filter(|expected| **expected != actual) {
             return Err(Error::Damaged(format!(
-                "{place}: damaged: its checksum is {found}, and model.json says {wanted}"
+                "{source}: damaged: its checksum is {actual}, but model.json lists {expected}"
             )));
         }
-        io::from_bytes(&tables, &place, &mut params, |replica| replica.spec.saved)?;
-        Ok(SavedModel { card, names, params, learner, schema })
+        io::from_bytes(&tables, &source, &mut params, |replica| replica.spec.saved)?;
+        Ok(SavedModel { card, names, params, algorithm, schema })
     }
 }
 
 impl Card {
-    /// Of the model that `run` makes of data of this shape.
+    /// Returns the card of the model that `run` trains on data of this shape.
     pub(super) fn new(run: &Run, shape: &Shape) -> Card {
         Card {
             format: CARD_FORMAT,

@@ -1,4 +1,4 @@
-//! What a model refuses of a run before it begins.
+//! Validation of a run against a model before training starts.
 
 use super::Model;
 use crate::algorithm::StrategyKind;
@@ -6,36 +6,37 @@ use crate::data::{Names, Shape};
 use crate::run::Run;
 use crate::run::memory::{self, Estimate, Needs};
 use crate::table::TableSpec;
-use crate::util::humanize::in_words;
+use crate::util::humanize::format_bytes;
 use crate::util::resources;
 use crate::{Error, Result};
 
 impl Model {
-    /// Refuses tables that take more memory than there is ([`crate::run::memory::limit`]), with all copies that `run` makes on this
-    /// machine: an index or a count in a file may ask for any size, and workers that share the machine have their own copies, for
-    /// most strategies several. Does nothing where that memory is not known.
+    /// Checks that all copies of the tables that `run` creates on this machine fit in memory
+    /// ([`crate::run::memory::limit`]). An index or count in an input file can imply any size, and each local
+    /// worker has its own copies, usually several. Does nothing if the available memory is unknown.
     ///
     /// # Errors
-    /// [`Error::Usage`] with the largest table, what all take and what there is; what [`Algorithm::new`](crate::Algorithm::new) refuses.
+    /// Returns [`Error::Usage`] with the largest table and the required and available memory, or any error
+    /// from [`Algorithm::new`](crate::Algorithm::new).
     pub fn check_copies(&self, run: &Run, shape: &Shape, names: &Names) -> Result<()> {
         let Some(memory) = memory::limit() else { return Ok(()) };
-        let learner = self.create(&run.settings, &run.conditions(shape, !run.is_limited()))?;
-        let specs = &learner.plan().tables;
+        let algorithm = self.create(&run.settings, &run.training_context(shape, !run.has_memory_limit()))?;
+        let specs = &algorithm.plan().tables;
         let bytes = |spec: &TableSpec| spec.rows as f64 * spec.bytes_per_row() as f64;
         let Some(largest) = specs.iter().max_by(|left, right| bytes(left).total_cmp(&bytes(right))) else {
             return Ok(());
         };
         let (name, rows, width) = (largest.name.clone(), largest.rows, largest.width);
-        let one: f64 = specs.iter().map(bytes).sum();
-        let needs = Needs::new(learner.plan(), self.spreads, 0, (shape, names));
+        let table_bytes: f64 = specs.iter().map(bytes).sum();
+        let needs = Needs::new(algorithm.plan(), self.spreads, 0, (shape, names));
         let in_process = needs.model_in_process(run);
         if let Some(limit) = resources::address_space_limit().filter(|limit| in_process > *limit as f64) {
             return Err(Error::Usage(format!(
                 "{}: the model needs about {} in this process, and the limit is {} (ulimit -v); its largest table is {name}, with \
                  {rows} rows of {width} values. Raise the limit or train a smaller model",
                 self.name,
-                in_words(in_process),
-                in_words(limit as f64)
+                format_bytes(in_process),
+                format_bytes(limit as f64)
             )));
         }
         let all = needs.model_here(run);
@@ -44,57 +45,59 @@ impl Model {
         }
         let (workers, fewer) = match run.workers {
             1 => ("the run".to_string(), ""),
-            workers => (format!("{workers} workers"), ", or fewer --workers enough"),
+            workers => (format!("{workers} workers"), ", or use fewer --workers"),
         };
         Err(Error::Usage(format!(
-            "{}: its tables take {}, and {workers} with all copies about {}; there are {} on this machine; the largest is {name}, \
-             {rows} rows of {width} numbers: are the largest index in the data and the settings meant so{fewer}?",
+            "{}: its tables take {}, and all copies for {workers} about {}, but this machine has {}; \
+             the largest table is {name}, with {rows} rows of {width} values. Check the largest index \
+             in the data and the settings{fewer}",
             self.name,
-            in_words(one),
-            in_words(all),
-            in_words(memory as f64)
+            format_bytes(table_bytes),
+            format_bytes(all),
+            format_bytes(memory as f64)
         )))
     }
 
-    /// What a worker of `run` will take on `data` that stay on disk, in blocks of at most `block` bytes: `--memory`.
+    /// Estimates a worker's memory under `--memory`, with `data` on disk in blocks of at most `block` bytes.
     ///
     /// # Errors
-    /// [`Error::Usage`] if it is more than `run` allows, with what would help.
+    /// Returns [`Error::Usage`] with advice if the estimate exceeds the limit.
     pub fn check_budget(&self, run: &Run, data: (&Shape, &Names), block: usize) -> Result<Estimate> {
-        let learner = self.create(&run.settings, &run.conditions(data.0, false))?;
-        Needs::new(learner.plan(), self.spreads, block, data).check(run)
+        let algorithm = self.create(&run.settings, &run.training_context(data.0, false))?;
+        Needs::new(algorithm.plan(), self.spreads, block, data).check(run)
     }
 
-    /// Refuses a strategy that the model's mathematics does not allow.
+    /// Checks that the model supports the strategy.
     ///
     /// # Errors
-    /// [`Error::Usage`] with those that it allows.
+    /// Returns [`Error::Usage`] with the supported strategies.
     pub fn check_strategy(&self, kind: StrategyKind) -> Result<()> {
         if self.strategies.contains(&kind) {
             return Ok(());
         }
-        let allowed = self.strategies.iter().map(|kind| kind.told()).collect::<Vec<_>>().join(", ");
+        let allowed = self.strategies.iter().map(|kind| kind.display_names()).collect::<Vec<_>>().join(", ");
         let (name, word) = match kind {
-            StrategyKind::Replicas => (self.name, "a strategy for networks"),
+            StrategyKind::Replicas => (self.name, "a replica strategy for neural networks"),
             kind => (self.name, kind.word()),
         };
-        Err(Error::Usage(format!("{name} does not run under {word}: its mathematics allows {allowed}")))
+        Err(Error::Usage(format!("{name} does not support {word}; supported strategies: {allowed}")))
     }
 
-    /// Refuses what [`Run::check_strategy`] leaves to the model: under `allreduce` only gradients can be rounded.
+    /// Checks what [`Run::check_strategy`] leaves to the model: under `allreduce`, only gradients can be
+    /// quantized.
     ///
     /// # Errors
-    /// [`Error::Usage`] with what would do.
+    /// Returns [`Error::Usage`] with the strategies that would work.
     pub fn check_transfer(&self, run: &Run) -> Result<()> {
-        let is_rounded = run.strategy.kind() == StrategyKind::AllReduce && !run.transfer.is_exact();
-        if !is_rounded
+        let is_quantized = run.strategy.kind() == StrategyKind::AllReduce && !run.transfer.is_exact();
+        if !is_quantized
             || (self.strategies.contains(&StrategyKind::Replicas) && run.transfer.tables.is_empty())
         {
             return Ok(());
         }
         Err(Error::Usage(format!(
-            "--transfer {} with --strategy allreduce: what travels are sums of several lanes' updates, which 16 bits do not \
-             hold; {} can have it under bsp, ssp, essp or asp",
+            "--transfer {} with --strategy allreduce: the messages are sums of several lanes' updates, \
+             which do not fit in 16 bits; {} supports it under bsp, ssp, essp or asp",
             run.transfer, self.name
         )))
     }

@@ -188,7 +188,7 @@ fn next_every(previous: f32, measured: &Measurements) -> f32 {
     match previous {
         previous if share == 0.0 => previous, // Nothing was measured.
         _ if is_slow => f32::INFINITY,
-        // LocalSgd steps would gain nothing, so stay in lockstep.
+        // Local steps would gain nothing, so stay in lockstep.
         0.0 if needed <= 1.0 => 0.0,
         0.0 => needed,
         // Move halfway, so that one slow measurement has little effect.

@@ -20,7 +20,7 @@ const REPLY_TAG: f64 = 1.0;
 
 /// The per-worker state of EASGD. Each lane keeps its shard of the center.
 #[derive(Debug)]
-pub struct Elastic {
+pub struct Easgd {
     /// Steps between exchanges (T).
     pub every: u64,
     /// Outstanding requests, as (requesting lane, shard lane).

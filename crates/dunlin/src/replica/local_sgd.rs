@@ -17,7 +17,7 @@ use crate::codec::quantization::Format;
 /// The per-worker state of local SGD. With an outer optimizer or quantization, each lane keeps ϑ, m and its
 /// residuals.
 #[derive(Debug, Default)]
-pub struct Local {
+pub struct LocalSgd {
     /// Steps between averaging rounds (T).
     pub every: u64,
     /// Outer momentum (μ).
@@ -87,7 +87,7 @@ impl ReplicaSync for LocalSgd {
     }
 }
 
-impl Local {
+impl LocalSgd {
     /// Returns whether lanes need the parameters of the last averaging round.
     fn needs_anchor(&self, group: &LaneGroup) -> bool {
         self.momentum != 0.0 || self.rate != 1.0 || group.format != Format::F32

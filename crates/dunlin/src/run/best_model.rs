@@ -1,54 +1,55 @@
-//! The best evaluation of a run so far, and how long ago it was. All ranks know it alike; it is in checkpoints.
+//! Tracking of the best evaluation for early stopping. The state is identical on all ranks and is
+//! checkpointed.
 
-use crate::algorithm::metadata::{About, validation_name};
+use crate::algorithm::metadata::{ModelInfo, validation_name};
 use crate::run::Run;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Metrics by name, of an evaluation.
-pub type Named = BTreeMap<String, f64>;
+/// The metrics of an evaluation, by name.
+pub type MetricValues = BTreeMap<String, f64>;
 
 /// The best evaluation so far, by one metric.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Best {
-    /// The metric that tells.
+    /// The monitored metric.
     pub metric: String,
-    /// True if more of it is better.
+    /// Whether higher values are better.
     pub rises: bool,
-    /// Whole epochs that the run had done then.
+    /// Completed epochs at the best evaluation.
     pub epochs: usize,
-    /// All metrics of then.
-    #[serde(with = "with_gaps")]
-    pub metrics: Named,
-    /// Evaluations since, none of them better.
+    /// All metrics of the best evaluation.
+    #[serde(with = "non_finite_as_null")]
+    pub metrics: MetricValues,
+    /// Number of evaluations since then without improvement.
     pub since: usize,
-    /// Whole epochs at the last evaluation.
+    /// Completed epochs at the last evaluation.
     pub seen: usize,
 }
 
 impl Best {
-    fn value(&self, metrics: &Named) -> f64 {
+    fn value(&self, metrics: &MetricValues) -> f64 {
         metrics.get(&self.metric).copied().unwrap_or(f64::NAN)
     }
 
-    /// True if `metrics` are better; what is no number is better than nothing.
-    fn is_beaten_by(&self, metrics: &Named) -> bool {
-        let (then, now) = (self.value(&self.metrics), self.value(metrics));
-        let is_better = if self.rises { now > then } else { now < then };
-        is_better || (then.is_nan() && !now.is_nan())
+    /// Returns whether `metrics` are better. Any number is better than NaN.
+    fn is_beaten_by(&self, metrics: &MetricValues) -> bool {
+        let (best_value, new_value) = (self.value(&self.metrics), self.value(metrics));
+        let is_better = if self.rises { new_value > best_value } else { new_value < best_value };
+        is_better || (best_value.is_nan() && !new_value.is_nan())
     }
 
-    /// Takes in an evaluation after `epochs` epochs, which is the first that `best` hears of if there is none, or if another metric tells now.
-    /// True if it is the best.
-    pub fn hear(
+    /// Records an evaluation after `epochs` epochs and returns whether it is the best. Tracking restarts if
+    /// `best` is `None` or monitors another metric.
+    pub fn record(
         best: &mut Option<Best>,
         (metric, rises): (String, bool),
         epochs: usize,
-        metrics: &Named,
+        metrics: &MetricValues,
     ) -> bool {
         match best.as_mut().filter(|best| best.metric == metric && !best.is_beaten_by(metrics)) {
             Some(best) => {
-                // An epoch may be evaluated again, as after a checkpoint or a loss.
+                // An epoch may be evaluated again after a resume or recovery.
                 best.since += usize::from(epochs > best.seen);
                 best.seen = epochs;
                 false
@@ -62,41 +63,42 @@ impl Best {
     }
 }
 
-/// The metric by which `run` compares evaluations that have `metrics`, and whether more of it is better: the one that it names, or that of the
-/// model, for validation data if there are any, else for test data. `None` if there is none.
-pub fn watched(run: &Run, about: &About, metrics: &Named) -> Option<(String, bool)> {
-    let is_there = |name: &String| metrics.contains_key(name);
+/// Returns the metric that `run` monitors and whether higher is better, or `None` if there is none. This is
+/// the metric that the run names, or else the model's preferred validation or test metric among `metrics`.
+pub fn monitored_metric(run: &Run, info: &ModelInfo, metrics: &MetricValues) -> Option<(String, bool)> {
+    let is_reported = |name: &String| metrics.contains_key(name);
     let by_model = || {
-        let names = about.of_unseen_data().into_iter();
-        let validation = names.clone().map(validation_name).find(is_there);
-        // A model that tells nothing of its metrics has them all the same.
+        let names = info.held_out_metrics().into_iter();
+        let validation = names.clone().map(validation_name).find(is_reported);
+        // A model may report metrics that it does not describe.
         let other = || {
             ["validation_", "test_"]
                 .iter()
                 .find_map(|data| metrics.keys().find(|name| name.starts_with(data)))
         };
-        validation.or_else(|| names.map(String::from).find(is_there)).or_else(|| other().cloned())
+        validation.or_else(|| names.map(String::from).find(is_reported)).or_else(|| other().cloned())
     };
     let named = run.patience.as_ref().and_then(|patience| patience.metric.clone());
     let metric = named.or_else(by_model)?;
-    let rises = about.metric(&metric).is_some_and(|note| note.rises());
+    let rises = info.metric(&metric).is_some_and(|note| note.rises());
     Some((metric, rises))
 }
 
-/// JSON has no number for what is none.
-mod with_gaps {
-    use super::Named;
+/// Serializes non-finite metrics as `null`, because JSON cannot represent them.
+mod non_finite_as_null {
+    use super::MetricValues;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use std::collections::BTreeMap;
 
-    pub(super) fn serialize<S: Serializer>(metrics: &Named, serializer: S) -> Result<S::Ok, S::Error> {
-        let gaps = metrics.iter().map(|(name, value)| (name, Some(*value).filter(|value| value.is_finite())));
-        gaps.collect::<BTreeMap<_, _>>().serialize(serializer)
+    pub(super) fn serialize<S: Serializer>(metrics: &MetricValues, serializer: S) -> Result<S::Ok, S::Error> {
+        let nullable =
+            metrics.iter().map(|(name, value)| (name, Some(*value).filter(|value| value.is_finite())));
+        nullable.collect::<BTreeMap<_, _>>().serialize(serializer)
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Named, D::Error> {
-        let gaps = BTreeMap::<String, Option<f64>>::deserialize(deserializer)?;
-        Ok(gaps.into_iter().map(|(name, value)| (name, value.unwrap_or(f64::NAN))).collect())
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<MetricValues, D::Error> {
+        let nullable = BTreeMap::<String, Option<f64>>::deserialize(deserializer)?;
+        Ok(nullable.into_iter().map(|(name, value)| (name, value.unwrap_or(f64::NAN))).collect())
     }
 }
 
@@ -111,42 +113,44 @@ mod tests {
         MetricNote { name, meaning, needs_test: true }
     }
 
-    const NOTES: [MetricNote; 2] =
-        [note("test_accuracy", "share that is right; rises"), note("test_log_loss", "in nats; falls")];
+    const NOTES: [MetricNote; 2] = [
+        note("test_accuracy", "fraction of correct predictions; rises"),
+        note("test_log_loss", "in nats; falls"),
+    ];
 
-    fn named(values: &[(&str, f64)]) -> Named {
+    fn named(values: &[(&str, f64)]) -> MetricValues {
         values.iter().map(|(name, value)| (name.to_string(), *value)).collect()
     }
 
     #[test]
-    fn evaluations_are_counted_from_the_best_whatever_its_metric_does() {
+    fn patience_counts_from_the_best_in_either_direction() {
         for rises in [false, true] {
             let (mut best, sign) = (None, if rises { -1.0 } else { 1.0 });
             let values = [f64::NAN, 5.0, 4.0, 4.0, f64::NAN, 4.5, 3.0, 9.0].map(|value| sign * value);
-            let heard = values.iter().zip(1..).map(|(value, epochs)| {
+            let history = values.iter().zip(1..).map(|(value, epochs)| {
                 let is_best =
-                    Best::hear(&mut best, ("loss".into(), rises), epochs, &named(&[("loss", *value)]));
+                    Best::record(&mut best, ("loss".into(), rises), epochs, &named(&[("loss", *value)]));
                 let best = best.as_ref().unwrap();
                 (is_best, best.epochs, best.since, best.seen)
             });
             let expected = [(1, 0), (2, 0), (3, 0), (3, 1), (3, 2), (3, 3), (7, 0), (7, 1)];
             let expected =
                 expected.iter().zip(1..).map(|((epochs, since), seen)| (*since == 0, *epochs, *since, seen));
-            assert_eq!(heard.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
-            Best::hear(&mut best, ("loss".into(), rises), 8, &named(&[("loss", sign * 9.0)]));
-            assert_eq!(best.unwrap().since, 1, "the same epoch once more");
+            assert_eq!(history.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+            Best::record(&mut best, ("loss".into(), rises), 8, &named(&[("loss", sign * 9.0)]));
+            assert_eq!(best.unwrap().since, 1, "a repeated epoch is not counted");
         }
     }
 
     #[test]
-    fn a_loss_on_validation_data_tells_unless_another_is_named() {
-        let about = About { metrics: &NOTES, ..About::new("m", "", Kind::Labelled, ANY_STRATEGY) };
+    fn validation_loss_is_monitored_by_default() {
+        let info = ModelInfo { metrics: &NOTES, ..ModelInfo::new("m", "", Kind::Labelled, ANY_STRATEGY) };
         let test = named(&[("train_loss", 1.0), ("test_accuracy", 0.5), ("test_log_loss", 1.0)]);
         let all =
             named(&[("test_log_loss", 1.0), ("validation_accuracy", 0.5), ("validation_log_loss", 1.0)]);
         let by = |patience: Option<&str>, metrics| {
             let patience = patience.map(|text| text.parse().unwrap());
-            watched(&Run { patience, ..Run::default() }, &about, metrics)
+            monitored_metric(&Run { patience, ..Run::default() }, &info, metrics)
         };
         assert_eq!(by(None, &test), Some(("test_log_loss".into(), false)));
         assert_eq!(by(Some("3"), &all), Some(("validation_log_loss".into(), false)));
@@ -155,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_comes_back_from_json() {
+    fn non_finite_metrics_round_trip_as_nan() {
         let metrics = named(&[("a", f64::NAN), ("b", f64::INFINITY), ("c", 0.1)]);
         let best = Best { metric: "c".into(), rises: false, epochs: 3, metrics, since: 1, seen: 4 };
         let text = serde_json::to_string(&best).unwrap();

@@ -1,4 +1,4 @@
-//! Whether a run goes on while it gets no better, and which of its models is kept.
+//! The early-stopping options `--patience`, `--keep` and `--validation`.
 
 use super::Run;
 use crate::data::HoldOut;
@@ -7,34 +7,35 @@ use serde::{Deserialize, Serialize};
 use std::fmt::{Display, Formatter};
 use std::str::FromStr;
 
-/// How many evaluations in a row may be no better than the best, until the run ends.
+/// The early-stopping criterion: a number of consecutive evaluations without improvement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Patience {
-    /// At least 1.
+    /// The number of evaluations; at least 1.
     pub evaluations: usize,
-    /// The metric that tells; `None` for the model's own for validation data or, without such, test data.
+    /// The monitored metric. `None` selects the model's preferred validation metric, or its test metric
+    /// without validation data.
     pub metric: Option<String>,
 }
 
 impl FromStr for Patience {
     type Err = Error;
 
-    /// `N` or `N,METRIC`.
+    /// Parses `N` or `N,METRIC`.
     fn from_str(text: &str) -> Result<Patience> {
-        let wrong = || {
+        let invalid = || {
             Error::Usage(format!(
-                "--patience {text}: write a number of evaluations from 1 on, and after a comma, if you like, the metric: 3 or \
-                 3,test_rmse"
+                "--patience {text}: expected a number of evaluations of at least 1, optionally followed \
+                 by a metric, such as 3 or 3,test_rmse"
             ))
         };
         let (count, metric) = match text.split_once(',') {
             Some((count, metric)) => (count, Some(metric.trim().to_string())),
             None => (text, None),
         };
-        let evaluations = count.trim().parse().ok().filter(|count| *count > 0).ok_or_else(wrong)?;
+        let evaluations = count.trim().parse().ok().filter(|count| *count > 0).ok_or_else(invalid)?;
         match &metric {
-            Some(metric) if metric.is_empty() => Err(wrong()),
+            Some(metric) if metric.is_empty() => Err(invalid()),
             _ => Ok(Patience { evaluations, metric }),
         }
     }
@@ -60,18 +61,18 @@ impl From<Patience> for String {
     }
 }
 
-/// Which model a run leaves.
+/// The choice of the model that a run saves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Keep {
-    /// That of the last evaluation.
+    /// The model of the last evaluation.
     Last,
-    /// That of the best.
+    /// The model of the best evaluation.
     Best,
 }
 
 impl Keep {
-    /// The word for it.
+    /// Returns the option value.
     pub fn word(self) -> &'static str {
         match self {
             Keep::Last => "last",
@@ -85,33 +86,36 @@ impl FromStr for Keep {
 
     fn from_str(text: &str) -> Result<Keep> {
         let found = [Keep::Last, Keep::Best].into_iter().find(|keep| keep.word() == text);
-        found.ok_or_else(|| Error::Usage(format!("--keep {text}: there is best and last")))
+        found.ok_or_else(|| Error::Usage(format!("--keep {text}: expected best or last")))
     }
 }
 
 impl Run {
-    /// True if the model that is left is the one of the best evaluation.
+    /// Returns whether the run saves the model of its best evaluation.
     pub fn keeps_best(&self) -> bool {
         self.keep.map_or(self.patience.is_some(), |keep| keep == Keep::Best)
     }
 
-    /// True if evaluations are compared with each other.
+    /// Returns whether the run tracks its best evaluation.
     pub fn compares(&self) -> bool {
         self.patience.is_some() || self.keeps_best()
     }
 
-    /// What is held out of the training data for validation, if anything is.
+    /// Returns the validation split, if there is one.
     pub fn held_out(&self) -> Option<HoldOut> {
         self.validation.map(|share| HoldOut { share, seed: self.seed })
     }
 
+    /// Checks the validation fraction.
+    ///
     /// # Errors
-    /// [`Error::Usage`] with the shares that are allowed.
+    /// Returns [`Error::Usage`] unless it is strictly between 0 and 1.
     pub fn check_validation(&self) -> Result<()> {
         match self.validation.filter(|share| !(*share > 0.0 && *share < 1.0)) {
             None => Ok(()),
             Some(share) => Err(Error::Usage(format!(
-                "--validation {share}: a share of the training data, above 0 and below 1, such as 0.1"
+                "--validation {share}: expected a fraction of the training data above 0 and below 1, \
+                 such as 0.1"
             ))),
         }
     }
@@ -122,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_is_read_or_refused() {
+    fn patience_is_parsed_or_rejected() {
         let patience =
             |evaluations, metric: Option<&str>| Patience { evaluations, metric: metric.map(String::from) };
         assert_eq!("3".parse::<Patience>().unwrap(), patience(3, None));
@@ -138,13 +142,13 @@ mod tests {
     }
 
     #[test]
-    fn the_best_is_kept_by_whoever_is_patient_unless_they_say_otherwise() {
+    fn patience_implies_keep_best_by_default() {
         let run = |patience: Option<&str>, keep| {
             let patience = patience.map(|text| text.parse().unwrap());
             Run { patience, keep, ..Run::default() }.keeps_best()
         };
         assert!(run(Some("3"), None) && run(None, Some(Keep::Best)));
         assert!(!run(None, None) && !run(Some("3"), Some(Keep::Last)));
-        assert!("worst".parse::<Keep>().unwrap_err().to_string().contains("best and last"));
+        assert!("worst".parse::<Keep>().unwrap_err().to_string().contains("best or last"));
     }
 }

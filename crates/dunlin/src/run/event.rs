@@ -1,45 +1,45 @@
-//! Events: what happens in a run, typed and with units. Console, file and pages are sinks that read nothing
-//! else, so that watching a run live is a replay that has not ended.
+//! The typed events of a run. The console, the event log and reports read nothing else, so live monitoring is
+//! a replay of an unfinished run.
 
 use crate::run::Run;
 use crate::util::stats::Report;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What the training data were understood to be. The fields of [`Understood`](crate::data::Understood) stand here one by one: a
-/// flattened structure does not cross between processes.
+/// A summary of the training data as it was parsed. The fields of [`Understood`](crate::data::Understood) are
+/// repeated here because postcard cannot serialize a flattened struct.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataFacts {
-    /// Rows, users or documents.
+    /// Number of rows, users or documents.
     pub rows: usize,
-    /// Features, items or words.
+    /// Number of features, items or words.
     pub columns: usize,
-    /// Classes; 0 where there are none.
+    /// Number of classes; 0 if there are none.
     pub classes: usize,
-    /// The first classes as the file has them, at most 20.
+    /// The labels of the first classes, at most 20.
     #[serde(default)]
     pub labels: Vec<String>,
-    /// Whether a line was taken for names of columns, where a format may have one.
+    /// Whether a header line was detected, for formats that may have one.
     pub header: Option<bool>,
-    /// The column that was taken for the label.
+    /// The column that was used as the label.
     pub label: Option<String>,
     /// The encoding, if it is not UTF-8.
     pub encoding: Option<String>,
-    /// What else there is to say of them, each a few words.
+    /// Short notes about the data.
     pub remarks: Vec<String>,
 }
 
-/// Something that happened.
+/// An event of a run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// The data are read and training starts.
+    /// The data is loaded and training starts.
     Started {
-        /// What is run.
+        /// The run's configuration.
         run: Box<Run>,
-        /// Version of the program.
+        /// The Dunlin version.
         version: String,
-        /// Level of vector instructions.
+        /// The SIMD instruction set level.
         isa: String,
         /// Seconds since 1970.
         unix_seconds: u64,
@@ -47,169 +47,173 @@ pub enum Event {
         clocks_per_epoch: usize,
         /// Samples in an epoch.
         samples: usize,
-        /// Epochs done before, if the run goes on from a checkpoint.
+        /// Completed epochs at the start, if the run was resumed.
         resumed_epochs: usize,
-        /// And clocks of the epoch after them.
+        /// Completed clocks of the following epoch at the start.
         #[serde(default)]
         resumed_clock: usize,
     },
-    /// Training goes on.
+    /// A periodic progress report.
     Progress {
         /// Seconds of training so far.
         seconds: f64,
-        /// Epochs so far, with fraction.
+        /// Epochs so far, including the fraction.
         epochs: f64,
-        /// Samples a second over all workers, since the last event.
+        /// Throughput of all workers since the last event.
         samples_per_second: f64,
     },
     /// The model was evaluated.
     Evaluated {
         /// Seconds of training so far.
         seconds: f64,
-        /// Whole epochs so far.
+        /// Completed epochs.
         epochs: usize,
-        /// And clocks of the epoch after them: more than 0 only where the run was asked to stop.
+        /// Completed clocks of the current epoch; nonzero only if the run was stopped within it.
         #[serde(default)]
         clock: usize,
-        /// Seconds of evaluation so far, no part of `seconds`.
+        /// Evaluation time so far, which `seconds` excludes.
         #[serde(default)]
         evaluation_seconds: f64,
         /// Metrics by name.
         metrics: BTreeMap<String, f64>,
-        /// What each worker did so far.
+        /// Cumulative timings of each worker.
         workers: Vec<WorkerTimes>,
-        /// What all workers' strategies measured so far.
+        /// Cumulative strategy statistics of all workers.
         report: Report,
-        /// Framed bytes sent over connections so far, all ranks.
+        /// Bytes sent by all ranks so far, including framing.
         bytes_sent: u64,
     },
     /// A checkpoint is complete.
     Checkpoint {
-        /// Whole epochs in it.
+        /// Completed epochs.
         epochs: usize,
-        /// And clocks of the epoch after them.
+        /// Completed clocks of the current epoch.
         #[serde(default)]
         clock: usize,
-        /// Its folder within the run folder.
+        /// Its directory name.
         folder: String,
-        /// Seconds that it took, most of them beside training.
+        /// Duration in seconds, mostly overlapped with training.
         seconds: f64,
-        /// Seconds of these that training was held up.
+        /// The part of `seconds` during which training was paused.
         #[serde(default)]
         held_seconds: f64,
     },
-    /// Lanes have moved to other workers, because some are slower than others.
+    /// Lanes migrated between workers to balance the load.
     Rehosted {
-        /// Whole epochs so far.
+        /// Completed epochs.
         epochs: usize,
         /// The worker whose number of lanes has changed most.
         worker: usize,
-        /// How many times slower than the fastest it is.
+        /// That worker's slowdown factor relative to the fastest worker.
         slower: f64,
-        /// How many lanes it had.
+        /// Its number of lanes before the migration.
         had: usize,
-        /// How many lanes there are.
+        /// Total number of lanes.
         lanes: usize,
-        /// Worker w has the lanes from cut w to cut w + 1 now.
+        /// The new placement: worker w hosts the lanes from `cuts[w]` up to `cuts[w + 1]`.
         cuts: Vec<usize>,
-        /// Seconds that it took, part of training.
+        /// Duration in seconds, counted as training time.
         seconds: f64,
     },
-    /// What the strategy has decided by itself.
+    /// The strategy made an automatic decision.
     Remark {
-        /// In words.
+        /// A description of the decision.
         text: String,
     },
-    /// Something that the user should know.
+    /// A warning for the user.
     Warning {
-        /// In words.
+        /// The message.
         text: String,
     },
-    /// An error ended the run on rank 0; a run that was killed leaves no such word.
+    /// An error ended the run on rank 0. A killed run does not emit this event.
     Failed {
-        /// The error, in words.
+        /// The error message.
         text: String,
     },
     /// The run has ended.
     Ended {
-        /// Why: as [`Outcome::reason`].
+        /// The stop reason; see [`Outcome::reason`].
         reason: String,
-        /// What came out.
+        /// The result.
         outcome: Box<Outcome>,
     },
 }
 
-/// Where a worker's time went.
+/// The time and memory use of a worker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct WorkerTimes {
     /// Seconds of computing.
     pub compute_seconds: f64,
     /// Seconds of waiting for other lanes.
     pub blocked_seconds: f64,
-    /// Seconds of taking, packing and sending updates, and of taking in what arrives.
+    /// Seconds spent extracting, encoding, sending and applying updates.
     pub exchange_seconds: f64,
-    /// Peak memory of its process, in MB; 0 where the system does not say.
+    /// Peak memory of its process in MB; 0 if unknown.
     pub peak_rss_mb: f64,
-    /// What it holds of the data in memory at a synchronisation point, in MB.
+    /// Its in-memory data at a synchronization point, in MB.
     #[serde(default)]
     pub data_mb: f64,
-    /// What it holds of the model, in MB: row blocks if they go round, else the tables with what their updates are told
-    /// from.
+    /// Its share of the model in MB: row blocks under rotation, and otherwise the tables with their base
+    /// copies.
     #[serde(default)]
     pub model_mb: f64,
-    /// Number of its process, to count every process's memory once.
+    /// Its process ID, so that each process's memory is counted once.
     pub process: u32,
 }
 
-/// The evaluation whose model a run has kept.
+/// The evaluation whose model a run saved.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptBy {
-    /// Whole epochs done then.
+    /// Completed epochs at that evaluation.
     pub epochs: usize,
-    /// The metric that was best then.
+    /// The monitored metric.
     pub metric: String,
 }
 
 impl KeptBy {
-    /// "that of epoch 3, the best by test_rmse".
-    pub fn words(&self) -> String {
-        format!("that of epoch {}, the best by {}", self.epochs, self.metric)
+    /// Returns a description such as "from epoch 3, the best by test_rmse".
+    pub fn describe(&self) -> String {
+        format!("from epoch {}, the best by {}", self.epochs, self.metric)
     }
 }
 
-/// What a run has come to.
+/// The result of a run.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// Why it ended: "epochs" (all are done), "epochs_used_up" (the same, for a model that can tell when it has converged,
-    /// and had not; in records of older versions "epochs" as well), "until", "seconds", "converged", "patience" (it got no
-    /// better), "interrupted"; empty on ranks that do not know.
+    /// The stop reason, or an empty string on ranks that do not know it:
+    ///
+    /// - "epochs": the epoch limit was reached.
+    /// - "epochs_used_up": the same, for a model with a convergence test that has not converged. Older
+    ///   releases recorded "epochs".
+    /// - "patience": early stopping.
+    /// - "until", "seconds", "converged" or "interrupted".
     pub reason: String,
-    /// What it was trained on.
+    /// A summary of the training data.
     #[serde(default)]
     pub data: DataFacts,
-    /// Whole epochs done.
+    /// Completed epochs.
     pub epochs: usize,
-    /// Clocks done of the epoch after them: more than 0 where the run was asked to stop within an epoch.
+    /// Completed clocks of the current epoch; nonzero if the run was stopped within it.
     #[serde(default)]
     pub clock: usize,
-    /// Seconds of initialisation and training; loading and evaluation excluded.
+    /// Seconds of initialization and training, excluding loading and evaluation.
     pub seconds: f64,
-    /// Those of them before the first step: tables and blocks were made ready.
+    /// The part of `seconds` spent initializing tables and blocks.
     #[serde(default)]
     pub start_seconds: f64,
     /// Seconds of evaluation.
     #[serde(default)]
     pub evaluation_seconds: f64,
-    /// Seconds that workers waited for others, added up.
+    /// Total seconds that workers waited for each other.
     pub blocked_seconds: f64,
-    /// Metrics by name, of the model that is left.
+    /// The metrics of the saved model, by name.
     pub metrics: BTreeMap<String, f64>,
-    /// Which model that is, if it is the best and not the last.
+    /// The evaluation of the saved model, if the best was saved rather than the last.
     #[serde(default)]
     pub kept: Option<KeptBy>,
-    /// Framed bytes sent over connections, all ranks.
+    /// Bytes sent by all ranks, including framing.
     pub bytes_sent: u64,
-    /// Samples worked on a second, over all of `seconds`.
+    /// Mean throughput over `seconds`.
     pub samples_per_second: f64,
     /// Clocks in an epoch.
     pub clocks_per_epoch: usize,
@@ -217,23 +221,23 @@ pub struct Outcome {
     pub peak_rss_mb: f64,
     /// Peak memory, in MB, of each process.
     pub peak_rss_mb_per_process: Vec<f64>,
-    /// What all workers' strategies measured.
+    /// The strategy statistics of all workers.
     pub report: Report,
 }
 
-/// [`Outcome::reason`] of a run whose epochs were done before its model had converged.
+/// The [`Outcome::reason`] of a run that reached its epoch limit before converging.
 pub const EPOCHS_USED_UP: &str = "epochs_used_up";
 
-/// An [`Outcome::reason`] as a person would say it.
+/// Returns the display form of an [`Outcome::reason`].
 pub fn reason_in_words(reason: &str) -> &str {
     match reason {
         EPOCHS_USED_UP => "epochs, not converged",
-        "patience" => "patience, it got no better",
+        "patience" => "patience, no further improvement",
         reason => reason,
     }
 }
 
-/// Peak memory of this process in MB; 0 where the system does not say.
+/// Returns the peak memory of this process in MB, or 0 if it is unknown.
 pub fn peak_rss_mb() -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -246,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_comes_back_from_json_and_a_report_from_bytes() {
+    fn events_and_reports_round_trip() {
         let staleness = [("weights".to_string(), [(-1, 2), (3, 4)].into())].into();
         let report = Report { blocked_seconds: 0.5, staleness, update_bytes: [3, 2], ..Report::default() };
         let bytes = postcard::to_stdvec(&report).unwrap();

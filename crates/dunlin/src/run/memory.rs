@@ -1,7 +1,7 @@
-//! Memory: how much a worker may take (`--memory`), and how much it will.
+//! Estimation of a worker's memory use, and enforcement of `--memory`.
 //!
-//! The estimate is made before training, from the shape of the data, the model's tables and the strategy; a run whose
-//! workers cannot keep to their budget is refused then, not hours later.
+//! The estimate is computed before training from the data shape, the model's tables and the strategy, so that
+//! a run that would exceed its budget fails immediately rather than hours later.
 
 use crate::algorithm::Plan;
 use crate::algorithm::strategy_spec::StrategySpec;
@@ -9,33 +9,33 @@ use crate::codec::quantization::Format;
 use crate::data::{Kind, Names, Shape};
 use crate::run::Run;
 use crate::table::{Axis, TableSpec};
-use crate::util::humanize::in_words;
+use crate::util::humanize::format_bytes;
 pub use crate::util::resources::{physical_limit as limit, scratch_folder};
 use crate::{Error, Result};
 
-/// What the program itself takes in a process, and what it reads through, in bytes.
-const PROGRAM: f64 = 16e6;
-/// What dealing rows or ratings to blocks takes while reading, in bytes.
-const READING: f64 = 12e6;
+/// Fixed bytes per process, for the executable and its read buffers.
+const PROCESS_BYTES: f64 = 16e6;
+/// Bytes of buffers for assigning rows or ratings to blocks while reading.
+const READ_BUFFER_BYTES: f64 = 12e6;
 
-/// Blocks that are read, or being read, before they are asked for.
-pub(crate) const AHEAD: usize = 2;
+/// Number of blocks that are prefetched.
+pub(crate) const PREFETCH_BLOCKS: usize = 2;
 
-/// Blocks of data on disk that a worker has in memory at a time: the one at hand and those ahead.
-pub(crate) const BLOCKS_IN_MEMORY: usize = AHEAD + 1;
+/// Number of on-disk blocks that a worker holds in memory: the current one and the prefetched ones.
+pub(crate) const BLOCKS_IN_MEMORY: usize = PREFETCH_BLOCKS + 1;
 
-/// Blocks that a worker may have in memory beside these while lanes move: one in the form in which it travels, with room to
-/// grow, and those under way on either side.
-pub(crate) const BLOCKS_IN_MOVE: usize = 5;
+/// Additional blocks in memory during a migration: one serialized block with room to grow, and those in
+/// flight on either side.
+pub(crate) const MIGRATION_BLOCKS: usize = 5;
 
-/// What decides how much memory a run takes, beside the [`Run`].
+/// The inputs of a memory estimate, other than the [`Run`].
 #[derive(Clone, Debug)]
 pub struct Needs {
     /// The model's tables.
     pub tables: Vec<TableSpec>,
-    /// True if tables that go round are never whole in one place.
+    /// Whether rotating tables stay partitioned across workers.
     pub spreads: bool,
-    /// True if lanes may have all tables for themselves.
+    /// Whether lanes may have their own replicas.
     pub replicas: bool,
     /// Bytes of local state, all blocks together.
     pub local_bytes: f64,
@@ -50,32 +50,32 @@ pub struct Needs {
 }
 
 impl Needs {
-    /// Of data of this shape with these names.
+    /// Collects the inputs from a plan and the shape and names of the data.
     pub fn new(
         &Plan { ref tables, local_bytes, replicas, .. }: &Plan,
         spreads: bool,
         largest_block: usize,
         (shape, names): (&Shape, &Names),
     ) -> Needs {
-        // a String, what it points to, and what the allocator keeps beside
+        // A `String`, its heap allocation and the allocator's overhead.
         let text = |name: &String| 24.0 + ((name.len() + 8).next_multiple_of(16).max(32)) as f64;
         let names = [&names.rows, &names.columns, &names.classes].into_iter().flatten().map(text).sum();
         let (kind, rows, tables, replicas) = (shape.kind, shape.rows, tables.clone(), replicas.is_some());
         Needs { tables, spreads, replicas, local_bytes, largest_block, kind, rows, names }
     }
 
-    /// What each of `workers` workers takes, about.
+    /// Estimates the memory of each of `workers` workers.
     pub fn estimate(&self, run: &Run, workers: usize) -> Estimate {
         let lanes = run.lanes.max(workers);
         self.estimate_of(run, workers, [lanes.div_ceil(workers), lanes])
     }
 
-    /// What one of `workers` workers takes that hosts `hosted` of `lanes` lanes, about.
+    /// Estimates the memory of one of `workers` workers that hosts `hosted` of `lanes` lanes.
     fn estimate_of(&self, run: &Run, workers: usize, [hosted, lanes]: [usize; 2]) -> Estimate {
         let (share, block) = (hosted as f64 / lanes as f64, self.largest_block as f64);
         let of_process = if is_one_process(run) { 1.0 / workers as f64 } else { 1.0 };
         let mut estimate = Estimate {
-            program: (PROGRAM + self.names) * of_process,
+            program: (PROCESS_BYTES + self.names) * of_process,
             data: BLOCKS_IN_MEMORY as f64 * block,
             locals: self.local_bytes * share,
             ..Estimate::default()
@@ -85,39 +85,40 @@ impl Needs {
             Kind::Documents => 16.0,
             Kind::Ratings => 24.0,
         };
-        estimate.reading = (READING + by_row * self.rows as f64 + 3.0 * block) * of_process;
+        estimate.reading = (READ_BUFFER_BYTES + by_row * self.rows as f64 + 3.0 * block) * of_process;
         for spec in &self.tables {
-            let whole = spec.rows as f64 * (spec.bytes_per_row() as f64 + 1.0);
+            let full_size = spec.rows as f64 * (spec.bytes_per_row() as f64 + 1.0);
             if run.keeps_best() && spec.saved {
-                estimate.tables += whole; // the best so far
+                estimate.tables += full_size; // The retained best model.
             }
             if self.replicas && lanes > 1 && !run.strategy.has_servers() {
-                // Of each lane, with what strategies keep of it; their mean, and a letter on its way.
-                estimate.tables += whole * (2 * hosted + 1) as f64;
-                estimate.exchange += whole;
+                // Each lane's replica and algorithm state, their mean, and one message in flight.
+                estimate.tables += full_size * (2 * hosted + 1) as f64;
+                estimate.exchange += full_size;
                 continue;
             }
-            let is_spread = self.spreads && run.strategy.rotates() && lanes > 1;
-            let (tables, exchange) = match is_spread && spec.axis != Axis::Whole {
-                // Its share of the rows, and of what waits here of others, or stays at home; it copies them to hand
-                // them over in the end.
-                true => (whole * share, 3.0 * whole * share),
-                false => table_bytes(spec, &run.strategy, lanes, whole, share),
+            let is_partitioned = self.spreads && run.strategy.rotates() && lanes > 1;
+            let (tables, exchange) = match is_partitioned && spec.axis != Axis::Whole {
+                // The worker's share of the rows, plus rows that are queued here, left at home or copied for
+                // the final gather.
+                true => (full_size * share, 3.0 * full_size * share),
+                false => table_bytes(spec, &run.strategy, lanes, full_size, share),
             };
             estimate.tables += tables;
             if spec.axis != Axis::Example
                 && run.strategy.has_servers()
                 && run.transfer.of(spec) != Format::F32
             {
-                estimate.exchange += whole * (lanes as f64 * share).ceil(); // what rounding leaves, of each lane
+                estimate.exchange += full_size * (lanes as f64 * share).ceil(); // Quantization residuals of each lane.
             }
             estimate.exchange += exchange;
         }
         estimate
     }
 
-    /// What the model takes on this machine, about: of all workers, unless they are on other hosts. Half of what an exchange may
-    /// take is counted, since updates mostly touch a part of the rows.
+    /// Estimates the bytes that the model takes on this machine, for all workers unless they are on other
+    /// hosts. Only half of the exchange memory is counted, because updates usually touch a subset of the
+    /// rows.
     pub fn model_here(&self, run: &Run) -> f64 {
         self.model_of(run, if run.cluster.starts_with("hosts") { 1 } else { run.workers })
     }
@@ -139,11 +140,11 @@ impl Needs {
         (tables + exchange / 2.0 + locals) * workers as f64
     }
 
-    /// How many lanes a worker of `run` may host and still take in another, or send one, within its budget; all of them
-    /// without a budget. 0 if it has no room to move any.
-    pub fn most_lanes(&self, run: &Run) -> usize {
+    /// Returns the maximum number of lanes that a worker can host while leaving room in its budget to send or
+    /// receive one. Returns all lanes if there is no budget, and 0 if there is no room to migrate.
+    pub fn max_lanes(&self, run: &Run) -> usize {
         let (Some(budget), lanes) = (run.memory, run.lanes) else { return run.lanes };
-        let moving = (BLOCKS_IN_MOVE * self.largest_block) as f64;
+        let moving = (MIGRATION_BLOCKS * self.largest_block) as f64;
         let total = |hosted: usize| {
             let estimate = self.estimate_of(run, run.workers, [hosted, lanes]);
             Estimate { data: estimate.data + moving, ..estimate }.total()
@@ -151,10 +152,11 @@ impl Needs {
         (1..=lanes).rev().find(|hosted| total(*hosted) <= budget as f64).unwrap_or(0)
     }
 
-    /// The estimate for `run`, if it keeps to the budget of `run`.
+    /// Returns the estimate for `run` if it fits the budget.
     ///
     /// # Errors
-    /// [`Error::Usage`]: what does not fit, the smallest number of workers that would, or why none would.
+    /// Returns [`Error::Usage`] with the estimate and the smallest sufficient number of workers, or the
+    /// reason why none suffices.
     pub fn check(&self, run: &Run) -> Result<Estimate> {
         let estimate = self.estimate(run, run.workers);
         let Some(budget) = run.memory.map(|bytes| bytes as f64) else { return Ok(estimate) };
@@ -164,15 +166,15 @@ impl Needs {
         let mut more = run.workers + 1..=1000;
         let advice = match more.find(|workers| self.estimate(run, *workers).total() <= budget) {
             Some(workers) => {
-                format!("a greater --memory, or --workers {workers} on more machines, would be enough")
+                format!("a larger --memory, or --workers {workers} on more machines, would be enough")
             }
-            None => self.estimate(run, 1000).why_never(run),
+            None => self.estimate(run, 1000).infeasibility_reason(run),
         };
         Err(Error::Usage(format!(
             "--memory {}: {} needs about {}; {advice}",
-            in_words(budget),
+            format_bytes(budget),
             if run.workers == 1 { "the worker".into() } else { format!("each of {} workers", run.workers) },
-            estimate.words()
+            estimate.describe()
         )))
     }
 }
@@ -182,54 +184,54 @@ fn is_one_process(run: &Run) -> bool {
     run.cluster == "threads" || run.cluster.starts_with("sim")
 }
 
-/// Bytes of a table's rows on a worker, and of what its exchange takes beside them.
+/// Returns the bytes of a table's rows on a worker, and the additional bytes for exchanging them.
 fn table_bytes(
     spec: &TableSpec,
     strategy: &StrategySpec,
     lanes: usize,
-    whole: f64,
+    full_size: f64,
     share: f64,
 ) -> (f64, f64) {
     if spec.axis == Axis::Example {
-        // Rank 0 brings all rows together in the end, to save them.
-        return (whole, 0.0);
+        // Rank 0 gathers all rows at the end to save them.
+        return (full_size, 0.0);
     }
     match strategy {
-        _ if lanes == 1 => (whole, 0.0),
-        // A visiting row block lies beside the table, and one is on its way.
-        StrategySpec::Rotation if spec.axis.rotates() => (whole, 2.0 * whole * share),
-        // Values and base; own update and the sum of all.
-        StrategySpec::Rotation | StrategySpec::AllReduce => (2.0 * whole, 2.0 * whole),
-        // Values and base; an update on its way; the share that this worker serves, with updates that wait.
-        _ => (2.0 * whole, whole + 2.0 * whole * share),
+        _ if lanes == 1 => (full_size, 0.0),
+        // One visiting row block and one in transit, in addition to the table.
+        StrategySpec::Rotation if spec.axis.rotates() => (full_size, 2.0 * full_size * share),
+        // Values and base; the local update and the sum of all updates.
+        StrategySpec::Rotation | StrategySpec::AllReduce => (2.0 * full_size, 2.0 * full_size),
+        // Values and base; an update in flight; this worker's shard with its pending updates.
+        _ => (2.0 * full_size, full_size + 2.0 * full_size * share),
     }
 }
 
-/// Bytes that a worker takes, about.
+/// The estimated memory of a worker, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Estimate {
-    /// The program, and names of rows and columns, once a process.
+    /// The executable and the names of rows and columns, counted once per process.
     pub program: f64,
-    /// While reading: what is known of every row, and the block being made. Over before training takes memory.
+    /// Per-row bookkeeping and the block under construction. This is freed before training starts.
     pub reading: f64,
     /// Blocks of data in memory at a time.
     pub data: f64,
     /// The model's tables.
     pub tables: f64,
-    /// Updates, and what is served to others.
+    /// Updates and parameter-server shards.
     pub exchange: f64,
     /// Local state of blocks.
     pub locals: f64,
 }
 
 impl Estimate {
-    /// The most at any time.
+    /// Returns the peak.
     pub fn total(&self) -> f64 {
         self.program + self.reading.max(self.data + self.tables + self.exchange + self.locals)
     }
 
-    /// In words, the total first.
-    pub fn words(&self) -> String {
+    /// Returns the total and its breakdown as text.
+    pub fn describe(&self) -> String {
         let parts = [
             ("program and names", self.program),
             ("data", self.data),
@@ -240,22 +242,22 @@ impl Estimate {
         let parts: Vec<String> = parts
             .iter()
             .filter(|(_, bytes)| *bytes > 0.0)
-            .map(|(what, bytes)| format!("{what} {}", in_words(*bytes)))
+            .map(|(what, bytes)| format!("{what} {}", format_bytes(*bytes)))
             .collect();
         format!(
             "{} ({}; while reading {})",
-            in_words(self.total()),
+            format_bytes(self.total()),
             parts.join(", "),
-            in_words(self.program + self.reading)
+            format_bytes(self.program + self.reading)
         )
     }
 
-    /// Of a thousand workers: what still does not fit.
-    fn why_never(&self, run: &Run) -> String {
+    /// Explains why the run does not fit, given the estimate for 1,000 workers.
+    fn infeasibility_reason(&self, run: &Run) -> String {
         let training = self.data + self.tables + self.exchange + self.locals;
         if self.reading > training {
-            return "no number of workers would be enough: every process reads the data through, and what it keeps of \
-                    each row and block is too much; more --blocks may help"
+            return "no number of workers would be enough: every process scans all of the data, and its per-row \
+             and per-block state is too large; more --blocks may help"
                 .into();
         }
         if self.data > self.tables + self.exchange {
@@ -265,8 +267,8 @@ impl Estimate {
             );
         }
         format!(
-            "no number of workers would be enough: under --strategy {} every worker has all rows of the model, or brings \
-             them together in the end",
+            "no number of workers would be enough: under --strategy {} every worker holds all rows of \
+             the model, or gathers them at the end",
             run.strategy
         )
     }
@@ -276,7 +278,7 @@ impl Estimate {
 mod tests {
     use super::*;
 
-    /// Four workers that share a machine: values and base of each, and updates on their way.
+    /// Four workers on one machine each have values, a base and updates in flight.
     #[test]
     fn every_copy_of_a_table_is_counted() {
         let needs = Needs { tables: vec![TableSpec::new("t", 1 << 20, 16)], local_bytes: 0.0, ..needs(0, 0) };
@@ -330,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spread_model_takes_its_share_of_each_worker() {
+    fn partitioned_model_scales_with_the_worker_count() {
         let run = |workers| Run {
             cluster: "processes".into(),
             strategy: StrategySpec::Rotation,
@@ -357,20 +359,24 @@ mod tests {
             ..Run::default()
         };
         let needs = Needs { spreads: true, ..needs(1000, 1_000_000) };
-        assert_eq!(needs.most_lanes(&run(None)), 12);
+        assert_eq!(needs.max_lanes(&run(None)), 12);
         let total = |hosted| needs.estimate_of(&run(None), 3, [hosted, 12]).total();
-        let room = (BLOCKS_IN_MOVE * 1_000_000) as f64;
+        let room = (MIGRATION_BLOCKS * 1_000_000) as f64;
         for hosted in 1..12 {
             let budget = |bytes: f64| run(Some(bytes as u64));
-            assert_eq!(needs.most_lanes(&budget(total(hosted) + room + 1.0)), hosted);
-            assert_eq!(needs.most_lanes(&budget(total(hosted) + room - 1.0)), hosted - 1, "no room to move");
+            assert_eq!(needs.max_lanes(&budget(total(hosted) + room + 1.0)), hosted);
+            assert_eq!(
+                needs.max_lanes(&budget(total(hosted) + room - 1.0)),
+                hosted - 1,
+                "no room to migrate"
+            );
         }
         assert_eq!(needs.estimate(&run(None), 3), needs.estimate_of(&run(None), 3, [4, 12]));
         let uneven = Run { lanes: 10, ..run(None) };
         assert_eq!(
             needs.estimate(&uneven, 3),
             needs.estimate_of(&uneven, 3, [4, 10]),
-            "the most that one has"
+            "the worker with the most lanes"
         );
     }
 
@@ -384,12 +390,12 @@ mod tests {
             workers: 2,
             ..Run::default()
         };
-        let refused =
+        let rejection =
             |needs: Needs, strategy, memory| needs.check(&run(strategy, memory)).unwrap_err().to_string();
-        let error = refused(needs(1000, 1_000_000), "bsp", 200_000_000);
+        let error = rejection(needs(1000, 1_000_000), "bsp", 200_000_000);
         assert!(error.contains("no number of workers") && error.contains("--strategy bsp"), "{error}");
         let data = Needs { tables: Vec::new(), ..needs(1000, 100_000_000) };
-        let error = refused(data, "bsp", 200_000_000);
+        let error = rejection(data, "bsp", 200_000_000);
         assert!(error.contains("no number of workers") && error.contains("more --blocks"), "{error}");
     }
 }

@@ -1,9 +1,9 @@
-//! Going on with an earlier run: what must be the same.
+//! The options that must match when a run is resumed.
 
 use super::Run;
 use serde_json::{Map, Value};
 
-/// True for the same value, however its numbers are written.
+/// Compares two values, treating numbers as equal regardless of their representation.
 fn is_same(left: &Value, right: &Value) -> bool {
     match (left.as_f64(), right.as_f64()) {
         (Some(left), Some(right)) => left == right,
@@ -12,8 +12,9 @@ fn is_same(left: &Value, right: &Value) -> bool {
 }
 
 impl Run {
-    /// The first of model, lanes, seed, transfer, validation and settings that is not what it was in `before`, whose settings are as
-    /// they were meant: its name, what it is here, what it was. Data are compared by their fingerprint, elsewhere.
+    /// Returns the name, current value and earlier value of the first option that differs from `before`. It
+    /// compares the model, lanes, seed, transfer, validation and settings; the settings of `before` must
+    /// already be migrated. Data is compared separately, by fingerprint.
     pub fn first_difference(&self, before: &Run) -> Option<(&'static str, String, String)> {
         let given = |run: &Run| {
             [
@@ -25,11 +26,13 @@ impl Run {
             ]
         };
         let mut pairs = given(self).into_iter().zip(given(before));
-        if let Some(((what, now), (_, then))) = pairs.find(|((_, now), (_, then))| now != then) {
-            return Some((what, now, then));
+        if let Some(((what, current), (_, earlier))) =
+            pairs.find(|((_, current), (_, earlier))| current != earlier)
+        {
+            return Some((what, current, earlier));
         }
-        let differing = |of: &Run, other: &Run| {
-            let all = of.settings.as_object().into_iter().flatten();
+        let differing = |run: &Run, other: &Run| {
+            let all = run.settings.as_object().into_iter().flatten();
             let differs = |(name, value): &(&String, &Value)| {
                 !other.settings.get(name.as_str()).is_some_and(|other| is_same(value, other))
             };
@@ -37,8 +40,8 @@ impl Run {
                 all.filter(differs).map(|(name, value)| (name.clone(), value.clone())).collect();
             Value::Object(found).to_string()
         };
-        let (now, then) = (differing(self, before), differing(before, self));
-        (now != "{}" || then != "{}").then_some(("the settings", now, then))
+        let (current, earlier) = (differing(self, before), differing(before, self));
+        (current != "{}" || earlier != "{}").then_some(("the settings", current, earlier))
     }
 }
 
@@ -48,13 +51,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn runs_differ_by_what_their_settings_mean() {
+    fn settings_are_compared_by_value() {
         let run = |settings: Value| Run { settings, ..Run::default() };
-        let now = run(json!({"rank": 8, "rate": 1}));
-        assert_eq!(now.first_difference(&run(json!({"rate": 1.0, "rank": 8}))), None);
-        let (what, now, then) = now.first_difference(&run(json!({"rank": 32, "rate": 1.0}))).unwrap();
-        assert_eq!((what, &*now, &*then), ("the settings", "{\"rank\":8}", "{\"rank\":32}"));
-        let (_, now, then) = run(json!({})).first_difference(&run(json!({"gone": 1}))).unwrap();
-        assert_eq!((&*now, &*then), ("{}", "{\"gone\":1}"));
+        let current = run(json!({"rank": 8, "rate": 1}));
+        assert_eq!(current.first_difference(&run(json!({"rate": 1.0, "rank": 8}))), None);
+        let (what, current, earlier) =
+            current.first_difference(&run(json!({"rank": 32, "rate": 1.0}))).unwrap();
+        assert_eq!((what, &*current, &*earlier), ("the settings", "{\"rank\":8}", "{\"rank\":32}"));
+        let (_, current, earlier) = run(json!({})).first_difference(&run(json!({"gone": 1}))).unwrap();
+        assert_eq!((&*current, &*earlier), ("{}", "{\"gone\":1}"));
     }
 }

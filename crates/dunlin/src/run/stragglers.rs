@@ -1,31 +1,31 @@
-//! Workers that are made slow, to see what strategies make of it.
+//! Straggler injection (`--slow`), for comparing how strategies tolerate slow workers.
 
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::fmt::{Display, Formatter};
 use std::str::FromStr;
 
-/// A worker that is slow on purpose.
+/// An injected straggler.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Slow {
     /// One worker takes `factor` times as long.
     Rank {
-        /// Which worker.
+        /// The slow worker.
         rank: usize,
-        /// How many times as long, at least 1.
+        /// The slowdown factor; at least 1.
         factor: f64,
     },
-    /// In each clock every worker stands still with `probability`, for up to `max_ms` milliseconds.
+    /// In each clock, every worker pauses with `probability` for up to `max_ms` milliseconds.
     Random {
         /// From 0 to 1.
         probability: f64,
-        /// Milliseconds; the time is uniform up to it.
+        /// Maximum pause in milliseconds. The duration is uniformly distributed.
         max_ms: f64,
     },
-    /// In each clock one worker, drawn afresh, takes `factor` times as long.
+    /// In each clock, one randomly chosen worker takes `factor` times as long.
     Rotating {
-        /// How many times as long, at least 1.
+        /// The slowdown factor; at least 1.
         factor: f64,
     },
 }
@@ -33,15 +33,16 @@ pub enum Slow {
 impl FromStr for Slow {
     type Err = Error;
 
-    /// `RANK:FACTOR`, `random:P:MAX_MS`, `rotating:FACTOR`.
+    /// Parses `RANK:FACTOR`, `random:P:MAX_MS` or `rotating:FACTOR`.
     fn from_str(text: &str) -> Result<Slow> {
-        let wrong = || {
+        let invalid = || {
             Error::Usage(format!(
-                "--slow {text}: write RANK:FACTOR, random:PROBABILITY:MAX_MS or rotating:FACTOR, factors from 1 to 1000"
+                "--slow {text}: expected RANK:FACTOR, random:PROBABILITY:MAX_MS or rotating:FACTOR, \
+                 with factors from 1 to 1000"
             ))
         };
-        let number = |text: &str, least: f64, most: f64| {
-            text.parse().ok().filter(|value| (least..=most).contains(value)).ok_or_else(wrong)
+        let number = |text: &str, min: f64, max: f64| {
+            text.parse().ok().filter(|value| (min..=max).contains(value)).ok_or_else(invalid)
         };
         match text.split(':').collect::<Vec<_>>()[..] {
             ["random", probability, max_ms] => Ok(Slow::Random {
@@ -50,10 +51,10 @@ impl FromStr for Slow {
             }),
             ["rotating", factor] => Ok(Slow::Rotating { factor: number(factor, 1.0, 1000.0)? }),
             [rank, factor] => {
-                let rank = rank.parse().map_err(|_| wrong())?;
+                let rank = rank.parse().map_err(|_| invalid())?;
                 Ok(Slow::Rank { rank, factor: number(factor, 1.0, 1000.0)? })
             }
-            _ => Err(wrong()),
+            _ => Err(invalid()),
         }
     }
 }
@@ -69,7 +70,7 @@ impl Display for Slow {
 }
 
 impl Slow {
-    /// How long `rank` stands still in `clock` besides the `worked` seconds that it took, in seconds.
+    /// Returns the seconds that `rank` pauses in `clock` after computing for `worked` seconds.
     pub fn extra_seconds(&self, rank: usize, workers: usize, clock: u64, worked: f64, seed: u64) -> f64 {
         match *self {
             Slow::Rank { rank: slow, factor } if slow == rank => (factor - 1.0) * worked,

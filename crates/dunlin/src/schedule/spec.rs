@@ -132,8 +132,8 @@ impl Schedule {
     /// let StrategySpec::Scheduled(schedule) = "scheduled:dependency,want=8".parse().unwrap() else { panic!() };
     /// let plan = schedule.resolve(100, 2).unwrap();
     /// assert_eq!((plan.want, plan.candidates, plan.theta), (8, 12, Some(0.1)));
-    /// assert_eq!(plan.clocks_per_epoch(), 14, "13 rounds of 8, and one that looks at the first candidates only");
-    /// assert_eq!(schedule.resolve(100, 1).unwrap().theta, None, "one after the other: nothing to look out for");
+    /// assert_eq!(plan.clocks_per_epoch(), 14, "13 rounds of 8, and one that only checks the first candidates");
+    /// assert_eq!(schedule.resolve(100, 1).unwrap().theta, None, "sequential updates need no check");
     /// ```
     pub fn resolve(&self, variables: usize, lanes: usize) -> Result<Plan> {
         let policy = self.policy.unwrap_or(Policy::Dependency);

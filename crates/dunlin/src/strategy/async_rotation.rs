@@ -4,7 +4,7 @@
 //!
 //! A token carries its lap number and the lanes that it has visited in that lap. It moves to an unvisited
 //! lane with a short queue, and starts the next lap once it has visited all lanes. Every (data block, row
-//! block) pair is therefore visited exactly once per lap, and no row is ever in two slots. The order depends
+//! block) pair is therefore visited exactly once per lap, and no row is ever in two places. The order depends
 //! on timing: the result equals that of *some* serial order, which differs between runs except in the
 //! simulator. The order can be logged and replayed ([`order`]).
 //!

@@ -3,7 +3,7 @@
 //!
 //! At sub-step s, lane l holds row block (m·l + s) mod R and processes its data entries in the corresponding
 //! columns. The block then moves to lane l − 1, which needs it at sub-step s + m. Every (data block, row
-//! block) pair is thus visited once per epoch of R sub-steps. No row is ever in two slots, nothing is
+//! block) pair is thus visited once per epoch of R sub-steps. No row is ever in two places, nothing is
 //! copied, and m − 1 blocks per lane are in transit while one is processed. Row blocks are row ranges with
 //! roughly equal numbers of entries.
 //!

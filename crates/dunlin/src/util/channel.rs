@@ -1,30 +1,30 @@
-//! The channels of a run, all in one place so that no two are the same.
+//! The message channels of a run, declared together so that they stay distinct.
 
 use dunlin_comm::Channel;
 
-/// Shards to workers: values and sums.
+/// Values and sums from shards to workers.
 pub const FROM_SHARD: Channel = Channel(Channel::USER.0);
-/// Between rank 0 and dedicated server ranks: start at a clock, ready, stop.
+/// Start, ready and stop messages between rank 0 and dedicated servers, and the streaming of the final model.
 pub const CONTROL: Channel = Channel(Channel::USER.0 + 1);
-/// To rank 0: a rank's part of a checkpoint is on the disk.
+/// Reports to rank 0 that a rank's checkpoint files are on disk.
 pub const SAVED: Channel = Channel(Channel::USER.0 + 2);
-/// On which nothing comes: to wait, and answer meanwhile.
+/// A channel without messages, for serving requests while waiting.
 pub const NEVER: Channel = Channel(Channel::USER.0 + 3);
-/// Wakes a rank that holds before a stop.
+/// Wakes a rank that is holding in the stop protocol.
 pub const WAKE: Channel = Channel(Channel::USER.0 + 4);
-/// Row blocks that go round: whoever receives one has it, and passes it on.
+/// Rotating row blocks, whose ownership passes to the receiver.
 pub const ROTATION: Channel = Channel(Channel::KEPT.0);
-/// Lanes on their way to another worker.
-pub const MOVE: Channel = Channel(Channel::USER.0 + 7);
+/// Lane state that moves to another worker.
+pub const MIGRATION: Channel = Channel(Channel::USER.0 + 7);
 /// The features that a worker touches.
-pub const REACH: Channel = Channel(Channel::USER.0 + 8);
-/// Partial sums of variables.
+pub const FEATURE_USAGE: Channel = Channel(Channel::USER.0 + 8);
+/// Partial sums of scheduled variables.
 pub const SCHEDULE: Channel = Channel(Channel::USER.0 + 6);
-/// Files of a checkpoint, between ranks that do not share a disk.
+/// Checkpoint files, between ranks that do not share a disk.
 pub const FILES: Channel = Channel(Channel::USER.0 + 9);
-/// Files of data, from rank to rank.
-pub const BRING: Channel = Channel(Channel::USER.0 + 12);
-/// A worker's lanes have all come to where the run is evaluated next.
-pub const THERE: Channel = Channel(Channel::USER.0 + 11);
-/// From lane to lane, where each has parameters of its own.
-pub const LETTERS: Channel = Channel(Channel::USER.0 + 10);
+/// Staged input files.
+pub const STAGING: Channel = Channel(Channel::USER.0 + 12);
+/// Progress announcements of workers under replica strategies.
+pub const PROGRESS: Channel = Channel(Channel::USER.0 + 11);
+/// Messages between replicas.
+pub const LANE_MESSAGES: Channel = Channel(Channel::USER.0 + 10);

@@ -1,8 +1,8 @@
-//! Words of people and for them: near names, kinds of values, sizes.
+//! Human-readable text: spelling suggestions, type names and byte sizes.
 
 use crate::{Error, Result};
 
-/// Units of sizes, the longest names first.
+/// Size units, longest names first.
 const UNITS: [(&str, f64); 9] = [
     ("KIB", 1024.0),
     ("MIB", 1_048_576.0),
@@ -15,44 +15,47 @@ const UNITS: [(&str, f64); 9] = [
     ("B", 1.0),
 ];
 
-/// "; did you mean X?" if one of `known` is near to `given`; else nothing.
+/// Returns "; did you mean X?" if one of `known` is close to `given`, and otherwise an empty string.
 pub fn did_you_mean<S: AsRef<str>>(given: &str, known: &[S]) -> String {
     let given = given.to_lowercase();
     let distance = |name: &str| strsim::damerau_levenshtein(&given, &name.to_lowercase());
     let scored = known.iter().map(S::as_ref).map(|name| (distance(name), name));
-    let near = scored.min().filter(|(distance, name)| *distance <= 1 + name.len() / 3);
-    near.map(|(_, name)| format!("; did you mean {name}?")).unwrap_or_default()
+    let closest = scored.min().filter(|(distance, name)| *distance <= 1 + name.len() / 3);
+    closest.map(|(_, name)| format!("; did you mean {name}?")).unwrap_or_default()
 }
 
-/// A message of serde with the kinds of numbers named as a person would.
-pub fn of_types(message: &str) -> String {
+/// Replaces the Rust number types in a serde error message with plain descriptions.
+pub fn describe_types(message: &str) -> String {
     let pairs =
         [("usize", "a whole number, at least 0"), ("u64", "a whole number, at least 0"), ("f64", "a number")];
-    pairs.iter().fold(message.to_string(), |text, (kind, words)| {
-        text.replace(&format!("expected {kind}"), &format!("expected {words}"))
+    pairs.iter().fold(message.to_string(), |text, (kind, description)| {
+        text.replace(&format!("expected {kind}"), &format!("expected {description}"))
     })
 }
 
-/// The bytes that `text` says: a number and a unit, `2GB`, `512 MiB`.
+/// Parses a size such as `2GB` or `512 MiB` into bytes. `flag` names the option in errors.
 ///
 /// # Errors
-/// [`Error::Usage`] with what is allowed.
+/// Returns [`Error::Usage`] with the allowed units.
 pub fn parse_bytes(flag: &str, text: &str) -> Result<u64> {
-    let wrong = || {
+    let invalid = || {
         Error::Usage(format!(
-            "{flag} {text}: a number above 0 and a unit, such as 2GB or 512MiB (units: B, kB, MB, GB, TB, KiB, MiB, GiB, TiB)"
+            "{flag} {text}: expected a positive number and a unit, such as 2GB or 512MiB (units: B, kB, \
+             MB, GB, TB, KiB, MiB, GiB, TiB)"
         ))
     };
     let upper = text.trim().to_ascii_uppercase();
-    let (number, unit) =
-        UNITS.iter().find_map(|(unit, bytes)| Some((upper.strip_suffix(unit)?, bytes))).ok_or_else(wrong)?;
-    let number: f64 = number.trim().parse().map_err(|_| wrong())?;
+    let (number, unit) = UNITS
+        .iter()
+        .find_map(|(unit, bytes)| Some((upper.strip_suffix(unit)?, bytes)))
+        .ok_or_else(invalid)?;
+    let number: f64 = number.trim().parse().map_err(|_| invalid())?;
     let bytes = number * unit;
-    if (1.0..1e18).contains(&bytes) { Ok(bytes as u64) } else { Err(wrong()) }
+    if (1.0..1e18).contains(&bytes) { Ok(bytes as u64) } else { Err(invalid()) }
 }
 
-/// `bytes` as a person would say it: "1.50 GB", "12.0 MB".
-pub fn in_words(bytes: f64) -> String {
+/// Formats a byte count, such as "1.50 GB" or "12.0 MB".
+pub fn format_bytes(bytes: f64) -> String {
     if bytes >= 1e9 { format!("{:.2} GB", bytes / 1e9) } else { format!("{:.1} MB", bytes / 1e6) }
 }
 
@@ -61,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_or_refused() {
+    fn sizes_are_parsed_or_rejected() {
         let read = |text: &str| parse_bytes("--memory", text);
         let known =
             [("2GB", 2_000_000_000), ("512 MiB", 536_870_912), ("1.5kb", 1500), ("7B", 7), ("1TiB", 1 << 40)];

@@ -10,11 +10,11 @@ const STORAGE_SCHEMES: [&str; 10] =
 /// Rejects a URL, which the file system would treat as a relative path below a directory such as `s3:`.
 ///
 /// # Errors
-/// [`Error::Usage`] if `path` starts with a URL scheme.
+/// Returns [`Error::Usage`] if `path` starts with a URL scheme.
 ///
 /// # Examples
 /// ```
-/// use dunlin::location::require_local;
+/// use dunlin::util::location::require_local;
 /// assert!(require_local("s3://bucket/run".as_ref()).is_err());
 /// assert!(require_local("runs/12:30/a".as_ref()).is_ok());
 /// ```

@@ -3,8 +3,8 @@
 use rustix::process::{Resource, getrlimit};
 use std::path::{Path, PathBuf};
 
-/// Bytes of memory that this process may take: those of the machine, or of its control group if that allows less (a
-/// container, a job of a scheduler). `None` where Linux does not tell.
+/// Returns the memory available to this process in bytes: the machine's, or its cgroup's limit if that is
+/// lower, as in a container or batch job. Returns `None` on systems without `/proc`.
 pub fn physical_limit() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let machine = size_field(&text, "MemTotal:")?;
@@ -44,14 +44,14 @@ fn size_field(text: &str, key: &str) -> Option<u64> {
     value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// The files that may limit the memory of a group, given as a line of `/proc/self/cgroup` (cgroups(7)): its own and those of
-/// all groups that it is in. Within a container the path is that of the host, and only the last of them is there.
+/// Returns the memory limit files of the cgroup in a line of `/proc/self/cgroup` (cgroups(7)) and of all its
+/// ancestors. Inside a container the path is the host's, and only the root's file exists.
 fn group_files(line: &str) -> Vec<PathBuf> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
     let (root, name) = match controllers {
         "" => ("/sys/fs/cgroup", "memory.max"),
-        some if some.split(',').any(|word| word == "memory") => {
+        some if some.split(',').any(|controller| controller == "memory") => {
             ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
         }
         _ => return Vec::new(),
@@ -60,11 +60,12 @@ fn group_files(line: &str) -> Vec<PathBuf> {
     groups.map(|group| Path::new(root).join(group).join(name)).collect()
 }
 
-/// Where scratch files go if there is no run folder: not to `/tmp`, which is often memory. `TMPDIR` has the last word.
+/// Returns the directory for scratch files when there is no run directory. It is `TMPDIR` if set, and
+/// otherwise `/var/tmp`, because `/tmp` is often backed by memory.
 pub fn scratch_folder() -> PathBuf {
-    let lasting = PathBuf::from("/var/tmp");
+    let disk_backed = PathBuf::from("/var/tmp");
     match std::env::var_os("TMPDIR") {
-        None if lasting.is_dir() => lasting,
+        None if disk_backed.is_dir() => disk_backed,
         _ => std::env::temp_dir(),
     }
 }
@@ -74,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_limited_by_all_that_it_is_in() {
+    fn cgroup_limits_include_all_ancestors() {
         let files = |line: &str| -> Vec<String> {
             group_files(line).iter().map(|file| file.display().to_string()).collect()
         };

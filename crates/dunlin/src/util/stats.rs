@@ -1,45 +1,45 @@
-//! What strategies measure on a worker.
+//! Statistics that strategies collect on a worker.
 
-use crate::util::humanize::in_words;
+use crate::util::humanize::format_bytes;
 use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
 use std::collections::BTreeMap;
 
-/// The name among [`Report::merge_error`] of the parameters that every lane has for itself.
+/// The key in [`Report::merge_error`] for the parameters of per-lane replicas.
 pub const REPLICAS: &str = "replicas";
 
-/// What a strategy measures on a worker.
+/// The statistics that a strategy collects on a worker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// Seconds spent waiting for other lanes.
     pub blocked_seconds: f64,
-    /// Staleness seen by reads, by table: for every clock of every hosted lane, every other lane and every shard,
-    /// the number of clocks that the reader was ahead of the other's updates in its view. 0 is lock-step; less
-    /// than 0 means that updates of the reader's own or later clocks were already there.
+    /// A histogram of read staleness per table. For every clock of every hosted lane, every other lane and
+    /// every shard, it counts by how many clocks the reader was ahead of that lane's updates. 0 is lockstep;
+    /// a negative value means that updates of the reader's own or later clocks were already visible.
     #[serde(deserialize_with = "histograms")]
     pub staleness: BTreeMap<String, BTreeMap<i64, u64>>,
-    /// Bytes of updates before encoding, and after.
+    /// Bytes of updates before and after encoding.
     pub update_bytes: [u64; 2],
-    /// How far the views of tables that are merged once a lap are from the merged table when the lap ends: by table,
-    /// the sum of Σ |view − merged| / Σ |merged| over hosted lanes and laps, and the number of these. (The error Δ of
-    /// the topic sums in Zheng et al. 2014, `STRADS`, at its largest.)
+    /// Per merged table, the distance between the lanes' views and the merged result at the end of a lap: the
+    /// sum of Σ |view − merged| / Σ |merged| over hosted lanes and laps, and the number of terms. This is the
+    /// error Δ of the topic sums in STRADS (Zheng et al. 2014), at its maximum.
     #[serde(default)]
     pub merge_error: BTreeMap<String, (f64, u64)>,
-    /// Under a budget (`--bandwidth`), else all zero.
+    /// Use of the `--bandwidth` budget; all zero without one.
     #[serde(default)]
     pub managed: Managed,
-    /// What a strategy has decided by itself, in words.
+    /// Descriptions of the strategy's automatic decisions.
     #[serde(default)]
     pub remarks: Vec<String>,
-    /// Clocks of lanes that were left out, because most others were far ahead.
+    /// Number of lane clocks that stragglers skipped.
     #[serde(default)]
     pub left_out: u64,
-    /// Bytes of rows that were held beside the tables when the workers met last.
+    /// Bytes of rows held outside the tables at the last synchronization point.
     #[serde(skip)]
     pub held_bytes: usize,
 }
 
 impl Report {
-    /// Adds what another worker measured.
+    /// Adds the statistics of another worker.
     pub fn merge(&mut self, other: &Report) {
         self.blocked_seconds += other.blocked_seconds;
         for (table, histogram) in &other.staleness {
@@ -57,14 +57,14 @@ impl Report {
         }
     }
 
-    /// The mean error of each merged table, by name.
+    /// Returns the mean error of each merged table, by name.
     pub fn mean_merge_errors(&self) -> impl Iterator<Item = (&str, f64)> {
         self.merge_error.iter().map(|(table, (error, count))| (&**table, error / (*count).max(1) as f64))
     }
 }
 
-/// Histograms by table. Keys of a JSON object are text, and within a tagged enum serde does not turn them back into
-/// numbers.
+/// Deserializes histograms by table. JSON object keys are strings, and serde does not convert them back to
+/// numbers inside a tagged enum.
 fn histograms<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> std::result::Result<BTreeMap<String, BTreeMap<i64, u64>>, D::Error> {
@@ -79,7 +79,7 @@ fn histograms<'de, D: Deserializer<'de>>(
     tables.into_iter().map(numbers).collect()
 }
 
-/// Mean and variance of a staleness histogram; `None` if it is empty.
+/// Returns the mean and variance of a staleness histogram, or `None` if it is empty.
 pub fn mean_and_variance(histogram: &BTreeMap<i64, u64>) -> Option<(f64, f64)> {
     let count: f64 = histogram.values().map(|n| *n as f64).sum();
     let mean = histogram.iter().map(|(x, n)| *x as f64 * *n as f64).sum::<f64>() / count;
@@ -87,21 +87,21 @@ pub fn mean_and_variance(histogram: &BTreeMap<i64, u64>) -> Option<(f64, f64)> {
     (count > 0.0).then_some((mean, square / count))
 }
 
-/// What became of a budget, in bytes.
+/// The use of a bandwidth budget, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Managed {
-    /// Of updates that went out before their clock had ended.
+    /// Updates sent before the end of their clock.
     pub early_bytes: u64,
-    /// Of updates that went out at the end of their clock.
+    /// Updates sent at the end of their clock.
     pub clock_bytes: u64,
-    /// What the budgets of all workers came to.
+    /// The total budget of all workers.
     pub budget_bytes: f64,
-    /// What they sent meanwhile, all that is no update included.
+    /// All traffic in the same period, including messages other than updates.
     pub used_bytes: f64,
 }
 
 impl Managed {
-    /// Adds what another worker measured.
+    /// Adds the statistics of another worker.
     pub fn merge(&mut self, other: &Managed) {
         self.early_bytes += other.early_bytes;
         self.clock_bytes += other.clock_bytes;
@@ -109,11 +109,11 @@ impl Managed {
         self.used_bytes += other.used_bytes;
     }
 
-    /// In words; `None` without a budget.
-    pub fn words(&self) -> Option<String> {
+    /// Returns a summary, or `None` if there was no budget.
+    pub fn describe(&self) -> Option<String> {
         let Managed { early_bytes, clock_bytes, budget_bytes, used_bytes } = *self;
         let words = || {
-            let size = |bytes: u64| in_words(bytes as f64);
+            let size = |bytes: u64| format_bytes(bytes as f64);
             let used = 100.0 * used_bytes / budget_bytes;
             format!(
                 "{} early, {} at the clock; {used:.0} % of the budget used",

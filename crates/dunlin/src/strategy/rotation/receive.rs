@@ -2,7 +2,7 @@
 //!
 //! The ring bounds what can be in flight. A lane at clock c requires the next lane to have completed clock c
 //! − m, and so on around the ring. No lane is therefore a full lap of R clocks ahead of another, every row
-//! block is in one slot, and the merge of a lap and the copies of a synchronization point arrive before the
+//! block is in one place, and the merge of a lap and the copies of a synchronization point arrive before the
 //! next can start. Anything else is rejected with the sender's rank, which bounds received data to one copy
 //! of the tables plus one update per lane.
 
