@@ -12,6 +12,7 @@ mod block_pool;
 mod checkpointing;
 mod early_stopping;
 mod evaluate;
+mod evaluator;
 mod fingerprint;
 mod fit;
 mod interrupt;
@@ -39,32 +40,29 @@ pub use source::Source;
 
 use crate::Result;
 use crate::algorithm::Algorithm;
-use crate::checkpoint::{self, CheckpointWriter, Manifest, Position, VerifiedCheckpoint};
+use crate::checkpoint::{self, Manifest, Position, VerifiedCheckpoint};
 use crate::data::ReadOptions;
 use crate::model::DynAlgorithm;
 use crate::model::{Model, model};
 use crate::placement::Placement;
 use crate::run::Run;
 use crate::run::event::{Event, Outcome, WorkerTimes};
-use crate::schedule;
 use crate::strategy::async_rotation::order::Visit;
 use crate::strategy::solo::Solo;
-use crate::strategy::{Lanes, Report, Strategy};
+use crate::strategy::{Lanes, Strategy};
 use crate::table::Params;
 use crate::util::channel::CONTROL;
+use checkpointing::Checkpointer;
 use dunlin_comm::{Cluster, Comm, Message, Time};
-use early_stopping::BestModel;
+use evaluator::Evaluator;
 use lane::Lane;
-use load_balancer::LoadBalancer;
+use migration::Migrator;
 use plan::Plan;
 use recovery::{PlannedLanes, PreservedLanes, RecoveryPlan};
 use serve::serve;
-use stop_protocol::StopProtocol;
-
-use checkpointing::CheckpointTimer;
-use std::collections::BTreeMap;
-use std::ops::Range;
 use std::time::Duration;
+use stop_protocol::StopProtocol;
+use strategies::RestoredState;
 use tables::{is_partitioned, make_tables};
 
 /// Trains model `A` on this rank.
@@ -160,7 +158,9 @@ pub(crate) fn train_model(
     if comm.rank() >= run.workers {
         return serve(&*algorithm, run, comm, checkpoint);
     }
-    let outcome = Worker::new((algorithm, work), run, source, comm, observer, checkpoint)?.run(recovery_plan);
+    let resumed = checkpoint.as_ref().map(|(checkpoint, _)| &checkpoint.manifest);
+    let worker = Worker::new((algorithm, work), run, source, comm, observer, resumed)?;
+    let outcome = worker.run(recovery_plan, checkpoint);
     if comm.rank() == 0 {
         for server in run.workers..comm.size() {
             comm.send(server, CONTROL, Message::default())?;
@@ -182,71 +182,44 @@ fn wanted_files(run: &Run, rank: usize) -> impl Fn(&Manifest, &str) -> bool {
 }
 
 /// The state of one worker during training.
+///
+/// Its methods, in the submodules, do the work that involves the lanes, tables and strategy together. The
+/// [`Checkpointer`], [`Evaluator`], [`Migrator`] and [`StopProtocol`] own the rest of the state.
 struct Worker<'a> {
     algorithm: Box<dyn DynAlgorithm>,
     run: &'a Run,
     source: &'a Source,
     comm: &'a mut Comm,
     observer: &'a mut dyn Observer,
+    plan: Plan,
     params: Params,
     lanes: Vec<Lane>,
     clocks: Lanes,
     strategy: Box<dyn Strategy>,
-    clocks_per_epoch: usize,
+    restored: RestoredState,
     /// Number of clocks before the first epoch, used by the initialization rounds of `Algorithm::begin`.
     rounds: u64,
-    /// Row ranges that rotate between lanes; empty unless the strategy rotates.
-    row_blocks: Vec<Range<usize>>,
-    /// The checkpoint to resume from, and the reasons why newer ones were skipped. Taken when training
-    /// starts.
-    checkpoint: Option<(VerifiedCheckpoint, Vec<String>)>,
     /// Clocks spent in evaluation laps. The strategy counts them although they train nothing.
     evaluation_clocks: u64,
-    /// Rows of partitioned tables from a checkpoint or a migration, keyed by table and first row.
-    restored_rows: BTreeMap<(usize, usize), Vec<u8>>,
-    /// Restored per-lane strategy state, such as quantization residuals: (table, bytes) by lane.
-    restored_carries: BTreeMap<usize, Vec<(u16, Vec<u8>)>>,
-    /// Lanes recovered mid-run, and whether each adopted the state of another lane.
-    recovered_lanes: BTreeMap<usize, bool>,
-    /// The variable schedule, if the strategy is `scheduled`.
-    schedule: Option<schedule::Plan>,
-    /// Cells per training block and per held-out block.
-    cells: (usize, usize),
-    /// Decides on rank 0 whether lanes migrate.
-    load_balancer: LoadBalancer,
-    /// Statistics of the strategies that were replaced by lane migrations.
-    earlier_report: Report,
     /// Row-block visits to the hosted lanes, recorded for `--log-order`.
     visits: Vec<Visit>,
-    /// A warning to emit after the start event.
-    warning: Option<String>,
-    /// The latest synchronization point that was reached; `last_sync` is the latest that was fully processed.
+    /// The latest synchronization point that was reached.
     position: Position,
+    /// The latest synchronization point that was fully processed.
     last_sync: Position,
+    /// The time at which training continued after that point.
     running_since: Time,
+    /// Seconds of initialization before the first step.
+    start_seconds: f64,
     times: WorkerTimes,
+    /// The time and epoch count of the last progress event.
     last_progress: (Time, f64),
-    stop_protocol: StopProtocol,
-    /// Position of the last checkpoint that was started or resumed from.
-    saved: Position,
-    /// The checkpoint write in progress.
-    writing: Option<CheckpointWriter>,
-    /// The latest checkpoint that this rank knows to be complete, and the one before it.
-    complete: Option<Position>,
-    complete_before: Option<Position>,
-    /// Timings that rank 0 uses to schedule checkpoints.
-    stretch: CheckpointTimer,
-    losses: Vec<f64>,
     /// Number of strategy remarks already emitted.
     remarks: usize,
-    /// Metrics of the last evaluation.
-    metrics: Option<BTreeMap<String, f64>>,
-    /// The best evaluation so far, if evaluations are compared.
-    best_model: BestModel,
-    /// The value of `best_model` at `last_sync`.
-    best_model_at_last_sync: BestModel,
-    /// The stop reason to report if the epoch limit is reached now.
-    epoch_limit_reason: &'static str,
+    stop_protocol: StopProtocol,
+    checkpointer: Checkpointer<'a>,
+    evaluator: Evaluator<'a>,
+    migrator: Migrator<'a>,
 }
 
 impl<'a> Worker<'a> {
@@ -256,78 +229,69 @@ impl<'a> Worker<'a> {
         source: &'a Source,
         comm: &'a mut Comm,
         observer: &'a mut dyn Observer,
-        checkpoint: Option<(VerifiedCheckpoint, Vec<String>)>,
+        resumed: Option<&Manifest>,
     ) -> Result<Worker<'a>> {
         let clocks = Lanes::new(Placement::even(run.lanes, run.workers), comm.rank(), 0);
-        let before = checkpoint.as_ref().map(|(checkpoint, _)| &checkpoint.manifest);
-        let (plan, lanes) = recovery::planned_lanes(work, &*algorithm, run, source, comm, before)?;
-        let Plan { clocks_per_epoch, row_blocks, schedule, warning, .. } = plan;
+        let (plan, lanes) = recovery::planned_lanes(work, &*algorithm, run, source, comm, resumed)?;
         let rows = lanes.first().map_or(0, |l| l.rows.start)..lanes.last().map_or(0, |l| l.rows.end);
         let start = comm.now();
         let params = make_tables(&*algorithm, run, rows);
         let init_seconds = comm.now().since(start).as_secs_f64();
-        let rounds = (algorithm.plan().rounds * row_blocks.len().max(1)) as u64;
-        let load_balancer = migration::new_load_balancer(&*algorithm, run, source);
+        let rounds = (algorithm.plan().rounds * plan.row_blocks.len().max(1)) as u64;
+        let migrator = Migrator::new(&*algorithm, run, source, &lanes);
         Ok(Worker {
             algorithm,
             run,
             source,
             comm,
             observer,
+            plan,
             params,
-            cells: lanes.first().map_or((1, 1), |lane| (lane.cells, lane.test_cells)),
             lanes,
             clocks,
             strategy: Box::new(Solo::default()),
-            clocks_per_epoch,
+            restored: RestoredState::default(),
             rounds,
-            row_blocks,
-            checkpoint,
             evaluation_clocks: 0,
-            restored_rows: BTreeMap::new(),
-            restored_carries: BTreeMap::new(),
-            recovered_lanes: BTreeMap::new(),
-            schedule,
-            load_balancer,
-            earlier_report: Report::default(),
             visits: Vec::new(),
-            warning,
             position: Position { seconds: init_seconds, ..Position::default() },
             last_sync: Position::default(),
             running_since: Time(0),
+            start_seconds: 0.0,
             times: WorkerTimes::default(),
             last_progress: (Time(0), 0.0),
-            stop_protocol: StopProtocol::default(),
-            saved: Position::default(),
-            writing: None,
-            complete: None,
-            complete_before: None,
-            stretch: CheckpointTimer::default(),
-            losses: Vec::new(),
             remarks: 0,
-            metrics: None,
-            best_model: BestModel::default(),
-            best_model_at_last_sync: BestModel::default(),
-            epoch_limit_reason: "epochs",
+            stop_protocol: StopProtocol::default(),
+            checkpointer: Checkpointer::new(run),
+            evaluator: Evaluator::new(run),
+            migrator,
         })
     }
 
     /// Trains from the recovery plan after a worker failure, from a checkpoint, or from scratch.
-    fn run(mut self, recovery_plan: Option<RecoveryPlan>) -> Result<Outcome> {
-        let outcome = self.train(recovery_plan);
+    /// `checkpoint` includes the reasons why newer checkpoints were skipped.
+    fn run(
+        mut self,
+        recovery_plan: Option<RecoveryPlan>,
+        checkpoint: Option<(VerifiedCheckpoint, Vec<String>)>,
+    ) -> Result<Outcome> {
+        let outcome = self.train(recovery_plan, checkpoint);
         if let Err(error) = &outcome {
             self.preserve_after(error);
         }
         outcome
     }
 
-    fn train(&mut self, recovery_plan: Option<RecoveryPlan>) -> Result<Outcome> {
-        let (checkpoint, skipped_checkpoints) =
-            self.checkpoint.take().map_or((None, Vec::new()), |(f, c)| (Some(f), c));
+    fn train(
+        &mut self,
+        recovery_plan: Option<RecoveryPlan>,
+        checkpoint: Option<(VerifiedCheckpoint, Vec<String>)>,
+    ) -> Result<Outcome> {
+        let (checkpoint, skipped_checkpoints) = checkpoint.map_or((None, Vec::new()), |(f, c)| (Some(f), c));
         if let Some(checkpoint) = &checkpoint {
             self.restore(checkpoint)?;
         }
-        let _watch = interrupt::InterruptGuard::begin(self);
+        let _interrupt_guard = interrupt::InterruptGuard::begin(self);
         self.check_comparing()?;
         let are_metrics_known = self.are_metrics_known();
         let recovered_clock = recovery_plan.as_ref().map(|recovery_plan| recovery_plan.clock);
@@ -335,14 +299,15 @@ impl<'a> Worker<'a> {
         let is_resumed =
             recovered_clock.is_some() || checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_start());
         let clock = recovered_clock.unwrap_or(if is_resumed { self.clock_of(self.position) } else { 0 });
-        (self.last_sync, self.best_model_at_last_sync) = (self.position, self.best_model.clone());
+        self.last_sync = self.position;
+        self.evaluator.commit();
         self.clocks.clocks.fill(clock);
         self.strategy = self.make_strategy()?;
-        self.restored_rows.clear();
+        self.restored.rows.clear();
         // Merged tables agree on all workers only at the end of a lap, and the schedule pipeline is empty
         // only at the end of a stretch of rounds. A run can stop only at those clocks.
-        let stretch = self.schedule.as_ref().map(|plan| (self.rounds, plan.stretch() as u64));
-        let stops = stretch.unwrap_or((0, self.row_blocks.len() as u64));
+        let stretch = self.plan.schedule.as_ref().map(|plan| (self.rounds, plan.stretch() as u64));
+        let stops = stretch.unwrap_or((0, self.plan.row_blocks.len() as u64));
         self.stop_protocol = StopProtocol::install(self.comm, self.run.workers, clock, stops);
         self.comm.barrier()?;
         self.source.recovery.clear_state();
@@ -350,13 +315,13 @@ impl<'a> Worker<'a> {
             self.announce(is_resumed, &skipped_checkpoints);
         }
         self.running_since = self.comm.now();
-        self.stretch.begin(stops.1, clock, self.running_since);
+        self.checkpointer.start_timer(stops.1, clock, self.running_since);
         if !is_resumed {
-            let clocks_per_round = self.row_blocks.len().max(1);
+            let clocks_per_round = self.plan.row_blocks.len().max(1);
             for round in (0..=self.rounds).step_by(clocks_per_round).skip(1) {
                 self.run_to(round)?;
             }
-            self.stretch.start =
+            self.start_seconds =
                 self.position.seconds + self.comm.now().since(self.running_since).as_secs_f64();
         }
         if !are_metrics_known {
@@ -384,11 +349,11 @@ impl<'a> Worker<'a> {
         }
         if resumes_from_disk
             && self.lacks_evaluation()
-            && let Some(reason) = self.synchronize().map_err(|error| self.with_last_checkpoint(error))?
+            && let Some(reason) = self.synchronize().map_err(|error| self.checkpointer.annotate(error))?
         {
             return self.finish(reason);
         }
-        let reason = self.epochs().map_err(|error| self.with_last_checkpoint(error))?;
+        let reason = self.epochs().map_err(|error| self.checkpointer.annotate(error))?;
         self.finish(reason)
     }
 
@@ -402,8 +367,8 @@ impl<'a> Worker<'a> {
             let next = (self.position.epochs / self.run.eval_every + 1) * self.run.eval_every;
             let next = Position { epochs: next.min(last), ..Position::default() };
             let clock = self.run_to(self.clock_of(next))?.saturating_sub(self.rounds) as usize;
-            self.position.epochs = clock / self.clocks_per_epoch;
-            self.position.clock = clock % self.clocks_per_epoch;
+            self.position.epochs = clock / self.plan.clocks_per_epoch;
+            self.position.clock = clock % self.plan.clocks_per_epoch;
             if let Some(reason) = self.synchronize()? {
                 return Ok(reason);
             }
@@ -412,6 +377,6 @@ impl<'a> Worker<'a> {
 
     /// Returns the number of clocks from the start of the run to `position`.
     fn clock_of(&self, position: Position) -> u64 {
-        self.rounds + (position.epochs * self.clocks_per_epoch + position.clock) as u64
+        self.rounds + (position.epochs * self.plan.clocks_per_epoch + position.clock) as u64
     }
 }

@@ -1,15 +1,17 @@
-//! Checkpoint scheduling.
+//! Checkpoint scheduling, and the state of the checkpoint in progress.
 //!
 //! State is copied at a synchronization point and written by a background thread while training continues.
 
 use super::interrupt::InterruptGuard;
-use super::{Worker, is_partitioned};
+use super::{Observer, Worker, is_partitioned};
 use crate::checkpoint::{self, CheckpointWriter, Done, Manifest, Position};
+use crate::run::Run;
 use crate::run::event::Event;
 use crate::table::Axis;
 use crate::table::io;
 use crate::{Error, Result};
-use dunlin_comm::{self as comm, Buffer, Message, Place, Time};
+use dunlin_comm::{self as comm, Buffer, Comm, Message, Place, Time};
+use std::path::Path;
 
 /// Gap in seconds between checkpoint opportunities that counts as long. A checkpoint is written before such a
 /// gap, so that an interrupted run can exit promptly with a recent one.
@@ -26,30 +28,26 @@ const RECOVERY_COST_RATIO: f64 = 40.0;
 
 /// Timings between checkpoint opportunities, as measured on rank 0.
 #[derive(Debug, Default)]
-pub(super) struct CheckpointTimer {
+struct CheckpointTimer {
     /// Clocks between two opportunities.
-    pub(super) clocks: u64,
+    clocks: u64,
     /// The slowest lane's clock and the time at the last opportunity.
     last: (u64, Time),
     seconds: f64,
-    /// Seconds before the first step.
-    pub(super) start: f64,
     /// Duration of the last evaluation in seconds. No checkpoint can start during an evaluation.
-    pub(super) evaluation: f64,
+    evaluation: f64,
     /// Duration of the last checkpoint in seconds.
     write_seconds: f64,
-    /// Whether recovery checkpoints were disabled after a write failure.
-    is_disabled: bool,
 }
 
 impl CheckpointTimer {
     /// Restarts the measurement at `clock` and time `now`, with an opportunity every `clocks` clocks.
-    pub(super) fn begin(&mut self, clocks: u64, clock: u64, now: Time) {
+    fn begin(&mut self, clocks: u64, clock: u64, now: Time) {
         (self.clocks, self.last) = (clocks.max(1), (clock, now));
     }
 
     /// Records that the slowest lane has completed `clock` clocks.
-    pub(super) fn record_clock(&mut self, clock: u64, now: Time) {
+    fn record_clock(&mut self, clock: u64, now: Time) {
         let stretches = clock.saturating_sub(self.last.0) / self.clocks.max(1);
         if stretches > 0 {
             self.seconds = now.since(self.last.1).as_secs_f64() / stretches as f64;
@@ -70,33 +68,217 @@ impl CheckpointTimer {
     }
 }
 
-impl Worker<'_> {
-    /// Returns whether a timed checkpoint is due and no write is in progress. In the simulator, only an
-    /// explicitly requested interval counts.
-    pub(super) fn is_checkpoint_due(&self, seconds: f64, is_epoch: bool) -> bool {
+/// A worker's checkpoint state: when the next checkpoint is due, which is being written and which are complete.
+pub(super) struct Checkpointer<'a> {
+    run: &'a Run,
+    timer: CheckpointTimer,
+    /// Position of the last checkpoint that was started or resumed from.
+    last_started: Position,
+    /// The write in progress.
+    writer: Option<CheckpointWriter>,
+    /// The latest checkpoint that this rank knows to be complete.
+    complete: Option<Position>,
+    /// The complete checkpoint before `complete`.
+    previous_complete: Option<Position>,
+    /// Whether recovery checkpoints were disabled after a write failure.
+    is_disabled: bool,
+}
+
+impl<'a> Checkpointer<'a> {
+    pub(super) fn new(run: &'a Run) -> Checkpointer<'a> {
+        Checkpointer {
+            run,
+            timer: CheckpointTimer::default(),
+            last_started: Position::default(),
+            writer: None,
+            complete: None,
+            previous_complete: None,
+            is_disabled: false,
+        }
+    }
+
+    /// Adopts the checkpoint positions of a run that is resumed or recovered.
+    pub(super) fn restore(&mut self, last_started: Position, complete: Option<Position>) {
+        (self.last_started, self.complete) = (last_started, complete);
+    }
+
+    /// Returns the position of the last checkpoint that was started or resumed from.
+    pub(super) fn last_started(&self) -> Position {
+        self.last_started
+    }
+
+    /// Returns the latest checkpoint that this rank knows to be complete.
+    pub(super) fn complete(&self) -> Option<Position> {
+        self.complete
+    }
+
+    /// Adopts the latest complete checkpoint according to rank 0.
+    pub(super) fn set_complete(&mut self, complete: Option<Position>) {
+        self.complete = complete;
+    }
+
+    /// Returns whether a checkpoint has already been started at `position`.
+    pub(super) fn covers(&self, position: Position) -> bool {
+        self.last_started != Position::default() && is_same_clock(self.last_started, position)
+    }
+
+    /// Starts timing at `clock`, for a run that can be checkpointed every `clocks` clocks.
+    pub(super) fn start_timer(&mut self, clocks: u64, clock: u64, now: Time) {
+        self.timer.begin(clocks, clock, now);
+    }
+
+    /// Restarts timing when training continues after a synchronization point.
+    pub(super) fn restart_timer(&mut self, clock: u64, now: Time) {
+        self.timer.begin(self.timer.clocks, clock, now);
+    }
+
+    /// Records that the slowest lane has completed `clock` clocks.
+    pub(super) fn record_clock(&mut self, clock: u64, now: Time) {
+        self.timer.record_clock(clock, now);
+    }
+
+    /// Records the duration of an evaluation.
+    pub(super) fn record_evaluation(&mut self, seconds: f64) {
+        self.timer.evaluation = seconds;
+    }
+
+    /// Returns whether a timed checkpoint is due at the times in `now` and no write is in progress. In the
+    /// simulator, only an explicitly requested interval counts.
+    pub(super) fn is_due(&self, comm: &Comm, now: Position, is_epoch: bool) -> bool {
         let Some(every) = self.run.checkpoint.seconds else { return false };
-        let since = seconds - self.saved.seconds;
-        let is_time = match self.comm.place() {
+        let since = now.seconds - self.last_started.seconds;
+        let is_time = match comm.place() {
             Place::Simulator => self.run.checkpoint.explicit_seconds().is_some_and(|every| since >= every),
             // Evaluation time counts toward the interval, because users think in wall-clock time.
             _ => {
-                let evaluated = self.position.evaluation_seconds - self.saved.evaluation_seconds;
-                let can_fail = self.comm.size() > 1 && !self.comm.place().is_one_process();
+                let evaluated = now.evaluation_seconds - self.last_started.evaluation_seconds;
+                let can_fail = comm.size() > 1 && !comm.place().is_one_process();
                 let is_explicit = self.run.checkpoint.explicit_seconds().is_some();
                 since + evaluated >= every
-                    || self.stretch.precedes_long_gap(since, is_epoch)
-                    || (can_fail && !is_explicit && self.stretch.is_recovery_due(since))
+                    || self.timer.precedes_long_gap(since, is_epoch)
+                    || (can_fail && !is_explicit && self.timer.is_recovery_due(since))
             }
         };
-        is_time && self.run.checkpoint_dir().is_some() && self.writing.is_none() && !self.stretch.is_disabled
+        is_time && self.run.checkpoint_dir().is_some() && self.writer.is_none() && !self.is_disabled
     }
 
+    /// Advances the checkpoint in progress without blocking.
+    pub(super) fn poll(&mut self, comm: &mut Comm, observer: &mut dyn Observer) -> Result<()> {
+        let Some(writer) = &mut self.writer else { return Ok(()) };
+        let outcome = writer.poll(comm);
+        if let Some(done) = self.tolerate_recovery_failure(outcome, observer)? {
+            self.writer = None;
+            self.mark_complete();
+            self.report(done, observer);
+        }
+        Ok(())
+    }
+
+    /// Waits at a synchronization point until all ranks know that the checkpoint in progress is complete.
+    pub(super) fn wait(&mut self, comm: &mut Comm, observer: &mut dyn Observer) -> Result<()> {
+        let is_expected = comm.broadcast(0, Message::new(&self.writer.is_some(), Buffer::new()))?;
+        if let Some(writer) = self.writer.take() {
+            let outcome = writer.wait(comm);
+            if let Some(done) = self.tolerate_recovery_failure(outcome, observer)? {
+                self.report(done, observer);
+            }
+        }
+        if is_expected.head()? {
+            self.mark_complete();
+            comm.barrier()?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the checkpoint of the diverged state at `position`, if there is one, and broadcasts the latest
+    /// remaining checkpoint.
+    pub(super) fn discard_diverged(&mut self, comm: &mut Comm, position: Position) -> Result<()> {
+        if self.complete.is_some_and(|complete| is_same_clock(complete, position)) {
+            self.complete = self.previous_complete;
+            if let (0, Some(out)) = (comm.rank(), self.run.checkpoint_dir()) {
+                checkpoint::forget(out, position)?;
+            }
+        }
+        self.complete = comm.broadcast(0, Message::new(&self.complete, Buffer::new()))?.head()?;
+        Ok(())
+    }
+
+    /// Extends a divergence error with the checkpoint that remains.
+    pub(super) fn annotate(&self, error: Error) -> Error {
+        match (error, self.complete.filter(|_| self.run.out.is_some())) {
+            (Error::Diverged(text), None) => Error::Diverged(format!("{text}; no earlier checkpoint exists")),
+            (Error::Diverged(text), Some(position)) => {
+                Error::Diverged(format!("{text}; the checkpoint of {} is kept", position.describe()))
+            }
+            (other, _) => other,
+        }
+    }
+
+    /// Starts writing this rank's `parts` into the directory `out`. Training has been paused since `start`.
+    fn begin(
+        &mut self,
+        comm: &mut Comm,
+        out: &Path,
+        manifest: Manifest,
+        parts: Vec<(String, Vec<u8>)>,
+        start: Time,
+    ) -> Result<()> {
+        self.last_started = manifest.position;
+        self.writer = Some(CheckpointWriter::begin(comm, out, manifest, parts, start)?);
+        Ok(())
+    }
+
+    /// Passes on the result of a checkpoint write. The failure of a temporary recovery checkpoint becomes a
+    /// warning, and training continues without such checkpoints.
+    fn tolerate_recovery_failure(
+        &mut self,
+        outcome: Result<Option<Done>>,
+        observer: &mut dyn Observer,
+    ) -> Result<Option<Done>> {
+        match outcome {
+            Err(error @ (Error::Io { .. } | Error::Comm(comm::Error::Failed { .. })))
+                if self.run.out.is_none() =>
+            {
+                (self.writer, self.is_disabled) = (None, true);
+                let text = format!("recovery checkpoints are disabled: {error}");
+                observer.event(&Event::Warning { text });
+                Ok(None)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Records that the last started checkpoint is complete.
+    fn mark_complete(&mut self) {
+        if self.complete.is_none_or(|complete| complete != self.last_started) {
+            self.previous_complete = self.complete.replace(self.last_started);
+        }
+        InterruptGuard::saved(self.last_started);
+    }
+
+    fn report(&mut self, done: Done, observer: &mut dyn Observer) {
+        self.timer.write_seconds = done.seconds;
+        if self.run.out.is_none() {
+            return; // Temporary recovery checkpoints are not announced.
+        }
+        let Position { epochs, clock, .. } = self.last_started;
+        let Done { folder, seconds, held_seconds } = done;
+        observer.event(&Event::Checkpoint { epochs, clock, folder, seconds, held_seconds });
+    }
+}
+
+/// Returns whether two positions are at the same clock, ignoring their times.
+fn is_same_clock(left: Position, right: Position) -> bool {
+    (left.epochs, left.clock) == (right.epochs, right.clock)
+}
+
+impl Worker<'_> {
     /// Waits for the previous checkpoint, copies the current state and starts writing it in the background.
     /// `end` is the stop reason if the run ends here.
     pub(super) fn save(&mut self, end: Option<&str>) -> Result<()> {
         let Some(out) = self.run.checkpoint_dir() else { return Ok(()) };
         let start = self.comm.now();
-        self.wait_for_checkpoint()?;
+        self.checkpointer.wait(self.comm, self.observer)?;
         let mut parts = Vec::new();
         for lane in &self.lanes {
             parts.push(self.lane_state(lane)?.into_file(lane.number)?);
@@ -107,80 +289,21 @@ impl Worker<'_> {
             let tables = io::to_bytes(&self.params, |replica| is_shared(replica.spec.axis))?;
             parts.push((checkpoint::TABLES.into(), tables));
             parts.extend(
-                self.best_model.tables.iter().map(|tables| (checkpoint::BEST.into(), tables.to_vec())),
+                self.evaluator
+                    .best_model()
+                    .tables
+                    .iter()
+                    .map(|tables| (checkpoint::BEST.into(), tables.to_vec())),
             );
         }
         let ended = end.filter(|end| ["converged", "until", "patience"].contains(end)).map(String::from);
         let manifest =
-            Manifest::new(self.run, &self.source.fingerprint, self.position, self.clocks_per_epoch);
-        let manifest = Manifest { ended, best: self.best_model.best.clone(), ..manifest };
-        self.saved = self.position;
-        self.writing = Some(CheckpointWriter::begin(self.comm, out, manifest, parts, start)?);
+            Manifest::new(self.run, &self.source.fingerprint, self.position, self.plan.clocks_per_epoch);
+        let manifest = Manifest { ended, best: self.evaluator.best_model().best.clone(), ..manifest };
+        self.checkpointer.begin(self.comm, out, manifest, parts, start)?;
         if self.comm.place() == Place::Simulator {
-            self.wait_for_checkpoint()?;
+            self.checkpointer.wait(self.comm, self.observer)?;
         }
         Ok(())
-    }
-
-    /// Advances the checkpoint in progress without blocking.
-    pub(super) fn poll_checkpoint(&mut self) -> Result<()> {
-        let Some(writing) = &mut self.writing else { return Ok(()) };
-        let outcome = writing.poll(self.comm);
-        if let Some(done) = self.tolerate_recovery_failure(outcome)? {
-            self.writing = None;
-            self.mark_complete();
-            self.report_checkpoint(done);
-        }
-        Ok(())
-    }
-
-    /// Passes on the result of a checkpoint write. The failure of a temporary recovery checkpoint becomes a
-    /// warning, and training continues without such checkpoints.
-    fn tolerate_recovery_failure(&mut self, outcome: Result<Option<Done>>) -> Result<Option<Done>> {
-        match outcome {
-            Err(error @ (Error::Io { .. } | Error::Comm(comm::Error::Failed { .. })))
-                if self.run.out.is_none() =>
-            {
-                (self.writing, self.stretch.is_disabled) = (None, true);
-                let text = format!("recovery checkpoints are disabled: {error}");
-                self.observer.event(&Event::Warning { text });
-                Ok(None)
-            }
-            outcome => outcome,
-        }
-    }
-
-    /// Waits at a synchronization point until all ranks know that the checkpoint in progress is complete.
-    pub(super) fn wait_for_checkpoint(&mut self) -> Result<()> {
-        let is_expected = self.comm.broadcast(0, Message::new(&self.writing.is_some(), Buffer::new()))?;
-        if let Some(writing) = self.writing.take() {
-            let outcome = writing.wait(self.comm);
-            if let Some(done) = self.tolerate_recovery_failure(outcome)? {
-                self.report_checkpoint(done);
-            }
-        }
-        if is_expected.head()? {
-            self.mark_complete();
-            self.comm.barrier()?;
-        }
-        Ok(())
-    }
-
-    /// Records that the last started checkpoint is complete.
-    fn mark_complete(&mut self) {
-        if self.complete.is_none_or(|at| at != self.saved) {
-            self.complete_before = self.complete.replace(self.saved);
-        }
-        InterruptGuard::saved(self.saved);
-    }
-
-    fn report_checkpoint(&mut self, done: Done) {
-        self.stretch.write_seconds = done.seconds;
-        if self.run.out.is_none() {
-            return; // Temporary recovery checkpoints are not announced.
-        }
-        let Position { epochs, clock, .. } = self.saved;
-        let Done { folder, seconds, held_seconds } = done;
-        self.observer.event(&Event::Checkpoint { epochs, clock, folder, seconds, held_seconds });
     }
 }

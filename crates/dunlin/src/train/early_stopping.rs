@@ -4,22 +4,16 @@
 //! that evaluation in serialized form, includes them in its checkpoints and restores them at the end of the
 //! run.
 
+use super::evaluator::BestModel;
 use super::{Worker, is_partitioned};
 use crate::checkpoint::VerifiedCheckpoint;
-use crate::run::best_model::{Best, MetricValues, monitored_metric};
+use crate::run::best_model::MetricValues;
 use crate::strategy::GatherTarget;
 use crate::table::io;
 use crate::table::{Params, Storage};
 use crate::{Error, Result, Sums};
 use dunlin_comm::{Buffer, Message};
 use std::sync::Arc;
-
-/// The best evaluation so far and, on rank 0, its serialized tables.
-#[derive(Clone, Default)]
-pub(super) struct BestModel {
-    pub(super) best: Option<Best>,
-    pub(super) tables: Option<Arc<Vec<u8>>>,
-}
 
 impl Worker<'_> {
     /// Returns the metrics that the run refers to by name, each with the option that names it.
@@ -89,29 +83,11 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Records an evaluation, and retains the model if it is the best so far.
+    /// Gathers and serializes the current tables on rank 0 as the best model.
     ///
     /// # Blocking
-    /// Waits for all workers if the model is retained.
-    pub(super) fn compare(&mut self, metrics: &MetricValues) -> Result<()> {
-        let info = self.algorithm.model().details;
-        let monitored = if self.run.compares() { monitored_metric(self.run, info, metrics) } else { None };
-        let Some(monitored) = monitored else { return Ok(()) };
-        match Best::record(&mut self.best_model.best, monitored, self.position.epochs, metrics)
-            && self.run.keeps_best()
-        {
-            true => self.retain_best_tables(),
-            false => Ok(()),
-        }
-    }
-
-    /// Returns whether the metric has not improved for `--patience` evaluations.
-    pub(super) fn is_out_of_patience(&self) -> bool {
-        let since = self.best_model.best.as_ref().map_or(0, |best| best.since);
-        self.run.patience.as_ref().is_some_and(|patience| since >= patience.evaluations)
-    }
-
-    fn retain_best_tables(&mut self) -> Result<()> {
+    /// Waits for all workers.
+    pub(super) fn retain_best_tables(&mut self) -> Result<()> {
         if !self.is_model_wanted()? {
             return Ok(());
         }
@@ -123,7 +99,7 @@ impl Worker<'_> {
         }
         if self.comm.rank() == 0 {
             let tables = io::to_bytes(&self.params, |replica| replica.spec.saved)?;
-            self.best_model.tables = Some(Arc::new(tables));
+            self.evaluator.retain_tables(tables);
         }
         if is_partitioned {
             // Release the gathered tables, since a rank holds only visiting rows during training. No rank
@@ -168,7 +144,7 @@ impl Worker<'_> {
         // Load the retained tables only if this run maintains them; otherwise they would become stale.
         let is_wanted = self.comm.rank() == 0 && self.run.keeps_best() && checkpoint.has_best();
         let tables = if is_wanted { Some(checkpoint.best_tables()?) } else { None };
-        self.best_model = BestModel { best, tables: tables.map(Arc::new) };
+        self.evaluator.restore(BestModel { best, tables: tables.map(Arc::new) });
         Ok(())
     }
 
@@ -177,7 +153,7 @@ impl Worker<'_> {
         let is_due = self.position.epochs.is_multiple_of(self.run.eval_every)
             || self.position.epochs == self.run.stop.epochs;
         let is_evaluated =
-            self.best_model.best.as_ref().is_some_and(|best| best.seen >= self.position.epochs);
+            self.evaluator.best_model().best.as_ref().is_some_and(|best| best.seen >= self.position.epochs);
         self.run.compares() && self.position.epochs > 0 && self.position.clock == 0 && is_due && !is_evaluated
     }
 }

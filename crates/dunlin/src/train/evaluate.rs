@@ -116,7 +116,7 @@ impl Worker<'_> {
         let mut seen: Vec<CarriedState> = self.lanes.iter().map(CarriedState::new).collect();
         let mut sums: Vec<SplitSums> = self.lanes.iter().map(|_| SplitSums::default()).collect();
         let from = self.clocks.slowest().map_or(0, |(_, clock)| clock);
-        let until = from + self.row_blocks.len() as u64;
+        let until = from + self.plan.row_blocks.len() as u64;
         self.stop_protocol.run_through(until);
         loop {
             match self.strategy.next(self.comm, &mut self.params, &self.clocks, until)? {
@@ -137,7 +137,7 @@ impl Worker<'_> {
                 Task::Reached => break,
             }
         }
-        self.evaluation_clocks += self.row_blocks.len() as u64;
+        self.evaluation_clocks += self.plan.row_blocks.len() as u64;
         self.strategy.meet(self.comm, &mut self.params, until, GatherTarget::Everywhere)?;
         Ok(sums)
     }
@@ -151,7 +151,7 @@ impl Worker<'_> {
         CarriedState(seen): &mut CarriedState,
         sums: &mut SplitSums,
     ) -> Result<()> {
-        let visits = self.row_blocks.len();
+        let visits = self.plan.row_blocks.len();
         let [train_state, test_state] = seen;
         lane.blocks.plan((0..lane.locals.len()).map(|index| index * lane.cells + row_block % lane.cells));
         for (index, (local, seen)) in lane.locals.iter().zip(train_state).enumerate() {

@@ -125,13 +125,18 @@ impl InterruptGuard {
         let is_registered = rank == 0 || !worker.comm.place().is_one_process();
         if is_registered {
             let start = || {
-                Manifest::new(run, &worker.source.fingerprint, Position::default(), worker.clocks_per_epoch)
+                Manifest::new(
+                    run,
+                    &worker.source.fingerprint,
+                    Position::default(),
+                    worker.plan.clocks_per_epoch,
+                )
             };
             *phase() = Phase::Training(Box::new(SavedProgress {
                 out: run.out.clone(),
                 has_periodic_checkpoints: writes_periodic_checkpoints(run),
                 start: (rank == 0).then(start),
-                last: worker.complete,
+                last: worker.checkpointer.complete(),
                 is_saving: false,
             }));
         }

@@ -1,7 +1,8 @@
 //! The start and end of a run: resuming from a checkpoint, the start event, saving the model and the outcome.
 
-use super::early_stopping::{BestModel, restore_best_tables};
+use super::early_stopping::restore_best_tables;
 use super::evaluate::Evaluation;
+use super::evaluator::{BestModel, epoch_limit_reason};
 use super::interrupt::InterruptGuard;
 use super::lane_state::LaneSerializer;
 use super::sync::ClusterStatus;
@@ -70,14 +71,14 @@ impl Worker<'_> {
         if checkpoint.is_start() {
             return Ok(());
         }
-        if let Some(plan) = &self.schedule {
+        if let Some(plan) = &self.plan.schedule {
             scheduled::add_table(&mut self.params, plan);
         }
         self.restore_tables(checkpoint)?;
         self.restore_lanes(checkpoint)?;
         self.restore_best_model(checkpoint)?;
         self.position = checkpoint.manifest.position;
-        (self.saved, self.complete) = (self.position, Some(self.position));
+        self.checkpointer.restore(self.position, Some(self.position));
         Ok(())
     }
 
@@ -87,7 +88,7 @@ impl Worker<'_> {
         let has_same_layout = checkpoint.manifest.run.strategy == self.run.strategy;
         let restores_strategy_state = self.restores_strategy_state(checkpoint);
         for lane in &mut self.lanes {
-            let (params, restored_rows) = (&mut self.params, &mut self.restored_rows);
+            let (params, restored_rows) = (&mut self.params, &mut self.restored.rows);
             let state = checkpoint.load_lane(lane.number, |table, first, bytes| {
                 let Some(replica) = params.replicas.get_mut(table) else { return false };
                 if replica.spec.axis.rotates() {
@@ -99,7 +100,7 @@ impl Worker<'_> {
                 replica.set_row_bytes(first, &bytes)
             })?;
             if restores_strategy_state {
-                self.restored_carries.insert(lane.number, state.carries);
+                self.restored.carries.insert(lane.number, state.carries);
             }
             let ids: Vec<u32> = lane.locals_by_block().map(|(block, _)| block).collect();
             for (index, block) in ids.into_iter().enumerate() {
@@ -141,9 +142,9 @@ impl Worker<'_> {
             let rotating =
                 assembled.replicas.iter().enumerate().filter(|(_, table)| table.spec.axis.rotates());
             for (table, replica) in rotating {
-                for rows in self.row_blocks.iter().filter(|rows| !rows.is_empty()) {
+                for rows in self.plan.row_blocks.iter().filter(|rows| !rows.is_empty()) {
                     let bytes = replica.row_bytes(rows.clone()).to_vec();
-                    self.restored_rows.insert((table, rows.start), bytes);
+                    self.restored.rows.insert((table, rows.start), bytes);
                 }
             }
         }
@@ -185,11 +186,11 @@ impl Worker<'_> {
                 self.run.strategy, previous.strategy
             )));
         }
-        if position.clock > 0 && clocks != self.clocks_per_epoch {
+        if position.clock > 0 && clocks != self.plan.clocks_per_epoch {
             return Err(Error::Usage(format!(
                 "--resume: this run has {} clocks per epoch, but {dir} was written within an epoch of \
                  {clocks}; resume with --clocks-per-epoch {clocks}",
-                self.clocks_per_epoch
+                self.plan.clocks_per_epoch
             )));
         }
         Ok(())
@@ -205,10 +206,10 @@ impl Worker<'_> {
             version: env!("CARGO_PKG_VERSION").into(),
             isa: dunlin_math::isa::level().word().into(),
             unix_seconds: dunlin_comm::time::unix_seconds(),
-            clocks_per_epoch: self.clocks_per_epoch,
+            clocks_per_epoch: self.plan.clocks_per_epoch,
             samples: self.source.shape.samples,
-            resumed_epochs: if resumed { clock / self.clocks_per_epoch } else { 0 },
-            resumed_clock: if resumed { clock % self.clocks_per_epoch } else { 0 },
+            resumed_epochs: if resumed { clock / self.plan.clocks_per_epoch } else { 0 },
+            resumed_clock: if resumed { clock % self.plan.clocks_per_epoch } else { 0 },
         };
         self.observer.event(&event);
         for problem in skipped_checkpoints {
@@ -216,7 +217,7 @@ impl Worker<'_> {
             let text = format!("{problem}; resuming from an older checkpoint, of {position}");
             self.observer.event(&Event::Warning { text });
         }
-        if let Some(text) = self.warning.take() {
+        if let Some(text) = self.plan.warning.take() {
             self.observer.event(&Event::Warning { text });
         }
     }
@@ -261,7 +262,7 @@ impl Worker<'_> {
 
     /// Returns the header that identifies this run in a visit log.
     pub(super) fn order_head(&self) -> order::Head<'_> {
-        let (lanes, row_blocks, seed) = (self.run.lanes, self.row_blocks.len(), self.run.seed);
+        let (lanes, row_blocks, seed) = (self.run.lanes, self.plan.row_blocks.len(), self.run.seed);
         order::Head { lanes, row_blocks, seed, data: &self.source.fingerprint }
     }
 
@@ -334,23 +335,18 @@ impl Worker<'_> {
     pub(super) fn finish(&mut self, reason: String) -> Result<Outcome> {
         InterruptGuard::mark_saving(); // Only saving remains, so an interrupt must not abandon the run.
         self.stop_protocol.close();
-        self.wait_for_checkpoint()?;
+        self.checkpointer.wait(self.comm, self.observer)?;
         // Reuse the last evaluation, since nothing has changed. There is none if a resumed run was already
         // finished.
-        let last = match self.metrics.take() {
-            Some(metrics) => metrics,
-            None => {
-                let Evaluation { metrics, converged } = self.evaluate()?;
-                self.epoch_limit_reason = epoch_limit_reason(converged);
-                metrics
-            }
+        let Evaluation { metrics: last, converged } = match self.evaluator.take_latest() {
+            Some(evaluation) => evaluation,
+            None => self.evaluate()?,
         };
-        let retained = Some(std::mem::take(&mut self.best_model)).filter(|_| self.run.keeps_best());
-        let retained = retained.filter(|retained| retained.best.is_some());
+        let retained = self.evaluator.take_best_model();
         let best = retained.as_ref().and_then(|retained| retained.best.clone());
         let metrics = best.as_ref().map_or(last, |best| best.metrics.clone());
         let kept_by = best.map(|Best { epochs, metric, .. }| KeptBy { epochs, metric });
-        let reason = if reason == "epochs" { self.epoch_limit_reason.to_string() } else { reason };
+        let reason = if reason == "epochs" { epoch_limit_reason(converged).to_string() } else { reason };
         let ClusterStatus { report, bytes_sent, .. } = self.gather_status()?;
         self.save_model(retained)?;
         if self.comm.rank() > 0 {
@@ -360,21 +356,21 @@ impl Worker<'_> {
         self.write_order()?;
         let peak_rss_mb_per_process = self.gather_peak_memory()?;
         let Position { epochs, clock, seconds, evaluation_seconds } = self.position;
-        let passes = epochs as f64 + clock as f64 / self.clocks_per_epoch as f64;
+        let passes = epochs as f64 + clock as f64 / self.plan.clocks_per_epoch as f64;
         let outcome = Outcome {
             data: self.source.facts(),
             reason: reason.clone(),
             epochs,
             clock,
             seconds,
-            start_seconds: self.stretch.start,
+            start_seconds: self.start_seconds,
             evaluation_seconds,
             blocked_seconds: report.blocked_seconds,
             metrics,
             kept: kept_by,
             bytes_sent,
             samples_per_second: passes * self.source.shape.samples as f64 / seconds.max(1e-9),
-            clocks_per_epoch: self.clocks_per_epoch,
+            clocks_per_epoch: self.plan.clocks_per_epoch,
             peak_rss_mb: peak_rss_mb_per_process.iter().sum(),
             peak_rss_mb_per_process,
             report,
@@ -406,13 +402,4 @@ fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Outcome) -> O
             run.model, outcome.epochs
         )
     })
-}
-
-/// Returns the stop reason for a run that reached its epoch limit, given whether the model has converged.
-pub(super) fn epoch_limit_reason(converged: Option<bool>) -> &'static str {
-    match converged {
-        Some(true) => "converged",
-        Some(false) => EPOCHS_USED_UP,
-        None => "epochs",
-    }
 }

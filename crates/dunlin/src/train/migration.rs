@@ -24,16 +24,18 @@ use super::lane::Lane;
 use super::lane_state::LaneSerializer;
 use super::load_balancer::{LaneLoad, LoadBalancer, Rebalance};
 use super::source::Source;
-use super::{Worker, block_cache};
+use super::{Observer, Worker, block_cache};
 use crate::Result;
+use crate::checkpoint::Position;
 use crate::model::DynAlgorithm;
 use crate::placement::Placement;
 use crate::run::Run;
 use crate::run::event::Event;
 use crate::run::memory::Needs;
-use crate::strategy::Lanes;
 use crate::strategy::async_rotation::order;
+use crate::strategy::{Lanes, Report};
 use crate::table::{Axis, Storage};
+use crate::util::humanize::format_bytes;
 use std::collections::BTreeMap;
 use transfer::{Chunk, LaneTransfer, serialization_error};
 
@@ -47,14 +49,63 @@ pub(super) fn may_migrate(run: &Run) -> bool {
     run.rehost && run.rotates() && run.workers > 1 && run.lanes > run.workers && has_files
 }
 
-/// Creates the load balancer, limited to the number of lanes that fit in a worker's memory.
-pub(super) fn new_load_balancer(algorithm: &dyn DynAlgorithm, run: &Run, source: &Source) -> LoadBalancer {
-    if !run.has_memory_limit() {
-        return LoadBalancer::default();
+/// A worker's migration state: the decision when to migrate, and what must survive a migration.
+pub(super) struct Migrator<'a> {
+    run: &'a Run,
+    /// Used on rank 0 only.
+    load_balancer: LoadBalancer,
+    /// Cells per training block and per held-out block, which incoming lanes must match.
+    cells: (usize, usize),
+    /// Statistics of the strategies that earlier migrations replaced.
+    earlier_report: Report,
+}
+
+impl<'a> Migrator<'a> {
+    /// Creates the state of a worker with `lanes`. Its load balancer respects the memory limit of `run`.
+    pub(super) fn new(
+        algorithm: &dyn DynAlgorithm,
+        run: &'a Run,
+        source: &Source,
+        lanes: &[Lane],
+    ) -> Migrator<'a> {
+        let load_balancer = if run.has_memory_limit() {
+            let (shape, names, block) = (&source.shape, &source.names, source.largest_block().unwrap_or(0));
+            let needs = Needs::new(algorithm.plan(), algorithm.model().spreads, block, (shape, names));
+            LoadBalancer::with_max_lanes(needs.max_lanes(run))
+        } else {
+            LoadBalancer::default()
+        };
+        let cells = lanes.first().map_or((1, 1), |lane| (lane.cells, lane.test_cells));
+        Migrator { run, load_balancer, cells, earlier_report: Report::default() }
     }
-    let (shape, names, block) = (&source.shape, &source.names, source.largest_block().unwrap_or(0));
-    let needs = Needs::new(algorithm.plan(), algorithm.model().spreads, block, (shape, names));
-    LoadBalancer::with_max_lanes(needs.max_lanes(run))
+
+    /// Returns whether lanes may migrate at `position`, which must be the end of any epoch but the last.
+    pub(super) fn is_allowed_at(&self, position: Position) -> bool {
+        may_migrate(self.run) && position.clock == 0 && position.epochs < self.run.stop.epochs
+    }
+
+    /// Returns a new placement if lanes should migrate, given the lane counters of each worker. Called on
+    /// rank 0.
+    pub(super) fn rebalance(
+        &mut self,
+        loads: &[Vec<LaneLoad>],
+        placement: &Placement,
+        observer: &mut dyn Observer,
+    ) -> Option<Rebalance> {
+        let rebalance = self.load_balancer.rebalance(loads, placement);
+        let budget = format_bytes(self.run.memory.unwrap_or(0) as f64);
+        if let Some(text) = self.load_balancer.take_warning(&budget) {
+            observer.event(&Event::Warning { text });
+        }
+        rebalance
+    }
+
+    /// Returns the statistics of the `current` strategy plus those of the strategies before it.
+    pub(super) fn total_report(&self, current: &Report) -> Report {
+        let mut report = current.clone();
+        report.merge(&self.earlier_report);
+        report
+    }
 }
 
 /// Returns the `[lane, from, to]` transfers that involve `rank`, in the order in which it processes them.
@@ -68,11 +119,6 @@ fn moves(old: &Placement, new: &Placement, rank: usize, has_memory_limit: bool) 
 }
 
 impl Worker<'_> {
-    /// Returns whether lanes may migrate now, at the end of any epoch but the last.
-    pub(super) fn may_migrate_now(&self) -> bool {
-        may_migrate(self.run) && self.position.clock == 0 && self.position.epochs < self.run.stop.epochs
-    }
-
     /// Returns the counters of the hosted lanes.
     pub(super) fn lane_loads(&self) -> Vec<LaneLoad> {
         self.lanes.iter().map(|lane| lane.load).collect()
@@ -94,11 +140,11 @@ impl Worker<'_> {
             return Err(dunlin_comm::Error::BadMessage { from: 0, what }.into());
         };
         let clock = self.clocks.slowest().map_or(0, |(_, clock)| clock);
-        self.earlier_report.merge(self.strategy.report());
+        self.migrator.earlier_report.merge(self.strategy.report());
         self.move_lanes(&old, &new)?;
         self.clocks = Lanes::new(new, rank, clock);
         self.strategy = self.make_strategy()?;
-        self.restored_rows.clear();
+        self.restored.rows.clear();
         self.comm.barrier()?;
         let seconds = self.comm.now().since(start).as_secs_f64();
         self.position.seconds += seconds;
@@ -141,7 +187,7 @@ impl Worker<'_> {
     /// Stashes the lane's rows of partitioned tables for the rebuilt strategy.
     fn stash_partitioned_rows(&mut self, lane: usize) {
         for (table, first, bytes) in self.strategy.keep(lane).rows {
-            self.restored_rows.insert((table, first), bytes.to_vec());
+            self.restored.rows.insert((table, first), bytes.to_vec());
         }
     }
 

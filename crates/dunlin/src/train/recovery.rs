@@ -150,12 +150,7 @@ impl Worker<'_> {
             return;
         }
         let state = self.snapshot_replicas();
-        let plan = Plan {
-            clocks_per_epoch: self.clocks_per_epoch,
-            row_blocks: self.row_blocks,
-            schedule: self.schedule,
-            ..Plan::default()
-        };
+        let plan = Plan { warning: None, ..self.plan };
         let lane = |lane: Lane| LaneData {
             number: lane.number,
             blocks: [lane.blocks.detach(), lane.test.detach()],

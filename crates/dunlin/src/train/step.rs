@@ -7,6 +7,7 @@ use super::stop_protocol::ClockLimit;
 use crate::Result;
 use crate::Sums;
 use crate::algorithm::Unit;
+use crate::checkpoint::Position;
 use crate::placement::{Due, block_order, due};
 use crate::run::event::Event;
 use crate::strategy::async_rotation::order::Visit;
@@ -67,13 +68,13 @@ impl Worker<'_> {
     /// Requests a stop if one is needed and advances the checkpoint in progress. Called between clocks.
     fn poll_between_clocks(&mut self) -> Result<()> {
         if let Some((_, clock)) = self.clocks.slowest() {
-            self.stretch.record_clock(clock, self.comm.now());
+            self.checkpointer.record_clock(clock, self.comm.now());
         }
         let is_timed = self.run.stop.seconds.is_some() || self.run.checkpoint.seconds.is_some();
         let is_time_up = is_timed && self.comm.rank() == 0 && {
             let seconds = self.position.seconds + self.comm.now().since(self.running_since).as_secs_f64();
             let limit = self.run.stop.seconds.is_some_and(|limit| seconds >= limit);
-            limit || self.is_checkpoint_due(seconds, false)
+            limit || self.checkpointer.is_due(self.comm, Position { seconds, ..self.position }, false)
         };
         let is_initialized =
             self.clocks.slowest().is_some_and(|(_, clock)| clock - self.evaluation_clocks >= self.rounds);
@@ -81,21 +82,21 @@ impl Worker<'_> {
         if is_initialized && (is_time_up || is_requested) {
             self.stop_protocol.request(self.comm)?;
         }
-        self.poll_checkpoint()
+        self.checkpointer.poll(self.comm, self.observer)
     }
 
     /// Runs one clock of `lane`. `strategy_clock` is the strategy's count, which includes evaluation laps.
     fn work(&mut self, lane: usize, row_block: usize, strategy_clock: u64) -> Result<()> {
         let clock = strategy_clock - self.evaluation_clocks;
         let start = self.comm.now();
-        let rows = match self.row_blocks.len() {
+        let rows = match self.plan.row_blocks.len() {
             0 => String::new(),
             _ => format!(" with row block {row_block}"),
         };
         self.comm.describe(&format!("lane {lane}{rows} at clock {clock}"));
         let sums = match clock.checked_sub(self.rounds) {
             None => self.begin(lane, row_block, clock as usize)?,
-            Some(_) if self.schedule.is_some() => self.round(lane)?,
+            Some(_) if self.plan.schedule.is_some() => self.round(lane)?,
             Some(clock) => self.step(lane, row_block, clock as usize, strategy_clock)?,
         };
         let worked = self.comm.now().since(start).as_secs_f64();
@@ -115,7 +116,7 @@ impl Worker<'_> {
 
     pub(super) fn begin(&mut self, lane: usize, row_block: usize, clock: usize) -> Result<Sums> {
         let slot = lane - self.clocks.hosted.start;
-        let visits = self.row_blocks.len().max(1);
+        let visits = self.plan.row_blocks.len().max(1);
         let (round, visit) = (clock / visits, clock % visits);
         let all: Vec<usize> = (0..self.lanes[slot].locals.len()).collect();
         self.prefetch(slot, row_block, clock, &all);
@@ -137,7 +138,7 @@ impl Worker<'_> {
 
     fn step(&mut self, lane: usize, row_block: usize, clock: usize, strategy_clock: u64) -> Result<Sums> {
         let slot = lane - self.clocks.hosted.start;
-        let (epoch, part) = (clock / self.clocks_per_epoch, clock % self.clocks_per_epoch);
+        let (epoch, part) = (clock / self.plan.clocks_per_epoch, clock % self.plan.clocks_per_epoch);
         let mut sums = Sums::default();
         let blocks = self.lanes[slot].locals.len();
         let order = block_order(self.run.seed, lane, epoch, blocks);
@@ -156,7 +157,7 @@ impl Worker<'_> {
                 Some(ahead) => ahead.run(|leaving| work(&Unit { leaving: Some(leaving), ..unit }))?,
                 None => work(&unit)?,
             }
-            let parts = if self.row_blocks.is_empty() { visits } else { 1 };
+            let parts = if self.plan.row_blocks.is_empty() { visits } else { 1 };
             let samples = block.samples() as f64 / parts as f64;
             drop(block);
             self.lanes[slot].load.samples += samples;
@@ -170,8 +171,8 @@ impl Worker<'_> {
 
     /// Returns the work of a lane with `blocks` blocks in clock `part` of an epoch.
     fn due(&self, blocks: usize, part: usize) -> Due {
-        match self.row_blocks.len() {
-            0 => due(blocks, self.clocks_per_epoch, part, self.algorithm.plan().in_parts),
+        match self.plan.row_blocks.len() {
+            0 => due(blocks, self.plan.clocks_per_epoch, part, self.algorithm.plan().in_parts),
             visits => Due { blocks: 0..blocks, visits: [if visits > 1 { part } else { 0 }, visits] },
         }
     }
@@ -201,7 +202,7 @@ impl Worker<'_> {
         if self.comm.rank() != 0 || now.since(self.last_progress.0) < Duration::from_millis(200) {
             return;
         }
-        let epochs = (clock + 1).saturating_sub(self.rounds) as f64 / self.clocks_per_epoch as f64;
+        let epochs = (clock + 1).saturating_sub(self.rounds) as f64 / self.plan.clocks_per_epoch as f64;
         let seconds = self.position.seconds + now.since(self.running_since).as_secs_f64();
         let rate = (epochs - self.last_progress.1).max(0.0) * self.source.shape.samples as f64
             / now.since(self.last_progress.0).as_secs_f64();
@@ -217,10 +218,10 @@ impl Worker<'_> {
             due.iter().map(|index| start + index * cells + row_block % cells).collect();
         let next = (slot + 1) % self.lanes.len();
         let clock = clock + usize::from(next == 0);
-        let (epoch, part) = (clock / self.clocks_per_epoch, clock % self.clocks_per_epoch);
+        let (epoch, part) = (clock / self.plan.clocks_per_epoch, clock % self.plan.clocks_per_epoch);
         let Lane { number, blocks, locals, .. } = &self.lanes[next];
         let order = block_order(self.run.seed, *number, epoch, locals.len());
-        let row_blocks = self.row_blocks.len();
+        let row_blocks = self.plan.row_blocks.len();
         let (row_block, due) = match row_blocks {
             0 => (0, self.due(locals.len(), part).blocks),
             _ => {

@@ -20,6 +20,7 @@ use crate::table::Storage;
 use crate::util::channel::CONTROL;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Message, Place};
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Checks that `algorithm` supports variable scheduling if the run needs it, and has every table named in a
@@ -47,6 +48,17 @@ pub(super) fn check(run: &Run, algorithm: &dyn DynAlgorithm) -> Result<()> {
     }
 }
 
+/// State from a checkpoint, a recovery or a migration, which the next strategy consumes when it is created.
+#[derive(Default)]
+pub(super) struct RestoredState {
+    /// Rows of partitioned tables, keyed by table and first row.
+    pub(super) rows: BTreeMap<(usize, usize), Vec<u8>>,
+    /// Quantization residuals or replicas, as (table, bytes) by lane.
+    pub(super) carries: BTreeMap<usize, Vec<(u16, Vec<u8>)>>,
+    /// Lanes recovered mid-run, and whether each adopted the state of another lane.
+    pub(super) recovered_lanes: BTreeMap<usize, bool>,
+}
+
 impl Worker<'_> {
     /// Creates the run's strategy, including any restored strategy state.
     ///
@@ -54,7 +66,7 @@ impl Worker<'_> {
     /// Returns an error on a worker failure or timeout, or [`Error::Damaged`] if restored rows do not match.
     pub(super) fn make_strategy(&mut self) -> Result<Box<dyn Strategy>> {
         let run = self.run;
-        if let (Some(plan), Some(model)) = (&self.schedule, self.algorithm.scheduled()) {
+        if let (Some(plan), Some(model)) = (&self.plan.schedule, self.algorithm.scheduled()) {
             let clocks = [self.rounds, self.clocks.clocks[0]];
             let partials = model.partials();
             let strategy =
@@ -93,7 +105,7 @@ impl Worker<'_> {
         )
         .with_transfer(&run.transfer, &self.params)
         .with_budget(run.bandwidth, run.workers);
-        for (lane, carries) in std::mem::take(&mut self.restored_carries) {
+        for (lane, carries) in std::mem::take(&mut self.restored.carries) {
             for (table, bytes) in carries {
                 if !strategy.carry_mut(lane).set(table, &bytes) {
                     let bytes = bytes.len();
@@ -127,10 +139,10 @@ impl Worker<'_> {
             _ => replicas,
         };
         let first = self.clocks.hosted.start;
-        for (lane, state) in std::mem::take(&mut self.restored_carries) {
+        for (lane, state) in std::mem::take(&mut self.restored.carries) {
             state.iter().try_for_each(|(table, bytes)| replicas.restore(lane - first, *table, bytes))?;
         }
-        for (lane, is_copy) in std::mem::take(&mut self.recovered_lanes) {
+        for (lane, is_copy) in std::mem::take(&mut self.restored.recovered_lanes) {
             replicas.renew(lane - first, is_copy);
         }
         Ok(replicas)
@@ -142,7 +154,7 @@ impl Worker<'_> {
         let asynchronous = self.run.strategy == StrategySpec::RotationAsync;
         let order = self.run.replay.as_deref().filter(|_| asynchronous);
         let script = order.map(|path| Script::read(path, &self.order_head())).transpose()?;
-        let (params, restored) = (&self.params, &mut self.restored_rows);
+        let (params, restored) = (&self.params, &mut self.restored.rows);
         let mut start = |table: usize, rows: Range<usize>| {
             let spec = &params.replicas[table].spec;
             // An empty row block may start at the same row as the next one.
@@ -163,7 +175,7 @@ impl Worker<'_> {
         };
         let partitioned: Option<MakeRows> =
             if is_partitioned(self.run, &*self.algorithm) { Some(&mut start) } else { None };
-        let (run, row_blocks) = (self.run, self.row_blocks.clone());
+        let (run, row_blocks) = (self.run, self.plan.row_blocks.clone());
         if run.strategy == StrategySpec::Rotation {
             let paced = self.comm.place() != Place::Threads;
             let rotation = Rotation::new(params, &self.clocks, row_blocks, clock, partitioned)?;
@@ -193,7 +205,7 @@ impl Worker<'_> {
                 touched.add(&*blocks.get(index)?);
             }
         }
-        let counts = (self.run.workers, self.row_blocks.len());
+        let counts = (self.run.workers, self.plan.row_blocks.len());
         FeatureUsage::exchange(self.comm, &self.params, &rotating, touched, counts)
     }
 }

@@ -3,9 +3,8 @@
 use super::Worker;
 use super::evaluate::Evaluation;
 use super::interrupt::{InterruptGuard, JOINING};
-use super::lifecycle::epoch_limit_reason;
 use super::load_balancer::{LaneLoad, Rebalance};
-use crate::checkpoint::{self, Position};
+use crate::checkpoint::Position;
 use crate::run::Until;
 use crate::run::event::{Event, WorkerTimes, peak_rss_mb};
 use crate::strategy::Report;
@@ -38,25 +37,22 @@ impl Worker<'_> {
             }
             false => Decision::default(),
         };
-        let may_rebalance = self.comm.rank() == 0 && self.may_migrate_now() && decision.end.is_none();
+        let may_rebalance =
+            self.comm.rank() == 0 && self.migrator.is_allowed_at(self.position) && decision.end.is_none();
         let rebalance = if may_rebalance {
-            self.load_balancer.rebalance(&lane_loads, &self.clocks.hosting)
+            self.migrator.rebalance(&lane_loads, &self.clocks.hosting, self.observer)
         } else {
             None
         };
-        let budget = crate::util::humanize::format_bytes(self.run.memory.unwrap_or(0) as f64);
-        if let Some(text) = self.load_balancer.take_warning(&budget) {
-            self.observer.event(&Event::Warning { text });
-        }
         let decision = Decision {
             rebalance,
             stop_round: self.stop_protocol.end_round(),
-            complete: self.complete,
+            complete: self.checkpointer.complete(),
             ..decision
         };
         let decision: Decision = self.comm.broadcast(0, Message::new(&decision, Buffer::new()))?.head()?;
         self.stop_protocol.finish_round(decision.stop_round);
-        self.complete = decision.complete;
+        self.checkpointer.set_complete(decision.complete);
         if decision.end.is_some() {
             InterruptGuard::mark_saving();
         }
@@ -69,8 +65,9 @@ impl Worker<'_> {
         self.running_since = self.comm.now();
         self.last_progress.0 = self.running_since;
         let clock = self.clocks.slowest().map_or(0, |(_, clock)| clock);
-        self.stretch.begin(self.stretch.clocks, clock, self.running_since);
-        (self.last_sync, self.best_model_at_last_sync) = (self.position, self.best_model.clone());
+        self.checkpointer.restart_timer(clock, self.running_since);
+        self.last_sync = self.position;
+        self.evaluator.commit();
         Ok(decision.end)
     }
 
@@ -83,11 +80,11 @@ impl Worker<'_> {
             if status.is_interrupted {
                 InterruptGuard::mark_saving();
             }
-            if self.saved == Position::default() || !self.is_current_position(self.saved) {
+            if !self.checkpointer.covers(self.position) {
                 self.save(None)?;
             }
             if status.is_interrupted || has_pending_join {
-                self.wait_for_checkpoint()?;
+                self.checkpointer.wait(self.comm, self.observer)?;
             }
         }
         if has_pending_join {
@@ -102,8 +99,9 @@ impl Worker<'_> {
     fn evaluate_and_report(&mut self, status: ClusterStatus) -> Result<Option<bool>> {
         let start = self.comm.now();
         let Evaluation { metrics: values, converged } = self.evaluate()?;
-        self.stretch.evaluation = self.comm.now().since(start).as_secs_f64();
-        self.position.evaluation_seconds += self.stretch.evaluation;
+        let duration = self.comm.now().since(start).as_secs_f64();
+        self.checkpointer.record_evaluation(duration);
+        self.position.evaluation_seconds += duration;
         if self.comm.rank() == 0 {
             let Position { epochs, clock, seconds, evaluation_seconds } = self.position;
             let ClusterStatus { workers, report, bytes_sent, .. } = status;
@@ -124,14 +122,15 @@ impl Worker<'_> {
             });
         }
         self.check_divergence(&values)?;
-        self.compare(&values)?;
-        self.metrics = Some(values);
+        if self.evaluator.compare(self.algorithm.model().details, self.position.epochs, &values) {
+            self.retain_best_tables()?;
+        }
+        self.evaluator.set_latest(Evaluation { metrics: values, converged });
         Ok(converged)
     }
 
     pub(super) fn gather_status(&mut self) -> Result<ClusterStatus> {
-        let mut report = self.strategy.report().clone();
-        report.merge(&self.earlier_report);
+        let report = self.migrator.total_report(self.strategy.report());
         self.times.blocked_seconds = report.blocked_seconds;
         // Omit process statistics in the simulator, whose output must be reproducible byte for byte.
         (self.times.process, self.times.peak_rss_mb) = match self.comm.place() {
@@ -140,10 +139,14 @@ impl Worker<'_> {
         };
         (self.times.data_mb, self.times.model_mb) = self.memory_use_mb();
         let interrupted = self.source.stop.is_stopped();
-        let lane_loads = if self.may_migrate_now() { self.lane_loads() } else { Vec::new() };
+        let lane_loads =
+            if self.migrator.is_allowed_at(self.position) { self.lane_loads() } else { Vec::new() };
         let joined = JOINING.load(Ordering::Relaxed);
-        let flags =
-            [interrupted, joined, self.is_checkpoint_due(self.position.seconds, self.position.clock == 0)];
+        let flags = [
+            interrupted,
+            joined,
+            self.checkpointer.is_due(self.comm, self.position, self.position.clock == 0),
+        ];
         let own =
             (&self.times, &report, self.comm.counters().bytes_sent, flags, self.position.seconds, lane_loads);
         let all = self.comm.all_gather(Message::new(&own, Buffer::new()))?;
@@ -188,20 +191,11 @@ impl Worker<'_> {
         (mb(data.unwrap_or(0)), mb(tables + self.strategy.report().held_bytes))
     }
 
-    /// Fails the run on all ranks if a training metric is not finite or the objective exceeds 1,000 times its
-    /// first value.
+    /// Fails the run on all ranks if a training metric has diverged.
     fn check_divergence(&mut self, metrics: &BTreeMap<String, f64>) -> Result<()> {
-        let bad = metrics.iter().find(|(name, value)| name.starts_with("train") && !value.is_finite());
-        let loss = metrics.get("train_objective").copied().unwrap_or(0.0);
-        self.losses.push(loss);
-        let exploded = self.losses.len() > 1 && loss > 1e3 * self.losses[0].abs().max(1e-30);
-        let (name, value) = match (bad, exploded) {
-            (Some((name, value)), _) => (name.as_str(), *value),
-            (None, true) => ("train_objective", loss),
-            (None, false) => return Ok(()),
-        };
-        self.wait_for_checkpoint()?;
-        self.discard_diverged_checkpoint()?;
+        let Some((name, value)) = self.evaluator.find_divergence(metrics) else { return Ok(()) };
+        self.checkpointer.wait(self.comm, self.observer)?;
+        self.checkpointer.discard_diverged(self.comm, self.position)?;
         Err(Error::Diverged(format!(
             "{} diverged in epoch {}: {name} is {value}; {}",
             self.algorithm.model().name,
@@ -210,38 +204,10 @@ impl Worker<'_> {
         )))
     }
 
-    /// Deletes the checkpoint of the diverged state, if there is one, and broadcasts the latest remaining
-    /// checkpoint.
-    fn discard_diverged_checkpoint(&mut self) -> Result<()> {
-        if self.complete.is_some_and(|at| self.is_current_position(at)) {
-            self.complete = self.complete_before;
-            if let (0, Some(out)) = (self.comm.rank(), self.run.checkpoint_dir()) {
-                checkpoint::forget(out, self.position)?;
-            }
-        }
-        self.complete = self.comm.broadcast(0, Message::new(&self.complete, Buffer::new()))?.head()?;
-        Ok(())
-    }
-
-    /// Returns whether `position` is the current synchronization point.
-    fn is_current_position(&self, position: Position) -> bool {
-        (position.epochs, position.clock) == (self.position.epochs, self.position.clock)
-    }
-
-    /// Extends a divergence error with the checkpoint that remains.
-    pub(super) fn with_last_checkpoint(&self, error: Error) -> Error {
-        match (error, self.complete.filter(|_| self.run.out.is_some())) {
-            (Error::Diverged(text), None) => Error::Diverged(format!("{text}; no earlier checkpoint exists")),
-            (Error::Diverged(text), Some(at)) => {
-                Error::Diverged(format!("{text}; the checkpoint of {} is kept", at.describe()))
-            }
-            (other, _) => other,
-        }
-    }
-
-    fn decide(&mut self, converged: Option<bool>, is_stopped: bool) -> Result<Decision> {
+    /// Decides whether the run ends and whether to checkpoint, after an evaluation.
+    fn decide(&self, converged: Option<bool>, is_stopped: bool) -> Result<Decision> {
         let stop = &self.run.stop;
-        let metrics = self.metrics.as_ref();
+        let metrics = self.evaluator.latest_metrics();
         metrics.map_or(Ok(()), |metrics| self.check_targets(metrics))?;
         let value = |until: &Until| metrics.and_then(|metrics| metrics.get(&until.metric).copied());
         let reached = |until: &Until| value(until).is_some_and(|value| until.reached(value));
@@ -251,7 +217,7 @@ impl Worker<'_> {
             Some("until")
         } else if converged == Some(true) {
             Some("converged")
-        } else if self.is_out_of_patience() {
+        } else if self.evaluator.is_out_of_patience() {
             Some("patience")
         } else if is_stopped {
             let is_out_of_time = stop.seconds.is_some_and(|limit| self.position.seconds >= limit);
@@ -260,13 +226,13 @@ impl Worker<'_> {
             None
         };
         let policy = &self.run.checkpoint;
-        let due = policy.epochs > 0 && self.position.epochs >= self.saved.epochs + policy.epochs;
+        let due = policy.epochs > 0
+            && self.position.epochs >= self.checkpointer.last_started().epochs + policy.epochs;
         // Short runs skip the final checkpoint unless the user requested checkpoints.
         let wanted = policy.is_asked() || policy.seconds.is_some_and(|every| self.position.seconds >= every);
-        self.epoch_limit_reason = epoch_limit_reason(converged);
         let last = end.is_some() || self.position.epochs >= stop.epochs;
         let is_requested = end == Some("interrupted") || (wanted && last);
-        let is_saved = self.saved != Position::default() && self.is_current_position(self.saved);
+        let is_saved = self.checkpointer.covers(self.position);
         let has_run_dir = self.run.out.is_some();
         let checkpoint =
             !is_saved && ((has_run_dir && is_requested) || (self.run.checkpoint_dir().is_some() && due));

@@ -16,11 +16,10 @@ use crate::table::Axis;
 use crate::train::Worker;
 use crate::train::block_cache::{BlockCache, Blocks};
 use crate::train::lane::Lane;
-use crate::train::load_balancer::LaneLoad;
-use crate::{Error, Result};
-
 use crate::train::lane_state::Part;
+use crate::train::load_balancer::LaneLoad;
 use crate::util::channel::MIGRATION;
+use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -204,7 +203,7 @@ impl Worker<'_> {
     pub(super) fn receive_lane(&mut self, number: usize, from: usize) -> Result<Lane> {
         let mut transfer = LaneTransfer::new(number, from, self.run.has_memory_limit());
         let expected = share(self.source.blocks(), self.run.lanes, number);
-        let (cells, test_cells) = self.cells;
+        let (cells, test_cells) = self.migrator.cells;
         let mut lane = IncomingLane {
             number,
             expected,
@@ -235,7 +234,7 @@ impl Worker<'_> {
                 }
                 Chunk::State(Part::Rows { table, first }) => self.store_rows(&message, table, first)?,
                 Chunk::State(Part::Residuals { table }) => {
-                    let carries = self.restored_carries.entry(number).or_default();
+                    let carries = self.restored.carries.entry(number).or_default();
                     carries.push((table, message.body.bytes().to_vec()));
                 }
                 Chunk::Visits => self.visits.extend(order::from_body(&message)?),
@@ -254,7 +253,7 @@ impl Worker<'_> {
         let block: Block = postcard::from_bytes(message.body.bytes())
             .map_err(|e| message.bad(format!("an invalid data block: {e}")))?;
         let shape = &self.source.shape;
-        let columns = if cells > 1 { self.row_blocks[cell].clone() } else { 0..shape.columns };
+        let columns = if cells > 1 { self.plan.row_blocks[cell].clone() } else { 0..shape.columns };
         match block.fault(shape, &columns, is_test) {
             None => Ok(block),
             Some(fault) => Err(message.bad(fault).into()),
@@ -267,9 +266,10 @@ impl Worker<'_> {
         let fits = match self.params.replicas.get_mut(table) {
             Some(replica) if replica.spec.axis == Axis::Example => replica.set_row_bytes(first, bytes),
             Some(replica) if replica.spec.axis.rotates() => {
-                let of_block = self.row_blocks.iter().find(|rows| rows.start == first && !rows.is_empty());
+                let of_block =
+                    self.plan.row_blocks.iter().find(|rows| rows.start == first && !rows.is_empty());
                 of_block.is_some_and(|rows| rows.len() * replica.spec.bytes_per_row() == bytes.len())
-                    && self.restored_rows.insert((table, first), bytes.to_vec()).is_none()
+                    && self.restored.rows.insert((table, first), bytes.to_vec()).is_none()
             }
             _ => false,
         };

@@ -12,7 +12,7 @@ use crate::run::Run;
 use crate::run::best_model::Best;
 use crate::strategy::{LaneProgress, StrategySpec};
 use crate::train::Worker;
-use crate::train::early_stopping::BestModel;
+use crate::train::evaluator::BestModel;
 use crate::train::lane::Lane;
 use crate::util::channel::MIGRATION;
 use crate::{Error, Result};
@@ -184,19 +184,22 @@ impl Worker<'_> {
         let states =
             states.map(|(lane, reached)| Some((lane.number, (reached, self.lane_state(lane).ok()?))));
         let lanes = states.collect::<Option<_>>()?;
-        let BestModel { best, tables: best_tables } = self.best_model_at_last_sync.clone();
+        let BestModel { best, tables: best_tables } = self.evaluator.committed_best_model().clone();
         let has_tables = best_tables.is_some();
-        let progress = RunProgress { at, saved: self.saved, complete: self.complete, best, has_tables };
+        let (saved, complete) = (self.checkpointer.last_started(), self.checkpointer.complete());
+        let progress = RunProgress { at, saved, complete, best, has_tables };
         Some(ReplicaSnapshot { progress, best_tables, lanes })
     }
 
     /// Restores this worker from a recovery plan.
     pub(in crate::train) fn apply_recovery_plan(&mut self, plan: RecoveryPlan) -> Result<()> {
         let RunProgress { at, saved, complete, best, has_tables } = plan.progress;
-        (self.position, self.saved, self.complete) = (at, saved, complete);
+        self.position = at;
+        self.checkpointer.restore(saved, complete);
         // A new rank 0 has no best model to revert to.
         let is_best_missing = self.run.keeps_best() && self.run.out.is_some() && !has_tables;
-        self.best_model = BestModel { best: best.filter(|_| !is_best_missing), tables: plan.best_tables };
+        self.evaluator
+            .restore(BestModel { best: best.filter(|_| !is_best_missing), tables: plan.best_tables });
         for (lane, (number, (state, is_copy))) in self.lanes.iter_mut().zip(plan.lanes) {
             if lane.number != number {
                 return Err(Error::Damaged(format!(
@@ -210,8 +213,8 @@ impl Worker<'_> {
                 lane.locals[index] =
                     saved_local.and_then(|(_, bytes)| self.algorithm.unpack(bytes)).flatten();
             }
-            self.restored_carries.insert(number, state.carries);
-            self.recovered_lanes.insert(number, is_copy);
+            self.restored.carries.insert(number, state.carries);
+            self.restored.recovered_lanes.insert(number, is_copy);
         }
         let is_new = |lane: &&Lane| lane.locals.iter().any(Option::is_none);
         let new: Vec<usize> = self.lanes.iter().filter(is_new).map(|lane| lane.number).collect();
