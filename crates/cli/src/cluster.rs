@@ -1,8 +1,8 @@
-//! From the words of `--cluster` to a cluster.
+//! Parses `--cluster` and builds the corresponding cluster backend.
 
-use crate::console::note;
+use crate::console::log_line;
 use crate::coordinator::Coordinator;
-use crate::interrupt;
+use crate::signals;
 use dunlin::comm::launch::environment::{self, Started};
 use dunlin::comm::time::Clock;
 use dunlin::comm::{Awaited, Cluster, Hosts, Network, Processes, SimConfig, Stragglers};
@@ -13,137 +13,159 @@ use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Where the ranks are to live, as the user says it.
+/// The cluster backend selected by `--cluster`.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Place {
+pub(crate) enum ClusterSpec {
     Threads,
     Processes,
     Hosts(String),
-    /// On hosts that are on no list: `host:port` where all meet, unless a coordinator knows.
+    /// Hosts that join dynamically, with the rendezvous address (`host:port`) unless a coordinator provides
+    /// it.
     Join(Option<String>),
-    /// Wherever a launcher has started them.
+    /// Processes started by an external launcher such as `srun` or `mpirun`.
     Env(Started),
     Sim(Option<usize>),
 }
 
-/// How long hosts that are on no list wait for each other, in seconds: people and clouds start them one by one.
-const MEETING: f64 = 3600.0;
-/// The same for those that a launcher starts.
-const LAUNCHED: f64 = 300.0;
-/// The port of `join:HOST`.
-pub(crate) const PORT: u16 = 7000;
+/// The rendezvous timeout for dynamic clusters, in seconds. It is long because such hosts are often started
+/// one at a time.
+const DYNAMIC_RENDEZVOUS_TIMEOUT: f64 = 3600.0;
+/// The rendezvous timeout for processes started by a launcher, in seconds.
+const LAUNCHER_RENDEZVOUS_TIMEOUT: f64 = 300.0;
+/// The default port for `join:HOST`.
+pub(crate) const DEFAULT_PORT: u16 = 7000;
 
-/// What only some kinds of cluster need.
+/// Options that apply only to some cluster backends.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Details {
+pub(crate) struct ClusterOptions {
     pub(crate) network: Option<String>,
     pub(crate) stragglers: Option<String>,
     pub(crate) rank: Option<usize>,
     pub(crate) token: Option<String>,
     pub(crate) insecure: bool,
-    /// How long hosts wait for each other to join, in seconds, if it was given.
+    /// The rendezvous timeout in seconds, if it overrides the default.
     pub(crate) patience: Option<f64>,
-    /// How many ranks are enough to begin with, or to go on with after a loss, if it was given.
+    /// The minimum number of ranks needed to start, or to continue after a failure.
     pub(crate) least: Option<usize>,
-    /// Who knows where rank 0 is.
+    /// The etcd cluster that elects the leader.
     pub(crate) coordinator: Option<Coordinator>,
-    /// After how many seconds of silence a host is lost, if it was given.
+    /// The heartbeat timeout in seconds, if it overrides the default.
     pub(crate) lost_after: Option<f64>,
     pub(crate) seed: u64,
-    /// True if a run goes on after the loss of a rank.
+    /// Whether the run recovers from the failure of a rank.
     pub(crate) is_elastic: bool,
-    /// True if others may join it: there are checkpoints to go on from.
-    pub(crate) takes_in: bool,
+    /// Whether workers may join during training, which requires checkpoints to restart from.
+    pub(crate) accepts_joins: bool,
 }
 
-impl Place {
-    /// `threads`, `processes`, `hosts:FILE`, `join:HOST:PORT`, `env`, `sim` or `sim:N`.
-    pub(crate) fn parse(text: &str) -> Result<Place> {
-        let wrong = || {
-            let word = text.split(':').next().unwrap_or_default();
-            let near = did_you_mean(word, &["threads", "processes", "hosts", "join", "env", "sim"]);
+impl ClusterSpec {
+    /// Parses `threads`, `processes`, `hosts:FILE`, `join:HOST:DEFAULT_PORT`, `env`, `sim` or `sim:N`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if `text` is invalid, or if it is `env` and no launcher started this process.
+    pub(crate) fn parse(text: &str) -> Result<ClusterSpec> {
+        let invalid = || {
+            let name = text.split(':').next().unwrap_or_default();
+            let suggestion = did_you_mean(name, &["threads", "processes", "hosts", "join", "env", "sim"]);
             Error::Usage(format!(
-                "--cluster {text}{near} (there is threads, processes, hosts:FILE, join:HOST:PORT, env and sim:WORKERS)"
+                "invalid value '{text}' for --cluster{suggestion} (expected threads, processes, hosts:FILE, \
+                 join:HOST:PORT, env or sim:WORKERS)"
             ))
         };
-        match text.split_once(':').map_or((text, None), |(word, rest)| (word, Some(rest))) {
-            ("threads", None) => Ok(Place::Threads),
-            ("processes", None) => Ok(Place::Processes),
-            ("hosts", Some(file)) if !file.is_empty() => Ok(Place::Hosts(file.into())),
-            ("join", Some(address)) => meeting_point(address).map(|address| Place::Join(Some(address))),
-            ("join", None) => Ok(Place::Join(None)),
-            ("env", None) => match environment::started().map_err(|text| Error::Usage(format!("--cluster env: {text}")))? {
-                Some(started) => Ok(Place::Env(started)),
-                None => Err(Error::Usage(
-                    "--cluster env: no launcher has started this process: it takes both RANK and WORLD_SIZE, or what srun and mpirun \
-                     set; `dunlin run -n 4 -- COMMAND` starts four here"
-                        .into(),
-                )),
-            },
-            ("sim", None) => Ok(Place::Sim(None)),
-            ("sim", Some(ranks)) => ranks.parse().map(|ranks| Place::Sim(Some(ranks))).map_err(|_| wrong()),
-            _ => Err(wrong()),
+        match text.split_once(':').map_or((text, None), |(name, rest)| (name, Some(rest))) {
+            ("threads", None) => Ok(ClusterSpec::Threads),
+            ("processes", None) => Ok(ClusterSpec::Processes),
+            ("hosts", Some(file)) if !file.is_empty() => Ok(ClusterSpec::Hosts(file.into())),
+            ("join", Some(address)) => {
+                rendezvous_address(address).map(|address| ClusterSpec::Join(Some(address)))
+            }
+            ("join", None) => Ok(ClusterSpec::Join(None)),
+            ("env", None) => {
+                match environment::started().map_err(|text| Error::Usage(format!("--cluster env: {text}")))? {
+                    Some(started) => Ok(ClusterSpec::Env(started)),
+                    None => Err(Error::Usage(
+                        "--cluster env: no launcher detected; set both RANK and WORLD_SIZE, or use srun or \
+                     mpirun. `dunlin run -n 4 -- COMMAND` starts four local ranks"
+                            .into(),
+                    )),
+                }
+            }
+            ("sim", None) => Ok(ClusterSpec::Sim(None)),
+            ("sim", Some(ranks)) => {
+                ranks.parse().map(|ranks| ClusterSpec::Sim(Some(ranks))).map_err(|_| invalid())
+            }
+            _ => Err(invalid()),
         }
     }
 
-    /// The number of workers that the words imply, if they do.
+    /// Returns the number of workers if the backend determines it, given that `servers` ranks are dedicated
+    /// servers.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the host file is invalid or no rank is left to be a worker.
     pub(crate) fn workers(&self, servers: usize) -> Result<Option<usize>> {
         match self {
-            Place::Sim(workers) => Ok(*workers),
-            Place::Hosts(file) => {
+            ClusterSpec::Sim(workers) => Ok(*workers),
+            ClusterSpec::Hosts(file) => {
                 let ranks = addresses(file)?.len();
-                beside(ranks, servers, &format!("{file}: {ranks} hosts"))
+                count_workers(ranks, servers, &format!("{file}: {ranks} hosts"))
             }
-            Place::Env(Started { ranks, by, .. }) => beside(*ranks, servers, &format!("{by}: {ranks} ranks")),
-            Place::Threads | Place::Processes | Place::Join(_) => Ok(None),
+            ClusterSpec::Env(Started { ranks, by, .. }) => {
+                count_workers(*ranks, servers, &format!("{by}: {ranks} ranks"))
+            }
+            ClusterSpec::Threads | ClusterSpec::Processes | ClusterSpec::Join(_) => Ok(None),
         }
     }
 
-    /// True if every rank is started by somebody, and reads the data for itself.
-    pub(crate) fn is_on_hosts(&self) -> bool {
-        matches!(self, Place::Hosts(_) | Place::Join(_) | Place::Env(_))
+    /// Returns whether each rank is started separately and loads its own data.
+    pub(crate) fn is_multi_host(&self) -> bool {
+        matches!(self, ClusterSpec::Hosts(_) | ClusterSpec::Join(_) | ClusterSpec::Env(_))
     }
 
-    /// The cluster for `ranks` ranks.
-    pub(crate) fn cluster(&self, ranks: usize, details: &Details) -> Result<Cluster> {
-        let simulated = matches!(self, Place::Sim(_));
-        if !simulated && (details.network.is_some() || details.stragglers.is_some()) {
+    /// Builds a cluster of `ranks` ranks.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the options or the host file are invalid for this backend.
+    pub(crate) fn cluster(&self, ranks: usize, options: &ClusterOptions) -> Result<Cluster> {
+        let simulated = matches!(self, ClusterSpec::Sim(_));
+        if !simulated && (options.network.is_some() || options.stragglers.is_some()) {
             return Err(Error::Usage(
-                "--net and --stragglers describe a simulated cluster: --cluster sim:N".into(),
+                "--net and --stragglers require a simulated cluster; add --cluster sim:N".into(),
             ));
         }
         Ok(match self {
-            Place::Threads => Cluster::Threads(ranks),
-            Place::Processes => {
-                Cluster::Processes(Processes { goes_on: details.is_elastic, ..Processes::new(ranks) })
+            ClusterSpec::Threads => Cluster::Threads(ranks),
+            ClusterSpec::Processes => {
+                Cluster::Processes(Processes { goes_on: options.is_elastic, ..Processes::new(ranks) })
             }
-            Place::Hosts(file) => details.hosts(Hosts::new(addresses(file)?)),
-            Place::Join(address) => {
-                let (address, chair) = match (address, &details.coordinator) {
+            ClusterSpec::Hosts(file) => options.hosts(Hosts::new(addresses(file)?)),
+            ClusterSpec::Join(address) => {
+                let (address, chair) = match (address, &options.coordinator) {
                     (Some(address), None) => (address.clone(), None),
                     (None, Some(coordinator)) => {
-                        (format!("{}:{PORT}", coordinator.host()), Some(coordinator.chair()))
+                        (format!("{}:{DEFAULT_PORT}", coordinator.host()), Some(coordinator.chair()))
                     }
                     _ => {
-                        let text = "give either join:HOST:PORT or --coordinator, which knows where rank 0 is";
+                        let text = "specify the leader with either join:HOST:PORT or --coordinator";
                         return Err(Error::Usage(format!("--cluster join: {text}")));
                     }
                 };
-                let patience = Duration::from_secs_f64(MEETING);
-                details.hosts(Hosts { patience, chair, ..Hosts::meet(address, ranks) })
+                let patience = Duration::from_secs_f64(DYNAMIC_RENDEZVOUS_TIMEOUT);
+                options.hosts(Hosts { patience, chair, ..Hosts::meet(address, ranks) })
             }
-            Place::Env(started) => {
-                let (rank, patience) = (Some(started.rank), Duration::from_secs_f64(LAUNCHED));
-                details.hosts(Hosts { rank, patience, ..Hosts::meet(started.address.clone(), ranks) })
+            ClusterSpec::Env(started) => {
+                let (rank, patience) =
+                    (Some(started.rank), Duration::from_secs_f64(LAUNCHER_RENDEZVOUS_TIMEOUT));
+                options.hosts(Hosts { rank, patience, ..Hosts::meet(started.address.clone(), ranks) })
             }
-            Place::Sim(_) => {
-                let mut config = SimConfig::new(ranks, details.seed);
-                if let Some(network) = &details.network {
-                    config.network = Network::parse(network).map_err(|error| wrong("--net", &error))?;
+            ClusterSpec::Sim(_) => {
+                let mut config = SimConfig::new(ranks, options.seed);
+                if let Some(network) = &options.network {
+                    config.network = Network::parse(network).map_err(|error| invalid("--net", &error))?;
                 }
-                if let Some(stragglers) = &details.stragglers {
+                if let Some(stragglers) = &options.stragglers {
                     let parsed = Stragglers::parse(stragglers);
-                    config.stragglers = parsed.map_err(|error| wrong("--stragglers", &error))?;
+                    config.stragglers = parsed.map_err(|error| invalid("--stragglers", &error))?;
                 }
                 Cluster::Sim(config)
             }
@@ -151,104 +173,111 @@ impl Place {
     }
 }
 
-impl Details {
-    /// `hosts` with all that is said here.
+impl ClusterOptions {
+    /// Applies these options to `hosts`.
     fn hosts(&self, hosts: Hosts) -> Cluster {
         let knocked: Option<fn()> = Some(|| JOINING.store(true, Ordering::Relaxed));
-        let patience = self.patience.or(self.least.map(|_| MEETING));
+        let patience = self.patience.or(self.least.map(|_| DYNAMIC_RENDEZVOUS_TIMEOUT));
         Cluster::Hosts(Hosts {
             rank: self.rank.or(hosts.rank),
             insecure: self.insecure,
             token: self.token.clone().unwrap_or_default(),
-            waits: is_interrupted_as_ranks_join,
+            waits: poll_rendezvous,
             patience: patience.map_or(hosts.patience, Duration::from_secs_f64),
             lost_after: self.lost_after.map_or(hosts.lost_after, Duration::from_secs_f64),
             goes_on: self.is_elastic,
-            knocked: knocked.filter(|_| self.takes_in),
+            knocked: knocked.filter(|_| self.accepts_joins),
             least: self.least,
             ..hosts
         })
     }
 }
 
-/// A wait for other ranks.
-struct Wait {
+/// The state of a rendezvous in progress.
+struct RendezvousWait {
     clock: Clock,
-    /// When it began, and when it was asked about last.
+    /// The time when the wait began and the time of the last poll, in seconds.
     since: [f64; 2],
-    /// What was told last.
-    told: Option<Awaited>,
+    /// The status that was logged last.
+    logged: Option<Awaited>,
 }
 
-/// Also says what is waited for, if it takes a while, and on rank 0 again whenever somebody has come.
-fn is_interrupted_as_ranks_join(awaited: Awaited) -> bool {
-    static WAIT: Mutex<Option<Wait>> = Mutex::new(None);
+/// Returns whether to abort the rendezvous. Also logs its status after two seconds and whenever the status
+/// changes.
+fn poll_rendezvous(awaited: Awaited) -> bool {
+    static WAIT: Mutex<Option<RendezvousWait>> = Mutex::new(None);
     let mut wait = WAIT.lock().unwrap_or_else(PoisonError::into_inner);
-    let wait = wait.get_or_insert_with(|| Wait { clock: Clock::start(), since: [0.0; 2], told: None });
+    let wait =
+        wait.get_or_insert_with(|| RendezvousWait { clock: Clock::start(), since: [0.0; 2], logged: None });
     let now = wait.clock.now().seconds();
     if now - wait.since[1] > 3.0 {
-        (wait.since[0], wait.told) = (now, None); // the run has gone on in between
+        (wait.since[0], wait.logged) = (now, None); // this is a new rendezvous
     }
     wait.since[1] = now;
-    if now - wait.since[0] > 2.0 && wait.told != Some(awaited) {
-        wait.told = Some(awaited);
-        let enough = |least: usize, most: usize| match least < most {
-            true => format!("; {least} are enough"),
+    if now - wait.since[0] > 2.0 && wait.logged != Some(awaited) {
+        wait.logged = Some(awaited);
+        let minimum = |least: usize, most: usize| match least < most {
+            true => format!("; at least {least} required"),
             false => String::new(),
         };
-        note(&match awaited {
+        log_line(&match awaited {
             Awaited::Others { here, least, most } => {
-                let enough = enough(least, most);
+                let minimum = minimum(least, most);
                 format!(
-                    "dunlin: waiting for the other hosts to join: {here} of {most} ranks are here{enough}"
+                    "dunlin: waiting for the other hosts to join: {here} of {most} ranks \
+                     connected{minimum}"
                 )
             }
             Awaited::Beginning => "dunlin: waiting for the other hosts to join".into(),
             Awaited::Place => {
-                "dunlin: all places are taken; waiting to stand in for a worker that is lost".into()
+                "dunlin: the cluster is full; waiting on standby to replace a failed worker".into()
             }
         });
     }
-    interrupt::is_asked()
+    signals::stop_requested()
 }
 
-/// How many of `ranks` work, if `servers` do not; `what` names them.
-fn beside(ranks: usize, servers: usize, what: &str) -> Result<Option<usize>> {
-    let few = || Error::Usage(format!("{what} for {servers} servers and no worker"));
-    ranks.checked_sub(servers).filter(|workers| *workers > 0).map(Some).ok_or_else(few)
+/// Returns the number of `ranks` that are not servers. `what` describes the ranks in the error message.
+fn count_workers(ranks: usize, servers: usize, what: &str) -> Result<Option<usize>> {
+    let no_workers =
+        || Error::Usage(format!("{what} for {servers} servers leaves no worker; reduce --servers"));
+    ranks.checked_sub(servers).filter(|workers| *workers > 0).map(Some).ok_or_else(no_workers)
 }
 
-/// `HOST` or `HOST:PORT` with the port.
-fn meeting_point(text: &str) -> Result<String> {
+/// Validates `HOST` or `HOST:DEFAULT_PORT` and adds the default port if it is missing.
+fn rendezvous_address(text: &str) -> Result<String> {
     let address = match text.rsplit_once(':') {
         Some((host, _)) if !host.ends_with(':') || host.starts_with('[') => text.to_string(),
-        _ => format!("{text}:{PORT}"),
+        _ => format!("{text}:{DEFAULT_PORT}"),
     };
-    let wrong =
-        || Error::Usage(format!("--cluster join:{text}: give join:HOST:PORT, where rank 0 is to listen"));
+    let invalid = || {
+        Error::Usage(format!(
+            "--cluster join:{text}: expected join:HOST:PORT, the address that rank 0 listens on"
+        ))
+    };
     Hosts::parse("", &address)
         .ok()
         .and_then(|mut list| list.pop())
         .filter(|_| !text.is_empty())
-        .ok_or_else(wrong)
+        .ok_or_else(invalid)
 }
 
-fn wrong(flag: &str, error: &dunlin::comm::Error) -> Error {
+fn invalid(flag: &str, error: &dunlin::comm::Error) -> Error {
     Error::Usage(format!("{flag}: {error}"))
 }
 
-/// The addresses in `file`, whatever program wrote it: in any encoding, in quotes, with empty columns behind them.
+/// Returns the addresses in a host file.
 fn addresses(file: &str) -> Result<Vec<String>> {
-    Hosts::parse(file, &host_lines(file)?).map_err(|error| Error::Usage(error.to_string()))
+    Hosts::parse(file, &read_host_file(file)?).map_err(|error| Error::Usage(error.to_string()))
 }
 
-/// The lines of a file of hosts, bare.
-pub(crate) fn host_lines(file: &str) -> Result<String> {
-    let wrong = |what: String| Error::Usage(format!("the list of hosts {file}: cannot read it: {what}"));
-    let bytes = std::fs::read(file).map_err(|error| wrong(error.to_string()))?;
-    let (text, _) = dunlin_text::decode(&bytes, None).map_err(wrong)?;
-    let bare = |line: &str| line.replace('"', "").trim_end_matches([',', ';', '\t', ' ']).to_string();
-    let lines: Vec<String> = text.lines().map(bare).collect();
+/// Reads a host file in any encoding, and strips the quotes and empty trailing columns that spreadsheets add.
+pub(crate) fn read_host_file(file: &str) -> Result<String> {
+    let invalid = |what: String| Error::Usage(format!("cannot read the host file {file}: {what}"));
+    let bytes = std::fs::read(file).map_err(|error| invalid(error.to_string()))?;
+    let (text, _) = dunlin_text::decode(&bytes, None).map_err(invalid)?;
+    let strip = |line: &str| line.replace('"', "").trim_end_matches([',', ';', '\t', ' ']).to_string();
+    let lines: Vec<String> = text.lines().map(strip).collect();
     Ok(lines.join("\n"))
 }
 
@@ -257,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_of_hosts_may_come_from_any_program() {
+    fn host_file_accepts_other_encodings_and_quoting() {
         let path = std::env::temp_dir().join(format!("dunlin-hosts-{}.txt", std::process::id()));
         let name = path.to_string_lossy().into_owned();
         let plain = "10.0.0.1:7000 # rank 0\r\n10.0.0.2:7000\r\n";

@@ -1,4 +1,4 @@
-//! The commands, one file each; a new one is a file, a variant and a line in [`Command::run`].
+//! The subcommands. Each has a module, a variant of [`Command`] and an arm in [`Command::run`].
 
 mod audit;
 mod compare;
@@ -16,36 +16,36 @@ mod train;
 
 use dunlin::Result;
 
-/// What the user can ask for.
+/// A subcommand of `dunlin`.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
     /// Train a model
     Train(Box<train::Train>),
-    /// Train on other machines, which need ssh and nothing else, or start any command as several ranks here
-    Run(run::RunOn),
-    /// Look at machines before a run does, and say what is wrong with them
+    /// Train on remote hosts over SSH, or launch any command as several local ranks
+    Run(run::RunCommand),
+    /// Check hosts and their network connections before a run
     Doctor(doctor::Doctor),
-    /// Predict with a trained model, one line per row
+    /// Make predictions with a trained model, one line per row
     Predict(predict::Predict),
-    /// Recommend items to users, or items like another, by a trained mf or implicit
+    /// Recommend items to users, or find similar items, with a trained mf or implicit model
     Recommend(recommend::Recommend),
-    /// Measure a trained model on test data
+    /// Evaluate a trained model on test data
     Eval(predict::Eval),
-    /// Show a run, while it goes on or afterwards, as a table or a page
+    /// Summarize a running or finished run as a table or an HTML report
     Show(show::Show),
-    /// Prove that a run on machines that come and go trained on every sample once, and say what its machines did and cost
+    /// Verify that a spot run trained on every sample once per epoch, and report machine usage and cost
     Audit(audit::Audit),
-    /// Train under several strategies and set them side by side
+    /// Train with several synchronization strategies and compare the results
     Compare(Box<compare::Compare>),
-    /// Say how long an epoch would take on more machines, under which strategy
+    /// Estimate the epoch time for different cluster sizes and strategies
     Plan(Box<plan::Plan>),
-    /// List the models, or one model's settings
+    /// List the built-in models, or describe one model's settings
     Models(models::Models),
-    /// Say what a data file holds, or write made-up data
+    /// Summarize a dataset, or write synthetic data to a file
     Data(data::DataCommand),
-    /// Look at and plan for machines that are taken away
+    /// Train on spot instances, analyze availability traces and plan pipeline layouts
     Spot(spot::Spot),
-    /// Train on the data that come with the program: a first look, in under half a minute
+    /// Run a short demo on a bundled dataset (under 30 seconds)
     Demo(demo::Demo),
 }
 

@@ -1,4 +1,4 @@
-//! What a user sees while a run goes on: one line that changes on a terminal, one line an evaluation elsewhere.
+//! Progress output: a status line that updates in place on a terminal, and one line per evaluation.
 
 use dunlin::event::{EPOCHS_USED_UP, Event, Outcome, reason_in_words};
 use dunlin::run::Run;
@@ -10,31 +10,31 @@ use std::fmt::{Display, Write as _};
 use std::io::{IsTerminal, Write as _};
 use std::sync::atomic::Ordering;
 
-/// Prints events on standard error.
-pub(crate) struct Console {
-    terminal: bool,
+/// A printer for training events on standard error.
+pub(crate) struct ProgressPrinter {
+    is_terminal: bool,
     epochs: usize,
-    /// The model's setting, if it has one.
+    /// The model's `tolerance` setting, if it has one.
     tolerance: Option<f64>,
     lanes: usize,
-    /// Somebody has asked for checkpoints and wants to hear of them.
-    tells_checkpoints: bool,
-    last: String,
-    /// Of the last evaluation; infinite before.
+    /// Whether to log checkpoints, which is the case if the user requested them.
+    logs_checkpoints: bool,
+    last_metrics: String,
+    /// The test RMSE of the last evaluation, or infinity before the first.
     test_rmse: f64,
-    /// It was lower than the one before by more than a five-thousandth.
+    /// Whether the last evaluation improved the test RMSE by more than 0.02%.
     is_falling: bool,
 }
 
-impl Console {
-    pub(crate) fn new() -> Console {
-        Console {
-            terminal: std::io::stderr().is_terminal(),
+impl ProgressPrinter {
+    pub(crate) fn new() -> ProgressPrinter {
+        ProgressPrinter {
+            is_terminal: std::io::stderr().is_terminal(),
             epochs: 0,
             tolerance: None,
             lanes: 1,
-            tells_checkpoints: false,
-            last: String::new(),
+            logs_checkpoints: false,
+            last_metrics: String::new(),
             test_rmse: f64::INFINITY,
             is_falling: false,
         }
@@ -45,7 +45,7 @@ impl Console {
             Event::Started { run, isa, clocks_per_epoch, samples, resumed_epochs, .. } => {
                 self.started(run, isa, *clocks_per_epoch, *samples);
                 if *resumed_epochs > 0 {
-                    self.line(&format!("going on after epoch {resumed_epochs}"));
+                    self.line(&format!("resuming after epoch {resumed_epochs}"));
                 }
                 self.hints(run);
             }
@@ -54,7 +54,7 @@ impl Console {
                 let rate = quantity(*samples_per_second);
                 self.status(&format!(
                     "{} epoch {epochs:.1}/{}  {rate} samples/s  {} left",
-                    self.last,
+                    self.last_metrics,
                     self.epochs,
                     duration(left)
                 ));
@@ -62,35 +62,41 @@ impl Console {
             Event::Evaluated { seconds, epochs, metrics, report, .. } => {
                 self.evaluated(*seconds, *epochs, metrics, report);
             }
-            Event::Checkpoint { .. } if !self.tells_checkpoints && !INTERRUPTED.load(Ordering::Relaxed) => {}
+            Event::Checkpoint { .. } if !self.logs_checkpoints && !INTERRUPTED.load(Ordering::Relaxed) => {}
             Event::Checkpoint { folder, seconds, .. } => {
                 self.line(&format!("checkpoint {folder} in {seconds:.2} s"))
             }
             Event::Rehosted { worker, slower, had, lanes, cuts, .. } => {
-                self.line(&format!("re-hosted: {}", rehosted_words(*worker, *slower, *had, *lanes, cuts)));
+                self.line(&format!(
+                    "rebalanced lanes: {}",
+                    lane_migration(*worker, *slower, *had, *lanes, cuts)
+                ));
             }
             Event::Remark { text } => self.line(text),
-            Event::Warning { .. } => {} // told even to those who want to hear nothing else
+            Event::Warning { .. } => {} // the job logs warnings, even with --quiet
             Event::Ended { outcome, .. } if outcome.reason == EPOCHS_USED_UP => {
-                self.line(&unconverged(outcome, self.tolerance, self.lanes));
+                self.line(&not_converged_warning(outcome, self.tolerance, self.lanes));
             }
             Event::Ended { outcome, .. } if outcome.metrics.contains_key("objective_of_zero_weights") => {
-                self.line("the weights are worse than none: train_objective is above objective_of_zero_weights; lower `rate`, \
-                     scale the features, or take another solver");
+                self.line(
+                    "the model is worse than all-zero weights: train_objective exceeds \
+                 objective_of_zero_weights; lower `rate`, scale the features, or use another solver",
+                );
             }
             Event::Ended { outcome, .. } if outcome.reason == "epochs" && self.is_falling => {
                 let epochs = plural(outcome.epochs, "epoch");
                 self.line(&format!(
-                    "test_rmse was still falling after {epochs}; more --epochs may bring it down further"
+                    "test_rmse was still falling after {epochs}; increasing --epochs may improve it \
+                     further"
                 ));
             }
-            Event::Ended { .. } | Event::Failed { .. } => self.status(""), // the error comes as the last line
+            Event::Ended { .. } | Event::Failed { .. } => self.status(""), // the caller prints the error last
         }
     }
 
     fn started(&mut self, run: &Run, isa: &str, clocks_per_epoch: usize, samples: usize) {
         self.epochs = run.stop.epochs;
-        self.tells_checkpoints = run.checkpoint.is_asked();
+        self.logs_checkpoints = run.checkpoint.is_asked();
         self.tolerance = run.settings.get("tolerance").and_then(|value| value.as_f64());
         self.lanes = run.lanes;
         let (workers, lanes) = (run.workers, run.lanes);
@@ -100,20 +106,20 @@ impl Console {
             run.cluster,
             plural(workers, "worker"),
             if lanes == 1 { "lane" } else { "lanes" },
-            if lanes == 1 || run.strategy.repeats() { " (same --lanes, same bits)" } else { "" },
+            if lanes == 1 || run.strategy.repeats() { " (reproducible for the same --lanes)" } else { "" },
             run.strategy,
-            epoch_words(run, clocks_per_epoch),
+            epoch_structure(run, clocks_per_epoch),
         ));
     }
 
     fn evaluated(&mut self, seconds: f64, epochs: usize, metrics: &BTreeMap<String, f64>, report: &Report) {
         let stale = report.staleness.values().filter_map(mean_and_variance).map(|(mean, _)| mean);
         let stale = stale.fold(0.0f64, |a, b| if b.abs() > a.abs() { b } else { a });
-        let mut line = format!("epoch {epochs:>4}  {seconds:>8.3} s  {}", short(metrics));
+        let mut line = format!("epoch {epochs:>4}  {seconds:>8.3} s  {}", format_metrics(metrics));
         if stale != 0.0 {
             let _ = write!(line, "  staleness {stale:.2}"); // writing to a String cannot fail
         }
-        self.last = short(metrics);
+        self.last_metrics = format_metrics(metrics);
         if let Some(rmse) = metrics.get("test_rmse") {
             self.is_falling = *rmse < 0.9998 * self.test_rmse;
             self.test_rmse = *rmse;
@@ -121,7 +127,7 @@ impl Console {
         self.line(&line);
     }
 
-    /// What to know of settings that have been left as they are.
+    /// Prints hints for settings that still have their default values.
     fn hints(&self, run: &Run) {
         let Ok(model) = dunlin_models::find(&run.model) else { return };
         let defaults = (model.defaults)();
@@ -135,69 +141,72 @@ impl Console {
     }
 
     fn line(&self, text: &str) {
-        let clear = if self.terminal { "\r\x1b[K" } else { "" };
-        note(&format!("{clear}{text}"));
+        let clear = if self.is_terminal { "\r\x1b[K" } else { "" };
+        log_line(&format!("{clear}{text}"));
     }
 
     fn status(&self, text: &str) {
-        if self.terminal {
-            let _ = write!(std::io::stderr(), "\r\x1b[K{text}"); // a status line that is not seen does no harm
+        if self.is_terminal {
+            let _ = write!(std::io::stderr(), "\r\x1b[K{text}"); // the status line is optional
         }
     }
 }
 
-/// That a model which can tell when it is done was not.
-fn unconverged(outcome: &Outcome, tolerance: Option<f64>, lanes: usize) -> String {
+/// Returns the warning for a model that used all its epochs without converging.
+fn not_converged_warning(outcome: &Outcome, tolerance: Option<f64>, lanes: usize) -> String {
     let gap = match (outcome.metrics.get("relative_gap"), tolerance) {
-        (Some(gap), Some(wanted)) => format!(": relative_gap {gap:.2e}, wanted {wanted:.0e}"),
+        (Some(gap), Some(tolerance)) => format!(": relative_gap {gap:.2e}, tolerance {tolerance:.0e}"),
         _ => String::new(),
     };
-    // Where hardly anything of the gap has gone after so many, as many again will not close it.
+    // If the gap has barely narrowed after this many epochs, doubling them will not close it.
     let is_stuck = outcome.epochs >= 100 && outcome.metrics.get("relative_gap").is_some_and(|gap| *gap > 0.5);
     let advice = match (is_stuck, lanes) {
-        (false, _) => "give more --epochs",
-        (true, 1) => "scale the features, or give many more --epochs",
-        (true, _) => "take fewer --lanes, scale the features, or give many more --epochs",
+        (false, _) => "increase --epochs",
+        (true, 1) => "scale the features, or increase --epochs substantially",
+        (true, _) => "use fewer --lanes, scale the features, or increase --epochs substantially",
     };
     format!("not converged after {}{gap}; {advice}", plural(outcome.epochs, "epoch"))
 }
 
-/// Prints a line on standard output. A reader that has gone away is an error that ends the program quietly.
-pub(crate) fn out(line: &impl Display) -> Result<()> {
+/// Prints a line to standard output.
+///
+/// # Errors
+/// Returns [`Error::Io`] if the write fails, for example because the reader closed the pipe.
+pub(crate) fn print_line(line: &impl Display) -> Result<()> {
     writeln!(std::io::stdout(), "{line}").map_err(Error::io("cannot write to standard output"))
 }
 
-/// One line on standard error. If nobody reads there any more, work goes on all the same.
-pub(crate) fn note(line: &str) {
+/// Writes a line to standard error. Write errors are ignored, so a closed pipe does not stop training.
+pub(crate) fn log_line(line: &str) {
     let _ = std::io::stderr().write_all(format!("{line}\n").as_bytes());
 }
 
-/// "3 workers", "1 worker".
+/// Formats a count with its noun, such as "1 worker" or "3 workers".
 pub(crate) fn plural(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// How an epoch is cut: "2 clocks an epoch", "12 row blocks that go round once an epoch".
-pub(crate) fn epoch_words(run: &Run, clocks_per_epoch: usize) -> String {
+/// Describes how an epoch is divided, such as "2 clocks per epoch" or "12 row blocks rotated once per epoch".
+pub(crate) fn epoch_structure(run: &Run, clocks_per_epoch: usize) -> String {
     match run.rotates() {
-        true => format!("{} that go round once an epoch", plural(clocks_per_epoch, "row block")),
-        false => format!("{} an epoch", plural(clocks_per_epoch, "clock")),
+        true => format!("{} rotated once per epoch", plural(clocks_per_epoch, "row block")),
+        false => format!("{} per epoch", plural(clocks_per_epoch, "clock")),
     }
 }
 
-/// Who has how many lanes now, and why: "worker 3 is 2.0 x slower, keeps 2 of 16 lanes". Lanes can differ in their work, so
-/// that a quick worker may have fewer of them.
-pub(crate) fn rehosted_words(worker: usize, slower: f64, had: usize, lanes: usize, cuts: &[usize]) -> String {
+/// Describes a lane migration, such as "worker 3 is 2.0 x slower and keeps 2 of 16 lanes". Lanes can differ
+/// in size, so a fast worker may also end up with fewer.
+pub(crate) fn lane_migration(worker: usize, slower: f64, had: usize, lanes: usize, cuts: &[usize]) -> String {
     let has = cuts.windows(2).nth(worker).map_or(0, |cuts| cuts[1].saturating_sub(cuts[0]));
-    let why = match (slower >= 1.05, has < had) {
-        (true, true) => format!("is {slower:.1} x slower, keeps"),
-        (false, false) => "is as quick as any, takes".to_string(),
-        _ => "gets its part of the work with".to_string(),
+    let change = match (slower >= 1.05, has < had) {
+        (true, true) => format!("is {slower:.1} x slower and keeps"),
+        (false, false) => "is among the fastest and now has".to_string(),
+        _ => "now has".to_string(),
     };
-    format!("worker {worker} {why} {has} of {lanes} lanes (had {had})")
+    format!("worker {worker} {change} {has} of {lanes} lanes (had {had})")
 }
 
-/// A number with k, M or G.
+/// Formats a number with the SI prefix k, M or G.
 pub(crate) fn quantity(value: f64) -> String {
     match value {
         v if v >= 1e9 => format!("{:.1} G", v / 1e9),
@@ -207,7 +216,7 @@ pub(crate) fn quantity(value: f64) -> String {
     }
 }
 
-/// Seconds as a person says them.
+/// Formats a duration in seconds, minutes or hours.
 pub(crate) fn duration(seconds: f64) -> String {
     match seconds {
         s if !s.is_finite() || s < 0.0 => "?".into(),
@@ -217,16 +226,16 @@ pub(crate) fn duration(seconds: f64) -> String {
     }
 }
 
-/// A metric with six decimals, or with its first digits where these would be zeros.
+/// Formats a metric with six decimals, or in scientific notation if it would round to zero.
 pub(crate) fn figure(value: f64) -> String {
     if value != 0.0 && value.abs() < 5e-7 { format!("{value:.2e}") } else { format!("{value:.6}") }
 }
 
-fn short(metrics: &BTreeMap<String, f64>) -> String {
+fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {
     metrics.iter().map(|(name, value)| format!("{name} {}", figure(*value))).collect::<Vec<_>>().join("  ")
 }
 
-/// The table at the end of a run.
+/// Returns the summary table that is printed at the end of a run.
 pub(crate) fn table(outcome: &Outcome) -> String {
     let mut text = String::new();
     let mut row = |name: &str, value: String| {
@@ -247,7 +256,7 @@ pub(crate) fn table(outcome: &Outcome) -> String {
         row("updates", words);
     }
     if outcome.report.left_out > 0 {
-        row("clocks left out, slow lanes", outcome.report.left_out.to_string());
+        row("clocks skipped by slow lanes", outcome.report.left_out.to_string());
     }
     row("peak memory, MB", format!("{:.1}", outcome.peak_rss_mb));
     for (table, histogram) in &outcome.report.staleness {

@@ -1,12 +1,13 @@
-//! Who is rank 0 where that may change: the process that holds a name in etcd, <https://etcd.io>, as long as it lives.
+//! Leader election through a lease in [etcd](https://etcd.io).
 //!
-//! etcd forgets the name some seconds after its holder is gone; then whoever asks next gets it. Its JSON interface is that of version 3.4 and
-//! later (<https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/>).
+//! Rank 0 is the process that holds the run's key. The key expires a few seconds after its holder fails, and
+//! the next process to ask acquires it. The client uses the JSON gateway of etcd 3.4 and later
+//! (<https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/>).
 
 mod registration;
 
-use crate::console::note;
-use crate::interrupt;
+use crate::console::log_line;
+use crate::signals;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use dunlin::comm::Chair;
 use dunlin::comm::time::sleep;
@@ -17,23 +18,24 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-/// Seconds after which a name without a living holder is free.
-const LEASE: u64 = 5;
-/// How long a node of etcd may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// The lease duration in seconds. The key of a failed leader expires after this time.
+const LEASE_SECONDS: u64 = 5;
+/// The timeout for one request to an etcd node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A name in etcd.
-struct Name {
-    /// `host:port` of each node.
+/// A client for one key in etcd.
+struct EtcdKey {
+    /// The `host:port` of each etcd node.
     nodes: Vec<String>,
-    /// Which has answered last. It is asked first: a lease is too short to wait for a silent one each time.
-    answering: AtomicUsize,
+    /// The index of the node that responded last. It is tried first, because the lease is too short to wait
+    /// for an unresponsive node on every request.
+    last_responsive: AtomicUsize,
     key: String,
     agent: ureq::Agent,
-    /// What holds it for this process, and the address that stands there.
+    /// The lease ID and the stored address, while this process holds the key.
     held: Mutex<Option<(String, String)>>,
-    /// It has been said that etcd does not answer.
-    is_told: AtomicBool,
+    /// Whether the current outage has been logged.
+    outage_logged: AtomicBool,
 }
 
 /// The value of a key, and the lease that keeps it alive.
@@ -50,7 +52,7 @@ impl Entry {
     }
 }
 
-/// What `--coordinator` says: `etcd://HOST:PORT,HOST:PORT/NAME`.
+/// The etcd nodes and run name given by `--coordinator etcd://HOST:PORT,HOST:PORT/NAME`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Coordinator {
     nodes: Vec<String>,
@@ -58,17 +60,18 @@ pub(crate) struct Coordinator {
 }
 
 impl Coordinator {
-    /// `text`, with `name` if it says none.
+    /// Parses a coordinator URL. The run is called `name` unless the URL includes a name.
     ///
     /// # Errors
-    /// [`Error::Usage`] with what is wanted.
+    /// Returns [`Error::Usage`] if `text` is not a valid URL.
     pub(crate) fn parse(text: &str, name: &str) -> Result<Coordinator> {
-        let wrong = || {
+        let invalid = || {
             Error::Usage(format!(
-                "--coordinator {text}: give etcd://HOST:PORT, with commas between several, and /NAME if you like"
+                "invalid value '{text}' for --coordinator: expected \
+                 etcd://HOST:PORT[,HOST:PORT...][/NAME]"
             ))
         };
-        let rest = text.strip_prefix("etcd://").ok_or_else(wrong)?;
+        let rest = text.strip_prefix("etcd://").ok_or_else(invalid)?;
         let (nodes, name) = rest.split_once('/').unwrap_or((rest, name));
         let nodes: Vec<String> = nodes.split(',').map(String::from).collect();
         let is_node = |node: &String| {
@@ -76,102 +79,106 @@ impl Coordinator {
         };
         match nodes.iter().all(is_node) {
             true => Ok(Coordinator { nodes, name: name.into() }),
-            false => Err(wrong()),
+            false => Err(invalid()),
         }
     }
 
-    /// The host of the first node: all ranks have a way to it.
+    /// Returns the host of the first etcd node, which all ranks can reach.
     pub(crate) fn host(&self) -> &str {
         self.nodes[0].rsplit_once(':').map_or("", |(host, _)| host)
     }
 
-    /// What the run is called there.
+    /// Returns the name of the run in etcd.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// Asks etcd for rank 0, and is it if nobody else is. The name is free again when this goes.
+    /// Returns a callback that looks up the leader's address and makes this process the leader if there is
+    /// none. Dropping the callback releases the lease.
     pub(crate) fn chair(&self) -> Chair {
-        let name = self.key("dunlin");
-        let watched = Arc::downgrade(&name);
-        std::thread::spawn(move || keep(&watched));
+        let key = self.key("dunlin");
+        let weak = Arc::downgrade(&key);
+        std::thread::spawn(move || renew_lease(&weak));
         Arc::new(move |own: &str| {
-            let holder = name.holder(own)?;
+            let holder = key.holder(own)?;
             if holder != own {
                 // This process is about to join the leader, so a pending request to step down is obsolete.
-                *name.held() = None;
+                *key.held() = None;
                 JOINING.store(false, Ordering::Relaxed);
-                JOINING.fetch_or(interrupt::leaves(), Ordering::Relaxed);
+                JOINING.fetch_or(signals::is_draining(), Ordering::Relaxed);
             }
             Some(holder)
         })
     }
 
     /// Returns a client for this run's key under `prefix`.
-    fn key(&self, prefix: &str) -> Arc<Name> {
-        let agent = ureq::Agent::config_builder().timeout_global(Some(PATIENCE)).proxy(None).build();
-        Arc::new(Name {
+    fn key(&self, prefix: &str) -> Arc<EtcdKey> {
+        let agent = ureq::Agent::config_builder().timeout_global(Some(REQUEST_TIMEOUT)).proxy(None).build();
+        Arc::new(EtcdKey {
             nodes: self.nodes.clone(),
-            answering: AtomicUsize::new(0),
+            last_responsive: AtomicUsize::new(0),
             key: BASE64_STANDARD.encode(format!("{prefix}/{}", self.name)),
             agent: agent.into(),
             held: Mutex::new(None),
-            is_told: AtomicBool::new(false),
+            outage_logged: AtomicBool::new(false),
         })
     }
 }
 
-/// As [`Coordinator::parse`] reads it, with the name.
+/// Formats the URL that [`Coordinator::parse`] accepts, including the run name.
 impl std::fmt::Display for Coordinator {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "etcd://{}/{}", self.nodes.join(","), self.name)
     }
 }
 
-/// Keeps the name as long as it is wanted.
-fn keep(name: &Weak<Name>) {
+/// Renews the lease until the client is dropped.
+fn renew_lease(key: &Weak<EtcdKey>) {
     loop {
-        sleep(Duration::from_secs(LEASE) / 3);
-        let Some(name) = name.upgrade() else { return };
-        let held = name.held().clone();
+        sleep(Duration::from_secs(LEASE_SECONDS) / 3);
+        let Some(key) = key.upgrade() else { return };
+        let held = key.held().clone();
         let Some((lease, own)) = held else { continue };
-        match name.ask("lease/keepalive", &json!({"ID": lease})) {
-            Ok(answer) if answer["result"]["TTL"].is_string() => name.is_told.store(false, Ordering::Relaxed),
+        match key.request("lease/keepalive", &json!({"ID": lease})) {
+            Ok(response) if response["result"]["TTL"].is_string() => {
+                key.outage_logged.store(false, Ordering::Relaxed)
+            }
             // The lease has expired. Reacquire it, or discard it and step down once.
             Ok(_) => {
-                if name.holder(&own).is_some_and(|holder| holder != own) {
-                    let mut held = name.held();
+                if key.holder(&own).is_some_and(|holder| holder != own) {
+                    let mut held = key.held();
                     if held.take_if(|(current, _)| *current == lease).is_some() {
                         JOINING.store(true, Ordering::Relaxed);
                     }
                 }
             }
-            Err(error) => name.tell(&error, "the run goes on, but not without rank 0"),
+            Err(error) => key.log_outage(&error, "training continues, but leader failover is unavailable"),
         }
     }
 }
 
-impl Name {
+impl EtcdKey {
     fn held(&self) -> std::sync::MutexGuard<'_, Option<(String, String)>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says once that etcd does not answer, and what follows.
-    fn tell(&self, error: &str, then: &str) {
-        if !self.is_told.swap(true, Ordering::Relaxed) {
-            note(&format!("dunlin: etcd does not answer ({error}); {then}"));
+    /// Logs an etcd outage and its consequence, once per outage.
+    fn log_outage(&self, error: &str, consequence: &str) {
+        if !self.outage_logged.swap(true, Ordering::Relaxed) {
+            log_line(&format!("dunlin: etcd is not responding ({error}); {consequence}"));
         }
     }
 
-    /// The address that stands there, `own` if nobody's did; `None` if etcd does not say.
+    /// Returns the leader's address, acquiring the key for `own` if it is free. Returns `None` if etcd is
+    /// unavailable.
     fn holder(&self, own: &str) -> Option<String> {
         match self.claim(own) {
             Ok(holder) => {
-                self.is_told.store(false, Ordering::Relaxed);
+                self.outage_logged.store(false, Ordering::Relaxed);
                 Some(holder)
             }
             Err(error) => {
-                self.tell(&error, "waiting for it");
+                self.log_outage(&error, "retrying");
                 None
             }
         }
@@ -181,7 +188,8 @@ impl Name {
         let is_held = self.held().as_ref().is_some_and(|(_, held)| held == own);
         let previous = match self.get()? {
             Some(entry) if entry.value != own || is_held => return Ok(entry.value),
-            // Of a process that had this address before: the name would end with its lease, and a second could take it.
+            // An earlier process at this address wrote the key. Replace its lease; otherwise the key would
+            // expire and a second leader could acquire it.
             Some(_) => Some(own),
             None => None,
         };
@@ -193,7 +201,7 @@ impl Name {
     }
 
     fn get(&self) -> std::result::Result<Option<Entry>, String> {
-        Ok(Entry::parse(&self.ask("kv/range", &json!({"key": self.key}))?))
+        Ok(Entry::parse(&self.request("kv/range", &json!({"key": self.key}))?))
     }
 
     /// Stores `value` under a new lease if the key still has the `previous` value. Returns the resulting entry either way.
@@ -204,9 +212,9 @@ impl Name {
             }
             None => json!({"key": self.key, "target": "CREATE", "result": "EQUAL", "create_revision": 0}),
         };
-        let lease = self.ask("lease/grant", &json!({"TTL": LEASE}))?;
-        let lease = lease["ID"].as_str().ok_or("it grants no lease")?.to_string();
-        let answer = self.ask(
+        let lease = self.request("lease/grant", &json!({"TTL": LEASE_SECONDS}))?;
+        let lease = lease["ID"].as_str().ok_or("no lease was granted")?.to_string();
+        let response = self.request(
             "kv/txn",
             &json!({
                 "compare": [unchanged],
@@ -214,36 +222,36 @@ impl Name {
                 "failure": [{"request_range": {"key": self.key}}],
             }),
         )?;
-        if answer["succeeded"] == true {
+        if response["succeeded"] == true {
             return Ok(Entry { value: value.into(), lease });
         }
-        let _ = self.ask("lease/revoke", &json!({"ID": lease})); // or it ends by itself
-        Entry::parse(&answer["responses"][0]["response_range"])
-            .ok_or_else(|| "it does not say who holds the name".into())
+        let _ = self.request("lease/revoke", &json!({"ID": lease})); // otherwise the lease expires
+        Entry::parse(&response["responses"][0]["response_range"])
+            .ok_or_else(|| "the response does not include the leader".into())
     }
 
-    /// What the first node that answers says.
-    fn ask(&self, what: &str, question: &Value) -> std::result::Result<Value, String> {
-        let mut last = String::new();
-        let nodes = self.nodes.iter().enumerate().cycle().skip(self.answering.load(Ordering::Relaxed));
-        for (at, node) in nodes.take(self.nodes.len()) {
-            let answer = self.agent.post(format!("http://{node}/v3/{what}")).send_json(question);
-            match answer.and_then(|mut answer| answer.body_mut().read_json()) {
-                Ok(answer) => {
-                    self.answering.store(at, Ordering::Relaxed);
-                    return Ok(answer);
+    /// Sends a request to each node in turn and returns the first response.
+    fn request(&self, endpoint: &str, body: &Value) -> std::result::Result<Value, String> {
+        let mut last_error = String::new();
+        let nodes = self.nodes.iter().enumerate().cycle().skip(self.last_responsive.load(Ordering::Relaxed));
+        for (index, node) in nodes.take(self.nodes.len()) {
+            let response = self.agent.post(format!("http://{node}/v3/{endpoint}")).send_json(body);
+            match response.and_then(|mut response| response.body_mut().read_json()) {
+                Ok(response) => {
+                    self.last_responsive.store(index, Ordering::Relaxed);
+                    return Ok(response);
                 }
-                Err(error) => last = format!("{node}: {error}"),
+                Err(error) => last_error = format!("{node}: {error}"),
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
-impl Drop for Name {
+impl Drop for EtcdKey {
     fn drop(&mut self) {
         if let Some((lease, _)) = self.held().take() {
-            let _ = self.ask("lease/revoke", &json!({"ID": lease})); // or it ends by itself
+            let _ = self.request("lease/revoke", &json!({"ID": lease})); // otherwise the lease expires
         }
     }
 }
@@ -253,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_and_a_name_are_read_or_refused() {
+    fn parses_nodes_and_run_name_and_rejects_invalid_urls() {
         let read = |text: &str| Coordinator::parse(text, "runs/a");
         let both = read("etcd://a:2379,b:2379/x").unwrap();
         assert_eq!((both.host(), &*both.name, both.nodes.len()), ("a", "x", 2));

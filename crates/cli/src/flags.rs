@@ -1,34 +1,33 @@
-//! The flags of `train` and `compare`, which are the keys of run files too, and those that say how data are read, which
-//! `data`, `predict` and `eval` have as well. One table: a row is all that there is to say of a flag.
+//! The flags of `train`, `compare` and `plan`, which are also the keys of run files, and the data options
+//! that `data`, `predict` and `eval` share with them. Each flag is defined by one entry:
 //!
 //! ```text
-//! /// help, with the default                     (and anything else that clap or serde should know)
-//! name: type, where it applies, "what it holds, told if it is given but empty";
+//! /// Help text, including the default           (followed by any clap or serde attributes)
+//! name: type, scope, "expected value, shown if the flag is empty";
 //! ```
 
 mod kinds;
 
-use crate::cluster::Place;
-use crate::settings;
+use crate::cluster::ClusterSpec;
+use crate::run_file;
 use dunlin::data::{Kind, ReadOptions};
 use dunlin::{Error, Result};
-use kinds::{Flag, Only, Value};
+use kinds::{Flag, Scope, Value};
 use serde::Deserialize;
 use std::path::PathBuf;
 
-/// Makes the structure of a table, and what follows from its rows. Rows before the first group are no flags but words of
-/// their own.
+/// Generates a flag struct and its helper methods. Entries before the first group are positional arguments.
 macro_rules! flags {
     (
         $(#[$outer:meta])* $name:ident;
-        $($(#[doc = $word_help:literal])* $word:ident: $word_type:ty;)*
+        $($(#[doc = $positional_help:literal])* $positional:ident: $positional_type:ty;)*
         $($group:literal {
-            $($(#[$inner:meta])* $field:ident: $type:ty, $only:ident $(, $holds:literal)?;)*
+            $($(#[$inner:meta])* $field:ident: $type:ty, $scope:ident $(, $expected:literal)?;)*
         })*
     ) => {
         $(#[$outer])*
         pub(crate) struct $name {
-            $($(#[doc = $word_help])* pub(crate) $word: $word_type,)*
+            $($(#[doc = $positional_help])* pub(crate) $positional: $positional_type,)*
             $($(
                 $(#[$inner])*
                 #[arg(long, help_heading = $group)]
@@ -37,89 +36,94 @@ macro_rules! flags {
         }
 
         impl $name {
-            /// These where `above` does not say otherwise.
-            #[allow(dead_code, reason = "not every table has something below it")]
-            pub(crate) fn under(self, above: &$name) -> $name {
-                let above = above.clone();
+            /// Returns these flags with every value that is set in `overrides` taking precedence.
+            #[allow(dead_code, reason = "only some flag structs are merged")]
+            pub(crate) fn merge(self, overrides: &$name) -> $name {
+                let overrides = overrides.clone();
                 $name {
-                    $($word: above.$word.over(self.$word),)*
-                    $($($field: above.$field.over(self.$field),)*)*
+                    $($positional: overrides.$positional.over(self.$positional),)*
+                    $($($field: overrides.$field.over(self.$field),)*)*
                 }
             }
 
-            #[allow(dead_code, reason = "the same")]
+            #[allow(dead_code, reason = "only some flag structs are validated")]
             fn flags(&self) -> Vec<Flag> {
                 vec![$($(Flag {
                     key: stringify!($field),
                     is_given: self.$field.is_given(),
                     is_blank: self.$field.is_blank(),
-                    only: Only::$only,
-                    holds: concat!($($holds)?),
+                    scope: Scope::$scope,
+                    expected: concat!($($expected)?),
                 },)*)*]
             }
         }
     };
 }
 
-/// [`flags!`] with the rows that say how data are read behind those that are given.
+/// Invokes [`flags!`] with the data options appended.
 macro_rules! flags_and_reading {
     ($name:ident: $($start:tt)*) => {
         flags! {
             $($start)*
-            "How data are read" {
-                /// Format of the data: svmlight, ratings, docword, idx, csv or mtx [default: found out]
-                format: Option<String>, Anywhere, "the name of a format";
-                /// Encoding of the text, such as utf-8, utf-16le, windows-1251, shift_jis [default: found out]
-                encoding: Option<String>, Anywhere, "the name of an encoding";
-                /// The label column of CSV, by name or position from 0; none if there is no such column
+            "Data options" {
+                /// Data format: svmlight, ratings, docword, idx, csv or mtx [default: auto-detected]
+                format: Option<String>, Anywhere, "a format name";
+                /// Text encoding, such as utf-8, utf-16le, windows-1251 or shift_jis [default: auto-detected]
+                encoding: Option<String>, Anywhere, "an encoding name";
+                /// CSV label column, by name or zero-based position; use none for unlabeled data
                 #[arg(value_name = "COLUMN")]
-                label: Option<String>, Rows, "the name or position of a column";
-                /// The column of CSV that says how much a row counts, by name or position from 0: one of weight 2 counts like two rows
-                /// [default: all count alike]
+                label: Option<String>, Rows, "a column name or position";
+                /// CSV column with sample weights, by name or zero-based position; a row of weight 2 counts
+                /// as two rows [default: equal weights]
                 #[arg(value_name = "COLUMN")]
-                weight: Option<String>, Rows, "the name or position of a column";
-                /// Columns of CSV to leave out, by name, with commas between
+                weight: Option<String>, Rows, "a column name or position";
+                /// Comma-separated names of CSV columns to ignore
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
-                #[serde(deserialize_with = "settings::list")]
+                #[serde(deserialize_with = "run_file::list")]
                 ignore: Vec<String>, Anywhere;
                 /// Columns of CSV to one-hot encode: names, auto for all text columns, or both
                 #[arg(value_delimiter = ',', value_name = "A,B,...|auto")]
-                #[serde(deserialize_with = "settings::list")]
+                #[serde(deserialize_with = "run_file::list")]
                 categorical: Vec<String>, Rows;
                 /// Numeric columns of CSV in which any other value, such as "unknown", counts as missing
                 #[arg(value_delimiter = ',', value_name = "A,B,...")]
-                #[serde(deserialize_with = "settings::list")]
+                #[serde(deserialize_with = "run_file::list")]
                 numeric: Vec<String>, Rows;
                 /// Missing values: mean imputes features and drops rows without a label, drop drops every incomplete row
                 /// [default: an error]
                 #[arg(value_name = "mean|drop")]
                 missing: Option<String>, Anywhere, "mean or drop";
-                /// Whether the first line of a table names its columns: yes or no [default: found out, or asked]
+                /// Whether the first line contains column names [default: auto-detected; required if
+                /// ambiguous]
                 #[arg(value_name = "yes|no")]
                 header: Option<String>, Anywhere, "yes or no";
-                /// What a comma in a number is: comma for 1,5 and point for 1,500.5 [default: found out, or asked]
+                /// Decimal separator: comma as in 1,5 or point as in 1,500.5 [default: auto-detected;
+                /// required if ambiguous]
                 #[arg(value_name = "comma|point")]
                 decimal: Option<String>, Anywhere, "comma or point";
-                /// Which columns of ratings are which: user=NAME,item=NAME,rating=NAME,time=NAME [default: found out]
+                /// Column roles in a ratings file: user=NAME,item=NAME,rating=NAME,time=NAME [default:
+                /// auto-detected]
                 #[arg(value_delimiter = ',', value_name = "user=A,...")]
-                #[serde(deserialize_with = "settings::pairs")]
+                #[serde(deserialize_with = "run_file::pairs")]
                 columns: Vec<String>, Ratings;
-                /// Feature indices of svmlight start at 0
+                /// Treat svmlight feature indices as zero-based
                 zero_based: bool, Rows;
-                /// The file of words for docword, or of column names for mtx [default: vocab.NAME.txt beside docword.NAME.txt]
+                /// Vocabulary file for docword, or column names for mtx [default: vocab.NAME.txt next to
+                /// docword.NAME.txt]
                 #[arg(value_name = "FILE")]
                 vocabulary: Option<PathBuf>, Anywhere, "a file";
-                /// Number of blocks that the data are cut into; a lane needs one for each of its clocks [default: 32 a
-                /// lane; ratings in several lanes: 256; under rotation: 8; models that say how many: as they say]
+                /// Number of blocks to partition the data into; each lane needs at least one per clock
+                /// [default: 32 per lane; 256 for ratings with several lanes; 8 with rotation; some models
+                /// set their own]
                 blocks: Option<usize>, Anywhere;
             }
         }
 
         impl $name {
-            /// `base` where these do not say otherwise.
+            /// Returns `base` with these flags applied.
             ///
             /// # Errors
-            /// [`Error::Usage`] with the flag, what was given and what is allowed.
+            /// Returns [`Error::Usage`] if a flag has an invalid value.
             pub(crate) fn over(&self, base: ReadOptions) -> Result<ReadOptions> {
                 let mut base = base;
                 for (name, values) in [
@@ -145,7 +149,7 @@ macro_rules! flags_and_reading {
                 };
                 match options.blocks {
                     1..=1_000_000 => Ok(options),
-                    blocks => Err(Error::Usage(format!("--blocks {blocks}: from 1 to 1000000"))),
+                    blocks => Err(Error::Usage(format!("invalid value '{blocks}' for --blocks: expected 1 to 1000000"))),
                 }
             }
         }
@@ -153,201 +157,220 @@ macro_rules! flags_and_reading {
 }
 
 flags_and_reading! {
-    Reading:
-    /// How data are to be read.
+    ReadArgs:
+    /// Options for reading data.
     #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
     #[serde(default)]
-    Reading;
+    ReadArgs;
 }
 
 flags_and_reading! {
     TrainFlags:
-    /// A run as the user says it: flags and keys of a run file.
+    /// The configuration of a run, from flags or a run file.
     #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
     #[serde(deny_unknown_fields, default)]
     #[command(allow_negative_numbers = true)]
     TrainFlags;
-    /// The model (see `dunlin models`), or a run file ending in .toml
+    /// Model name (see `dunlin models`), or a run file ending in .toml
     model: Option<String>;
-    "What to train on" {
-        /// Training data: a file (also .gz, .zst), a folder, 'day-*.csv', - for standard input, sample:digits, synth:KIND?...;
-        /// given several times, files that are one data set
+    "Data and model" {
+        /// Training data: a file (optionally .gz or .zst), a directory, a pattern such as 'day-*.csv', - for
+        /// standard input, sample:digits or synth:KIND?...; repeat to combine several files into one dataset
         #[arg(value_name = "DATA")]
-        #[serde(deserialize_with = "settings::files")]
+        #[serde(deserialize_with = "run_file::files")]
         train: Vec<String>, Anywhere, "a file, - for standard input, sample:NAME or synth:KIND";
-        /// Test data, read like the training data
+        /// Test data, in the same format as the training data
         #[arg(value_name = "DATA")]
-        #[serde(deserialize_with = "settings::files")]
+        #[serde(deserialize_with = "run_file::files")]
         test: Vec<String>, Anywhere, "a file, sample:NAME or synth:KIND";
-        /// Hold this share of the training data out, such as 0.1, and tell how good the model is on it
-        #[arg(value_name = "SHARE")]
+        /// Fraction of the training data to hold out for validation, such as 0.1
+        #[arg(value_name = "FRACTION")]
         validation: Option<f64>, Anywhere;
-        /// A model's setting, key=value; may be given often
+        /// Model setting; can be repeated
         #[arg(value_name = "KEY=VALUE")]
-        #[serde(deserialize_with = "settings::pairs")]
+        #[serde(deserialize_with = "run_file::pairs")]
         set: Vec<String>, Anywhere;
     }
-    "Work and machines" {
-        /// Number of workers [default: 1]; on hosts that join, the most that there can be
+    "Workers and cluster" {
+        /// Number of workers, or the maximum if hosts join dynamically [default: 1]
         #[arg(visible_alias = "max-workers")]
         #[serde(alias = "max_workers")]
         workers: Option<usize>, Anywhere;
-        /// Hosts: how many workers are enough; others join later [default: all at the start, one after a loss]
+        /// Multi-host: minimum number of workers; others can join later [default: all to start, one after a
+        /// failure]
         min_workers: Option<usize>, Hosts;
-        /// Number of lanes, the parts that the work is cut into [default: the number of workers]
+        /// Number of lanes, the logical workers that the data is partitioned across [default: the number of
+        /// workers]
         lanes: Option<usize>, Anywhere;
-        /// Ranks that are server shards and nothing else [default: 0, every worker has a shard]
+        /// Number of dedicated parameter server ranks [default: 0, each worker hosts a shard]
         servers: Option<usize>, Anywhere;
-        /// Where the ranks live: threads, processes, hosts:FILE, join:HOST:PORT for hosts that are on no list, env if a launcher such as
-        /// srun has started them, sim:WORKERS [default: threads]
+        /// Cluster backend: threads, processes, hosts:FILE, join:HOST:PORT (hosts join dynamically), env
+        /// (started by a launcher such as srun) or sim:WORKERS [default: threads]
         cluster: Option<String>, Anywhere;
-        /// Seed of all random streams [default: 1]
+        /// Random seed [default: 1]
         seed: Option<u64>, Anywhere;
-        /// Memory that a worker may take for data and model, such as 2GB; the data stay on disk then, in --out or the
-        /// folder for temporary files [default: what it takes]
+        /// Memory budget per worker for data and model, such as 2GB. The data then stays on disk, in --out or
+        /// the temporary directory [default: unlimited]
         #[arg(value_name = "SIZE")]
         memory: Option<String>, Anywhere;
-        /// Under rotation, with more lanes than workers: auto moves lanes from slow workers to fast ones where they were
-        /// evaluated twice and that shortens an epoch, off leaves them where they are. The model is the same, bit for bit (under
-        /// rotation:async one of those that it could be). With --memory nobody gets more lanes than it has room for [default: auto]
+        /// Load balancing for rotation with more lanes than workers. auto moves lanes from slow to fast
+        /// workers after two evaluations if that shortens an epoch; off never moves them. The model is
+        /// bitwise identical either way (with rotation:async, it is one of the possible results). Lanes move
+        /// only within the --memory budget [default: auto]
         #[arg(value_name = "auto|off")]
         rehost: Option<String>, Anywhere;
-        /// After the loss of a worker: auto goes on from where the lanes are, or from the newest checkpoint, with a new process in its
-        /// place or, on hosts, with those that are left; off ends the run [default: auto]
+        /// Recovery from worker failures. auto continues from the surviving state or the latest checkpoint,
+        /// with a replacement process or, on multiple hosts, with the surviving workers; off aborts the run
+        /// [default: auto]
         #[arg(value_name = "auto|off")]
-        elastic: Option<String>, Apart;
-        /// Vector instructions at most: portable, avx2, avx512 [default: the fastest of the machine]
+        elastic: Option<String>, MultiProcess;
+        /// Highest SIMD instruction set to use: portable, avx2 or avx512 [default: the fastest available]
         isa: Option<String>, Anywhere;
     }
-    "How updates travel" {
-        /// How updates travel: bsp, ssp:S, essp:S, asp, allreduce, rotation, rotation:async, scheduled:POLICY (all,
-        /// roundrobin, random, priority, dependency, workingset; with ,want=32,theta=0.1); ssp:S,TABLE=S sets single tables; for
-        /// networks also allreduce:every=T, allreduce:backup=B, gossip, easgd:T, downpour and auto
-        /// [default: the model's]
+    "Synchronization" {
+        /// Synchronization strategy: bsp, ssp:S, essp:S, asp, allreduce, rotation, rotation:async or
+        /// scheduled:POLICY (all, roundrobin, random, priority, dependency or workingset, with options such
+        /// as ,want=32,theta=0.1). ssp:S,TABLE=S sets the staleness of one table. Neural networks also
+        /// support allreduce:every=T, allreduce:backup=B, gossip, easgd:T, downpour and auto [default:
+        /// depends on the model]
         strategy: Option<String>, Anywhere;
-        /// In how many bits updates travel under bsp, ssp, essp and asp: f32, bf16, f16; bf16,TABLE=f32 sets single tables. For
-        /// networks under any strategy, also int8, and top for the largest hundredth.
-        /// What rounding takes away is kept and added to the next update [default: f32]
-        #[arg(value_name = "FORMAT")]
+        /// Update compression for bsp, ssp, essp and asp: f32, bf16 or f16; bf16,TABLE=f32 overrides one
+        /// table. Neural networks support these with any strategy, plus int8 and top (the largest 1%).
+        /// Quantization error is added to the next update [default: f32]
+        #[arg(visible_alias = "compression", value_name = "FORMAT")]
+        #[serde(alias = "compression")]
         transfer: Option<String>, Anywhere;
-        /// Under ssp, essp and asp, what a worker may send a second, such as 50MB/s: what is left of it carries the most
-        /// important updates before their clock ends [default: all go at the end of the clock]
+        /// Bandwidth budget per worker for ssp, essp and asp, such as 50MB/s. Spare bandwidth sends the most
+        /// important updates before the clock ends [default: send all updates at the end of the clock]
         #[arg(value_name = "SIZE/s")]
         bandwidth: Option<String>, Anywhere;
-        /// Clocks an epoch [default: from data and lanes; under rotation always one for each row block]
+        /// Number of clocks (synchronization steps) per epoch [default: derived from the data and lanes; one
+        /// per row block with rotation]
         clocks_per_epoch: Option<usize>, Anywhere;
     }
-    "When it ends" {
-        /// Passes over the data at most [default: the model's, see `dunlin models NAME`; with --resume those of the run]
+    "Stopping and evaluation" {
+        /// Maximum number of epochs [default: depends on the model, see `dunlin models NAME`; with --resume,
+        /// the saved value]
         epochs: Option<usize>, Anywhere;
-        /// Stop once a metric has reached a value: METRIC<=X or METRIC>=X
+        /// Stop when a metric reaches a target: METRIC<=X or METRIC>=X
         until: Option<String>, Anywhere;
-        /// Stop after N evaluations that are no better than the best, and keep that model; N,METRIC names what tells
-        /// [default metric: the model's loss on validation data, or else on test data]
+        /// Early stopping: stop after N evaluations without improvement and keep the best model [default
+        /// metric: the model's loss on the validation data, or else on the test data]
         #[arg(value_name = "N[,METRIC]")]
-        #[serde(deserialize_with = "settings::word")]
+        #[serde(deserialize_with = "run_file::string_or_integer")]
         patience: Option<String>, Anywhere, "a number of evaluations";
-        /// Stop after so many seconds of training
+        /// Stop after this many seconds of training
         seconds: Option<f64>, Anywhere;
-        /// Epochs from one evaluation, where all lanes wait for each other, to the next [default: 1; 5 under ssp, essp,
-        /// asp and rotation:async]
+        /// Number of epochs between evaluations, at which all lanes synchronize [default: 1; 5 with ssp,
+        /// essp, asp and rotation:async]
         eval_every: Option<usize>, Anywhere;
     }
-    "What is kept" {
-        /// Run folder to write: configuration, events, checkpoints, model
-        out: Option<PathBuf>, Anywhere, "a folder";
-        /// Which model is left: that of the last evaluation or of the best one [default: best with --patience, else last]
+    "Output and checkpoints" {
+        /// Run directory for the configuration, events, checkpoints and model
+        out: Option<PathBuf>, Anywhere, "a directory";
+        /// Save the model from the best or the last evaluation [default: best with --patience, otherwise
+        /// last]
         #[arg(value_name = "best|last")]
         keep: Option<String>, Anywhere, "best or last";
-        /// Go on from the newest checkpoint in --out, with all that is not said anew; start afresh if there is none
+        /// Resume from the latest checkpoint in --out, or start from scratch if none exists. Omitted options
+        /// keep their saved values
         resume: bool, Anywhere;
-        /// Write a checkpoint every so many epochs
+        /// Checkpoint interval in epochs
         checkpoint_epochs: Option<usize>, Anywhere;
-        /// Write a checkpoint every so many seconds; 0 for none [default: 300 with --out]
+        /// Checkpoint interval in seconds; 0 disables it [default: 300 with --out]
         checkpoint_seconds: Option<f64>, Anywhere;
-        /// Under rotation:async, write the order in which row blocks visited lanes
+        /// With rotation:async, record the order in which row blocks visit lanes
         #[arg(value_name = "FILE")]
         log_order: Option<PathBuf>, Anywhere;
-        /// Under rotation:async, go through the order that --log-order wrote, on one worker, for the same bits
+        /// With rotation:async, replay the order recorded by --log-order on one worker to reproduce the run
+        /// exactly
         #[arg(value_name = "FILE")]
         replay: Option<PathBuf>, Anywhere;
     }
-    "Simulator, tests and several hosts" {
-        /// Make workers slow: RANK:FACTOR, random:P:MAX_MS, rotating:FACTOR; may be given often
+    "Simulation, testing and multi-host runs" {
+        /// Inject stragglers: RANK:FACTOR, random:P:MAX_MS or rotating:FACTOR; can be repeated
         slow: Vec<String>, Anywhere;
-        /// Simulator: the network, e.g. 1gbit,0.5ms
+        /// Simulator: network bandwidth and latency, such as 1gbit,0.5ms
         net: Option<String>, Sim;
-        /// Simulator: who computes slowly, e.g. 0.1:5x
+        /// Simulator: straggler probability and slowdown, such as 0.1:5x
         stragglers: Option<String>, Sim;
-        /// Simulator: computing cost of one sample, in nanoseconds [default: 1000]
+        /// Simulator: compute time per sample, in nanoseconds [default: 1000]
         compute_ns: Option<f64>, Sim;
-        /// Longest wait for another rank, in seconds [default: 120; for hosts to join: 30, or an hour if they are on no list or may be
-        /// fewer]
+        /// Timeout for waiting on another rank, in seconds [default: 120; for the rendezvous 30, or an hour
+        /// with --cluster join or --min-workers]
         stall_timeout: Option<f64>, Anywhere;
-        /// Hosts: after how many seconds without a sign of life a rank is lost; rank 0's counts [default: 10]
+        /// Multi-host: heartbeat timeout in seconds. All ranks use the value set on rank 0 [default: 10]
+        #[arg(visible_alias = "heartbeat-timeout", value_name = "SECONDS")]
+        #[serde(alias = "heartbeat_timeout")]
         lost_after: Option<f64>, Hosts;
-        /// Hosts that join: etcd://HOST:PORT,...[/NAME], which knows who is rank 0, so that this one may be lost too; goes with
-        /// --cluster join and an --out that all see [default name: that of --out]
+        /// Multi-host: elect the leader through etcd://HOST:PORT,...[/NAME], so that the run survives the
+        /// failure of rank 0. Requires --cluster join and an --out on shared storage [default name: the value
+        /// of --out]
         #[arg(value_name = "ETCD")]
         coordinator: Option<String>, Hosts, "etcd://HOST:PORT";
-        /// Hosts: which line of the host file this process is, from 0 [default: the first address that is local and free]
+        /// Multi-host: rank of this process, as a zero-based line of the host file [default: the first free
+        /// local address]
         rank: Option<usize>, Hosts;
-        /// Hosts: a word that all processes of the run share
-        token: Option<String>, Hosts, "a word that all processes of the run share";
-        /// Hosts: a file that holds that word, which then stands in no list of processes
+        /// Multi-host: shared secret that authenticates the processes of the run
+        token: Option<String>, Hosts, "a shared secret";
+        /// Multi-host: file containing the shared secret, which keeps it out of process listings
         #[arg(value_name = "FILE")]
-        token_file: Option<PathBuf>, Hosts, "a file with a word that all processes of the run share";
-        /// Hosts: everything travels in the clear, which is encrypted otherwise beyond loopback
+        token_file: Option<PathBuf>, Hosts, "a file containing the shared secret";
+        /// Multi-host: disable TLS, which is otherwise used for all connections beyond loopback
         insecure: bool, Hosts;
     }
 }
 
 impl TrainFlags {
-    /// These where `above` does not say otherwise; of a model's settings `above` has the last word, one by one.
-    pub(crate) fn beneath(self, above: &TrainFlags) -> TrainFlags {
-        let set = [&self.set[..], &above.set].concat();
-        TrainFlags { set, ..self.under(above) }
+    /// Returns these flags with every value that is set in `overrides` taking precedence. Model settings are
+    /// overridden individually.
+    pub(crate) fn overridden_by(self, overrides: &TrainFlags) -> TrainFlags {
+        let set = [&self.set[..], &overrides.set].concat();
+        TrainFlags { set, ..self.merge(overrides) }
     }
 
-    /// True if of how the work is shared nothing is said but the number of workers: then that is a wish for speed.
-    pub(crate) fn leaves_sharing_open(&self) -> bool {
-        let words =
+    /// Returns whether no parallelism option other than `--workers` is set. The worker count is then only a
+    /// hint for speed.
+    pub(crate) fn workers_are_only_a_hint(&self) -> bool {
+        let options =
             [&self.strategy, &self.cluster, &self.transfer, &self.bandwidth, &self.memory, &self.rehost];
         let counts = [self.lanes, self.servers, self.clocks_per_epoch];
-        let is_open = words.iter().all(|word| word.is_none()) && counts.iter().all(Option::is_none);
-        is_open && self.slow.is_empty() && !self.resume
+        let all_unset = options.iter().all(|option| option.is_none()) && counts.iter().all(Option::is_none);
+        all_unset && self.slow.is_empty() && !self.resume
     }
 
-    /// Refuses words that are there but empty, such as those of a variable of the shell that is not set.
+    /// Rejects empty values, which usually come from an unset shell variable.
     ///
     /// # Errors
-    /// [`Error::Usage`] with the flag and what is wanted.
-    pub(crate) fn refuse_blank(&self) -> Result<()> {
+    /// Returns [`Error::Usage`] if a flag that needs a value is empty.
+    pub(crate) fn reject_empty(&self) -> Result<()> {
         if let Some("hosts" | "hosts:") = self.cluster.as_deref() {
-            let text =
-                "--cluster hosts: the name is empty; give hosts:FILE, a file with one host:port a line";
+            let text = "--cluster hosts: the file name is empty; expected hosts:FILE, with one host:port per \
+                 line";
             return Err(Error::Usage(text.into()));
         }
-        match self.flags().iter().find(|flag| flag.is_blank && !flag.holds.is_empty()) {
+        match self.flags().iter().find(|flag| flag.is_blank && !flag.expected.is_empty()) {
             Some(flag) => {
-                Err(Error::Usage(format!("{}: the name is empty; give {}", flag.name(), flag.holds)))
+                Err(Error::Usage(format!("{}: the value is empty; expected {}", flag.name(), flag.expected)))
             }
             None => Ok(()),
         }
     }
 
-    /// Refuses flags that decide nothing in the run that the others ask for.
+    /// Rejects flags that would have no effect on this run.
     ///
     /// # Errors
-    /// [`Error::Usage`] with the flag and where it applies.
-    pub(crate) fn refuse_irrelevant(&self, place: &Place, cluster: &str, data: Kind) -> Result<()> {
-        let idle = |flag: &Flag| flag.is_given && !flag.only.applies(place, data);
-        match self.flags().into_iter().find(idle) {
+    /// Returns [`Error::Usage`] if a flag does not apply to the cluster backend or the kind of data.
+    pub(crate) fn reject_irrelevant(&self, backend: &ClusterSpec, cluster: &str, data: Kind) -> Result<()> {
+        let is_irrelevant = |flag: &Flag| flag.is_given && !flag.scope.applies(backend, data);
+        match self.flags().into_iter().find(is_irrelevant) {
             None => Ok(()),
             Some(flag) => {
-                let (name, only) = (flag.name(), flag.only.words());
+                let (name, scope) = (flag.name(), flag.scope.description());
                 let model = self.model.as_deref().unwrap_or_default();
-                Err(Error::Usage(format!("{name} is for {only}; this is {model} on --cluster {cluster}")))
+                Err(Error::Usage(format!(
+                    "{name} applies only to {scope}, but this run trains {model} on --cluster {cluster}"
+                )))
             }
         }
     }

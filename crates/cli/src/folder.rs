@@ -1,8 +1,8 @@
-//! The run folder: what was run, what happened, and what came out.
+//! The run directory, which holds a run's configuration, events, checkpoints and model.
 
 mod claim;
 
-use crate::console::note;
+use crate::console::log_line;
 use dunlin::earlier::Described;
 use dunlin::event::Event;
 use dunlin::run::Run;
@@ -15,104 +15,106 @@ use std::io::{BufWriter, ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// An open run folder; rank 0 has it.
-pub(crate) struct RunFolder {
+/// An open run directory. Only rank 0 has one.
+pub(crate) struct RunDir {
     path: PathBuf,
     run: Run,
-    /// Fingerprint of the training data.
-    data: String,
-    /// No other run writes here as long as this is open.
+    /// The fingerprint of the training data.
+    fingerprint: String,
+    /// The event log. Its file lock excludes other writers while it is open.
     events: BufWriter<File>,
-    /// The run has begun: before, it may still be refused, and then leaves nothing here.
-    is_begun: bool,
-    /// There was a run in this folder before.
-    is_old: bool,
-    /// Evaluations and checkpoints so far.
+    /// Whether training has started. A run that is rejected earlier writes nothing.
+    has_started: bool,
+    /// Whether the directory already contained a run.
+    had_previous_run: bool,
+    /// The number of evaluations so far.
     evaluations: usize,
     checkpoints: usize,
-    complained: bool,
+    write_error_logged: bool,
 }
 
-impl RunFolder {
-    /// Creates the folder, or opens it to go on with the run in it.
+impl RunDir {
+    /// Creates the directory, or opens it to resume the run that it contains.
     ///
     /// # Errors
-    /// [`Error::Usage`] if another run is in it already, or files that are not a run's; [`Error::Io`].
-    pub(crate) fn open(path: &Path, run: &Run, source: &Source) -> Result<RunFolder> {
-        let data = source.fingerprint().to_string();
-        let file = claim::claim(path, run, &data)?;
-        let is_old = file.metadata().is_ok_and(|events| events.len() > 0) || checkpoint::any(path);
-        Ok(RunFolder {
+    /// Returns [`Error::Usage`] if the directory contains a different run or unrelated files, and
+    /// [`Error::Io`] if it cannot be written.
+    pub(crate) fn open(path: &Path, run: &Run, source: &Source) -> Result<RunDir> {
+        let fingerprint = source.fingerprint().to_string();
+        let file = claim::acquire(path, run, &fingerprint)?;
+        let had_previous_run = file.metadata().is_ok_and(|events| events.len() > 0) || checkpoint::any(path);
+        Ok(RunDir {
             path: path.into(),
             run: run.clone(),
-            data,
+            fingerprint,
             events: BufWriter::new(file),
-            is_begun: false,
-            is_old,
+            has_started: false,
+            had_previous_run,
             evaluations: 0,
             checkpoints: 0,
-            complained: false,
+            write_error_logged: false,
         })
     }
 
-    /// Appends an event. That a run has started also says what is run: from here on the folder is taken.
+    /// Appends an event. The start event also writes `run.json`, which marks the directory as used.
     pub(crate) fn event(&mut self, event: &Event) {
-        self.is_begun |= matches!(event, Event::Started { .. });
+        self.has_started |= matches!(event, Event::Started { .. });
         self.evaluations += usize::from(matches!(event, Event::Evaluated { .. }));
         self.checkpoints += usize::from(matches!(event, Event::Checkpoint { .. }));
-        if !self.is_begun {
+        if !self.has_started {
             return;
         }
-        // Who sees that a run has started finds out what it is.
+        // Write `run.json` first, so that a reader who sees the start event can also read the configuration.
         let is_start = matches!(event, Event::Started { .. });
-        let described = if is_start { self.describe() } else { Ok(()) };
+        let metadata_written = if is_start { self.write_metadata() } else { Ok(()) };
         let line = serde_json::to_string(event).unwrap_or_default();
-        let place = || format!("cannot write {}", self.path.join("events.jsonl").display());
+        let context = || format!("cannot write {}", self.path.join("events.jsonl").display());
         let written = writeln!(self.events, "{line}").and_then(|()| self.events.flush());
-        let written = described.and(written.map_err(Error::io(place())));
-        if let (Err(error), false) = (written, self.complained) {
-            self.complained = true; // training matters more than its record, and once is enough
-            note(&format!("dunlin: warning: {error}; training goes on"));
+        let written = metadata_written.and(written.map_err(Error::io(context())));
+        if let (Err(error), false) = (written, self.write_error_logged) {
+            self.write_error_logged = true; // a logging failure must not stop training; warn once
+            log_line(&format!("dunlin: warning: {error}; training continues"));
         }
     }
 
-    /// The run has ended with `error`. One that was refused, or diverged as soon as anybody looked, leaves the folder free for
-    /// the corrected one.
+    /// Records that the run ended with `error`. If it was rejected or diverged right away, the directory is
+    /// released for a corrected run.
     pub(crate) fn failed(&mut self, error: &Error) {
-        // A loss counts as exploded by the second evaluation at the latest.
-        let is_for_nothing =
+        // An exploding loss is detected by the second evaluation at the latest.
+        let failed_immediately =
             matches!(error.status(), 2 | 5) && self.evaluations <= 2 && self.checkpoints == 0;
-        if !self.is_begun || self.is_old || !is_for_nothing || self.check().is_err() {
+        if !self.has_started || self.had_previous_run || !failed_immediately || self.check().is_err() {
             return;
         }
-        self.is_begun = false;
-        // Its events stay, so that it can be seen why it failed, until the next run begins here.
-        let _ = std::fs::remove_file(self.path.join("run.json")); // what stays is told by the next run
+        self.has_started = false;
+        // Keep the events for diagnosis until the next run starts here.
+        let _ = std::fs::remove_file(self.path.join("run.json")); // the next run reports any leftover file
     }
 
-    /// Is this still the folder that the run writes into? One that was deleted takes every write, and all is lost
-    /// with the last of them.
+    /// Checks that the directory still exists. Writes to a deleted file succeed, so the run would otherwise
+    /// lose its output silently.
     ///
     /// # Errors
-    /// [`Error::Io`] if it is gone, or another is in its place.
+    /// Returns [`Error::Io`] if the directory was deleted, moved or replaced.
     pub(crate) fn check(&self) -> Result<()> {
         let events = self.path.join("events.jsonl");
-        let gone = || {
-            let text = "it was deleted or moved while the run went on";
+        let deleted = || {
+            let text = "it was deleted or moved during the run";
             Err(std::io::Error::new(ErrorKind::NotFound, text))
         };
         let same = match (std::fs::metadata(&events), self.events.get_ref().metadata()) {
-            (Ok(there), Ok(ours)) if (there.dev(), there.ino()) == (ours.dev(), ours.ino()) => Ok(()),
+            (Ok(on_disk), Ok(opened)) if (on_disk.dev(), on_disk.ino()) == (opened.dev(), opened.ino()) => {
+                Ok(())
+            }
             (Err(error), _) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => gone(),
+            _ => deleted(),
         };
-        same.map_err(Error::io(format!("cannot go on with {}", events.display())))
+        same.map_err(Error::io(format!("cannot continue writing {}", events.display())))
     }
 
-    fn describe(&self) -> Result<()> {
-        let described = Described::new(&self.run, &self.data);
-        let json =
-            serde_json::to_vec_pretty(&described).map_err(|error| Error::Damaged(error.to_string()))?;
+    fn write_metadata(&self) -> Result<()> {
+        let metadata = Described::new(&self.run, &self.fingerprint);
+        let json = serde_json::to_vec_pretty(&metadata).map_err(|error| Error::Damaged(error.to_string()))?;
         write_atomically(&self.path.join("run.json"), &json)
     }
 

@@ -1,54 +1,62 @@
-//! What becomes of a run that loses a rank: it goes on, on hosts without it, else with a new process in its place. On hosts others may
-//! join it later.
+//! Decides whether and how a run recovers from a failed rank or a membership change.
 //!
-//! All ranks hear of the same loss, or that others want to join. They give up what they were at and start the same run again, from
-//! the newest checkpoint: lanes decide what is learned, not the workers that host them, so that strategies in lock-step end in the
-//! same bits.
+//! All ranks learn of the same failure or join request, abort their current work, and restart the cluster and
+//! the run in the same processes. A multi-host run continues without the failed rank, which can be replaced
+//! later; a local run starts a replacement process. Each membership gets a new `Comm`, so no message from an
+//! earlier one can arrive, and rank 0 keeps listening in the meantime so that pending workers join at the
+//! restart.
+//!
+//! Surviving ranks keep the data of their lanes. Lanes with their own replica of the model continue from
+//! their current state, and other models resume from the latest checkpoint, as with `--resume`. The result
+//! depends on the lanes and not on the workers that host them, so synchronous strategies remain bitwise
+//! reproducible.
 
-use crate::console::note;
+use crate::console::log_line;
 use dunlin::checkpoint;
 use dunlin::comm::{Cluster, Error, Lost};
 use dunlin::run::Run;
 use dunlin::train::INTERRUPTED;
 use std::sync::atomic::Ordering;
 
-/// Losses in a row without a new checkpoint after which a run ends. What takes a process away each time, such as too little
-/// memory, does not go by itself.
-const MOST: usize = 5;
+/// The maximum number of consecutive restarts without progress. A recurring cause, such as running out of
+/// memory, will not resolve itself.
+const MAX_RESTARTS: usize = 5;
 
-/// The losses of a run so far.
+/// A counter of failures since the run last made progress.
 #[derive(Debug, Default)]
-pub(crate) struct Losses {
-    /// How many since the last new checkpoint.
+pub(crate) struct RetryBudget {
+    /// The number of failures without progress.
     count: usize,
-    /// The newest checkpoint at the last loss, and how far the lanes were, if they can go on from there.
+    /// The progress at the last failure: the latest checkpoint, and the clock of the surviving lanes if they
+    /// can continue from it.
     last: (Option<String>, Option<u64>),
 }
 
-impl Losses {
-    /// The run and the cluster to go on with after `error`, which ended `run` on `cluster`; `None` if it ends there. Lanes that can go on from
-    /// where they are have done `clock` clocks.
-    pub(crate) fn way_on(
+impl RetryBudget {
+    /// Returns the run and cluster to retry with after `error`, or `None` to give up. `clock` is the progress
+    /// of the surviving lanes, if they can continue without a checkpoint.
+    pub(crate) fn next_attempt(
         &mut self,
         error: &Error,
         clock: Option<u64>,
         run: &Run,
         cluster: &Cluster,
     ) -> Option<(Run, Cluster)> {
-        let again = || Run { resume: run.keeps().is_some(), ..run.clone() };
+        let resumed = || Run { resume: run.keeps().is_some(), ..run.clone() };
         if let Error::Lost(Lost { rank: rank @ 1.., cause, status: Lost::JOINING, .. }) = error {
             // A worker was rejected before training started, so repeat the same attempt without it.
-            note(&format!("dunlin: warning: {cause}; continuing without that worker"));
+            log_line(&format!("dunlin: warning: {cause}; continuing without that worker"));
             return Some((run.clone(), cluster.without(*rank)?));
         }
         if error.status() == Lost::JOINING {
-            note(
-                "dunlin: workers come or go; going on with those that are there, from a checkpoint of this moment",
+            log_line(
+                "dunlin: cluster membership changed; continuing with the current workers from a new \
+                 checkpoint",
             );
-            return Some((again(), cluster.clone()));
+            return Some((resumed(), cluster.clone()));
         }
         let Error::Lost(lost) = error else { return None };
-        // The order of visits would lack those before the loss.
+        // A recorded visit order would lack the visits before the failure.
         if lost.status != Lost::GONE || INTERRUPTED.load(Ordering::Relaxed) || run.log_order.is_some() {
             return None;
         }
@@ -58,25 +66,27 @@ impl Losses {
             (self.count, self.last) = (0, last.clone());
         }
         self.count += 1;
-        if self.count > MOST {
-            let text =
-                format!("{MOST} losses in a row without progress between them; is there enough memory?");
-            note(&format!("dunlin: {text}"));
+        if self.count > MAX_RESTARTS {
+            let text = format!(
+                "giving up after {MAX_RESTARTS} restarts without progress; check whether workers are running \
+                 out of memory"
+            );
+            log_line(&format!("dunlin: {text}"));
             return None;
         }
         let with = match next {
-            Cluster::Hosts(_) => "with those that are left",
-            _ => "with a new process in its place",
+            Cluster::Hosts(_) => "with the surviving workers",
+            _ => "with a replacement process",
         };
         let from = match (run.keeps(), &last.0) {
-            _ if clock.is_some() => "from where they are".into(),
+            _ if clock.is_some() => "from the current state".into(),
             (Some(_), Some(last)) => format!("from checkpoint {last}"),
-            (Some(out), None) if out.exists() => "from the start, as there is no checkpoint yet".into(),
-            (Some(_), None) => "from the newest checkpoint".into(), // which rank 0 has
+            (Some(out), None) if out.exists() => "from the start, because there is no checkpoint yet".into(),
+            (Some(_), None) => "from the latest checkpoint".into(), // only rank 0 can see it
             (None, _) => "from the start".into(),
         };
-        note(&format!("dunlin: {lost}; going on {with}, {from}"));
-        Some((again(), next))
+        log_line(&format!("dunlin: {lost}; recovering {with}, {from}"));
+        Some((resumed(), next))
     }
 }
 
@@ -90,28 +100,32 @@ mod tests {
     }
 
     #[test]
-    fn who_is_lost_is_replaced_or_done_without() {
+    fn failed_worker_is_replaced_or_removed() {
         let run = Run { workers: 3, servers: 1, lanes: 6, ..Run::default() };
         let processes = Cluster::Processes(Processes::new(4));
         let hosts = Cluster::Hosts(Hosts::new(["a:1", "b:1", "c:1", "d:1"].map(String::from).to_vec()));
-        let way_on = |error, cluster| Losses::default().way_on(&error, None, &run, cluster);
-        let (next, cluster) = way_on(lost(1, Lost::GONE), &processes).unwrap();
+        let next_attempt = |error, cluster| RetryBudget::default().next_attempt(&error, None, &run, cluster);
+        let (next, cluster) = next_attempt(lost(1, Lost::GONE), &processes).unwrap();
         assert_eq!((next.workers, next.resume, cluster.ranks()), (3, false, 4));
-        assert!(way_on(lost(1, Lost::GONE), &hosts).is_some());
-        assert!(way_on(lost(0, Lost::GONE), &hosts).is_none(), "it has the results");
-        assert!(way_on(lost(1, Lost::GONE), &Cluster::Threads(4)).is_none());
-        assert!(way_on(lost(1, Lost::INTERRUPTED), &processes).is_none());
-        assert!(way_on(lost(1, 5), &processes).is_none(), "its work failed");
-        assert!(way_on(lost(0, Lost::JOINING), &hosts).is_some());
-        assert!(way_on(lost(1, Lost::JOINING), &hosts).is_some(), "a rejected worker does not end the run");
+        assert!(next_attempt(lost(1, Lost::GONE), &hosts).is_some());
+        assert!(next_attempt(lost(0, Lost::GONE), &hosts).is_none(), "rank 0 holds the results");
+        assert!(next_attempt(lost(1, Lost::GONE), &Cluster::Threads(4)).is_none());
+        assert!(next_attempt(lost(1, Lost::INTERRUPTED), &processes).is_none());
+        assert!(next_attempt(lost(1, 5), &processes).is_none(), "an error in the job is not retried");
+        assert!(next_attempt(lost(0, Lost::JOINING), &hosts).is_some());
+        assert!(
+            next_attempt(lost(1, Lost::JOINING), &hosts).is_some(),
+            "a rejected worker does not end the run"
+        );
     }
 
     #[test]
-    fn losses_without_progress_come_to_an_end() {
+    fn failures_without_progress_exhaust_the_budget() {
         let (run, processes) = (Run { workers: 2, ..Run::default() }, Cluster::Processes(Processes::new(2)));
-        let mut losses = Losses::default();
-        let mut way_on = |clock| losses.way_on(&lost(1, Lost::GONE), clock, &run, &processes).is_some();
-        assert!((0..9).all(|clock| way_on(Some(clock))), "they get on");
-        assert_eq!((0..9).take_while(|_| way_on(Some(8))).count(), MOST - 1);
+        let mut retries = RetryBudget::default();
+        let mut next_attempt =
+            |clock| retries.next_attempt(&lost(1, Lost::GONE), clock, &run, &processes).is_some();
+        assert!((0..9).all(|clock| next_attempt(Some(clock))), "progress resets the budget");
+        assert_eq!((0..9).take_while(|_| next_attempt(Some(8))).count(), MAX_RESTARTS - 1);
     }
 }

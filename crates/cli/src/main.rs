@@ -1,23 +1,23 @@
-//! The program `dunlin`: arguments in, results on standard output, everything else on standard error.
+//! The `dunlin` command. It parses arguments and calls the libraries. Results go to standard output, and
+//! everything else to standard error.
 //!
-//! One file per command. What a command cannot do is an error value that knows its exit code
-//! ([`Error::status`]): 0 done, 1 anything else, 2 usage or input data, 3 interrupted and resumable, 4 a rank was
-//! lost, 5 diverged.
+//! Each error determines its exit code ([`Error::status`]): 0 for success, 1 for a general error, 2 for
+//! invalid arguments or data, 3 for a resumable interruption, 4 for a failed rank and 5 for divergence.
 
-mod again;
 mod cluster;
 mod commands;
 mod console;
 mod coordinator;
 mod flags;
 mod folder;
-mod interrupt;
 mod job;
 mod losses;
 mod notice;
-mod places;
-mod seen;
-mod settings;
+mod output_paths;
+mod resume;
+mod run_file;
+mod seen_items;
+mod signals;
 mod source;
 mod usher;
 
@@ -26,8 +26,8 @@ use dunlin::data::Fix;
 use dunlin::{Error, comm};
 use std::process::ExitCode;
 
-/// Distributed machine learning: an algorithm says what to compute, a strategy how updates travel, a cluster where
-/// the ranks live. Each is chosen by one word.
+/// Fault-tolerant distributed machine learning. Choose a model, a synchronization strategy and a cluster
+/// backend independently.
 #[derive(Debug, Parser)]
 #[command(name = "dunlin", version, arg_required_else_help = true, max_term_width = 100)]
 struct Arguments {
@@ -36,7 +36,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    interrupt::leave_to_launcher();
+    signals::install_in_child();
     comm::child(&[comm::job::<job::TrainJob>()]);
     let outcome = match Arguments::try_parse() {
         Ok(arguments) => arguments.command.run(),
@@ -49,7 +49,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// True for what the user asked to read, or for `dunlin` alone.
+/// Returns whether the user asked for help or the version, or gave no arguments.
 fn is_help(error: &clap::Error) -> bool {
     use clap::error::ErrorKind;
     let kinds = [
@@ -60,33 +60,33 @@ fn is_help(error: &clap::Error) -> bool {
     kinds.contains(&error.kind())
 }
 
-/// What is wrong with the arguments, without the usage lines that `--help` shows and the tip to write `-- VALUE`, which
-/// no argument here wants; with what a number may be.
+/// Formats a clap error on one line. Removes the usage text and the `-- VALUE` tip, which applies to no
+/// argument here, and clarifies number parsing errors.
 fn in_one_line(error: &clap::Error) -> String {
     let text = error.render().to_string();
     let text = text
-        .replace("invalid digit found in string", "a whole number, at least 0, is wanted")
-        .replace("cannot parse integer from empty string", "a whole number, at least 0, is wanted")
-        .replace("number too large to fit in target type", "this is too large")
-        .replace("invalid float literal", "a number is wanted")
-        .replace("cannot parse float from empty string", "a number is wanted");
+        .replace("invalid digit found in string", "expected a non-negative integer")
+        .replace("cannot parse integer from empty string", "expected a non-negative integer")
+        .replace("number too large to fit in target type", "the number is too large")
+        .replace("invalid float literal", "expected a number")
+        .replace("cannot parse float from empty string", "expected a number");
     let lines =
         text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.contains(" as a value, use '--"));
     let lines =
         lines.take_while(|line| !line.starts_with("Usage:") && !line.starts_with("For more information"));
     let text = lines.map(|line| line.trim_start_matches("error: ")).collect::<Vec<_>>().join("; ");
-    format!("{}; --help shows what there is", text.replace(":; ", ": "))
+    format!("{}; see --help for usage", text.replace(":; ", ": "))
 }
 
 fn report(error: &Error) -> ExitCode {
     if matches!(error, Error::Io { source, .. } if source.kind() == std::io::ErrorKind::BrokenPipe) {
-        return ExitCode::SUCCESS; // whoever read our output has seen enough
+        return ExitCode::SUCCESS; // the reader, such as `head`, has all the output it needs
     }
     let mut message = error.to_string();
     if let Some((problems, fix)) = Fix::split(&message) {
         message = format!("{problems}; run: {}", fix.command(&printable_arguments()));
     }
-    console::note(&format!("dunlin: {}", message.replace('\n', "; ")));
+    console::log_line(&format!("dunlin: {}", message.replace('\n', "; ")));
     ExitCode::from(error.status())
 }
 

@@ -1,9 +1,11 @@
-//! Notices that this machine will be taken away: who gives them, and a thread that listens.
+//! Preemption notices from cloud providers and cluster schedulers.
 //!
-//! A provider is a file in `notice/` and a line in [`PROVIDERS`]. All of them are asked again and again what holds now; what has changed
-//! since is told on. That costs a question every few seconds, and in return a lost answer does no harm.
+//! Each provider has a submodule and an entry in `PROVIDERS`. A background thread polls the provider for its
+//! current status and reports changes. Polling costs one request every few seconds and makes a lost response
+//! harmless.
 //!
-//! Nobody is asked unless the user names them: elsewhere the address of a provider's service may be somebody else's.
+//! A provider is polled only if the user selects it, because outside that cloud its metadata address may
+//! belong to something else.
 
 mod aws;
 mod azure;
@@ -16,8 +18,8 @@ mod signals;
 #[cfg(test)]
 mod tests;
 
-use crate::console::note;
-use client::Trouble;
+use crate::console::log_line;
+use client::PollError;
 use dunlin::comm::time::{Clock, unix_time};
 use dunlin::words::did_you_mean;
 use dunlin::{Error, Result};
@@ -26,223 +28,239 @@ use std::str::FromStr;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-/// All who give notices.
+/// The supported providers.
 static PROVIDERS: [Provider; 5] =
     [aws::PROVIDER, gcp::PROVIDER, azure::PROVIDER, signals::KUBERNETES, signals::SLURM];
 
-/// How often in a row a service that has answered before may fail to, until that is told: it may be away for a moment.
-const MISSES: usize = 3;
+/// The number of consecutive failed polls before an outage is logged, for a service that has responded
+/// before. Brief outages are normal.
+const MAX_MISSED_POLLS: usize = 3;
 
-/// Somebody who gives notices.
+/// A cloud provider or scheduler that sends preemption notices.
 #[derive(Debug)]
 struct Provider {
-    /// What the user calls them.
-    word: &'static str,
-    /// Where their service is, as they document it; nothing for those who send signals.
+    /// The name used in `--notice`.
+    name: &'static str,
+    /// The documented URL of the metadata service, or `None` if the provider sends signals.
     address: Option<&'static str>,
-    /// The seconds between a notice and the end that they document, where nobody has set others.
+    /// The documented default time from the notice to termination, in seconds.
     seconds: f64,
-    /// How long to wait from an answer to the next question.
-    pause: Duration,
-    /// What to look at if they do not answer.
-    advice: &'static str,
-    /// Begins to listen, at an address if they have one.
-    open: fn(&str) -> Result<Box<dyn Teller>>,
+    /// The delay between a response and the next poll.
+    poll_interval: Duration,
+    /// A troubleshooting hint for when the service does not respond.
+    hint: &'static str,
+    /// Creates a poller for the given address, which signal-based providers ignore.
+    open: fn(&str) -> Result<Box<dyn Poller>>,
 }
 
-/// Somebody who can be asked what will happen to this machine.
-trait Teller: Send {
-    /// What holds now. Returns after some seconds at the latest, but for a first answer that is documented to take longer.
-    fn ask(&mut self) -> std::result::Result<Standing, Trouble>;
+/// A client that queries the preemption status of this instance.
+trait Poller: Send {
+    /// Returns the current status. Blocks for a few seconds at most, unless the provider documents a slower
+    /// first response.
+    fn poll(&mut self) -> std::result::Result<Status, PollError>;
 }
 
-/// What a provider says of this machine at some moment.
+/// The preemption status of this instance at one point in time.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Standing {
-    taken: Option<Taken>,
-    /// Why the machine is more likely to be taken than others, if it is.
+struct Status {
+    preemption: Option<Preemption>,
+    /// The reason for an elevated risk of preemption, if there is one.
     at_risk: Option<String>,
 }
 
-/// The machine will be taken away.
+/// A scheduled preemption of this instance.
 #[derive(Clone, Debug, PartialEq)]
-struct Taken {
-    /// When, in seconds since 1970, if that is told.
+struct Preemption {
+    /// The termination time as a Unix timestamp, if the provider reports it.
     at: Option<f64>,
-    why: String,
+    reason: String,
 }
 
-/// Who tells that this machine will be taken away, as the user names them: `aws`, or `aws=http://HOST:PORT` for a service elsewhere.
+/// A source of preemption notices, parsed from a provider name such as `aws`, or from `aws=http://HOST:PORT`
+/// to override the address of the metadata service.
 #[derive(Clone, Debug)]
-pub(crate) struct Source {
+pub(crate) struct NoticeSource {
     provider: &'static Provider,
-    /// Where to ask; empty for those who send signals.
+    /// The URL to poll. Empty for providers that send signals.
     address: String,
 }
 
-impl FromStr for Source {
+impl FromStr for NoticeSource {
     type Err = Error;
 
-    fn from_str(text: &str) -> Result<Source> {
-        let (word, address) = text.split_once('=').map_or((text, None), |(word, rest)| (word, Some(rest)));
-        let Some(provider) = PROVIDERS.iter().find(|provider| provider.word == word) else {
-            let words = PROVIDERS.each_ref().map(|provider| provider.word);
-            let near = did_you_mean(word, &words);
-            return Err(Error::Usage(format!("notices come from {}{near}", words.join(", "))));
+    fn from_str(text: &str) -> Result<NoticeSource> {
+        let (name, address) = text.split_once('=').map_or((text, None), |(name, rest)| (name, Some(rest)));
+        let Some(provider) = PROVIDERS.iter().find(|provider| provider.name == name) else {
+            let names = PROVIDERS.each_ref().map(|provider| provider.name);
+            let suggestion = did_you_mean(name, &names);
+            return Err(Error::Usage(format!(
+                "unknown provider; expected one of {}{suggestion}",
+                names.join(", ")
+            )));
         };
         match (provider.address, address) {
-            (None, Some(_)) => Err(Error::Usage(format!("{word} sends signals and has no address"))),
-            (_, Some(address)) => Source::at(provider, address),
-            (own, None) => Ok(Source { provider, address: own.unwrap_or_default().into() }),
+            (None, Some(_)) => {
+                Err(Error::Usage(format!("{name} sends signals and does not accept an address")))
+            }
+            (_, Some(address)) => NoticeSource::at(provider, address),
+            (own, None) => Ok(NoticeSource { provider, address: own.unwrap_or_default().into() }),
         }
     }
 }
 
-impl Source {
-    /// The service of `provider` at another address.
-    fn at(provider: &'static Provider, address: &str) -> Result<Source> {
+impl NoticeSource {
+    /// Returns a source for `provider` with a custom service address.
+    fn at(provider: &'static Provider, address: &str) -> Result<NoticeSource> {
         match client::is_address(address) {
-            true => Ok(Source { provider, address: address.trim_end_matches('/').into() }),
+            true => Ok(NoticeSource { provider, address: address.trim_end_matches('/').into() }),
             false => Err(Error::Usage(format!(
-                "{address} is no address of a service; give {}=http://HOST:PORT",
-                provider.word
+                "invalid service address '{address}': expected {}=http://HOST:PORT",
+                provider.name
             ))),
         }
     }
 
-    /// True unless the user gave an address.
-    pub(crate) fn is_at_home(&self) -> bool {
+    /// Returns true unless the user overrode the service address.
+    pub(crate) fn has_default_address(&self) -> bool {
         self.address == self.provider.address.unwrap_or_default()
     }
 
-    /// The seconds between a notice and the end that the provider documents.
+    /// Returns the provider's documented time from the notice to termination, in seconds.
     pub(crate) fn seconds(&self) -> f64 {
         self.provider.seconds
     }
 }
 
-impl Display for Source {
+impl Display for NoticeSource {
     fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.provider.word)
+        f.write_str(self.provider.name)
     }
 }
 
-/// What was heard.
+/// A change in the preemption status.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Heard {
-    /// The machine will be taken away.
-    Taken {
-        /// In so many seconds, if that is told.
+pub(crate) enum PreemptionEvent {
+    /// The instance will be preempted.
+    Preemption {
+        /// The seconds until termination, if known.
         within: Option<f64>,
-        why: String,
+        reason: String,
     },
-    /// It is more likely to be taken than others: something for a forecast, no reason to leave.
-    AtRisk { why: String },
-    /// It will not be taken away after all.
+    /// The risk of preemption is elevated. This informs forecasts but is no reason to drain.
+    AtRisk { reason: String },
+    /// The notice was withdrawn.
     Withdrawn,
 }
 
-/// Listens in a thread of its own, which ends after its current question once this is dropped.
+/// A background thread that polls for preemption notices. After the listener is dropped, the thread finishes
+/// its current poll and exits.
 ///
-/// A signal is heard here and by everybody else in this program who listens for it. Once all have stopped listening it is ignored, and does not end the program.
+/// Signals reach this listener and every other handler in the process. Once all handlers are removed, the
+/// signal is ignored and no longer terminates the process.
 pub(crate) struct Listener {
-    heard: Receiver<Heard>,
-    /// Nothing is sent here: the thread sees that it has gone.
-    _stay: Sender<()>,
+    events: Receiver<PreemptionEvent>,
+    /// Never used for sending. The thread stops when this channel closes.
+    _stop: Sender<()>,
 }
 
 impl Listener {
-    /// Begins to listen. A service that does not answer is no error: that is told on standard error, and it is asked again.
+    /// Starts polling. An unresponsive service is not an error: the listener logs it and keeps polling.
     ///
     /// # Errors
-    /// [`Error::Io`] if the system does not let this process hear of signals.
-    pub(crate) fn start(source: &Source) -> Result<Listener> {
-        let mut teller = (source.provider.open)(&source.address)?;
-        let ((tell, heard), (stay, stayed)) = (channel(), channel());
+    /// Returns [`Error::Io`] if the signal handlers cannot be installed.
+    pub(crate) fn start(source: &NoticeSource) -> Result<Listener> {
+        let mut poller = (source.provider.open)(&source.address)?;
+        let ((sender, events), (stop, stopped)) = (channel(), channel());
         let source = source.clone();
         std::thread::spawn(move || {
-            let (mut before, mut complaints) = (Standing::default(), Complaints::default());
+            let (mut before, mut failures) = (Status::default(), FailureLog::default());
             loop {
                 let clock = Clock::start();
-                let answer = teller.ask();
-                if let Some(text) = complaints.about(&source, &answer, clock.now().seconds()) {
-                    note(&format!("dunlin: {text}"));
+                let result = poller.poll();
+                if let Some(message) = failures.record(&source, &result, clock.now().seconds()) {
+                    log_line(&format!("dunlin: {message}"));
                 }
-                if let Ok(now) = answer {
-                    let all_told = changes(&before, &now).into_iter().all(|change| tell.send(change).is_ok());
-                    if !all_told {
+                if let Ok(now) = result {
+                    let all_sent =
+                        changes(&before, &now).into_iter().all(|change| sender.send(change).is_ok());
+                    if !all_sent {
                         return;
                     }
                     before = now;
                 }
-                if stayed.recv_timeout(source.provider.pause) != Err(RecvTimeoutError::Timeout) {
+                if stopped.recv_timeout(source.provider.poll_interval) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
             }
         });
-        Ok(Listener { heard, _stay: stay })
+        Ok(Listener { events, _stop: stop })
     }
 
-    /// The next thing that was heard, if there is one. Never waits.
-    pub(crate) fn next(&self) -> Option<Heard> {
-        self.heard.try_recv().ok()
+    /// Returns the next pending event without blocking.
+    pub(crate) fn next(&self) -> Option<PreemptionEvent> {
+        self.events.try_recv().ok()
     }
 }
 
-/// What is new in `now`. A notice that only changes its time or its reason is the same notice.
-fn changes(before: &Standing, now: &Standing) -> Vec<Heard> {
+/// Returns the events that lead from `before` to `now`. A notice whose time or reason changes is not a new
+/// notice.
+fn changes(before: &Status, now: &Status) -> Vec<PreemptionEvent> {
     let mut new = Vec::new();
-    match (&before.taken, &now.taken) {
-        (None, Some(Taken { at, why })) => {
-            new.push(Heard::Taken { within: at.map(|at| (at - unix_time()).max(0.0)), why: why.clone() });
+    match (&before.preemption, &now.preemption) {
+        (None, Some(Preemption { at, reason })) => {
+            new.push(PreemptionEvent::Preemption {
+                within: at.map(|at| (at - unix_time()).max(0.0)),
+                reason: reason.clone(),
+            });
         }
-        (Some(_), None) => new.push(Heard::Withdrawn),
+        (Some(_), None) => new.push(PreemptionEvent::Withdrawn),
         _ => {}
     }
-    if let (None, Some(why)) = (&before.at_risk, &now.at_risk) {
-        new.push(Heard::AtRisk { why: why.clone() });
+    if let (None, Some(reason)) = (&before.at_risk, &now.at_risk) {
+        new.push(PreemptionEvent::AtRisk { reason: reason.clone() });
     }
     new
 }
 
-/// Tells of troubles with a service, of each once.
+/// The state needed to log each kind of polling failure only once.
 #[derive(Default)]
-struct Complaints {
-    has_answered: bool,
-    /// Questions without an answer since the last one that had one.
+struct FailureLog {
+    has_responded: bool,
+    /// The number of consecutive polls without a response.
     misses: usize,
-    /// It was told that nobody answers.
-    is_silent: bool,
-    /// Something was told not to be understood.
-    is_strange: bool,
+    /// Whether the current outage has been logged.
+    outage_logged: bool,
+    /// Whether an unexpected response has been logged.
+    bad_response_logged: bool,
 }
 
-impl Complaints {
-    /// What to say after an answer that came, or failed to, after `seconds`.
-    fn about(
+impl FailureLog {
+    /// Records the result of a poll that took `seconds`, and returns the message to log, if any.
+    fn record(
         &mut self,
-        source: &Source,
-        answer: &std::result::Result<Standing, Trouble>,
+        source: &NoticeSource,
+        result: &std::result::Result<Status, PollError>,
         seconds: f64,
     ) -> Option<String> {
-        let Source { provider: Provider { word, advice, .. }, address } = source;
-        if let Err(Trouble::Silent(why)) = answer {
+        let NoticeSource { provider: Provider { name, hint, .. }, address } = source;
+        if let Err(PollError::Unavailable(reason)) = result {
             self.misses += 1;
-            let is_news = !self.is_silent && (!self.has_answered || self.misses >= MISSES);
-            self.is_silent |= is_news;
-            return is_news.then(|| {
+            let should_log = !self.outage_logged && (!self.has_responded || self.misses >= MAX_MISSED_POLLS);
+            self.outage_logged |= should_log;
+            return should_log.then(|| {
                 format!(
-                    "no notice can be heard: {word} does not answer at {address} ({why}, after {seconds:.1} s); {advice}. It is asked \
-                     again, and all else goes on"
+                    "cannot receive preemption notices: {name} is not responding at {address} ({reason}, \
+                     after {seconds:.1} s); {hint}. Training continues and the request will be \
+                     retried"
                 )
             });
         }
-        (self.has_answered, self.misses) = (true, 0);
-        if let Err(Trouble::Strange(what)) = answer {
-            let is_news = !std::mem::replace(&mut self.is_strange, true);
-            return is_news
-                .then(|| format!("{word} at {address} is not understood: {what}; it is asked again"));
+        (self.has_responded, self.misses) = (true, 0);
+        if let Err(PollError::UnexpectedResponse(response)) = result {
+            let should_log = !std::mem::replace(&mut self.bad_response_logged, true);
+            return should_log
+                .then(|| format!("unexpected response from {name} at {address}: {response}; retrying"));
         }
-        std::mem::take(&mut self.is_silent).then(|| format!("{word} answers now"))
+        std::mem::take(&mut self.outage_logged).then(|| format!("{name} is responding now"))
     }
 }

@@ -1,10 +1,10 @@
-//! `dunlin audit`: whether a run on machines that come and go trained as it should, and what became of its machines' time and money.
+//! `dunlin audit`: verifies a spot run from its ledger and reports machine usage and cost.
 
 mod text;
 
-use crate::commands::show::books::Books;
-use crate::commands::spot::{read_prices, read_profile, told};
-use crate::console::{note, out, plural};
+use crate::commands::show::run_ledger::RunLedger;
+use crate::commands::spot::{read_prices, read_profile, spot_error};
+use crate::console::{log_line, plural, print_line};
 use dunlin::{Error, Result};
 use dunlin_pipeline::audit::{Bill, Instead, Proof};
 use dunlin_pipeline::ledger::Event;
@@ -19,134 +19,138 @@ use std::path::PathBuf;
   dunlin audit runs-out/first --prices prices.csv
   dunlin audit runs-out/first --json | jq .decisions
 
-Exit code 0 if the steps that count had every sample once an epoch, 1 if not, or if the ledger does not show it.")]
+The exit code is 0 if the committed steps used every sample exactly once per epoch, and 1 if they did not or the ledger cannot prove it.")]
 pub(crate) struct Audit {
-    /// The run folder, of a run that has ended or goes on
+    /// Directory of a running or finished run
     run: PathBuf,
-    /// Prices over time: CSV with columns seconds (or date), zone, dollars_per_hour; - for standard input [default: those that the run was given, or those of the profile]
+    /// Price history: CSV with the columns seconds (or date), zone and dollars_per_hour, or - for standard
+    /// input [default: the run's price file, or the prices in its profile]
     #[arg(long, value_name = "FILE")]
     prices: Option<String>,
-    /// Make every decision of the planner again from the ledger; exit code 1 if one comes out otherwise
+    /// Recompute every planner decision from the ledger; exit with code 1 if any differs
     #[arg(long)]
     replay: bool,
-    /// Print one JSON object: also every machine, step, layout and decision, with its reason
+    /// Print one JSON object that also lists every machine, step, layout and decision with its reason
     #[arg(long)]
     json: bool,
 }
 
-/// What money and others' ways come to, as far as there are prices and a profile.
+/// The cost of a run and of alternative policies, as far as prices and a profile are available.
 #[derive(Default)]
-struct Compared {
+struct CostAnalysis {
     bill: Option<Bill>,
     instead: Vec<Instead>,
-    /// What could not be said, and why.
+    /// Explanations of any missing results.
     notes: Vec<String>,
 }
 
 impl Audit {
     pub(crate) fn run(self) -> Result<()> {
-        let books = Books::read(&self.run)?.ok_or_else(|| {
+        let ledger = RunLedger::read(&self.run)?.ok_or_else(|| {
             let run = self.run.display();
             Error::Usage(format!(
-                "{run}: there is no ledger.jsonl in it; `dunlin spot run` writes one, and `dunlin show {run}` shows other runs"
+                "{run}: no ledger.jsonl found; only `dunlin spot run` writes one. Use `dunlin show \
+                 {run}` for other runs"
             ))
         })?;
-        let compared = self.compare(&books)?;
+        let costs = self.compare(&ledger)?;
         if self.json {
-            compared.notes.iter().for_each(|line| note(line));
-            out(&object(&books, &compared))?;
+            costs.notes.iter().for_each(|line| log_line(line));
+            print_line(&object(&ledger, &costs))?;
         } else {
-            out(&text::table(&books, &compared).trim_end())?;
+            print_line(&text::table(&ledger, &costs).trim_end())?;
         }
-        match &books.audit.proof {
+        match &ledger.audit.proof {
             Proof::Broken(fault) => Err(Error::Damaged(format!(
                 "{}: the ledger does not prove that every sample was trained on once: {fault}",
                 self.run.display()
             ))),
-            _ if self.replay => self.decide_again(&books),
+            _ if self.replay => self.replay_decisions(&ledger),
             _ => Ok(()),
         }
     }
 
-    fn decide_again(&self, books: &Books) -> Result<()> {
-        let pairs = planner::replay(&books.lines)?;
-        for (line, own) in &pairs {
+    fn replay_decisions(&self, ledger: &RunLedger) -> Result<()> {
+        let pairs = planner::replay(&ledger.lines)?;
+        for (line, replayed) in &pairs {
             if let Event::Decided { to, .. } = &line.event
-                && *to != own.to_string()
+                && *to != replayed.to_string()
             {
-                let (run, at) = (self.run.display(), line.at - books.audit.began);
+                let (run, at) = (self.run.display(), line.at - ledger.audit.began);
                 return Err(Error::Damaged(format!(
-                    "{run}: after {at:.0} s the ledger has a decision for {to}; from what stands above it, this version decides for {own}"
+                    "{run}: at {at:.0} s the ledger records a decision for {to}, but this version \
+                     chooses {replayed} from the same history"
                 )));
             }
         }
-        let all = plural(books.audit.decisions.len(), "decision");
-        note(&format!("dunlin: {} of {all} made again, with the same result", pairs.len()));
+        let all = plural(ledger.audit.decisions.len(), "decision");
+        log_line(&format!("dunlin: replayed {} of {all} with identical results", pairs.len()));
         Ok(())
     }
 
-    fn compare(&self, books: &Books) -> Result<Compared> {
-        let kept = self.run.join(terms::PRICES);
-        let prices = self.prices.as_deref().or(kept.to_str().filter(|_| kept.exists()));
-        let series = prices.map(read_prices).transpose()?.map(|series| series.begun_at(books.audit.began));
-        let mut compared = Compared::default();
-        let audit = &books.audit;
+    fn compare(&self, ledger: &RunLedger) -> Result<CostAnalysis> {
+        let saved_prices = self.run.join(terms::PRICES);
+        let prices = self.prices.as_deref().or(saved_prices.to_str().filter(|_| saved_prices.exists()));
+        let series = prices.map(read_prices).transpose()?.map(|series| series.begun_at(ledger.audit.began));
+        let mut costs = CostAnalysis::default();
+        let audit = &ledger.audit;
         let profile = match self.profile() {
             Ok(profile) => Some(profile),
-            Err(why) => {
-                compared.notes.push(why);
+            Err(reason) => {
+                costs.notes.push(reason);
                 None
             }
         };
         if profile.is_none() && series.is_none() {
-            return Ok(compared);
+            return Ok(costs);
         }
-        let priced = books.lines.iter().rev().find_map(|line| match line.event {
+        let priced = ledger.lines.iter().rev().find_map(|line| match line.event {
             Event::Priced { spot, on_demand } => Some(Dollars { spot, on_demand }),
             _ => None,
         });
         let known = profile.as_ref().map(|profile| profile.dollars_per_hour).or(priced);
         let dollars = known.unwrap_or(Dollars { spot: 0.0, on_demand: 0.0 });
         if known.is_none() && audit.machines.iter().any(|machine| machine.stays) {
-            compared
-                .notes
-                .push("machines that stay have no price without a profile: they count as free".into());
+            costs.notes.push(
+                "on-demand machines are counted as free, because there is no profile with their price".into(),
+            );
         }
         let bill = match audit.bill(dollars, series.as_ref()) {
-            // Prices that nobody has asked for here do not keep anybody from the proof.
+            // A problem with prices that the user did not pass must not block the audit.
             Err(error) if self.prices.is_none() => {
-                compared.notes.push(format!("no bill: {error}"));
-                return Ok(compared);
+                costs.notes.push(format!("cost unavailable: {error}"));
+                return Ok(costs);
             }
-            bill => bill.map_err(told)?,
+            bill => bill.map_err(spot_error)?,
         };
-        compared.bill = Some(bill);
-        // Commands with books of their own have no samples here that could be compared.
+        costs.bill = Some(bill);
+        // The ledger of `dunlin train` has no per-step samples to compare.
         if let (Some(profile), Some(_)) = (profile, &audit.plan) {
             match audit.instead(&profile, &bill) {
-                Ok(instead) => compared.instead = instead,
-                Err(error) => compared.notes.push(format!("no comparison: {error}")),
+                Ok(instead) => costs.instead = instead,
+                Err(error) => costs.notes.push(format!("comparison unavailable: {error}")),
             }
         }
-        Ok(compared)
+        Ok(costs)
     }
 
-    /// The profile that the run has measured; if there is none, why.
+    /// Returns the profile that the run measured, or the reason why there is none.
     fn profile(&self) -> std::result::Result<Profile, String> {
         let file = self.run.join("profile.json");
         if !file.exists() {
             return Err(format!(
-                "there is no {}: no comparison with other ways to train, and prices only by --prices or the run's --price-file",
+                "{} not found: other policies cannot be compared, and prices come only from --prices or \
+                 the run's --price-file",
                 file.display()
             ));
         }
-        read_profile(None, file.to_str()).map_err(|error| format!("no comparison: {error}"))
+        read_profile(None, file.to_str()).map_err(|error| format!("comparison unavailable: {error}"))
     }
 }
 
-fn object(books: &Books, compared: &Compared) -> Value {
-    let mut object = books.object();
-    object["dollars"] = json!(compared.bill);
-    object["instead"] = json!(compared.instead);
+fn object(ledger: &RunLedger, costs: &CostAnalysis) -> Value {
+    let mut object = ledger.to_json();
+    object["dollars"] = json!(costs.bill);
+    object["instead"] = json!(costs.instead);
     object
 }

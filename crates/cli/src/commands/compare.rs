@@ -1,15 +1,15 @@
-//! `dunlin compare`: the same work under several strategies, side by side.
+//! `dunlin compare`: trains the same run with several strategies and compares the results.
 
 mod page;
 mod table;
 
-use crate::commands::show::record::Record;
+use crate::commands::show::run_state::RunState;
 use crate::commands::show::save;
-use crate::commands::train::Checked;
-use crate::console::{note, out};
+use crate::commands::train::ValidatedRun;
+use crate::console::{log_line, print_line};
 use crate::flags::TrainFlags;
-use crate::places;
-use crate::source::in_line;
+use crate::output_paths;
+use crate::source::file_list;
 use dunlin::algorithm::StrategyKind;
 use dunlin::details::{MetricNote, validation_name};
 use dunlin::event::Outcome;
@@ -26,19 +26,19 @@ use table::{Comparison, Row, Target};
 pub(crate) struct Compare {
     #[command(flatten)]
     flags: TrainFlags,
-    /// Strategies to compare, with commas between [default: all that the model allows]
+    /// Comma-separated strategies to compare [default: all that the model supports]
     #[arg(long, value_name = "A,B,...")]
     strategies: Option<String>,
-    /// The metric to compare by [default: that of --until, or the training objective]
+    /// Metric to compare [default: the metric of --until, or the training objective]
     #[arg(long)]
     metric: Option<String>,
-    /// Write a page with all curves in one plot
+    /// Write an HTML report that plots all strategies together
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
-    /// Say nothing while it runs
+    /// Suppress progress output
     #[arg(long)]
     quiet: bool,
 }
@@ -47,86 +47,98 @@ impl Compare {
     pub(crate) fn run(self) -> Result<()> {
         let runs = self.check()?;
         self.check_metric()?;
-        self.html.iter().try_for_each(|file| places::check_file("--html", file))?;
-        let folder = Scratch::new(self.flags.out.as_deref())?;
+        self.html.iter().try_for_each(|file| output_paths::check_file("--html", file))?;
+        let output = OutputDir::new(self.flags.out.as_deref())?;
         let mut rows = Vec::new();
-        for (number, (strategy, mut checked)) in runs.into_iter().enumerate() {
-            let place = folder.path.join(format!("{}-{}", number + 1, file_name(&strategy)));
-            checked.run.out = Some(place.clone());
+        for (number, (strategy, mut validated)) in runs.into_iter().enumerate() {
+            let directory = output.path.join(format!("{}-{}", number + 1, file_name(&strategy)));
+            validated.run.out = Some(directory.clone());
             if !self.quiet && !self.json {
-                note(&format!("--- {strategy}"));
+                log_line(&format!("--- {strategy}"));
             }
-            let outcome = checked.train(self.quiet || self.json);
+            let outcome = validated.train(self.quiet || self.json);
             let stopped = matches!(&outcome, Ok(outcome) if outcome.reason == "interrupted");
-            rows.push(Row { strategy, outcome, record: Record::read(&place).unwrap_or_default() });
+            rows.push(Row { strategy, outcome, run_state: RunState::read(&directory).unwrap_or_default() });
             if stopped {
                 break;
             }
         }
-        self.tell(rows)
+        self.report(rows)
     }
 
-    /// A checked run for every strategy, before any of them runs.
-    fn check(&self) -> Result<Vec<(String, Checked)>> {
+    /// Validates the run for every strategy before any of them starts.
+    fn check(&self) -> Result<Vec<(String, ValidatedRun)>> {
         let usage = |text: String| Err(Error::Usage(text));
         if let Some(strategy) = &self.flags.strategy {
-            return usage(format!("--strategy {strategy}: compare takes --strategies A,B,..."));
+            return usage(format!(
+                "--strategy {strategy} is not supported by compare; use --strategies A,B,..."
+            ));
         }
         if self.flags.resume {
-            return usage("--resume: compare starts every strategy afresh".into());
+            return usage(
+                "--resume is not supported by compare, which trains every strategy from scratch".into(),
+            );
         }
         if self.flags.log_order.is_some() || self.flags.replay.is_some() {
-            return usage("--log-order and --replay: of one run; use train".into());
+            return usage("--log-order and --replay apply to a single run; use `dunlin train`".into());
         }
         let mut runs = Vec::new();
         let strategies = self.strategies()?;
-        let has_own = |strategy: &String| {
+        let fixes_clocks = |strategy: &String| {
             let word = strategy.split(':').next().unwrap_or_default();
             word == StrategyKind::Rotation.word() || word == StrategyKind::Scheduled.word()
         };
-        // Meant for the others: here there is nothing to choose.
-        let only = strategies.iter().all(has_own);
+        // Rotation and scheduling fix the clocks per epoch, so in a mixed list the flag applies only to the
+        // other strategies.
+        let all_fix_clocks = strategies.iter().all(fixes_clocks);
         let is_stale =
             |strategy: &String| ["ssp", "essp", "asp"].iter().any(|word| strategy.starts_with(word));
         let some_stale = strategies.iter().any(is_stale);
         for strategy in strategies {
-            let clocks_per_epoch = self.flags.clocks_per_epoch.filter(|_| only || !has_own(&strategy));
+            let clocks_per_epoch =
+                self.flags.clocks_per_epoch.filter(|_| all_fix_clocks || !fixes_clocks(&strategy));
             let bandwidth = self.flags.bandwidth.clone().filter(|_| !some_stale || is_stale(&strategy));
             let flags =
                 TrainFlags { strategy: Some(strategy), clocks_per_epoch, bandwidth, ..self.flags.clone() };
-            let checked = flags.check()?;
-            if checked.place.is_on_hosts() {
+            let validated = flags.check()?;
+            if validated.backend.is_multi_host() {
                 return usage(
-                    "--cluster on several hosts: compare runs on threads, processes and sim:N".into(),
+                    "compare does not support multi-host clusters; use --cluster threads, processes or \
+                     sim:N"
+                        .into(),
                 );
             }
-            if checked.run.train == "-" || checked.run.test.as_deref() == Some("-") {
+            if validated.run.train == "-" || validated.run.test.as_deref() == Some("-") {
                 return usage(
-                    "- (standard input) can be read once, and compare reads for every strategy".into(),
+                    "compare reads the data once per strategy, so it cannot use standard input; pass a \
+                     file"
+                        .into(),
                 );
             }
-            runs.push((checked.run.strategy.to_string(), checked));
+            runs.push((validated.run.strategy.to_string(), validated));
         }
         Ok(runs)
     }
 
-    /// Refuses a metric that the model does not have: better before training than after.
+    /// Rejects an unknown metric before training starts.
     fn check_metric(&self) -> Result<()> {
         let Some(metric) = &self.metric else { return Ok(()) };
-        let checked = TrainFlags { strategy: None, ..self.flags.clone() }.check()?;
-        let notes = dunlin_models::find(&checked.run.model)?.details.metrics;
-        let has = |note: &&MetricNote| checked.run.test.is_some() || !note.needs_test;
-        let held_out = notes.iter().filter(|note| note.needs_test && checked.run.validation.is_some());
+        let validated = TrainFlags { strategy: None, ..self.flags.clone() }.check()?;
+        let notes = dunlin_models::find(&validated.run.model)?.details.metrics;
+        let is_available = |note: &&MetricNote| validated.run.test.is_some() || !note.needs_test;
+        let held_out = notes.iter().filter(|note| note.needs_test && validated.run.validation.is_some());
         let held_out = held_out.map(|note| validation_name(note.name));
         let names: Vec<String> =
-            notes.iter().filter(has).map(|note| note.name.to_string()).chain(held_out).collect();
+            notes.iter().filter(is_available).map(|note| note.name.to_string()).chain(held_out).collect();
         if notes.is_empty() || names.contains(metric) {
             return Ok(());
         }
-        let near = did_you_mean(metric, &names);
-        let test = if checked.run.test.is_some() { "" } else { "; those of test data need --test" };
+        let suggestion = did_you_mean(metric, &names);
+        let test = if validated.run.test.is_some() { "" } else { "; test metrics require --test" };
         let names = names.join(", ");
-        Err(Error::Usage(format!("--metric {metric}: no such metric here{near} (there is {names}{test})")))
+        Err(Error::Usage(format!(
+            "unknown metric '{metric}' for --metric{suggestion} (expected one of {names}{test})"
+        )))
     }
 
     fn strategies(&self) -> Result<Vec<String>> {
@@ -141,49 +153,53 @@ impl Compare {
         };
         match strategies.iter().any(|strategy| strategy.is_empty()) {
             true => Err(Error::Usage(format!(
-                "--strategies {}: strategies with commas between, e.g. bsp,ssp:4,asp",
+                "invalid value '{}' for --strategies: expected a comma-separated list such as \
+                 bsp,ssp:4,asp",
                 self.strategies.as_deref().unwrap_or_default()
             ))),
             false => Ok(strategies),
         }
     }
 
-    fn tell(&self, mut rows: Vec<Row>) -> Result<()> {
+    fn report(&self, mut rows: Vec<Row>) -> Result<()> {
         let interrupted = rows.iter().any(|row| matches!(&row.outcome, Ok(o) if o.reason == "interrupted"));
         if rows.iter().all(|row| row.outcome.is_err()) {
             let first = rows.swap_remove(0);
-            return first.outcome.map(drop); // nothing to compare: the first one's error says why
+            return first.outcome.map(drop); // every strategy failed, so report the first error
         }
         let target = self.target(&rows)?;
-        let started = rows.iter().find_map(|row| row.record.start.as_ref());
+        let started = rows.iter().find_map(|row| row.run_state.start.as_ref());
         let title = started.map_or_else(String::new, |start| {
             let run = &start.run;
             format!(
                 "{} on {}, {}, {} workers, {} lanes",
                 run.model,
-                in_line(&run.train),
+                file_list(&run.train),
                 run.cluster,
                 run.workers,
                 run.lanes
             )
         });
-        let time_word = rows.iter().map(|row| row.record.time_word()).max().unwrap_or("seconds");
-        let comparison = Comparison { title, time_word, rows, target };
+        let time_unit = rows.iter().map(|row| row.run_state.time_unit()).max().unwrap_or("seconds");
+        let comparison = Comparison { title, time_unit, rows, target };
         if self.json {
-            out(&comparison.object())?;
+            print_line(&comparison.to_json())?;
         } else {
-            out(&comparison.text().trim_end())?;
+            print_line(&comparison.text().trim_end())?;
         }
         if let Some(file) = &self.html {
             save(file, &page::page(&comparison), self.json)?;
         }
         match interrupted {
-            true => Err(Error::Interrupted("interrupted; the table is of what ran".into())),
+            true => {
+                Err(Error::Interrupted("interrupted; the table shows only the strategies that ran".into()))
+            }
             false => Ok(()),
         }
     }
 
-    /// The metric and value of --until; else the worst of the final values, which all that ended have reached.
+    /// Returns the target of `--until`, or else the worst final value, which every finished strategy has
+    /// reached.
     fn target(&self, rows: &[Row]) -> Result<Target> {
         let ended: Vec<&Outcome> = rows.iter().filter_map(|row| row.outcome.as_ref().ok()).collect();
         let names: Vec<&String> = ended.iter().flat_map(|outcome| outcome.metrics.keys()).collect();
@@ -192,7 +208,7 @@ impl Compare {
         let metric = match (&self.metric, &until) {
             (Some(metric), _) => wanted(metric).ok_or_else(|| {
                 let known: std::collections::BTreeSet<&String> = names.iter().copied().collect();
-                Error::Usage(format!("--metric {metric}: no such metric here; there is {known:?}"))
+                Error::Usage(format!("unknown metric '{metric}' for --metric: expected one of {known:?}"))
             })?,
             (None, Some(until)) => until.metric.clone(),
             (None, None) => wanted("train_objective")
@@ -203,7 +219,7 @@ impl Compare {
         if let Some(until) = until.filter(|until| until.metric == metric) {
             return Ok(Target { metric, at_most: until.at_most, value: Some(until.value) });
         }
-        let started = rows.iter().find_map(|row| row.record.start.as_ref());
+        let started = rows.iter().find_map(|row| row.run_state.start.as_ref());
         let at_most = !started.is_some_and(|start| rises(&start.run.model, &metric));
         let finals = ended.iter().filter_map(|outcome| outcome.metrics.get(&metric).copied());
         let worst =
@@ -212,13 +228,14 @@ impl Compare {
     }
 }
 
-/// True for a metric that grows as `model` gets better.
+/// Returns whether higher values of `metric` are better for `model`.
 fn rises(model: &str, metric: &str) -> bool {
-    let told = dunlin_models::find(model).ok().and_then(|model| model.details.metric(metric));
-    told.is_some_and(MetricNote::rises)
+    let info = dunlin_models::find(model).ok().and_then(|model| model.details.metric(metric));
+    info.is_some_and(MetricNote::rises)
 }
 
-/// At commas, except before what belongs to the strategy before: `bsp,ssp:4,totals=0` are two strategies.
+/// Splits a list of strategies at commas, keeping options with their strategy: `bsp,ssp:4,totals=0` has two
+/// entries.
 pub(crate) fn split(text: &str) -> Vec<String> {
     let mut strategies: Vec<String> = Vec::new();
     for part in text.split(',') {
@@ -237,33 +254,33 @@ fn file_name(strategy: &str) -> String {
     strategy.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).collect()
 }
 
-/// Where the run folders go: kept if the user named the place.
-struct Scratch {
+/// The parent of the run directories. It is deleted on drop unless the user chose it with `--out`.
+struct OutputDir {
     path: PathBuf,
-    kept: bool,
+    is_persistent: bool,
 }
 
-impl Scratch {
-    fn new(out: Option<&Path>) -> Result<Scratch> {
+impl OutputDir {
+    fn new(out: Option<&Path>) -> Result<OutputDir> {
         let path = match out {
             Some(out) => {
-                places::check_folder("--out", out)?;
+                output_paths::check_directory("--out", out)?;
                 out.to_path_buf()
             }
             None => {
-                let now = dunlin::comm::time::unix_seconds(); // process numbers come again
+                let now = dunlin::comm::time::unix_seconds(); // process IDs are reused
                 std::env::temp_dir().join(format!("dunlin-compare-{}-{now}", std::process::id()))
             }
         };
         std::fs::create_dir_all(&path).map_err(Error::io(format!("cannot create {}", path.display())))?;
-        Ok(Scratch { path, kept: out.is_some() })
+        Ok(OutputDir { path, is_persistent: out.is_some() })
     }
 }
 
-impl Drop for Scratch {
+impl Drop for OutputDir {
     fn drop(&mut self) {
-        if !self.kept {
-            let _ = std::fs::remove_dir_all(&self.path); // temporary; nobody needs to know
+        if !self.is_persistent {
+            let _ = std::fs::remove_dir_all(&self.path); // best-effort cleanup
         }
     }
 }
@@ -273,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tables_own_bound_stays_with_its_strategy() {
+    fn split_keeps_options_with_their_strategy() {
         assert_eq!(split("bsp,ssp:4,totals=0,x=1,asp"), ["bsp", "ssp:4,totals=0,x=1", "asp"]);
         assert_eq!(split("bsp,,asp"), ["bsp", "", "asp"]);
         let local = "allreduce:every=8,momentum=0.9";
@@ -284,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_know_which_way_is_up() {
+    fn metrics_declare_whether_higher_is_better() {
         let up = ["accuracy", "loglik", "bound", "dual", "_f1", "precision", "recall", "ndcg", "map"];
         for model in dunlin_models::MODELS {
             for metric in model.details.metrics.iter().map(|note| note.name) {

@@ -1,7 +1,7 @@
-//! `dunlin data`: what a file holds; made-up data written out, so that another program reads the same.
+//! `dunlin data`: summarizes a dataset, or writes synthetic data to a file for use by other programs.
 
-use crate::console::out;
-use crate::flags::Reading;
+use crate::console::print_line;
+use crate::flags::ReadArgs;
 use dunlin::data::{Format, ReadOptions, read_noting, summary, told, write};
 use dunlin::{Error, Result};
 use std::io::{BufWriter, Write};
@@ -12,14 +12,14 @@ use std::path::PathBuf;
   dunlin data ratings.tsv.gz
   dunlin data 'synth:mf?users=1000&items=500&n=100000&seed=1' --write ratings.tsv")]
 pub(crate) struct DataCommand {
-    /// A file (also .gz, .zst), - for standard input, sample:digits, or synth:KIND?key=value&...
+    /// A file (optionally .gz or .zst), - for standard input, sample:digits or synth:KIND?key=value&...
     source: String,
     #[command(flatten)]
-    reading: Reading,
-    /// Labels are numbers to be predicted, as for lasso, not classes
+    reading: ReadArgs,
+    /// Treat labels as regression targets, as for lasso, instead of classes
     #[arg(long)]
     targets: bool,
-    /// Write the data to this file, as svmlight, ratings or docword
+    /// Write the data to this file in svmlight, ratings or docword format
     #[arg(long)]
     write: Option<PathBuf>,
     /// Print one JSON object
@@ -29,7 +29,7 @@ pub(crate) struct DataCommand {
 
 impl DataCommand {
     pub(crate) fn run(self) -> Result<()> {
-        self.write.iter().try_for_each(|path| crate::places::check_file("--write", path))?;
+        self.write.iter().try_for_each(|path| crate::output_paths::check_file("--write", path))?;
         let options = ReadOptions { targets: self.targets, ..self.reading.over(ReadOptions::default())? };
         let (data, notes) = read_noting(&self.source, &options, None)?;
         if let Some(path) = &self.write {
@@ -49,13 +49,13 @@ impl DataCommand {
         }
         let summary = summary(&data);
         if !self.json {
-            return out(&format!("{summary}\nread as          {}", told(&data, &notes)));
+            return print_line(&format!("{summary}\nread as          {}", told(&data, &notes)));
         }
         let mut object = serde_json::json!(summary);
         let understood = serde_json::json!(notes.understood);
         for (key, value) in understood.as_object().into_iter().flatten() {
             object[key] = value.clone();
         }
-        out(&object)
+        print_line(&object)
     }
 }

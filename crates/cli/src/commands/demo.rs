@@ -1,7 +1,7 @@
-//! `dunlin demo`: a first look on data that come with the program.
+//! `dunlin demo`: a short demonstration on a bundled dataset.
 
 use crate::commands::train::Train;
-use crate::console::out;
+use crate::console::print_line;
 use crate::flags::TrainFlags;
 use dunlin::Result;
 
@@ -10,13 +10,14 @@ pub(crate) struct Demo {}
 
 impl Demo {
     pub(crate) fn run(self) -> Result<()> {
-        out(
+        print_line(
             &"Handwritten digits (UCI optdigits, 1,438 training and 359 test images), multinomial logistic regression,",
         )?;
-        out(
-            &"4 workers with a lane each. First in lock-step over a parameter server, then by all-reduce: same bits.\n",
+        print_line(
+            &"4 workers with one lane each. Synchronous parameter server and all-reduce should give \
+             identical results.\n",
         )?;
-        let mut seen = Vec::new();
+        let mut objectives = Vec::new();
         for (strategy, cluster) in
             [("bsp", "threads"), ("allreduce", "threads"), ("bsp", "processes"), ("bsp", "sim:4")]
         {
@@ -34,25 +35,25 @@ impl Demo {
             let outcome = Train { flags, json: false, quiet: true, events: false }.train()?;
             let metric = |name: &str| outcome.metrics.get(name).copied().unwrap_or(f64::NAN);
             let time = if cluster.starts_with("sim") { "virtual seconds" } else { "seconds" };
-            out(&format!(
+            print_line(&format!(
                 "{strategy:<10} {cluster:<10} test accuracy {:.4}  objective {:.6}  in {:.3} {time}",
                 metric("test_accuracy"),
                 metric("train_objective"),
                 outcome.seconds
             ))?;
-            seen.push(metric("train_objective").to_bits());
+            objectives.push(metric("train_objective").to_bits());
         }
-        let same = seen.windows(2).all(|pair| pair[0] == pair[1]);
-        out(&format!(
+        let same = objectives.windows(2).all(|pair| pair[0] == pair[1]);
+        print_line(&format!(
             "\nAll four objectives {}.",
-            if same { "are equal to the last bit" } else { "DIFFER: a bug" }
+            if same { "are bitwise identical" } else { "DIFFER; this is a bug" }
         ))?;
-        out(&"Next:")?;
-        out(
+        print_line(&"Next:")?;
+        print_line(
             &"  dunlin train softmax --train sample:digits --test sample:digits-test --workers 2 --out runs-out/first",
         )?;
-        out(&"  dunlin eval runs-out/first sample:digits-test")?;
-        out(&"  dunlin models            what else it can train")?;
-        out(&"  dunlin train --help      every setting")
+        print_line(&"  dunlin eval runs-out/first sample:digits-test")?;
+        print_line(&"  dunlin models            list the built-in models")?;
+        print_line(&"  dunlin train --help      list all options")
     }
 }

@@ -1,19 +1,19 @@
-//! `dunlin doctor`: looks at machines before a run does, and says in words what is wrong.
+//! Checks remote hosts and the links between them before a run, and describes any problems.
 
 mod notice;
 mod probe;
 
-use crate::commands::run::attend::Papers;
+use crate::commands::run::attend::RendezvousFiles;
 use crate::commands::run::host_file;
-use crate::commands::run::machine::{Machine, Member, Package, RemoteOptions};
+use crate::commands::run::machine::{Deployment, Member, RemoteHost, RemoteOptions};
 use crate::commands::run::ssh::script_output;
-use crate::console::{note, out, plural};
-use crate::notice::Source;
+use crate::console::{log_line, plural, print_line};
+use crate::notice::NoticeSource;
 use dunlin::comm::time::{Clock, sleep, unix_seconds};
 use dunlin::saved::checksum_of_file;
 use dunlin::words::in_words;
 use dunlin::{Error, Result};
-use probe::{Found, Way};
+use probe::{HostInfo, LinkInfo};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -22,35 +22,35 @@ use std::process::{Child, ChildStdout};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-/// How long a machine may take to say what it is, in seconds.
-const PATIENCE: f64 = 30.0;
-/// The same for one way to another machine: when one of them does not answer, the longest.
-const WAY: f64 = 4.0;
-/// Clocks that are further apart, in seconds, are told.
-const APART: i64 = 5;
-/// Less free disk than this, in bytes, is told.
-const TIGHT: f64 = 1e9;
-/// A machine that others reach so many times more slowly than each other is told.
-const SLOW: f64 = 2.5;
+/// The time that a host has to report its resources, in seconds.
+const PROBE_TIMEOUT: f64 = 30.0;
+/// The additional time allowed per link, in seconds. It covers a peer that does not respond.
+const LINK_TIMEOUT: f64 = 4.0;
+/// The clock skew above which a host is reported, in seconds.
+const MAX_CLOCK_SKEW: i64 = 5;
+/// The free disk space below which a host is reported, in bytes.
+const MIN_FREE_DISK: f64 = 1e9;
+/// The factor by which a host's links must be slower than the median for it to be reported.
+const SLOW_LINK_FACTOR: f64 = 2.5;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:
   dunlin doctor --hosts hosts.txt
   dunlin doctor --notice aws
 
-The file is that of `dunlin run`. Every machine gets the program, which stays there for the next run, and calls on all others at the ports
-of the list.")]
+The host file is the same as for `dunlin run`. The executable is uploaded to every host, where it is cached for later runs.
+Each host then connects to all others on the listed ports.")]
 pub(crate) struct Doctor {
-    /// The machines to look at, one a line
+    /// Host file with one worker per line
     #[arg(long, value_name = "FILE", required_unless_present_any = ["probe", "notice"])]
     hosts: Option<String>,
-    /// Look instead whether a notice that this machine will be taken away is heard in time: aws, gcp, azure, kubernetes or slurm.
-    /// It is played on this machine; nobody is asked
-    #[arg(long, value_name = "WHO", conflicts_with = "hosts")]
-    notice: Option<Source>,
+    /// Instead, test that a preemption notice is detected in time: aws, gcp, azure, kubernetes or slurm. The
+    /// notice is simulated locally, without contacting the provider
+    #[arg(long, value_name = "PROVIDER", conflicts_with = "hosts")]
+    notice: Option<NoticeSource>,
     #[command(flatten)]
     remote: RemoteOptions,
-    /// What looks around there: as this rank
+    /// Internal: run the probe for this rank
     #[arg(long, hide = true)]
     probe: Option<usize>,
 }
@@ -58,39 +58,40 @@ pub(crate) struct Doctor {
 impl Doctor {
     pub(crate) fn run(self) -> Result<()> {
         if let Some(source) = &self.notice {
-            return notice::rehearse(source);
+            return notice::simulate_notice(source);
         }
         let hosts = match (self.probe, &self.hosts) {
-            (Some(rank), _) => return probe::look_around(rank),
+            (Some(rank), _) => return probe::run_probe(rank),
             (None, hosts) => hosts.as_deref().unwrap_or_default(),
         };
         let members = host_file::read(hosts, &self.remote)?;
-        let machines = Machine::all(&self.remote, &members);
-        note(&format!("dunlin: looking at {}", plural(machines.len(), "machine")));
-        let sight = visit(&members, &machines, &self.remote)?;
-        let (text, problems) = sight.report(&members);
-        out(&text.trim_end())?;
+        let machines = RemoteHost::all(&self.remote, &members);
+        log_line(&format!("dunlin: checking {}", plural(machines.len(), "machine")));
+        let findings = probe_hosts(&members, &machines, &self.remote)?;
+        let (text, problems) = findings.report(&members);
+        print_line(&text.trim_end())?;
         match problems {
             0 => Ok(()),
-            count => {
-                Err(Error::Usage(format!("{} with these machines; see above", plural(count, "problem"))))
-            }
+            count => Err(Error::Usage(format!(
+                "found {} with these machines; see above",
+                plural(count, "problem")
+            ))),
         }
     }
 }
 
-/// What was seen, by rank.
+/// The results of all probes, keyed by rank.
 #[derive(Default)]
-struct Sight {
-    /// What is wrong with a machine as a whole.
-    closed: BTreeMap<String, String>,
-    found: BTreeMap<usize, Found>,
-    /// By how many seconds clocks are ahead of the one here.
-    ahead: BTreeMap<usize, i64>,
-    ways: BTreeMap<usize, Vec<Way>>,
+struct Findings {
+    /// The errors of hosts that could not be probed, keyed by login.
+    unreachable: BTreeMap<String, String>,
+    hosts: BTreeMap<usize, HostInfo>,
+    /// The offset of each host's clock from the local clock, in seconds.
+    clock_skew: BTreeMap<usize, i64>,
+    links: BTreeMap<usize, Vec<LinkInfo>>,
 }
 
-/// A program that looks around on another machine.
+/// A probe process on a remote host.
 struct Probe {
     rank: usize,
     login: String,
@@ -114,124 +115,133 @@ impl Probe {
         Probe { rank, login: login.into(), child, lines }
     }
 
-    /// The next thing that it says, for which it has `patience` seconds.
-    fn hear<T: DeserializeOwned>(&self, patience: f64) -> Option<T> {
-        let line = self.lines.recv_timeout(Duration::from_secs_f64(patience.max(0.0))).ok()?;
+    /// Returns the probe's next message, waiting for up to `timeout` seconds.
+    fn receive<T: DeserializeOwned>(&self, timeout: f64) -> Option<T> {
+        let line = self.lines.recv_timeout(Duration::from_secs_f64(timeout.max(0.0))).ok()?;
         serde_json::from_str(&line).ok()
     }
 }
 
-/// Has all machines look at themselves, and then at each other.
-fn visit(members: &[Member], machines: &[Machine], options: &RemoteOptions) -> Result<Sight> {
-    let program = std::env::current_exe().map_err(Error::io("asking which program this is"))?;
-    let papers = Papers::write(members, options)?;
-    let package = Package {
+/// Runs a probe on every host, which reports its resources and then measures its links.
+fn probe_hosts(members: &[Member], machines: &[RemoteHost], options: &RemoteOptions) -> Result<Findings> {
+    let program = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
+    let rendezvous_files = RendezvousFiles::write(members, options)?;
+    let deployment = Deployment {
         hash: checksum_of_file(&program)?,
         program,
         files: Vec::new(),
         data: Vec::new(),
-        papers: papers.folder.clone(),
+        rendezvous_files: rendezvous_files.directory.clone(),
         arguments: String::new(),
-        run: papers.run.clone(),
+        run: rendezvous_files.run.clone(),
     };
-    let mut sight = Sight::default();
-    let equipped = Machine::on_all(machines, |machine| machine.equip(&package));
+    let mut findings = Findings::default();
+    let installed = RemoteHost::on_all(machines, |machine| machine.install(&deployment));
     let mut probes = Vec::new();
-    for (machine, equipped) in machines.iter().zip(&equipped) {
-        if let Err(error) = equipped {
-            sight.closed.insert(machine.login.clone(), error.to_string());
+    for (machine, installed) in machines.iter().zip(&installed) {
+        if let Err(error) = installed {
+            findings.unreachable.insert(machine.login.clone(), error.to_string());
             continue;
         }
         for rank in &machine.ranks {
             probes.push(Probe::new(
                 *rank,
                 &machine.login,
-                machine.ask(&package, &format!("doctor --probe {rank}"))?,
+                machine.ask(&deployment, &format!("doctor --probe {rank}"))?,
             ));
         }
     }
-    sight.ask(&mut probes);
+    findings.ask(&mut probes);
     for Probe { mut child, .. } in probes {
         drop(child.stdin.take());
         let clock = Clock::start();
         while matches!(child.try_wait(), Ok(None)) && clock.now().seconds() < 1.0 {
             sleep(Duration::from_millis(5));
         }
-        let _ = child.kill(); // it has ended if this fails
+        let _ = child.kill(); // fails only if it has exited
         let _ = child.wait();
     }
-    let equipped = machines.iter().zip(&equipped).filter(|(_, equipped)| equipped.is_ok());
-    equipped.for_each(|(machine, _)| machine.clean(&package.run));
-    Ok(sight)
+    let installed = machines.iter().zip(&installed).filter(|(_, installed)| installed.is_ok());
+    installed.for_each(|(machine, _)| machine.clean(&deployment.run));
+    Ok(findings)
 }
 
-impl Sight {
-    /// Has all `probes` tell what their machines are, and then how they reach each other.
+impl Findings {
+    /// Collects the resources of all hosts, and then their link measurements.
     fn ask(&mut self, probes: &mut [Probe]) {
         let clock = Clock::start();
         for probe in &*probes {
-            match probe.hear::<Found>(PATIENCE - clock.now().seconds()) {
-                Some(found) => {
-                    self.ahead.insert(probe.rank, found.clock as i64 - unix_seconds() as i64);
-                    self.found.insert(probe.rank, found);
+            match probe.receive::<HostInfo>(PROBE_TIMEOUT - clock.now().seconds()) {
+                Some(info) => {
+                    self.clock_skew.insert(probe.rank, info.clock as i64 - unix_seconds() as i64);
+                    self.hosts.insert(probe.rank, info);
                 }
                 None => {
-                    let text = format!("{}: the program does not answer there", probe.login);
-                    self.closed.insert(probe.login.clone(), text);
+                    let text = format!("{}: the probe on this host is not responding", probe.login);
+                    self.unreachable.insert(probe.login.clone(), text);
                 }
             }
         }
-        let names: Vec<String> = self.found.keys().map(ToString::to_string).collect();
+        let names: Vec<String> = self.hosts.keys().map(ToString::to_string).collect();
         for probe in &mut *probes {
             if let Some(stdin) = &mut probe.child.stdin {
-                let _ = writeln!(stdin, "{}", names.join(" ")); // who is gone has told nothing
+                let _ = writeln!(stdin, "{}", names.join(" ")); // a probe that has exited is already reported
             }
         }
         let clock = Clock::start();
-        for probe in probes.iter().filter(|probe| self.found.contains_key(&probe.rank)) {
-            let patience = WAY * names.len() as f64 + PATIENCE - clock.now().seconds();
-            self.ways.insert(probe.rank, probe.hear(patience).unwrap_or_default());
+        for probe in probes.iter().filter(|probe| self.hosts.contains_key(&probe.rank)) {
+            let timeout = LINK_TIMEOUT * names.len() as f64 + PROBE_TIMEOUT - clock.now().seconds();
+            self.links.insert(probe.rank, probe.receive(timeout).unwrap_or_default());
         }
     }
 
-    /// For a person, with the number of problems.
+    /// Returns the text report and the number of problems.
     fn report(&self, members: &[Member]) -> (String, usize) {
         let name = |rank: usize| &*members[rank].address;
         let width = members.iter().map(|member| member.address.len()).max().unwrap_or(0).max(7);
-        let mut text = format!("{:width$}  processors     memory  free disk  instructions\n", "machine");
-        for (rank, found) in &self.found {
-            let memory = found.memory.map_or("?".into(), in_words);
-            let (processors, disk, isa) = (found.processors, in_words(found.disk), &found.isa);
-            let _ = writeln!(text, "{:width$}  {processors:>10}  {memory:>9}  {disk:>9}  {isa}", name(*rank));
+        let mut text = format!("{:width$}   CPU cores     memory  free disk  instructions\n", "machine");
+        for (rank, info) in &self.hosts {
+            let memory = info.memory.map_or("?".into(), in_words);
+            let (cores, disk, isa) = (info.cores, in_words(info.disk), &info.isa);
+            let _ = writeln!(text, "{:width$}  {cores:>10}  {memory:>9}  {disk:>9}  {isa}", name(*rank));
         }
-        let open: Vec<(usize, &Way)> =
-            self.ways.iter().flat_map(|(from, ways)| ways.iter().map(|way| (*from, way))).collect();
-        let closed: Vec<(usize, &Way)> =
-            open.iter().copied().filter(|(_, way)| way.closed.is_some()).collect();
-        let open: Vec<(usize, &Way)> = open.into_iter().filter(|(_, way)| way.closed.is_none()).collect();
-        let mut problems: Vec<String> = self.closed.values().cloned().collect();
-        problems.extend(self.troubles(members));
-        for to in closed.iter().map(|(_, way)| way.to).collect::<BTreeSet<usize>>() {
-            let those: Vec<&(usize, &Way)> = closed.iter().filter(|(_, way)| way.to == to).collect();
-            let (first, way) = those[0];
-            let who = match those.len() {
-                1 => format!("{} does not reach", name(*first)),
-                count if count + 1 >= self.found.len() => "nobody reaches".into(),
-                count => format!("{} and {} more do not reach", name(*first), count - 1),
+        let working: Vec<(usize, &LinkInfo)> =
+            self.links.iter().flat_map(|(from, links)| links.iter().map(|link| (*from, link))).collect();
+        let broken: Vec<(usize, &LinkInfo)> =
+            working.iter().copied().filter(|(_, link)| link.failure.is_some()).collect();
+        let working: Vec<(usize, &LinkInfo)> =
+            working.into_iter().filter(|(_, link)| link.failure.is_none()).collect();
+        let mut problems: Vec<String> = self.unreachable.values().cloned().collect();
+        problems.extend(self.host_problems(members));
+        for to in broken.iter().map(|(_, link)| link.to).collect::<BTreeSet<usize>>() {
+            let failures: Vec<&(usize, &LinkInfo)> =
+                broken.iter().filter(|(_, link)| link.to == to).collect();
+            let (first, link) = failures[0];
+            let subject = match failures.len() {
+                1 => format!("{} cannot reach", name(*first)),
+                count if count + 1 >= self.hosts.len() => "no host can reach".into(),
+                count => format!("{} and {} more cannot reach", name(*first), count - 1),
             };
-            if self.found.get(&to).is_some_and(|found| found.deaf.is_none()) {
-                problems.push(format!("{who} {}: {}", name(to), way.closed.as_deref().unwrap_or_default()));
+            if self.hosts.get(&to).is_some_and(|info| info.listen_error.is_none()) {
+                problems.push(format!(
+                    "{subject} {}: {}",
+                    name(to),
+                    link.failure.as_deref().unwrap_or_default()
+                ));
             }
         }
-        let (speeds, delays) = (open.iter().map(|(_, way)| way.speed), open.iter().map(|(_, way)| way.delay));
-        if let (Some(speed), Some(delay)) = (middle(speeds), middle(delays)) {
-            let told = format!("{}, {:.2} ms there and back", mbits(speed), delay * 1e3);
-            let _ = writeln!(text, "\nfrom one to another: {told}");
-            for rank in self.found.keys() {
-                let own = open.iter().filter(|(from, way)| from == rank || way.to == *rank);
-                if let Some(own) = middle(own.map(|(_, way)| way.speed)).filter(|own| own * SLOW < speed) {
+        let (speeds, delays) =
+            (working.iter().map(|(_, link)| link.bandwidth), working.iter().map(|(_, link)| link.latency));
+        if let (Some(bandwidth), Some(latency)) = (median(speeds), median(delays)) {
+            let summary = format!("{}, {:.2} ms round trip", mbits(bandwidth), latency * 1e3);
+            let _ = writeln!(text, "\nmedian link: {summary}");
+            for rank in self.hosts.keys() {
+                let own = working.iter().filter(|(from, link)| from == rank || link.to == *rank);
+                if let Some(own) = median(own.map(|(_, link)| link.bandwidth))
+                    .filter(|own| own * SLOW_LINK_FACTOR < bandwidth)
+                {
                     problems.push(format!(
-                        "{}: {} to and from others; a run waits for it",
+                        "{}: only {} to and from other hosts; it will slow down training",
                         name(*rank),
                         mbits(own)
                     ));
@@ -240,44 +250,44 @@ impl Sight {
         }
         text.push('\n');
         match problems.len() {
-            0 => text.push_str("nothing is wrong"),
+            0 => text.push_str("no problems found"),
             _ => text += &problems.iter().map(|problem| format!("- {problem}\n")).collect::<String>(),
         }
         (text, problems.len())
     }
 
-    /// What single machines lack.
-    fn troubles(&self, members: &[Member]) -> Vec<String> {
-        let mut told = Vec::new();
-        for (rank, found) in &self.found {
+    /// Returns the problems of individual hosts.
+    fn host_problems(&self, members: &[Member]) -> Vec<String> {
+        let mut problems = Vec::new();
+        for (rank, info) in &self.hosts {
             let name = &members[*rank].address;
-            told.extend(found.deaf.as_ref().map(|why| format!("{name}: {why}")));
-            let ahead = self.ahead.get(rank).copied().unwrap_or(0);
-            if ahead.abs() > APART {
-                let word = if ahead > 0 { "ahead" } else { "behind" };
-                told.push(format!(
-                    "{name}: its clock is {} s {word}; times in reports will not fit",
-                    ahead.abs()
+            problems.extend(info.listen_error.as_ref().map(|why| format!("{name}: {why}")));
+            let clock_skew = self.clock_skew.get(rank).copied().unwrap_or(0);
+            if clock_skew.abs() > MAX_CLOCK_SKEW {
+                let direction = if clock_skew > 0 { "ahead" } else { "behind" };
+                problems.push(format!(
+                    "{name}: its clock is {} s {direction}; timestamps in reports will be inconsistent",
+                    clock_skew.abs()
                 ));
             }
-            if found.disk < TIGHT {
-                told.push(format!(
-                    "{name}: only {} of disk are free for program and data",
-                    in_words(found.disk)
+            if info.disk < MIN_FREE_DISK {
+                problems.push(format!(
+                    "{name}: only {} of disk space is free for the executable and data",
+                    in_words(info.disk)
                 ));
             }
         }
-        told
+        problems
     }
 }
 
-/// The median.
-fn middle(values: impl Iterator<Item = f64>) -> Option<f64> {
+/// Returns the median.
+fn median(values: impl Iterator<Item = f64>) -> Option<f64> {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
     values.get(values.len() / 2).copied()
 }
 
-fn mbits(speed: f64) -> String {
-    format!("{:.0} Mbit/s", speed * 8.0 / 1e6)
+fn mbits(bandwidth: f64) -> String {
+    format!("{:.0} Mbit/s", bandwidth * 8.0 / 1e6)
 }

@@ -1,6 +1,6 @@
-//! `dunlin models`: what can be trained, with which settings.
+//! `dunlin models`: lists the built-in models and their settings.
 
-use crate::console::out;
+use crate::console::print_line;
 use dunlin::Result;
 use dunlin::model::Model;
 use dunlin_models::MODELS;
@@ -9,9 +9,9 @@ use std::fmt::Write as _;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Models {
-    /// One model, to see its settings, tables, metrics and strategies
+    /// Model whose settings, tables, metrics and strategies to show
     model: Option<String>,
-    /// One JSON object a model
+    /// Print one JSON object per model
     #[arg(long)]
     json: bool,
 }
@@ -23,16 +23,16 @@ impl Models {
             None => MODELS,
         };
         if self.json {
-            return chosen.iter().try_for_each(|model| out(&object(model)));
+            return chosen.iter().try_for_each(|model| print_line(&object(model)));
         }
         if self.model.is_some() {
-            return chosen.iter().try_for_each(|model| out(&page(model).trim_end()));
+            return chosen.iter().try_for_each(|model| print_line(&describe(model).trim_end()));
         }
         for model in chosen {
             let strategies = strategies(model).join(", ");
-            out(&format!("{:<10} {} ({} data; {strategies})", model.name, model.about, kind(model)))?;
+            print_line(&format!("{:<10} {} ({} data; {strategies})", model.name, model.about, kind(model)))?;
         }
-        out(&"\ndunlin models NAME lists settings, tables and metrics")
+        print_line(&"\nRun `dunlin models NAME` for a model's settings, tables and metrics")
     }
 }
 
@@ -44,19 +44,20 @@ fn strategies(model: &Model) -> Vec<&'static str> {
     model.strategies.iter().map(|kind| kind.word()).collect()
 }
 
-/// The words that `--strategy` takes, the best first.
-fn words(model: &Model) -> String {
-    let mut words: Vec<String> = strategies(model).into_iter().map(String::from).collect();
-    if let Some(at) = words.iter().position(|word| word == "rotation") {
-        words.insert(at + 1, "rotation:async".into());
+/// Lists the values that `--strategy` accepts, starting with the default.
+fn strategy_list(model: &Model) -> String {
+    let mut names: Vec<String> = strategies(model).into_iter().map(String::from).collect();
+    if let Some(index) = names.iter().position(|word| word == "rotation") {
+        names.insert(index + 1, "rotation:async".into());
     }
-    if let Some(first) = words.first_mut() {
+    if let Some(first) = names.first_mut() {
         first.push_str(" (default)");
     }
-    words.join(", ")
+    names.join(", ")
 }
 
-/// What kind of value the default is an example of.
+/// Returns the type name of a setting, inferred from its default value. The names are part of the JSON
+/// output.
 fn type_of(default: &Value) -> &'static str {
     match default {
         Value::Bool(_) => "true or false",
@@ -89,8 +90,8 @@ fn object(model: &Model) -> Value {
     })
 }
 
-/// Everything about a model, for a person.
-fn page(model: &Model) -> String {
+/// Returns the full text description of a model.
+fn describe(model: &Model) -> String {
     let (defaults, details) = ((model.defaults)(), model.details);
     let mut text = format!("{}: {}\n", model.name, model.about);
     let mut line = |line: String| {
@@ -98,18 +99,18 @@ fn page(model: &Model) -> String {
     };
     let weights = if details.takes_weights { "; rows may have weights (--weight COLUMN)" } else { "" };
     line(format!("\ndata        {}{weights}", kind(model)));
-    line(format!("strategies  {}", words(model)));
-    line(format!("epochs      at most {}, unless --epochs says how many", model.epochs));
-    line("\nsettings, by --set NAME=VALUE: default, type, range".into());
+    line(format!("strategies  {}", strategy_list(model)));
+    line(format!("epochs      at most {}, unless --epochs is set", model.epochs));
+    line("\nsettings (--set NAME=VALUE): default, type, range".into());
     for setting in details.settings {
         let value = &defaults[setting.name];
         let shown = value.as_str().map_or_else(|| value.to_string(), String::from);
-        let is_told = matches!(value, Value::Bool(_) | Value::String(_));
-        let kind = if is_told { String::new() } else { format!("{}, ", type_of(value)) };
+        let range_implies_type = matches!(value, Value::Bool(_) | Value::String(_));
+        let kind = if range_implies_type { String::new() } else { format!("{}, ", type_of(value)) };
         line(format!("  {:<15} {shown:<9} {kind}{}", setting.name, setting.range));
         line(format!("  {:<15} {:<9} {}", "", "", setting.meaning));
     }
-    line("\ntables: shape, what a row holds".into());
+    line("\ntables: shape, contents of a row".into());
     for table in details.tables {
         line(format!("  {:<15} {}", table.name, table.shape));
         line(format!("  {:<15} {}", "", table.meaning));

@@ -1,22 +1,23 @@
-//! `dunlin plan`: how long an epoch would take on machines that one has not got yet, under which strategy, and for how much.
+//! `dunlin plan`: estimates the time and cost of an epoch for different cluster sizes and strategies.
 //!
-//! One worker trains here for some seconds, which says what a sample costs. With that the simulator runs the real strategies for some steps on
-//! so many ranks and such a network. Nothing is modelled but the time that computing and sending take.
+//! One local worker trains for a few seconds to measure the compute time per sample. The simulator then runs
+//! the real strategies for a few steps with the given number of ranks and network. Only compute and transfer
+//! times are modeled.
 
-use crate::commands::train::Checked;
-use crate::console::{note, out};
+use crate::commands::train::ValidatedRun;
+use crate::console::{log_line, print_line};
 use crate::flags::TrainFlags;
-use crate::source::read_source;
+use crate::source::load_source;
 use dunlin::event::Outcome;
 use dunlin::model::Model;
 use dunlin::train::Source;
 use dunlin::{Error, Result};
 use serde::Serialize;
 
-/// Seconds of work here for each row of the table, about.
-const WORK: f64 = 3.0;
-/// More machines are worth it if they are so much faster.
-const WORTH: f64 = 1.1;
+/// The approximate local compute time for each row of the table, in seconds.
+const MEASUREMENT_SECONDS: f64 = 3.0;
+/// The minimum speedup for which more machines are recommended.
+const MIN_SPEEDUP: f64 = 1.1;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
@@ -25,13 +26,13 @@ const WORTH: f64 = 1.1;
 pub(crate) struct Plan {
     #[command(flatten)]
     flags: TrainFlags,
-    /// Numbers of machines, with commas between
+    /// Comma-separated cluster sizes
     #[arg(long, value_name = "N,M,...", value_delimiter = ',', default_value = "2,8,32")]
     ranks: Vec<usize>,
-    /// Strategies, with commas between [default: all that the model allows]
+    /// Comma-separated strategies [default: all that the model supports]
     #[arg(long, value_name = "A,B,...")]
     strategies: Option<String>,
-    /// What a machine costs an hour
+    /// Price per machine-hour
     #[arg(long, value_name = "DOLLARS")]
     price: Option<f64>,
     /// Print one JSON object
@@ -39,45 +40,45 @@ pub(crate) struct Plan {
     json: bool,
 }
 
-/// A line of the table.
+/// A row of the result table.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Row {
     ranks: usize,
     strategy: String,
     epoch_seconds: f64,
-    /// Times the speed of one machine.
+    /// The speedup over one machine.
     speedup: f64,
-    /// Share of the machines' time that they wait.
+    /// The fraction of machine time spent waiting.
     waiting: f64,
-    /// What a machine sends in an epoch.
+    /// The megabytes that each machine sends per epoch.
     sent_mb: f64,
-    /// Dollars an epoch.
+    /// The cost per epoch in dollars.
     #[serde(skip_serializing_if = "Option::is_none")]
     cost: Option<f64>,
-    /// Why there is nothing to say of it.
+    /// The reason why this configuration could not be measured.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
 
-/// What a short run has shown.
+/// The measurements from a short run.
 #[derive(Clone, Copy, Debug)]
-struct Measured {
+struct Measurement {
     epoch_seconds: f64,
-    /// Seconds that one machine would compute for a sample.
+    /// The compute time per sample on one machine, in seconds.
     sample_seconds: f64,
-    /// Seconds before the first step.
+    /// The startup time before the first step, in seconds.
     start_seconds: f64,
     waiting: f64,
     sent_mb: f64,
 }
 
-impl Measured {
-    /// `None` if no step was done.
-    fn of(outcome: &Outcome, ranks: usize) -> Option<Measured> {
+impl Measurement {
+    /// Returns `None` if the run completed no step.
+    fn from_outcome(outcome: &Outcome, ranks: usize) -> Option<Measurement> {
         let epochs = outcome.epochs as f64 + outcome.clock as f64 / outcome.clocks_per_epoch.max(1) as f64;
         let seconds = outcome.seconds - outcome.start_seconds;
         let samples = outcome.samples_per_second * outcome.seconds;
-        (epochs > 0.0 && seconds > 0.0).then(|| Measured {
+        (epochs > 0.0 && seconds > 0.0).then(|| Measurement {
             epoch_seconds: seconds / epochs,
             sample_seconds: seconds / samples.max(1.0),
             start_seconds: outcome.start_seconds,
@@ -91,59 +92,66 @@ impl Plan {
     pub(crate) fn run(self) -> Result<()> {
         let flags = self.flags.clone().merged()?;
         self.check(&flags)?;
-        // Who is slow is a matter of the machines that are to come.
-        let here = TrainFlags {
+        // Stragglers apply only to the simulated cluster.
+        let local = TrainFlags {
             net: None,
             stragglers: None,
             slow: Vec::new(),
-            seconds: Some(WORK),
+            seconds: Some(MEASUREMENT_SECONDS),
             ..flags.clone()
         };
-        let here = here.check()?;
-        let strategies = self.strategies(dunlin_models::find(&here.run.model)?)?;
-        // A network that is none is better refused now than after the training.
-        let there = TrainFlags { cluster: Some("sim:2".into()), ..flags.clone() }.check()?;
-        there.place.cluster(2, &there.details)?;
+        let local = local.check()?;
+        let strategies = self.strategies(dunlin_models::find(&local.run.model)?)?;
+        // Reject invalid simulator options before spending time on training.
+        let simulation = TrainFlags { cluster: Some("sim:2".into()), ..flags.clone() }.check()?;
+        simulation.backend.cluster(2, &simulation.cluster_options)?;
         if !self.json {
-            note(&format!("dunlin: training here for {WORK} seconds, to see what a sample costs"));
+            log_line(&format!(
+                "dunlin: training locally for {MEASUREMENT_SECONDS} seconds to measure the time per sample"
+            ));
         }
-        let alone = measure(&here, &read_source(&here.run, (true, false))?.kept(), WORK)?;
-        let mut rows = vec![self.row(1, "one machine", &alone, &alone)];
+        let baseline = measure(&local, &load_source(&local.run, (true, false))?.kept(), MEASUREMENT_SECONDS)?;
+        let mut rows = vec![self.row(1, "one machine", &baseline, &baseline)];
         self.show(&self.heading())?;
         self.show(&rows[0].line())?;
         for ranks in &self.ranks {
             let mut source: Option<(usize, Source)> = None;
             for strategy in &strategies {
-                let measured = simulated(&flags, *ranks, strategy, &alone).and_then(|checked| {
-                    let blocks = checked.run.read.blocks;
-                    if source.as_ref().is_none_or(|(then, _)| *then != blocks) {
-                        source = Some((blocks, read_source(&checked.run, (true, false))?.kept()));
+                let measured = simulated(&flags, *ranks, strategy, &baseline).and_then(|validated| {
+                    let blocks = validated.run.read.blocks;
+                    if source.as_ref().is_none_or(|(loaded_blocks, _)| *loaded_blocks != blocks) {
+                        source = Some((blocks, load_source(&validated.run, (true, false))?.kept()));
                     }
-                    let Some((_, source)) = &source else { return Err(nothing(&checked)) };
-                    measure(&checked, source, (WORK + alone.start_seconds) / *ranks as f64)
+                    let Some((_, source)) = &source else { return Err(no_step_error(&validated)) };
+                    measure(
+                        &validated,
+                        source,
+                        (MEASUREMENT_SECONDS + baseline.start_seconds) / *ranks as f64,
+                    )
                 });
                 let (ranks, strategy) = (*ranks, strategy.clone());
                 let row = match measured {
-                    Ok(measured) => self.row(ranks, &strategy, &measured, &alone),
+                    Ok(measured) => self.row(ranks, &strategy, &measured, &baseline),
                     Err(error) => Row { ranks, strategy, error: Some(error.to_string()), ..Row::default() },
                 };
                 self.show(&row.line())?;
                 rows.push(row);
             }
         }
-        self.tell(&rows, &alone)
+        self.summarize(&rows, &baseline)
     }
 
-    /// Refuses what is not for a plan, whether it stands in a run file or not.
+    /// Rejects options that do not apply to planning, whether they come from flags or a run file.
     fn check(&self, flags: &TrainFlags) -> Result<()> {
         let usage = |text: String| Err(Error::Usage(text));
         if let Some(ranks) = self.ranks.iter().find(|ranks| !(2..=1000).contains(*ranks)) {
             return usage(format!(
-                "--ranks {ranks}: from 2 to 1000 machines; how fast one is, is measured anyway"
+                "invalid value '{ranks}' for --ranks: expected 2 to 1000 (a single machine is always \
+                 measured)"
             ));
         }
         if let Some(price) = self.price.filter(|price| !(*price > 0.0 && *price < 1e6)) {
-            return usage(format!("--price {price}: dollars an hour, above 0"));
+            return usage(format!("invalid value '{price}' for --price: expected dollars per hour, above 0"));
         }
         if flags.workers.is_some()
             || flags.cluster.is_some()
@@ -151,8 +159,8 @@ impl Plan {
             || flags.strategy.is_some()
         {
             return usage(
-                "--workers, --cluster, --strategy and --out: a plan tries --ranks and --strategies in the simulator and keeps \
-                 nothing"
+                "plan does not support --workers, --cluster, --strategy or --out; it runs --ranks and \
+                 --strategies in the simulator and saves nothing"
                     .into(),
             );
         }
@@ -171,13 +179,13 @@ impl Plan {
         Ok(strategies)
     }
 
-    fn row(&self, ranks: usize, strategy: &str, measured: &Measured, alone: &Measured) -> Row {
-        let &Measured { epoch_seconds, waiting, sent_mb, .. } = measured;
+    fn row(&self, ranks: usize, strategy: &str, measured: &Measurement, baseline: &Measurement) -> Row {
+        let &Measurement { epoch_seconds, waiting, sent_mb, .. } = measured;
         Row {
             ranks,
             strategy: strategy.into(),
             epoch_seconds,
-            speedup: alone.epoch_seconds / epoch_seconds,
+            speedup: baseline.epoch_seconds / epoch_seconds,
             waiting,
             sent_mb,
             cost: self.price.map(|price| price * ranks as f64 * epoch_seconds / 3600.0),
@@ -186,31 +194,32 @@ impl Plan {
     }
 
     fn heading(&self) -> String {
-        let price = if self.price.is_some() { "    $ an epoch" } else { "" };
+        let price = if self.price.is_some() { "   $ per epoch" } else { "" };
         let [machines, strategy, epoch, speed, waiting, sent] =
-            ["machines", "strategy", "s an epoch", "speed", "waiting", "MB sent each"];
+            ["machines", "strategy", "s per epoch", "speed", "waiting", "MB sent each"];
         format!("{machines:>8}  {strategy:<24}{epoch:>12}{speed:>10}{waiting:>10}{sent:>14}{price}")
     }
 
-    /// A line for people, as soon as there is something to say.
+    /// Prints a line of the table unless `--json` is set.
     fn show(&self, line: &str) -> Result<()> {
-        if self.json { Ok(()) } else { out(&line) }
+        if self.json { Ok(()) } else { print_line(&line) }
     }
 
-    fn tell(&self, rows: &[Row], alone: &Measured) -> Result<()> {
-        let good = rows.iter().filter(|row| row.error.is_none());
-        let best = good.min_by(|a, b| a.epoch_seconds.total_cmp(&b.epoch_seconds));
-        let best = best.filter(|best| best.speedup > WORTH);
+    fn summarize(&self, rows: &[Row], baseline: &Measurement) -> Result<()> {
+        let successful = rows.iter().filter(|row| row.error.is_none());
+        let best = successful.min_by(|a, b| a.epoch_seconds.total_cmp(&b.epoch_seconds));
+        let best = best.filter(|best| best.speedup > MIN_SPEEDUP);
         if self.json {
-            return out(&serde_json::json!({ "rows": rows, "best": best }));
+            return print_line(&serde_json::json!({ "rows": rows, "best": best }));
         }
         let Some(Row { ranks, strategy, speedup, .. }) = best else {
-            return out(&"\none machine is enough: no more of them are faster on this network");
+            return print_line(&"\none machine is enough: larger clusters are not faster on this network");
         };
-        out(&format!(
-            "\nan epoch is shortest on {ranks} machines under {strategy}, {speedup:.1} times as fast as on one. Strategies that wait less \
-             may need more epochs for the same model; how many, you see with: dunlin compare ... --cluster sim:{ranks} --compute-ns {:.0}",
-            1e9 * alone.sample_seconds
+        print_line(&format!(
+            "\nthe fastest configuration is {ranks} machines with {strategy}, {speedup:.1} times as \
+             fast as one machine. Strategies that wait less may need more epochs to converge; check \
+             with: dunlin compare ... --cluster sim:{ranks} --compute-ns {:.0}",
+            1e9 * baseline.sample_seconds
         ))
     }
 }
@@ -228,28 +237,33 @@ impl Row {
     }
 }
 
-/// A run of so many simulated machines that compute as fast as this one.
-fn simulated(flags: &TrainFlags, ranks: usize, strategy: &str, alone: &Measured) -> Result<Checked> {
+/// Returns a run on `ranks` simulated machines, each as fast as the local one.
+fn simulated(
+    flags: &TrainFlags,
+    ranks: usize,
+    strategy: &str,
+    baseline: &Measurement,
+) -> Result<ValidatedRun> {
     let cluster = Some(format!("sim:{ranks}"));
-    let compute_ns = Some(1e9 * alone.sample_seconds);
+    let compute_ns = Some(1e9 * baseline.sample_seconds);
     TrainFlags { cluster, strategy: Some(strategy.into()), compute_ns, ..flags.clone() }.check()
 }
 
-/// Trains for `seconds` of the cluster's time, or for longer if no step was done by then.
-fn measure(checked: &Checked, source: &Source, seconds: f64) -> Result<Measured> {
-    let mut run = checked.run.clone();
+/// Trains for `seconds` of cluster time, or longer if no step completes in that time.
+fn measure(validated: &ValidatedRun, source: &Source, seconds: f64) -> Result<Measurement> {
+    let mut run = validated.run.clone();
     run.check(source.blocks())?;
-    for longer in [1.0, 4.0, 16.0] {
-        run.stop.seconds = Some(longer * seconds);
-        let cluster = checked.place.cluster(run.workers + run.servers, &checked.details)?;
+    for factor in [1.0, 4.0, 16.0] {
+        run.stop.seconds = Some(factor * seconds);
+        let cluster = validated.backend.cluster(run.workers + run.servers, &validated.cluster_options)?;
         let outcome = dunlin_models::train(&cluster, &run, source)?;
-        if let Some(measured) = Measured::of(&outcome, run.workers) {
+        if let Some(measured) = Measurement::from_outcome(&outcome, run.workers) {
             return Ok(measured);
         }
     }
-    Err(nothing(checked))
+    Err(no_step_error(validated))
 }
 
-fn nothing(checked: &Checked) -> Error {
-    Error::Usage(format!("no step of {} was done in a minute's work", checked.run.model))
+fn no_step_error(validated: &ValidatedRun) -> Error {
+    Error::Usage(format!("{} did not complete a step within about a minute", validated.run.model))
 }

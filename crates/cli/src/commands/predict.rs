@@ -1,9 +1,9 @@
-//! `dunlin predict` and `dunlin eval`: a trained model on other data.
+//! `dunlin predict` and `dunlin eval`: apply a trained model to new data.
 
-use crate::console::{figure, note, out};
-use crate::flags::Reading;
-use crate::seen::Seen;
-use crate::source::tell;
+use crate::console::{figure, log_line, print_line};
+use crate::flags::ReadArgs;
+use crate::seen_items::Seen;
+use crate::source::log_data_warnings;
 use dunlin::data::{Loaded, Reader, tsv_cell};
 use dunlin::details::Predicted;
 use dunlin::model::SavedModel;
@@ -14,31 +14,31 @@ use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Predict {
-    /// The run folder
+    /// Run directory of the trained model
     run: PathBuf,
-    /// The data
+    /// Input data
     file: String,
     #[command(flatten)]
-    reading: Reading,
-    /// Print the label of the most likely class of each row, and nothing else
+    reading: ReadArgs,
+    /// Print only the most likely label for each row
     #[arg(long, conflicts_with = "json")]
     labels: bool,
-    /// Print a line that names the columns, then for each row the class and its probability, or what else is predicted
+    /// Print a header, then the label and its probability (or the predicted values) for each row
     #[arg(long, conflicts_with_all = ["json", "labels"])]
     table: bool,
-    /// Print one JSON object a row, with a name for each number
+    /// Print one JSON object per row, with named values
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Eval {
-    /// The run folder
+    /// Run directory of the trained model
     run: PathBuf,
-    /// The data
+    /// Test data
     file: String,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadArgs,
     #[command(flatten)]
     seen: Seen,
     /// Print one JSON object
@@ -53,23 +53,26 @@ impl Predict {
         let details = &dunlin_models::find(&saved.card.model)?.details;
         let shape = &saved.card.shape;
         let labels = (0..shape.classes.len()).map(|class| saved.names.class_name(shape, class)).collect();
-        let names = Names { predicted: saved.predicted(), labels, is_f64: saved.target_origin() != 0.0 };
+        let names = Formatter { predicted: saved.predicted(), labels, is_f64: saved.target_origin() != 0.0 };
         let is_regression = details.predicted.is_of_classes() && !names.predicted.is_of_classes();
         let predicts = if is_regression { "the predicted target" } else { details.predicts };
         if self.labels && !names.predicted.is_of_classes() {
-            let text = format!("--labels: {} has no classes; a line holds {predicts}", saved.card.model);
+            let text = format!(
+                "--labels: {} does not predict classes; each line contains {predicts}",
+                saved.card.model
+            );
             return Err(Error::Usage(text));
         }
         let Loaded { data, notes, .. } =
             Reader::new(&options).for_prediction(&saved.like(), saved.schema()).read(&self.file)?;
-        tell(&self.file, &notes);
-        // For a person; what goes to a file or a program says the same every time.
+        log_data_warnings(&self.file, &notes);
+        // Explain the columns only on a terminal, so that piped output keeps a fixed format.
         if !self.labels && !self.json && !self.table && std::io::stdout().is_terminal() {
-            note(&format!("dunlin: {predicts}{}", names.in_order()));
+            log_line(&format!("dunlin: {predicts}{}", names.label_list()));
         }
         let mut lines = BufWriter::new(std::io::stdout());
         let mut is_first = self.table;
-        // By their places in the file, of which rows may have been left out.
+        // Row numbers refer to the input file, so skip the rows that were dropped.
         let mut rows = (0..).filter(|row| notes.left_out.binary_search(row).is_err());
         let mut outcome = Ok(());
         saved.predict_f64(&data, &mut |_, values| {
@@ -77,7 +80,7 @@ impl Predict {
                 (true, _) => names.most_likely(values).replace(char::is_control, " "),
                 (_, true) => names.object(rows.next().unwrap_or(0), values).to_string(),
                 _ if self.table => names.line(values),
-                _ => in_columns(values.iter().map(|value| names.text(*value))),
+                _ => join_tabs(values.iter().map(|value| names.text(*value))),
             };
             if std::mem::take(&mut is_first) {
                 outcome = writeln!(lines, "{}", names.header(values.len()));
@@ -90,20 +93,20 @@ impl Predict {
     }
 }
 
-fn in_columns(fields: impl Iterator<Item = String>) -> String {
+fn join_tabs(fields: impl Iterator<Item = String>) -> String {
     fields.collect::<Vec<_>>().join("\t")
 }
 
-/// What the numbers of a prediction are called.
-struct Names {
+/// A formatter that names and prints predicted values.
+struct Formatter {
     predicted: Predicted,
-    /// Of all classes, in their order.
+    /// The labels of all classes, in order.
     labels: Vec<String>,
     /// Whether the values have more digits than single precision.
     is_f64: bool,
 }
 
-impl Names {
+impl Formatter {
     fn text(&self, value: f64) -> String {
         if self.is_f64 { value.to_string() } else { (value as f32).to_string() }
     }
@@ -112,8 +115,8 @@ impl Names {
         if self.is_f64 { value.into() } else { shortest(value as f32) }
     }
 
-    /// The classes in their order, as far as a person wants to read them.
-    fn in_order(&self) -> String {
+    /// Lists the class labels in order, unless there are too many to read.
+    fn label_list(&self) -> String {
         match self.labels.len() {
             1..=20 if self.predicted.is_of_classes() => {
                 format!("; labels: {}", self.labels.join(", ").replace(char::is_control, " "))
@@ -122,21 +125,21 @@ impl Names {
         }
     }
 
-    /// What is above the columns of [`Names::line`].
+    /// Returns the header for [`Formatter::line`].
     fn header(&self, count: usize) -> String {
         match self.predicted {
             Predicted::Classes => "label\tprobability".into(),
             Predicted::Margins => "label\tmargin".into(),
-            _ => in_columns((0..count).map(|at| self.name(at, count))),
+            _ => join_tabs((0..count).map(|index| self.name(index, count))),
         }
     }
 
-    /// The most likely class with its number, or all numbers where there are no classes.
+    /// Formats the most likely class and its score, or all values if there are no classes.
     fn line(&self, values: &[f64]) -> String {
         if !self.predicted.is_of_classes() {
-            return in_columns(values.iter().map(|value| self.text(*value)));
+            return join_tabs(values.iter().map(|value| self.text(*value)));
         }
-        // One margin alone is below 0 for the first class.
+        // A single margin is negative for the first class.
         let best = if let [margin] = values {
             margin.abs()
         } else {
@@ -145,14 +148,16 @@ impl Names {
         format!("{}\t{}", tsv_cell(self.most_likely(values)), self.text(best))
     }
 
-    /// The name of number `at` of `count`.
-    fn name(&self, at: usize, count: usize) -> String {
+    /// Returns the name of value `index` out of `count`.
+    fn name(&self, index: usize, count: usize) -> String {
         match self.predicted {
-            Predicted::Classes | Predicted::Margins if count == self.labels.len() => self.labels[at].clone(),
+            Predicted::Classes | Predicted::Margins if count == self.labels.len() => {
+                self.labels[index].clone()
+            }
             Predicted::Classes | Predicted::Margins => "margin".into(),
-            Predicted::Named(names) => names.get(at).copied().unwrap_or("value").into(),
-            Predicted::Each(kind) => format!("{kind}_{at}"),
-            Predicted::Values => format!("value_{at}"),
+            Predicted::Named(names) => names.get(index).copied().unwrap_or("value").into(),
+            Predicted::Each(kind) => format!("{kind}_{index}"),
+            Predicted::Values => format!("value_{index}"),
         }
     }
 
@@ -167,7 +172,7 @@ impl Names {
     fn object(&self, row: u64, values: &[f64]) -> serde_json::Value {
         let numbers = values.iter().enumerate();
         let values_by_name: serde_json::Map<_, _> =
-            numbers.map(|(at, value)| (self.name(at, values.len()), self.json(*value))).collect();
+            numbers.map(|(index, value)| (self.name(index, values.len()), self.json(*value))).collect();
         let mut object = serde_json::json!({"row": row, "values": values_by_name});
         if self.predicted.is_of_classes() {
             object["label"] = self.most_likely(values).into();
@@ -176,7 +181,7 @@ impl Names {
     }
 }
 
-/// The number with the digits that single precision has.
+/// Converts a value to JSON with the shortest decimal that round-trips in single precision.
 pub(super) fn shortest(value: f32) -> serde_json::Value {
     value.to_string().parse::<f64>().map_or(serde_json::Value::Null, serde_json::Value::from)
 }
@@ -187,7 +192,7 @@ impl Eval {
         let options = self.reading.over(saved.evaluation_options())?;
         let Loaded { data, notes, .. } =
             Reader::new(&options).for_evaluation(&saved.like(), saved.schema()).read(&self.file)?;
-        tell(&self.file, &notes);
+        log_data_warnings(&self.file, &notes);
         let trained = match dunlin_models::find(&saved.card.model)?.details.measures_beside {
             true => Some(self.seen.read(&self.run, &saved)?),
             false => None,
@@ -195,8 +200,8 @@ impl Eval {
         let metrics = saved.evaluate_beside(&data, trained.as_ref())?;
         if self.json {
             let metrics: std::collections::BTreeMap<_, _> = metrics.into_iter().collect();
-            return out(&serde_json::json!({"model": saved.card.model, "metrics": metrics}));
+            return print_line(&serde_json::json!({"model": saved.card.model, "metrics": metrics}));
         }
-        metrics.iter().try_for_each(|(name, value)| out(&format!("{name:<28} {}", figure(*value))))
+        metrics.iter().try_for_each(|(name, value)| print_line(&format!("{name:<28} {}", figure(*value))))
     }
 }

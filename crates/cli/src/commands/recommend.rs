@@ -1,10 +1,10 @@
-//! `dunlin recommend`: the best items for users, and items that are alike.
+//! `dunlin recommend`: top items for users, and similar items.
 
 use crate::commands::predict::shortest;
-use crate::console::{note, plural};
-use crate::flags::Reading;
-use crate::seen::Seen;
-use crate::source::tell;
+use crate::console::{log_line, plural};
+use crate::flags::ReadArgs;
+use crate::seen_items::Seen;
+use crate::source::log_data_warnings;
 use dunlin::data::{Contents, Data, Loaded, ReadOptions, Reader, tsv_cell};
 use dunlin::model::SavedModel;
 use dunlin::words::did_you_mean;
@@ -17,118 +17,129 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, BufWriter, Read, Write};
 use std::path::PathBuf;
 
-/// Users that are told by name if they are not known.
-const TOLD: usize = 10;
+/// The maximum number of unknown users to name in a warning.
+const MAX_LISTED_USERS: usize = 10;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  dunlin recommend run 17 23                     (a line an item: user, item, score)
-  dunlin recommend run --users today.txt --n 5   (one user a line; - for standard input)
-  dunlin recommend run --new visitors.tsv        (users that were not there in training)
+  dunlin recommend run 17 23                     (one line per item: user, item, score)
+  dunlin recommend run --users today.txt --n 5   (one user per line; - for standard input)
+  dunlin recommend run --new visitors.tsv        (users not seen in training)
   dunlin recommend run --similar 50")]
 pub(crate) struct Recommend {
-    /// The run folder of mf or implicit
+    /// Run directory of an mf or implicit model
     run: PathBuf,
-    /// Users, by their ids in the training data
+    /// User IDs from the training data
     #[arg(value_name = "USER")]
     user: Vec<String>,
-    /// A file with a user a line, - for standard input
+    /// File with one user ID per line, or - for standard input
     #[arg(long, value_name = "FILE")]
     users: Option<PathBuf>,
-    /// Everybody in the training data
+    /// Recommend for all users in the training data
     #[arg(long, conflicts_with_all = ["user", "users"])]
     all: bool,
-    /// New users: what they have rated or taken, in the form of the training data
+    /// Recommend for new users, given their ratings or interactions in the format of the training data
     #[arg(long, value_name = "DATA", conflicts_with_all = ["user", "users", "all"])]
     new: Option<String>,
-    /// Items like this one instead, with how alike they are, 1 at most
+    /// List the items most similar to this one, with their similarity (at most 1)
     #[arg(long, value_name = "ITEM", conflicts_with_all = ["user", "users", "all", "new"])]
     similar: Option<String>,
-    /// How many items each
+    /// Number of items per list
     #[arg(long, default_value_t = 10)]
     n: usize,
-    /// Print one JSON object a user
+    /// Print one JSON object per user
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     seen: Seen,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadArgs,
 }
 
 impl Recommend {
     pub(crate) fn run(self) -> Result<()> {
         let saved = SavedModel::load(&self.run, MODELS)?;
         let model = Recommender::new(&saved)?;
-        let mut lists =
-            Lists { saved: &saved, is_json: self.json, out: BufWriter::new(std::io::stdout()), done: Ok(()) };
+        let mut lists = ListWriter {
+            saved: &saved,
+            is_json: self.json,
+            out: BufWriter::new(std::io::stdout()),
+            result: Ok(()),
+        };
         if let Some(item) = &self.similar {
             let number = saved.names.find_columns([item.as_str()])[0]
                 .ok_or_else(|| unknown("item", item, &saved.names.columns))?;
             lists.write("item", item, &model.similar(number, self.n));
         } else if let Some(file) = &self.new {
-            let new = self.newcomers(&saved, file)?;
+            let new = self.read_new_users(&saved, file)?;
             let rows = new.values().flat_map(|ratings| model.row_of(ratings)).collect();
             let rows = Factors { width: model.rows(&[]).width, values: rows };
             let names: Vec<&String> = new.keys().collect();
-            let had: Vec<Vec<u32>> =
+            let seen_items: Vec<Vec<u32>> =
                 new.values().map(|ratings| ratings.iter().map(|(item, _)| *item).collect()).collect();
-            model.best(&rows, self.n, |at| &had[at], |at, best| lists.write("user", names[at], &best));
+            model.best(
+                &rows,
+                self.n,
+                |index| &seen_items[index],
+                |index, best| lists.write("user", names[index], &best),
+            );
         } else {
-            let (names, users) = self.asked(&saved)?;
+            let (names, users) = self.requested_users(&saved)?;
             let seen = self.seen.read_all(&self.run, &saved)?;
             let Some(Contents::Ratings(seen)) = seen.blocks.first().map(|block| &block.contents) else {
-                return Err(Error::Damaged("what users have already is no list of ratings".into()));
+                return Err(Error::Damaged("the seen items are not a list of ratings".into()));
             };
-            let had = |at: usize| items_of(seen, users[at]);
-            model.best(&model.rows(&users), self.n, had, |at, best| lists.write("user", &names[at], &best));
+            let seen_items = |index: usize| items_of(seen, users[index]);
+            model.best(&model.rows(&users), self.n, seen_items, |index, best| {
+                lists.write("user", &names[index], &best)
+            });
         }
-        lists.done.and_then(|()| lists.out.flush()).map_err(Error::io("cannot write to standard output"))
+        lists.result.and_then(|()| lists.out.flush()).map_err(Error::io("cannot write to standard output"))
     }
 
-    /// The users that are asked for, by name and by number.
-    fn asked(&self, saved: &SavedModel) -> Result<(Vec<String>, Vec<u32>)> {
+    /// Returns the names and indices of the requested users.
+    fn requested_users(&self, saved: &SavedModel) -> Result<(Vec<String>, Vec<u32>)> {
         let known = &saved.names.rows;
         if self.all {
             return Ok((known.clone(), (0..known.len() as u32).collect()));
         }
-        let mut asked = self.user.clone();
+        let mut requested = self.user.clone();
         if let Some(file) = &self.users {
-            let cannot = || Error::io(format!("cannot read {}", file.display()));
+            let read_error = || Error::io(format!("cannot read {}", file.display()));
             let input: Box<dyn Read> = match file.as_os_str() == "-" {
                 true => Box::new(std::io::stdin()),
-                false => Box::new(std::fs::File::open(file).map_err(cannot())?),
+                false => Box::new(std::fs::File::open(file).map_err(read_error())?),
             };
             for line in BufReader::new(input).lines() {
-                let line = line.map_err(cannot())?;
-                asked.extend(Some(line.trim()).filter(|user| !user.is_empty()).map(String::from));
+                let line = line.map_err(read_error())?;
+                requested.extend(Some(line.trim()).filter(|user| !user.is_empty()).map(String::from));
             }
         }
-        let Some(first) = asked.first() else {
+        let Some(first) = requested.first() else {
             return Err(Error::Usage(
-                "for whom? Give users by their ids, --users FILE with one a line, --all, --new DATA for new ones, or --similar ITEM"
-                    .into(),
+                "no users specified; pass user IDs, --users FILE, --all, --new DATA or --similar ITEM".into(),
             ));
         };
-        let numbers = saved.names.find_rows(asked.iter().map(String::as_str));
+        let numbers = saved.names.find_rows(requested.iter().map(String::as_str));
         if numbers.iter().all(Option::is_none) {
             return Err(unknown("user", first, known));
         }
         let (found, missing): (Vec<_>, Vec<_>) =
-            asked.iter().zip(numbers).partition(|(_, number)| number.is_some());
+            requested.iter().zip(numbers).partition(|(_, number)| number.is_some());
         if !missing.is_empty() {
-            let names: Vec<&str> = missing.iter().take(TOLD).map(|(name, _)| name.as_str()).collect();
-            let more = if missing.len() > TOLD { ", ..." } else { "" };
+            let names: Vec<&str> =
+                missing.iter().take(MAX_LISTED_USERS).map(|(name, _)| name.as_str()).collect();
+            let more = if missing.len() > MAX_LISTED_USERS { ", ..." } else { "" };
             let (count, names) = (plural(missing.len(), "user"), names.join(", "));
-            note(&format!(
-                "dunlin: {count} not seen in training: {names}{more}; --new DATA is for new users"
+            log_line(&format!(
+                "dunlin: {count} not seen in training: {names}{more}; use --new DATA for new users"
             ));
         }
         Ok(found.into_iter().filter_map(|(name, number)| Some((name.clone(), number?))).unzip())
     }
 
-    /// What each user of a file has rated or taken, of the items that are known.
-    fn newcomers(&self, saved: &SavedModel, file: &str) -> Result<BTreeMap<String, Vec<(u32, f32)>>> {
+    /// Reads the ratings of each user in `file`, skipping unknown items.
+    fn read_new_users(&self, saved: &SavedModel, file: &str) -> Result<BTreeMap<String, Vec<(u32, f32)>>> {
         let options = ReadOptions { blocks: 1, ..self.reading.over(saved.evaluation_options())? };
         let Loaded { data, mut notes, .. } = Reader::new(&options).with_schema(saved.schema()).read(file)?;
         let Data { names, blocks, .. } = data;
@@ -137,50 +148,53 @@ impl Recommend {
         for block in &blocks {
             let Contents::Ratings(ratings) = &block.contents else { continue };
             for ((user, item), value) in ratings.users.iter().zip(&ratings.items).zip(&ratings.ratings) {
-                let own = all.entry(names.rows[*user as usize].clone()).or_default();
+                let user_ratings = all.entry(names.rows[*user as usize].clone()).or_default();
                 let Some(item) = items[*item as usize] else {
                     notes.unknown_columns += 1;
                     continue;
                 };
-                match own.iter_mut().find(|(other, _)| *other == item) {
-                    // Counts add up, and of several ratings the last one holds.
+                match user_ratings.iter_mut().find(|(other, _)| *other == item) {
+                    // Implicit feedback counts are summed. For repeated ratings, the last one wins.
                     Some((_, before)) => *before = if options.deeds { *before + value } else { *value },
-                    None => own.push((item, *value)),
+                    None => user_ratings.push((item, *value)),
                 }
             }
         }
         notes.understood.remarks.clear();
-        tell(file, &notes);
+        log_data_warnings(file, &notes);
         Ok(all)
     }
 }
 
-fn unknown(what: &str, name: &str, known: &[String]) -> Error {
-    let near = if known.len() < 100_000 { did_you_mean(name, known) } else { String::new() };
-    let new =
-        if what == "user" { "; --new DATA recommends by what new users have rated or taken" } else { "" };
-    let count = plural(known.len(), what);
-    Error::Usage(format!("{what} {name:?} is none of the {count} in the training data{near}{new}"))
+fn unknown(kind: &str, name: &str, known: &[String]) -> Error {
+    let suggestion = if known.len() < 100_000 { did_you_mean(name, known) } else { String::new() };
+    let new = if kind == "user" {
+        "; use --new DATA to recommend for new users from their interactions"
+    } else {
+        ""
+    };
+    let count = plural(known.len(), kind);
+    Error::Usage(format!("{kind} {name:?} is not among the {count} in the training data{suggestion}{new}"))
 }
 
-/// What is printed.
-struct Lists<'a, Out> {
+/// A writer for recommendation lists.
+struct ListWriter<'a, Out> {
     saved: &'a SavedModel,
     is_json: bool,
     out: Out,
-    done: std::io::Result<()>,
+    result: std::io::Result<()>,
 }
 
-impl<Out: Write> Lists<'_, Out> {
-    /// The list of a user or an item.
-    fn write(&mut self, what: &str, name: &str, best: &[Scored]) {
-        if self.done.is_err() {
+impl<Out: Write> ListWriter<'_, Out> {
+    /// Writes the list for one user or item.
+    fn write(&mut self, kind: &str, name: &str, best: &[Scored]) {
+        if self.result.is_err() {
             return;
         }
         let item = |scored: &Scored| self.saved.names.column_name(scored.item as usize);
-        self.done = if self.is_json {
+        self.result = if self.is_json {
             let items = best.iter().map(|best| json!({"item": item(best), "score": shortest(best.score)}));
-            writeln!(self.out, "{}", json!({what: name, "items": items.collect::<Vec<_>>()}))
+            writeln!(self.out, "{}", json!({kind: name, "items": items.collect::<Vec<_>>()}))
         } else {
             let name = tsv_cell(name);
             best.iter()

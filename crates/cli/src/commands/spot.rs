@@ -1,4 +1,4 @@
-//! `dunlin spot`: training on machines that are taken away, and planning for it. One file per command in `spot/`.
+//! `dunlin spot`: training and planning on spot instances. Each subcommand has its own module.
 
 mod plan;
 mod profile;
@@ -6,7 +6,7 @@ mod replay;
 mod run;
 mod trace;
 
-use crate::console::note;
+use crate::console::log_line;
 use dunlin::{Error, Result};
 use dunlin_spot::cost::{CostModel, Rules};
 use dunlin_spot::market::PriceSeries;
@@ -23,15 +23,15 @@ pub(crate) struct Spot {
 
 #[derive(Debug, clap::Subcommand)]
 enum SpotCommand {
-    /// Train on machines that may be taken away
+    /// Train on spot instances
     Run(Box<run::Run>),
-    /// Say what a trace of machines is like, and how well it can be forecast; or make a new one like it
+    /// Analyze an availability trace, score forecasts on it, or generate a similar trace
     Trace(trace::TraceCommand),
-    /// What every policy would have trained on a trace of machines
+    /// Simulate scaling policies on an availability trace
     Replay(replay::Replay),
-    /// Decide on the next layout, and say why
+    /// Choose the next pipeline layout and explain the decision
     Plan(plan::Plan),
-    /// Throughput of every layout of a model, from the times of its layers
+    /// Estimate the throughput of every pipeline layout from per-layer timings
     Profile(profile::Profile),
 }
 
@@ -47,43 +47,44 @@ impl Spot {
     }
 }
 
-/// What decisions depend on besides the machines: the flags that `plan` and `replay` share.
+/// The planner options that `plan` and `replay` share.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Setting {
-    /// A model that comes with the program: resnet152, vgg19, bert, gpt-1.5b, gpt-6.7b
+pub(crate) struct PlannerArgs {
+    /// Built-in model profile: resnet152, vgg19, bert, gpt-1.5b or gpt-6.7b
     #[arg(long)]
     model: Option<String>,
-    /// A profile: JSON, or the table of `dunlin spot profile --csv`
+    /// Profile file: JSON, or the output of `dunlin spot profile --csv`
     #[arg(long, value_name = "FILE")]
     profile: Option<String>,
-    /// What a policy sees: none, at-event, 25s, 120s
+    /// Preemption notice available to the policy: none, at-event, 25s or 120s
     #[arg(long, default_value = "none")]
     notice: String,
-    /// The price list of migration: published, or corrected (every byte charged, transfers beside training, groups made beforehand)
+    /// Migration cost model: published, or corrected (charges every byte, overlaps transfers with training,
+    /// and creates process groups in advance)
     #[arg(long, default_value = "published")]
     rules: String,
-    /// GPUs of a machine; layouts are then rows x machines of a row
+    /// GPUs per machine; with several, layouts are written as rows x machines per row
     #[arg(long, value_name = "N", default_value_t = 1)]
     gpus: u32,
-    /// Seconds of an interval
+    /// Length of a planning interval, in seconds
     #[arg(long, default_value_t = 60.0)]
     interval: f64,
 }
 
-impl Setting {
-    /// The profile and its price list.
+impl PlannerArgs {
+    /// Returns the migration cost model for the selected profile.
     ///
     /// # Errors
-    /// Those of [`read_profile`], and words that are not known.
+    /// Returns an error if the profile cannot be read or an option has an unknown value.
     fn costs(&self) -> Result<CostModel> {
-        let (notice, rules) = (self.notice()?, Rules::parse(&self.rules).map_err(told)?);
+        let (notice, rules) = (self.notice()?, Rules::parse(&self.rules).map_err(spot_error)?);
         let profile = read_profile(self.model.as_deref(), self.profile.as_deref())?;
-        let profile = profile.with_gpus(self.gpus).map_err(told)?;
+        let profile = profile.with_gpus(self.gpus).map_err(spot_error)?;
         Ok(CostModel::with_rules(&profile, rules).handing_over(notice.hands_over()))
     }
 
     fn notice(&self) -> Result<Notice> {
-        Notice::parse(&self.notice).map_err(told)
+        Notice::parse(&self.notice).map_err(spot_error)
     }
 
     fn interval_ms(&self) -> Result<u64> {
@@ -91,21 +92,21 @@ impl Setting {
     }
 }
 
-/// An error of planning, as the program reports it.
-pub(crate) fn told(error: dunlin_spot::Error) -> Error {
+/// Converts an error of the spot planner to the library's error type.
+pub(crate) fn spot_error(error: dunlin_spot::Error) -> Error {
     match error {
         dunlin_spot::Error::Usage(text) => Error::Usage(text),
         dunlin_spot::Error::Data(text) => Error::Data(text),
     }
 }
 
-/// The name of [`dunlin_spot::trace::SAMPLE`].
+/// The name that selects [`dunlin_spot::trace::SAMPLE`].
 const SAMPLE: &str = "sample:p3";
 
-/// Opens a file, or standard input for `-`.
+/// Opens a file, the bundled sample trace, or standard input for `-`.
 ///
 /// # Errors
-/// [`Error::Data`] if there is no such file, or it is a folder; [`Error::Io`].
+/// Returns [`Error::Data`] if `source` is missing or a directory, and [`Error::Io`] if it cannot be opened.
 pub(crate) fn open(source: &str) -> Result<Box<dyn BufRead>> {
     if source == "-" {
         return Ok(Box::new(BufReader::new(std::io::stdin())));
@@ -115,71 +116,73 @@ pub(crate) fn open(source: &str) -> Result<Box<dyn BufRead>> {
     }
     match std::fs::metadata(source) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            Err(Error::Data(format!("{source}: there is no such file")))
+            Err(Error::Data(format!("{source}: no such file")))
         }
-        Ok(found) if found.is_dir() => {
-            Err(Error::Data(format!("{source} is a directory; a file is wanted here")))
+        Ok(metadata) if metadata.is_dir() => {
+            Err(Error::Data(format!("{source} is a directory; expected a file")))
         }
         _ => Ok(Box::new(BufReader::new(std::fs::File::open(source).map_err(Error::io(source))?))),
     }
 }
 
-/// Reads the trace in the file `source`, or from standard input for `-`.
+/// Reads an availability trace from the file `source`, or from standard input for `-`.
 ///
 /// # Errors
-/// Those of [`open`] and [`read()`].
+/// Returns an error if the trace cannot be opened or parsed.
 pub(crate) fn read_trace(source: &str, options: &ReadOptions) -> Result<Source> {
     let name = if source == "-" { "standard input" } else { source };
-    read(open(source)?, name, options).map_err(told)
+    read(open(source)?, name, options).map_err(spot_error)
 }
 
-/// Reads the prices in the file `source`, or from standard input for `-`, and says what is odd about them.
+/// Reads a price history from the file `source`, or from standard input for `-`, and logs any warnings.
 ///
 /// # Errors
-/// Those of [`open`] and [`PriceSeries::read`].
+/// Returns an error if the file cannot be opened or parsed.
 pub(crate) fn read_prices(source: &str) -> Result<PriceSeries> {
     let name = if source == "-" { "standard input" } else { source };
-    let series = PriceSeries::read(open(source)?, name).map_err(told)?;
-    series.notes().iter().for_each(|line| note(line));
+    let series = PriceSeries::read(open(source)?, name).map_err(spot_error)?;
+    series.notes().iter().for_each(|line| log_line(line));
     Ok(series)
 }
 
-/// Milliseconds of the seconds that the user gave to `flag`.
+/// Converts the value of `flag` from seconds to milliseconds.
 ///
 /// # Errors
-/// [`Error::Usage`] unless they are from 0.001 to 10^9.
+/// Returns [`Error::Usage`] if it is not between 0.001 and 10^9.
 pub(crate) fn milliseconds(flag: &str, seconds: f64) -> Result<u64> {
     let ms = (seconds * 1000.0).round();
     if !(1.0..=1e12).contains(&ms) {
-        return Err(Error::Usage(format!("{flag} {seconds}: from 0.001 to 1000000000 seconds")));
+        return Err(Error::Usage(format!(
+            "invalid value '{seconds}' for {flag}: expected 0.001 to 1000000000 seconds"
+        )));
     }
     Ok(ms as u64)
 }
 
-/// The profile of a model that comes with the program, or of a file.
+/// Reads the profile in `file`, or else returns the built-in profile of `model`.
 ///
 /// # Errors
-/// A name that is not known, a file that cannot be read or is no profile.
+/// Returns an error if neither is given, the model is unknown, or the file is not a valid profile.
 pub(crate) fn read_profile(model: Option<&str>, file: Option<&str>) -> Result<Profile> {
     match (model, file) {
-        (Some(name), None) => Profile::built_in(name).map_err(told),
+        (Some(name), None) => Profile::built_in(name).map_err(spot_error),
         (_, Some(file)) => {
             let mut bytes = Vec::new();
-            let wrong = |what: String| Error::Data(format!("profile {file}: {what}"));
-            let read = open(file)?.take(MOST_PROFILE_BYTES + 1).read_to_end(&mut bytes);
-            read.map_err(|error| wrong(error.to_string()))?;
-            if bytes.len() as u64 > MOST_PROFILE_BYTES {
-                return Err(wrong(format!("more than {MOST_PROFILE_BYTES} bytes")));
+            let invalid = |reason: String| Error::Data(format!("profile {file}: {reason}"));
+            let read = open(file)?.take(MAX_PROFILE_BYTES + 1).read_to_end(&mut bytes);
+            read.map_err(|error| invalid(error.to_string()))?;
+            if bytes.len() as u64 > MAX_PROFILE_BYTES {
+                return Err(invalid(format!("more than {MAX_PROFILE_BYTES} bytes")));
             }
-            let (text, _) = dunlin_text::decode(&bytes, None).map_err(wrong)?;
-            Profile::read(&text, file, model).map_err(told)
+            let (text, _) = dunlin_text::decode(&bytes, None).map_err(invalid)?;
+            Profile::read(&text, file, model).map_err(spot_error)
         }
         (None, None) => {
             let names = BUILT_IN.map(|(name, _)| name).join(", ");
-            Err(Error::Usage(format!("which model? --model NAME ({names}) or --profile FILE")))
+            Err(Error::Usage(format!("no model specified; use --model NAME ({names}) or --profile FILE")))
         }
     }
 }
 
-/// A profile larger than this is none.
-const MOST_PROFILE_BYTES: u64 = 16 << 20;
+/// The size limit for a profile file.
+const MAX_PROFILE_BYTES: u64 = 16 << 20;

@@ -1,14 +1,14 @@
-//! `dunlin train`: from flags, or a run file, to a checked run, and what came out of it.
+//! `dunlin train`: trains a model configured by flags or a run file, and prints the result.
 
 mod check;
 
-use crate::cluster::{Details, Place};
-use crate::console::{note, out, table};
+use crate::cluster::{ClusterOptions, ClusterSpec};
+use crate::console::{log_line, print_line, table};
 use crate::flags::TrainFlags;
-use crate::interrupt;
 use crate::job::{Signature, TrainJob};
-use crate::places;
-use crate::source::read_source;
+use crate::output_paths;
+use crate::signals;
+use crate::source::load_source;
 use dunlin::comm::Cluster;
 use dunlin::comm::launch::environment::Started;
 use dunlin::event::Outcome;
@@ -24,85 +24,90 @@ use dunlin::{Error, Result};
   dunlin train softmax --train a.svm.gz --until 'relative_gap<=1e-4' --cluster processes --workers 2
   dunlin train run.toml --seed 2
 
-A run file is TOML with the names of the flags as keys (model, train, workers, clocks_per_epoch, ...) and model
-settings under [set]. Flags win over the file.")]
+A run file is a TOML file whose keys are flag names (model, train, workers, clocks_per_epoch, ...), with model
+settings in a [set] table. Flags override the file.")]
 pub(crate) struct Train {
     #[command(flatten)]
     pub(crate) flags: TrainFlags,
     /// Print the result as one JSON object on the last line of standard output
     #[arg(long)]
     pub(crate) json: bool,
-    /// Say nothing while it runs
+    /// Suppress progress output
     #[arg(long)]
     pub(crate) quiet: bool,
-    /// Print what happens as it happens, a JSON object a line on standard output, as events.jsonl has it. The run is asked to stop
-    /// if nobody reads that any more
+    /// Stream events to standard output as JSON lines, in the format of events.jsonl. The run stops if the
+    /// reader closes the pipe
     #[arg(long, conflicts_with = "json")]
     pub(crate) events: bool,
 }
 
 impl Train {
     pub(crate) fn run(self) -> Result<()> {
-        let is_told = self.json || self.events;
+        let prints_json = self.json || self.events;
         let outcome = self.train()?;
         if outcome.reason.is_empty() {
-            note(match interrupt::leaves() {
-                true => "dunlin: this rank has left the run, which goes on",
-                false => "dunlin: this rank is done; rank 0 has the result",
+            log_line(match signals::is_draining() {
+                true => "dunlin: this rank has left the run, which continues without it",
+                false => "dunlin: this rank has finished; rank 0 has the result",
             });
             return Ok(());
         }
-        if is_told {
+        if prints_json {
             return Ok(());
         }
-        out(&table(&outcome).trim_end())
+        print_line(&table(&outcome).trim_end())
     }
 
-    /// Trains; with --json prints the object. With hosts only rank 0 gets the outcome, the others an empty one.
+    /// Trains, and prints the result if `--json` is set. In a multi-host run, ranks other than 0 get an empty
+    /// outcome.
     pub(crate) fn train(self) -> Result<Outcome> {
         let (json, quiet) = (self.json, self.quiet || self.json);
-        let mut checked = Checked { events: self.events, ..self.flags.check()? };
-        let outcome = checked.train(quiet)?;
-        let run = &checked.run;
+        let mut validated = ValidatedRun { events: self.events, ..self.flags.check()? };
+        let outcome = validated.train(quiet)?;
+        let run = &validated.run;
         if json && !outcome.reason.is_empty() {
-            out(&object(run, &outcome))?;
+            print_line(&object(run, &outcome))?;
         }
-        if outcome.reason.is_empty() && interrupt::has_ended_run() {
-            return Err(Error::Interrupted("interrupted; rank 0 says how to go on".into()));
+        if outcome.reason.is_empty() && signals::was_interrupted() {
+            return Err(Error::Interrupted("interrupted; see the output of rank 0 for how to resume".into()));
         }
         if outcome.reason == "interrupted" {
-            let place = run.out.as_ref().map(|out| format!("; go on with --out {} --resume", out.display()));
-            let text = format!("interrupted after epoch {}{}", outcome.epochs, place.unwrap_or_default());
+            let hint = run.out.as_ref().map(|out| format!("; resume with --out {} --resume", out.display()));
+            let text = format!("interrupted after epoch {}{}", outcome.epochs, hint.unwrap_or_default());
             return Err(Error::Interrupted(text));
         }
         Ok(outcome)
     }
 }
 
-/// That a run is evaluated only once, as the flags say it.
-fn rarely(run: &Run) -> String {
+/// Returns the warning for a run that is evaluated only once.
+fn single_evaluation_warning(run: &Run) -> String {
     let (every, epochs) = (run.eval_every, run.stop.epochs);
     let until = match &run.stop.until {
-        Some(until) => format!("; --until {until} is looked at only then"),
+        Some(until) => format!("; --until {until} is checked only then"),
         None => String::new(),
     };
-    format!("dunlin: --eval-every {every} is more than --epochs {epochs}: evaluated once, at the end{until}")
+    format!(
+        "dunlin: --eval-every {every} exceeds --epochs {epochs}, so the model is evaluated only once, at \
+     the end{until}"
+    )
 }
 
 fn limit_isa(word: Option<&str>) -> Result<()> {
     let Some(word) = word else { return Ok(()) };
     let levels = [Isa::Portable, Isa::Avx2, Isa::Avx512];
     let level = levels.into_iter().find(|level| level.word() == word);
-    let level =
-        level.ok_or_else(|| Error::Usage(format!("--isa {word}: there is portable, avx2 and avx512")))?;
+    let level = level.ok_or_else(|| {
+        Error::Usage(format!("invalid value '{word}' for --isa: expected portable, avx2 or avx512"))
+    })?;
     isa::limit(level);
     Ok(())
 }
 
-/// The object that --json prints.
+/// Returns the JSON object that `--json` prints.
 fn object(run: &Run, outcome: &Outcome) -> serde_json::Value {
     let mut object = serde_json::json!(outcome);
-    let about = serde_json::json!({
+    let configuration = serde_json::json!({
         "model": run.model,
         "strategy": run.strategy.to_string(),
         "transfer": run.transfer.to_string(),
@@ -116,63 +121,70 @@ fn object(run: &Run, outcome: &Outcome) -> serde_json::Value {
         "settings": run.settings,
         "version": env!("CARGO_PKG_VERSION"),
     });
-    if let (Some(object), serde_json::Value::Object(about)) = (object.as_object_mut(), about) {
-        object.extend(about);
+    if let (Some(object), serde_json::Value::Object(configuration)) = (object.as_object_mut(), configuration)
+    {
+        object.extend(configuration);
     }
     object
 }
 
-/// Flags that make sense together.
+/// A validated run configuration.
 #[derive(Clone, Debug)]
-pub(crate) struct Checked {
+pub(crate) struct ValidatedRun {
     pub(crate) run: Run,
-    pub(crate) place: Place,
-    pub(crate) details: Details,
+    pub(crate) backend: ClusterSpec,
+    pub(crate) cluster_options: ClusterOptions,
     isa: Option<String>,
-    /// True to print all events.
+    /// Whether to print all events.
     events: bool,
-    /// Where workers are no more than a wish for speed: the same with one.
-    alone: Option<Box<TrainFlags>>,
+    /// The same flags with one worker, if the worker count is only a hint for speed.
+    single_worker: Option<Box<TrainFlags>>,
 }
 
-impl Checked {
-    /// Reads the data and trains.
+impl ValidatedRun {
+    /// Loads the data and trains.
     ///
     /// # Errors
-    /// [`Error::Usage`] if the data do not fit the flags, and the first error of any rank.
+    /// Returns [`Error::Usage`] if the data does not match the flags, and otherwise the first error of any
+    /// rank.
     pub(crate) fn train(&mut self, quiet: bool) -> Result<Outcome> {
-        self.train_telling(quiet, !quiet)
+        self.load_and_train(quiet, !quiet)
     }
 
-    /// The same; `tells` says how the data were understood.
-    fn train_telling(&mut self, quiet: bool, tells: bool) -> Result<Outcome> {
+    /// Loads the data and trains, logging the detected data format if `log_format` is set.
+    fn load_and_train(&mut self, quiet: bool, log_format: bool) -> Result<Outcome> {
         let run = &self.run;
         let model = dunlin_models::find(&run.model)?;
-        if self.alone.is_some() && !model.gains_from_workers(&run.settings, None)? {
-            return self.train_alone(quiet, tells);
+        if self.single_worker.is_some() && !model.gains_from_workers(&run.settings, None)? {
+            return self.train_with_one_worker(quiet, log_format);
         }
         limit_isa(self.isa.as_deref())?;
-        interrupt::listen();
-        if let (Some(out), false) = (&run.out, self.place.is_on_hosts()) {
-            places::check_folder("--out", out)?;
+        signals::install();
+        if let (Some(out), false) = (&run.out, self.backend.is_multi_host()) {
+            output_paths::check_directory("--out", out)?;
         }
-        // On hosts every process reads for itself, and rank 0 says what.
-        let source = if self.place.is_on_hosts() { None } else { Some(read_source(run, (true, tells))?) };
+        // In a multi-host run, each process loads the data that rank 0 specifies.
+        let source =
+            if self.backend.is_multi_host() { None } else { Some(load_source(run, (true, log_format))?) };
         if let Some(source) = &source {
-            if self.alone.is_some() && !model.gains_from_workers(&run.settings, Some(source.shape()))? {
-                return self.train_alone(quiet, false); // data of that size are read again in no time
+            if self.single_worker.is_some()
+                && !model.gains_from_workers(&run.settings, Some(source.shape()))?
+            {
+                return self.train_with_one_worker(quiet, false); // data this small is quick to reload
             }
             run.check(source.blocks())?;
             let is_chosen = run.eval_every != default_eval_every(&run.strategy);
             if !quiet && is_chosen && run.eval_every > run.stop.epochs {
-                note(&rarely(run));
+                log_line(&single_evaluation_warning(run));
             }
         }
-        if let (Place::Env(Started { by, rank: 0, ranks, address }), false) = (&self.place, quiet) {
-            note(&format!("dunlin: {by} says that this is rank 0 of {ranks}; all meet at {address}"));
+        if let (ClusterSpec::Env(Started { by, rank: 0, ranks, address }), false) = (&self.backend, quiet) {
+            log_line(&format!(
+                "dunlin: rank 0 of {ranks} according to {by}; the rendezvous address is {address}"
+            ));
         }
-        let cluster = self.place.cluster(run.workers + run.servers, &self.details)?;
-        let _registration = match (&self.details.coordinator, &cluster) {
+        let cluster = self.backend.cluster(run.workers + run.servers, &self.cluster_options)?;
+        let _registration = match (&self.cluster_options.coordinator, &cluster) {
             (Some(coordinator), Cluster::Hosts(hosts)) if hosts.chair.is_some() => {
                 let own = Signature::with_data(run);
                 Some(
@@ -182,22 +194,22 @@ impl Checked {
             }
             _ => None,
         };
-        Ok(TrainJob::run(run, cluster, source, [quiet, self.events, self.details.is_elastic])?
+        Ok(TrainJob::run(run, cluster, source, [quiet, self.events, self.cluster_options.is_elastic])?
             .unwrap_or_default())
     }
 
-    /// Trains with one worker although several were asked for, and says so.
-    fn train_alone(&mut self, quiet: bool, tells: bool) -> Result<Outcome> {
-        if let Some(alone) = self.alone.take() {
+    /// Falls back to one worker although several were requested, and logs that.
+    fn train_with_one_worker(&mut self, quiet: bool, log_format: bool) -> Result<Outcome> {
+        if let Some(single_worker) = self.single_worker.take() {
             let workers = self.run.workers;
             if !quiet {
-                note(&format!(
-                    "dunlin: {workers} workers on one machine would not be faster here: one is used (--lanes {workers} or a \
-                     --strategy keeps all)"
+                log_line(&format!(
+                    "dunlin: using one worker, because {workers} workers on one machine would not be \
+                     faster for this run (set --lanes {workers} or --strategy to use all of them)"
                 ));
             }
-            *self = Checked { events: self.events, ..alone.check()? };
+            *self = ValidatedRun { events: self.events, ..single_worker.check()? };
         }
-        self.train_telling(quiet, tells)
+        self.load_and_train(quiet, log_format)
     }
 }

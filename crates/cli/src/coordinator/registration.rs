@@ -4,8 +4,8 @@
 //! A process must therefore match the stored signature before it takes part in elections. All processes renew the same lease, so
 //! the signature survives any leader and expires shortly after the last process exits.
 
-use super::{Coordinator, Entry, LEASE, Name};
-use crate::interrupt;
+use super::{Coordinator, Entry, EtcdKey, LEASE_SECONDS};
+use crate::signals;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result, comm};
 use serde_json::json;
@@ -13,7 +13,7 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 /// Seconds to wait for a different signature to expire, since it may belong to a run that has just ended.
-const EXPIRY_TIMEOUT: f64 = LEASE as f64 + 2.0;
+const EXPIRY_TIMEOUT: f64 = LEASE_SECONDS as f64 + 2.0;
 
 /// A guard that keeps the signature alive.
 pub(crate) struct Registration {
@@ -48,9 +48,9 @@ impl Coordinator {
                         comm::Error::Launch(format!("etcd was unavailable for {now:.0} s: {error}")).into()
                     );
                 }
-                Err(error) => key.tell(&error, "waiting for it"),
+                Err(error) => key.log_outage(&error, "retrying"),
             }
-            if interrupt::is_asked() {
+            if signals::stop_requested() {
                 return Err(Error::Interrupted("interrupted while waiting for etcd".into()));
             }
             sleep(Duration::from_millis(200));
@@ -62,9 +62,11 @@ impl Coordinator {
                 if let Some(entry) =
                     get_or_insert(&key, &accepted).ok().filter(|entry| entry.value == accepted)
                 {
-                    let _ = key.ask("lease/keepalive", &json!({"ID": entry.lease}));
+                    let _ = key.request("lease/keepalive", &json!({"ID": entry.lease}));
                 }
-                if stopped.recv_timeout(Duration::from_secs(LEASE) / 3) != Err(RecvTimeoutError::Timeout) {
+                if stopped.recv_timeout(Duration::from_secs(LEASE_SECONDS) / 3)
+                    != Err(RecvTimeoutError::Timeout)
+                {
                     return;
                 }
             }
@@ -73,6 +75,6 @@ impl Coordinator {
     }
 }
 
-fn get_or_insert(key: &Name, value: &str) -> std::result::Result<Entry, String> {
+fn get_or_insert(key: &EtcdKey, value: &str) -> std::result::Result<Entry, String> {
     key.get()?.map_or_else(|| key.compare_and_swap(None, value), Ok)
 }

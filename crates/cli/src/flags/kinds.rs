@@ -1,56 +1,56 @@
-//! What flags can hold, and where they apply.
+//! The value types of flags and the scopes in which flags apply.
 
-use crate::cluster::Place;
+use crate::cluster::ClusterSpec;
 use dunlin::data::Kind;
 use std::path::PathBuf;
 
-/// Where a flag decides something. Who gives one expects it to act, so that elsewhere it is refused.
+/// The runs that a flag applies to. Elsewhere the flag is rejected rather than silently ignored.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Only {
+pub(super) enum Scope {
     Anywhere,
     Hosts,
-    Apart,
+    MultiProcess,
     Sim,
     Rows,
     Ratings,
 }
 
-impl Only {
-    pub(super) fn applies(self, place: &Place, data: Kind) -> bool {
+impl Scope {
+    pub(super) fn applies(self, backend: &ClusterSpec, data: Kind) -> bool {
         match self {
-            Only::Anywhere => true,
-            Only::Hosts => place.is_on_hosts(),
-            Only::Apart => *place == Place::Processes || place.is_on_hosts(),
-            Only::Sim => matches!(place, Place::Sim(_)),
-            Only::Rows => data == Kind::Labelled,
-            Only::Ratings => data == Kind::Ratings,
+            Scope::Anywhere => true,
+            Scope::Hosts => backend.is_multi_host(),
+            Scope::MultiProcess => *backend == ClusterSpec::Processes || backend.is_multi_host(),
+            Scope::Sim => matches!(backend, ClusterSpec::Sim(_)),
+            Scope::Rows => data == Kind::Labelled,
+            Scope::Ratings => data == Kind::Ratings,
         }
     }
 
-    pub(super) fn words(self) -> &'static str {
+    pub(super) fn description(self) -> &'static str {
         match self {
-            Only::Anywhere => "any run",
-            Only::Hosts => "several hosts, --cluster hosts:FILE, join:HOST:PORT or env",
-            Only::Apart => {
-                "workers in processes of their own, --cluster processes, hosts:FILE, join:HOST:PORT or env"
+            Scope::Anywhere => "any run",
+            Scope::Hosts => "multi-host runs (--cluster hosts:FILE, join:HOST:PORT or env)",
+            Scope::MultiProcess => {
+                "multi-process runs (--cluster processes, hosts:FILE, join:HOST:PORT or env)"
             }
-            Only::Sim => "a simulated cluster, --cluster sim:N",
-            Only::Rows => "models that learn from labelled rows",
-            Only::Ratings => "models that learn from ratings",
+            Scope::Sim => "simulated clusters (--cluster sim:N)",
+            Scope::Rows => "models trained on labeled rows",
+            Scope::Ratings => "models trained on ratings",
         }
     }
 }
 
-/// What a flag can hold.
+/// The value of a flag.
 pub(super) trait Value: Sized {
     fn is_given(&self) -> bool;
-    /// True if it was given without a word, such as a variable of the shell that is not set.
+    /// Returns whether the flag was given an empty value.
     fn is_blank(&self) -> bool {
         false
     }
-    /// This if it was given, else what `below` says.
-    fn over(self, below: Self) -> Self {
-        if self.is_given() { self } else { below }
+    /// Returns this value if it was given, and `fallback` otherwise.
+    fn over(self, fallback: Self) -> Self {
+        if self.is_given() { self } else { fallback }
     }
 }
 
@@ -60,35 +60,35 @@ impl Value for bool {
     }
 }
 
-/// What one word says.
-pub(super) trait Word {
+/// A single value parsed from one argument.
+pub(super) trait Scalar {
     fn is_empty(&self) -> bool {
         false
     }
 }
 
-impl Word for usize {}
-impl Word for u64 {}
-impl Word for f64 {}
+impl Scalar for usize {}
+impl Scalar for u64 {}
+impl Scalar for f64 {}
 
-impl Word for String {
+impl Scalar for String {
     fn is_empty(&self) -> bool {
         self.is_empty()
     }
 }
 
-impl Word for PathBuf {
+impl Scalar for PathBuf {
     fn is_empty(&self) -> bool {
         self.as_os_str().is_empty()
     }
 }
 
-impl<T: Word> Value for Option<T> {
+impl<T: Scalar> Value for Option<T> {
     fn is_given(&self) -> bool {
         self.is_some()
     }
     fn is_blank(&self) -> bool {
-        self.as_ref().is_some_and(Word::is_empty)
+        self.as_ref().is_some_and(Scalar::is_empty)
     }
 }
 
@@ -101,13 +101,13 @@ impl Value for Vec<String> {
     }
 }
 
-/// What is known of a flag of a run.
+/// The metadata needed to validate a flag.
 pub(super) struct Flag {
     pub(super) key: &'static str,
     pub(super) is_given: bool,
     pub(super) is_blank: bool,
-    pub(super) only: Only,
-    pub(super) holds: &'static str,
+    pub(super) scope: Scope,
+    pub(super) expected: &'static str,
 }
 
 impl Flag {

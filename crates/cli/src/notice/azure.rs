@@ -1,40 +1,41 @@
-//! Azure: the metadata service has a list of events that are scheduled, for this VM and for others of its group.
+//! Azure: the metadata service lists scheduled events for this VM and the other VMs in its group.
 //!
-//! `Preempt` takes a spot VM away, `Terminate` one of a scale set. `NotBefore` is at least 30 seconds ahead and blank once the event has started. An event
-//! that is cancelled leaves the list. Microsoft advises to ask every second; the first answer may take two minutes, since it turns the service on.
+//! `Preempt` evicts a spot VM, and `Terminate` deletes a VM of a scale set. `NotBefore` is at least 30
+//! seconds in the future and is empty once the event has started. Canceled events disappear from the list.
+//! Microsoft recommends polling every second. The first request enables the service and may take two minutes.
 //!
-//! An event can be acknowledged (`StartRequests`), and then starts early, for all VMs that it names. Nobody here gains by that, and the others would lose
-//! time, so it is left to start at its time.
+//! Acknowledging an event (`StartRequests`) starts it early for all affected VMs. That would only shorten
+//! their notice, so this module never acknowledges events.
 //!
 //! - <https://learn.microsoft.com/azure/virtual-machines/linux/scheduled-events>
 //! - <https://learn.microsoft.com/azure/virtual-machines/instance-metadata-service>
 
-use super::client::{Client, PATIENCE, Trouble};
-use super::{Provider, Standing, Taken, Teller, date};
+use super::client::{Client, PollError, REQUEST_TIMEOUT};
+use super::{Poller, Preemption, Provider, Status, date};
 use dunlin::comm::time::unix_time;
 use serde::Deserialize;
 use std::time::Duration;
 
 pub(super) const PROVIDER: Provider = Provider {
-    word: "azure",
+    name: "azure",
     address: Some("http://169.254.169.254"),
     seconds: 30.0,
-    pause: Duration::from_secs(1),
-    advice: "is this a VM of Azure, in a virtual network?",
-    open: |address| Ok(Box::new(Azure { client: Client::new(address), name: None, is_on: false })),
+    poll_interval: Duration::from_secs(1),
+    hint: "check that this is an Azure VM in a virtual network",
+    open: |address| Ok(Box::new(Azure { client: Client::new(address), name: None, is_enabled: false })),
 };
 
-/// Without it the service refuses to answer.
+/// The header that the service requires on every request.
 const HEADERS: [(&str, &str); 1] = [("Metadata", "true")];
-/// How long the first list may take.
-const FIRST: Duration = Duration::from_secs(130);
+/// The timeout for the first request for scheduled events.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(130);
 
 struct Azure {
     client: Client,
-    /// What events call this VM.
+    /// The name of this VM in scheduled events.
     name: Option<String>,
-    /// The service has given a list before.
-    is_on: bool,
+    /// Whether the service has returned an event list before.
+    is_enabled: bool,
 }
 
 #[derive(Deserialize)]
@@ -53,38 +54,38 @@ struct Event {
     not_before: String,
 }
 
-impl Teller for Azure {
-    fn ask(&mut self) -> Result<Standing, Trouble> {
+impl Poller for Azure {
+    fn poll(&mut self) -> Result<Status, PollError> {
         let name = self.name()?;
-        let patience = if self.is_on { PATIENCE } else { FIRST };
+        let timeout = if self.is_enabled { REQUEST_TIMEOUT } else { FIRST_REQUEST_TIMEOUT };
         let path = "/metadata/scheduledevents?api-version=2020-07-01";
-        let answer = self.client.get(path, &HEADERS, patience)?;
-        let (200, Ok(List { events })) = (answer.status, serde_json::from_str(&answer.text)) else {
-            return Err(answer.strange());
+        let response = self.client.get(path, &HEADERS, timeout)?;
+        let (200, Ok(List { events })) = (response.status, serde_json::from_str(&response.text)) else {
+            return Err(response.unexpected());
         };
-        self.is_on = true;
-        let takes = |event: &&Event| {
-            let is_end = ["Preempt", "Terminate"].contains(&&*event.event_type);
-            is_end && event.resources.iter().any(|resource| resource.eq_ignore_ascii_case(&name))
+        self.is_enabled = true;
+        let terminates_this_vm = |event: &&Event| {
+            let is_termination = ["Preempt", "Terminate"].contains(&&*event.event_type);
+            is_termination && event.resources.iter().any(|resource| resource.eq_ignore_ascii_case(&name))
         };
-        let taken = events.iter().find(takes).map(|event| Taken {
+        let preemption = events.iter().find(terminates_this_vm).map(|event| Preemption {
             at: if event.not_before.is_empty() { Some(unix_time()) } else { date::read(&event.not_before) },
-            why: format!("Azure has scheduled the event {} for this VM", event.event_type),
+            reason: format!("Azure has scheduled the event {} for this VM", event.event_type),
         });
-        Ok(Standing { taken, at_risk: None })
+        Ok(Status { preemption, at_risk: None })
     }
 }
 
 impl Azure {
-    fn name(&mut self) -> Result<String, Trouble> {
+    fn name(&mut self) -> Result<String, PollError> {
         if let Some(name) = &self.name {
             return Ok(name.clone());
         }
         let path = "/metadata/instance/compute/name?api-version=2021-02-01&format=text";
-        let answer = self.client.get(path, &HEADERS, PATIENCE)?;
-        let name = answer.text.trim();
-        if answer.status != 200 || name.is_empty() {
-            return Err(answer.strange());
+        let response = self.client.get(path, &HEADERS, REQUEST_TIMEOUT)?;
+        let name = response.text.trim();
+        if response.status != 200 || name.is_empty() {
+            return Err(response.unexpected());
         }
         Ok(self.name.insert(name.into()).clone())
     }

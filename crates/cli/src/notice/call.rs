@@ -1,6 +1,6 @@
-//! A command of the user's that is told of events: `--on-event`.
+//! Runs the user's `--on-event` hook.
 
-use crate::console::note;
+use crate::console::log_line;
 use dunlin::comm::time::{Clock, sleep};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -12,59 +12,70 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long a command may take, in seconds.
-const PATIENCE: f64 = 30.0;
-/// The longest text in a variable, in characters: the system refuses to start a program with longer ones than 128 KiB.
-const LONGEST: usize = 10_000;
+/// The time after which a hook is killed, in seconds.
+const TIMEOUT_SECONDS: f64 = 30.0;
+/// The length limit for an environment variable, in characters. Linux cannot start a program with a variable
+/// above 128 KiB.
+const MAX_VARIABLE_CHARS: usize = 10_000;
 
-/// Runs `command` in a shell, and does not wait for it. It has `event` as a line of JSON on its standard input, the event's name in `DUNLIN_EVENT` and its text in
-/// `DUNLIN_TEXT`; what it prints goes to standard error. It is ended after 30 seconds. The first failure of any such command is told.
+/// Starts `command` in a shell without waiting for it.
 ///
-/// Nothing of the event becomes part of the command line, where a shell would obey it.
-pub(crate) fn call(command: &str, event: &Value) {
+/// The hook receives `event` as one line of JSON on standard input, the event's name in `DUNLIN_EVENT` and
+/// its text in `DUNLIN_TEXT`. Its output goes to standard error, and it is killed after 30 seconds. Only the
+/// first hook failure is logged.
+///
+/// Event data is never placed on the command line, where the shell would interpret it.
+pub(crate) fn run_hook(command: &str, event: &Value) {
     match start(command, event) {
         Ok(child) => {
-            std::thread::spawn(move || attend(child).unwrap_or_else(|why| tell(&why)));
+            std::thread::spawn(move || supervise(child).unwrap_or_else(|why| log_failure(&why)));
         }
-        Err(error) => tell(&format!("cannot be started: {error}")),
+        Err(error) => log_failure(&format!("could not be started: {error}")),
     }
 }
 
 fn start(command: &str, event: &Value) -> std::io::Result<Child> {
-    // A file in memory, unlike a pipe, takes all of it before anybody reads, also when this program ends at once.
+    // Unlike a pipe, an in-memory file holds the whole event without a reader, even if this process exits
+    // immediately.
     let mut input = File::from(memfd_create("event", MemfdFlags::CLOEXEC)?);
     input.write_all(format!("{event}\n").as_bytes())?;
     input.rewind()?;
     let text = |name: &str| -> String {
-        event[name].as_str().unwrap_or_default().chars().filter(|c| *c != '\0').take(LONGEST).collect()
+        event[name]
+            .as_str()
+            .unwrap_or_default()
+            .chars()
+            .filter(|c| *c != '\0')
+            .take(MAX_VARIABLE_CHARS)
+            .collect()
     };
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).env("DUNLIN_EVENT", text("event")).env("DUNLIN_TEXT", text("text"));
     shell.stdin(input).stdout(Stdio::from(std::io::stderr())).process_group(0).spawn()
 }
 
-/// Waits for a command's end, and sees to it.
-fn attend(mut child: Child) -> Result<(), String> {
+/// Waits for a hook to exit, and kills it after the timeout.
+fn supervise(mut child: Child) -> Result<(), String> {
     let (clock, group) = (Clock::start(), Pid::from_child(&child));
     loop {
         match child.try_wait() {
             Ok(Some(status)) if status.success() => return Ok(()),
-            Ok(Some(status)) => return Err(format!("ended with {status}")),
-            Ok(None) if clock.now().seconds() < PATIENCE => sleep(Duration::from_millis(20)),
+            Ok(Some(status)) => return Err(format!("failed with {status}")),
+            Ok(None) if clock.now().seconds() < TIMEOUT_SECONDS => sleep(Duration::from_millis(20)),
             Ok(None) => {
-                let _ = kill_process_group(group, Signal::KILL); // it may have ended by now
+                let _ = kill_process_group(group, Signal::KILL); // it may have just exited
                 let _ = child.wait();
-                return Err(format!("was ended after {PATIENCE} s"));
+                return Err(format!("was killed after {TIMEOUT_SECONDS} s"));
             }
             Err(error) => return Err(error.to_string()),
         }
     }
 }
 
-fn tell(why: &str) {
-    static IS_TOLD: AtomicBool = AtomicBool::new(false);
-    if !IS_TOLD.swap(true, Ordering::Relaxed) {
-        note(&format!("dunlin: the command of --on-event {why}; later failures are not told"));
+fn log_failure(why: &str) {
+    static LOGGED: AtomicBool = AtomicBool::new(false);
+    if !LOGGED.swap(true, Ordering::Relaxed) {
+        log_line(&format!("dunlin: the --on-event command {why}; further failures will not be logged"));
     }
 }
 
@@ -72,7 +83,7 @@ fn tell(why: &str) {
 mod tests {
     use super::*;
 
-    /// What `path` holds once it holds something.
+    /// Waits until the hook has finished writing `path`, and returns the contents.
     fn read(path: &std::path::Path) -> String {
         let clock = Clock::start();
         loop {
@@ -86,11 +97,11 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_told_of_an_event_and_no_shell_reads_its_text() {
+    fn hook_receives_event_without_shell_expansion() {
         let path = std::env::temp_dir().join(format!("dunlin-call-{}", std::process::id()));
         let text = "gone\0 in \"120 s\"; $(echo obeyed) `echo obeyed`";
         let event = serde_json::json!({"event": "taken", "text": text});
-        call(
+        run_hook(
             &format!(
                 "(printf '%s|%s|' \"$DUNLIN_EVENT\" \"$DUNLIN_TEXT\"; cat; echo end) > {}",
                 path.display()
@@ -103,10 +114,10 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_known() {
+    fn hook_failure_is_reported() {
         let event = serde_json::json!({"event": "taken"});
-        let run = |command| attend(start(command, &event).unwrap());
+        let run = |command| supervise(start(command, &event).unwrap());
         assert_eq!(run("exit 0"), Ok(()));
-        assert_eq!(run("exit 3"), Err("ended with exit status: 3".into()));
+        assert_eq!(run("exit 3"), Err("failed with exit status: 3".into()));
     }
 }

@@ -1,44 +1,45 @@
-//! Questions to a service within the machine: limited in time and size, and sent to the address that was given and no other.
+//! An HTTP client for instance metadata services. It limits response time and size, and contacts only the
+//! configured address.
 
 use std::time::Duration;
 use ureq::http::{Response, Uri};
 use ureq::{Agent, Body, RequestBuilder};
 
-/// A longer answer is none: the longest that is documented names every machine of a group.
-const MOST_BYTES: u64 = 1 << 20;
-/// As much of an answer that is not understood is shown.
-const SHOWN: usize = 80;
+/// The size limit for a response. The largest documented response lists every VM in a group.
+const MAX_BYTES: u64 = 1 << 20;
+/// The number of characters of an unexpected response to include in the error.
+const EXCERPT_CHARS: usize = 80;
 
-/// How long a service within the machine may take to answer.
-pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+/// The timeout for a request to a metadata service.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a question has no answer.
+/// The reason why a poll failed.
 #[derive(Debug, PartialEq)]
-pub(super) enum Trouble {
-    /// Nobody answered, or only that it cannot for now.
-    Silent(String),
-    /// The answer is not understood; what it was.
-    Strange(String),
+pub(super) enum PollError {
+    /// The service did not respond, or reported that it is temporarily unavailable.
+    Unavailable(String),
+    /// The response could not be interpreted. Contains an excerpt.
+    UnexpectedResponse(String),
 }
 
-/// What a service said.
+/// An HTTP response.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct HttpResponse {
     pub(super) status: u16,
-    /// The version of what it said, where it gives one.
+    /// The `ETag` header, if present.
     pub(super) etag: Option<String>,
     pub(super) text: String,
 }
 
-impl Answer {
-    /// That this was not understood.
-    pub(super) fn strange(&self) -> Trouble {
-        let start: String = self.text.trim().chars().take(SHOWN).collect();
-        Trouble::Strange(format!("status {}, {start:?}", self.status))
+impl HttpResponse {
+    /// Returns the error for a response that cannot be interpreted.
+    pub(super) fn unexpected(&self) -> PollError {
+        let excerpt: String = self.text.trim().chars().take(EXCERPT_CHARS).collect();
+        PollError::UnexpectedResponse(format!("status {}, {excerpt:?}", self.status))
     }
 }
 
-/// Asks one service.
+/// A client for one metadata service.
 pub(super) struct Client {
     address: String,
     agent: Agent,
@@ -48,29 +49,29 @@ type Headers<'a> = &'a [(&'a str, &'a str)];
 
 impl Client {
     pub(super) fn new(address: &str) -> Client {
-        // No proxy stands between a machine and its own services, and whoever answers may not send us elsewhere.
+        // Metadata requests must bypass proxies and must not be redirected.
         let config = Agent::config_builder().proxy(None).max_redirects(0);
         Client { address: address.into(), agent: config.http_status_as_error(false).build().into() }
     }
 
-    /// Asks for `path`, for which the service has `patience`.
+    /// Sends a GET request for `path`.
     pub(super) fn get(
         &self,
         path: &str,
         headers: Headers<'_>,
-        patience: Duration,
-    ) -> Result<Answer, Trouble> {
-        read(with(self.agent.get(self.url(path)), headers, patience).call())
+        timeout: Duration,
+    ) -> Result<HttpResponse, PollError> {
+        read(configure(self.agent.get(self.url(path)), headers, timeout).call())
     }
 
-    /// The same, as a PUT of nothing.
+    /// Sends a PUT request for `path` with an empty body.
     pub(super) fn put(
         &self,
         path: &str,
         headers: Headers<'_>,
-        patience: Duration,
-    ) -> Result<Answer, Trouble> {
-        read(with(self.agent.put(self.url(path)), headers, patience).send_empty())
+        timeout: Duration,
+    ) -> Result<HttpResponse, PollError> {
+        read(configure(self.agent.put(self.url(path)), headers, timeout).send_empty())
     }
 
     fn url(&self, path: &str) -> String {
@@ -78,29 +79,29 @@ impl Client {
     }
 }
 
-fn with<B>(question: RequestBuilder<B>, headers: Headers<'_>, patience: Duration) -> RequestBuilder<B> {
-    let question = question.config().timeout_global(Some(patience)).build();
-    headers.iter().fold(question, |question, (name, value)| question.header(*name, *value))
+fn configure<B>(request: RequestBuilder<B>, headers: Headers<'_>, timeout: Duration) -> RequestBuilder<B> {
+    let request = request.config().timeout_global(Some(timeout)).build();
+    headers.iter().fold(request, |request, (name, value)| request.header(*name, *value))
 }
 
-fn read(answer: Result<Response<Body>, ureq::Error>) -> Result<Answer, Trouble> {
-    let silent = |error: ureq::Error| Trouble::Silent(error.to_string());
-    let mut answer = answer.map_err(silent)?;
-    let status = answer.status().as_u16();
+fn read(response: Result<Response<Body>, ureq::Error>) -> Result<HttpResponse, PollError> {
+    let unavailable = |error: ureq::Error| PollError::Unavailable(error.to_string());
+    let mut response = response.map_err(unavailable)?;
+    let status = response.status().as_u16();
     if status >= 500 {
-        return Err(Trouble::Silent(format!("status {status}")));
+        return Err(PollError::Unavailable(format!("status {status}")));
     }
-    let etag = answer.headers().get("etag").and_then(|etag| etag.to_str().ok()).map(String::from);
-    match answer.body_mut().with_config().limit(MOST_BYTES).lossy_utf8(true).read_to_string() {
-        Ok(text) => Ok(Answer { status, etag, text }),
+    let etag = response.headers().get("etag").and_then(|etag| etag.to_str().ok()).map(String::from);
+    match response.body_mut().with_config().limit(MAX_BYTES).lossy_utf8(true).read_to_string() {
+        Ok(text) => Ok(HttpResponse { status, etag, text }),
         Err(ureq::Error::BodyExceedsLimit(_)) => {
-            Err(Trouble::Strange(format!("status {status}, more than {MOST_BYTES} bytes")))
+            Err(PollError::UnexpectedResponse(format!("status {status}, more than {MAX_BYTES} bytes")))
         }
-        Err(error) => Err(silent(error)),
+        Err(error) => Err(unavailable(error)),
     }
 }
 
-/// True for `http://HOST` and `http://HOST:PORT`. No provider's service within the machine speaks https.
+/// Returns whether `text` is `http://HOST` or `http://HOST:PORT`. No provider serves metadata over HTTPS.
 pub(super) fn is_address(text: &str) -> bool {
     let Ok(uri) = text.parse::<Uri>() else { return false };
     let has_host = uri.host().is_some_and(|host| !host.is_empty()) && !text.contains('@');

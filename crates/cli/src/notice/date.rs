@@ -1,9 +1,10 @@
-//! Moments as metadata services write them: `2017-09-18T08:22:00Z` and `Mon, 19 Sep 2016 18:29:47 GMT`.
+//! Timestamps in the formats of metadata services: `2017-09-18T08:22:00Z` and `Mon, 19 Sep 2016 18:29:47
+//! GMT`.
 
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-/// Seconds since 1970; nothing for any other form.
+/// Parses either format as a Unix timestamp. Returns `None` for any other input.
 pub(super) fn read(text: &str) -> Option<f64> {
     let (date, time) = match text.strip_suffix('Z') {
         Some(text) => {
@@ -25,24 +26,24 @@ pub(super) fn read(text: &str) -> Option<f64> {
     Some(f64::from(days(date)?) * 86_400.0 + seconds)
 }
 
-/// Days from 1970 to a date of the calendar.
+/// Returns the number of days from 1970-01-01 to the given date.
 fn days((year, month, day): (u32, u32, u32)) -> Option<u32> {
     if !(1970..=9999).contains(&year) || !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
-    // Years that begin in March have their leap day at the end; from there on months have 153 days in every five.
+    // Starting the year in March puts the leap day last, and every five months then have 153 days.
     let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let leap_days = year / 4 - year / 100 + year / 400;
     Some(year * 365 + leap_days + (153 * month + 2) / 5 + day - 1 - 719_468)
 }
 
-/// The first form of a moment, in seconds since 1970.
+/// Formats a Unix timestamp in ISO 8601.
 pub(super) fn iso(seconds: u64) -> String {
     let ((year, month, day), time) = (date(seconds / 86_400), time(seconds));
     format!("{year}-{month:02}-{day:02}T{time}Z")
 }
 
-/// The second form.
+/// Formats a Unix timestamp as an HTTP date.
 pub(super) fn http(seconds: u64) -> String {
     let days = seconds / 86_400;
     let ((year, month, day), time) = (date(days), time(seconds));
@@ -54,14 +55,15 @@ fn time(seconds: u64) -> String {
     format!("{:02}:{:02}:{:02}", seconds / 3600 % 24, seconds / 60 % 60, seconds % 60)
 }
 
-/// Year, month and day: the last first of a month that is not after the day.
+/// Converts days since 1970 to year, month and day, by finding the last month that starts on or before that
+/// day.
 fn date(since_1970: u64) -> (u32, u32, u32) {
-    let firsts = (1970..=9999).flat_map(|year| (1..=12).map(move |month| (year, month)));
-    let firsts = firsts.map_while(|(year, month)| {
+    let months = (1970..=9999).flat_map(|year| (1..=12).map(move |month| (year, month)));
+    let months = months.map_while(|(year, month)| {
         let past = since_1970.checked_sub(days((year, month, 1))?.into())?;
         Some((year, month, past as u32 + 1))
     });
-    firsts.last().unwrap_or((1970, 1, 1))
+    months.last().unwrap_or((1970, 1, 1))
 }
 
 #[cfg(test)]
@@ -69,7 +71,7 @@ mod tests {
     use super::{http, iso, read};
 
     #[test]
-    fn both_forms_are_read_and_others_are_not() {
+    fn parses_both_formats_and_rejects_others() {
         for (text, seconds) in [
             ("1970-01-01T00:00:00Z", 0.0),
             ("2000-02-29T00:00:00Z", 951_782_400.0),

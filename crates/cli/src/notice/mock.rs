@@ -1,8 +1,10 @@
-//! The metadata services of AWS, Google Cloud and Azure as their pages describe them, on loopback: for tests, and for `dunlin doctor --notice`.
+//! A loopback mock of the AWS, Google Cloud and Azure metadata services, for tests and `dunlin doctor
+//! --notice`.
 //!
-//! Their paths differ, so that one server is all three. It is as strict as they are about headers and tokens.
+//! The services use different paths, so one server implements all three. It checks headers and tokens as
+//! strictly as their documentation describes.
 
-use super::{Source, date};
+use super::{NoticeSource, date};
 use dunlin::comm::time::unix_time;
 use dunlin::{Error, Result};
 use rustix::process::{Signal, getpid, kill_process};
@@ -11,12 +13,12 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// What events of Azure call this machine.
+/// The name of this VM in Azure events.
 const NAME: &str = "mock_0";
-/// More than any question has.
-const MOST_BYTES: u64 = 16 << 10;
+/// The size limit for a request.
+const MAX_BYTES: u64 = 16 << 10;
 
-/// A server that ends when it is dropped.
+/// A mock server that shuts down when dropped.
 pub(crate) struct Mock {
     address: SocketAddr,
     shared: Arc<Shared>,
@@ -24,38 +26,38 @@ pub(crate) struct Mock {
 
 #[derive(Default)]
 struct Shared {
-    /// Held for moments, but never while somebody is read from or written to.
+    /// Locked only briefly, and never during socket I/O.
     state: Mutex<State>,
-    /// Wakes those who wait for a change of the state.
+    /// Notified whenever the state changes.
     changed: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    /// When the machine will be taken, in seconds since 1970.
-    taken: Option<u64>,
-    /// When it was recommended to leave it.
+    /// The scheduled termination time as a Unix timestamp.
+    preemption: Option<u64>,
+    /// The time of the rebalance recommendation.
     recommended: Option<u64>,
-    /// Counts changes.
+    /// The number of state changes so far.
     version: u64,
-    /// Tokens are valid from this one on.
+    /// The oldest token that is still valid.
     oldest_token: u64,
     newest_token: u64,
-    /// Questions whether the machine will be taken.
-    questions: usize,
-    is_over: bool,
+    /// The number of status polls so far.
+    polls: usize,
+    is_stopped: bool,
 }
 
-/// A question: its first line, and its headers in small letters.
-struct Question {
+/// An HTTP request, with header names in lowercase.
+struct Request {
     method: String,
     path: String,
     headers: Vec<(String, String)>,
 }
 
-impl Question {
-    fn read(stream: &TcpStream) -> Option<Question> {
-        let mut lines = BufReader::new(stream.take(MOST_BYTES)).lines().map_while(std::io::Result::ok);
+impl Request {
+    fn read(stream: &TcpStream) -> Option<Request> {
+        let mut lines = BufReader::new(stream.take(MAX_BYTES)).lines().map_while(std::io::Result::ok);
         let first = lines.next()?;
         let mut words = first.split(' ');
         let (method, path) = (words.next()?.into(), words.next()?.into());
@@ -64,94 +66,95 @@ impl Question {
             let (name, value) = line.split_once(':')?;
             Some((name.to_lowercase(), value.trim().to_string()))
         });
-        Some(Question { method, path, headers: headers.collect() })
+        Some(Request { method, path, headers: headers.collect() })
     }
 
     fn header(&self, name: &str) -> &str {
-        self.headers.iter().find(|(known, _)| known == name).map_or("", |(_, value)| value)
+        self.headers.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 
-    /// A value of the query, which is empty if there is none.
+    /// Returns a query parameter, or an empty string if it is absent.
     fn value(&self, name: &str) -> &str {
         let pairs = self.path.split(['?', '&']).skip(1).filter_map(|pair| pair.split_once('='));
-        pairs.into_iter().find(|(known, _)| *known == name).map_or("", |(_, value)| value)
+        pairs.into_iter().find(|(key, _)| *key == name).map_or("", |(_, value)| value)
     }
 }
 
-/// Status and text.
-type Answer = (u16, String);
+/// An HTTP status code and body.
+type Response = (u16, String);
 
 impl Mock {
-    /// Begins to answer, at a port that is free.
+    /// Starts the server on a free port.
     ///
     /// # Errors
-    /// [`Error::Io`] if there is none.
+    /// Returns [`Error::Io`] if no loopback port can be bound.
     pub(crate) fn start() -> Result<Mock> {
         let listener =
-            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(Error::io("listening on loopback"))?;
-        let address = listener.local_addr().map_err(Error::io("listening on loopback"))?;
+            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(Error::io("cannot listen on loopback"))?;
+        let address = listener.local_addr().map_err(Error::io("cannot listen on loopback"))?;
         let shared = Arc::new(Shared::default());
         let server = shared.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(std::io::Result::ok) {
-                if server.state().is_over {
+                if server.state().is_stopped {
                     return;
                 }
                 let server = server.clone();
-                std::thread::spawn(move || server.serve(&stream)); // one may wait for a change while another asks
+                std::thread::spawn(move || server.serve(&stream)); // a long poll must not block other requests
             }
         });
         Ok(Mock { address, shared })
     }
 
-    /// `source` as it is played here.
-    pub(crate) fn play(&self, source: &Source) -> Source {
-        Source { address: format!("http://{}", self.address), ..source.clone() }
+    /// Returns a copy of `source` that polls this mock.
+    pub(crate) fn redirect(&self, source: &NoticeSource) -> NoticeSource {
+        NoticeSource { address: format!("http://{}", self.address), ..source.clone() }
     }
 
-    /// Gives notice as `source` does, with the time that it documents, to a [`Listener`](super::Listener) of this process. A service does so right after an
-    /// answer, so that no notice is heard later.
-    pub(crate) fn give(&self, source: &Source) {
+    /// Sends a notice to a [`Listener`](super::Listener) in this process, as `source` would and with its
+    /// documented notice period. A metadata service schedules it right after a poll, which is the worst case
+    /// for latency.
+    pub(crate) fn send_notice(&self, source: &NoticeSource) {
         match source.provider.address {
             Some(_) => {
-                let patience = Duration::from_secs(10);
-                drop(self.shared.wait(patience, |state| state.questions == 0));
-                self.take(source.seconds());
+                let timeout = Duration::from_secs(10);
+                drop(self.shared.wait(timeout, |state| state.polls == 0));
+                self.schedule_preemption(source.seconds());
             }
             None => {
-                let _ = kill_process(getpid(), Signal::TERM); // a process may send signals to itself
+                let _ = kill_process(getpid(), Signal::TERM); // a process can always signal itself
             }
         }
     }
 
-    /// The machine will be taken in so many seconds.
-    pub(super) fn take(&self, seconds: f64) {
-        self.shared.change(|state| state.taken = Some((unix_time() + seconds) as u64));
+    /// Schedules a preemption `seconds` from now.
+    pub(super) fn schedule_preemption(&self, seconds: f64) {
+        self.shared.change(|state| state.preemption = Some((unix_time() + seconds) as u64));
     }
 
-    /// Takes the notice back.
+    /// Withdraws the notice.
     #[cfg(test)]
     pub(super) fn withdraw(&self) {
-        self.shared.change(|state| state.taken = None);
+        self.shared.change(|state| state.preemption = None);
     }
 
-    /// Recommends to leave the machine.
+    /// Issues a rebalance recommendation.
     #[cfg(test)]
     pub(super) fn recommend(&self) {
         self.shared.change(|state| state.recommended = Some(unix_time() as u64));
     }
 
-    /// Ends all tokens.
+    /// Expires all tokens.
     #[cfg(test)]
-    pub(super) fn end_tokens(&self) {
+    pub(super) fn expire_tokens(&self) {
         self.shared.change(|state| state.oldest_token = state.newest_token + 1);
     }
 }
 
 impl Drop for Mock {
     fn drop(&mut self) {
-        self.shared.change(|state| state.is_over = true);
-        let _ = TcpStream::connect(self.address); // so that the server looks
+        self.shared.change(|state| state.is_stopped = true);
+        let _ = TcpStream::connect(self.address); // wakes the accept loop
     }
 }
 
@@ -167,23 +170,23 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// The state once `waits` no longer holds of it, or after `patience`.
-    fn wait(&self, patience: Duration, mut waits: impl FnMut(&State) -> bool) -> MutexGuard<'_, State> {
-        let waited =
-            self.changed.wait_timeout_while(self.state(), patience, |state| !state.is_over && waits(state));
+    /// Blocks while `condition` is true, for at most `timeout`, and returns the state.
+    fn wait(&self, timeout: Duration, mut condition: impl FnMut(&State) -> bool) -> MutexGuard<'_, State> {
+        let waited = self
+            .changed
+            .wait_timeout_while(self.state(), timeout, |state| !state.is_stopped && condition(state));
         waited.unwrap_or_else(PoisonError::into_inner).0
     }
 
     fn serve(&self, mut stream: &TcpStream) {
-        let patience = Some(Duration::from_secs(5));
-        let Some(question) = stream.set_read_timeout(patience).ok().and_then(|()| Question::read(stream))
-        else {
+        let timeout = Some(Duration::from_secs(5));
+        let Some(request) = stream.set_read_timeout(timeout).ok().and_then(|()| Request::read(stream)) else {
             return;
         };
-        let ((status, text), etag) = match question.path.split('/').nth(1) {
-            Some("latest") => (self.aws(&question), None),
-            Some("computeMetadata") => self.gcp(&question),
-            Some("metadata") => (self.azure(&question), None),
+        let ((status, text), etag) = match request.path.split('/').nth(1) {
+            Some("latest") => (self.aws(&request), None),
+            Some("computeMetadata") => self.gcp(&request),
+            Some("metadata") => (self.azure(&request), None),
             _ => ((404, String::new()), None),
         };
         let etag = etag.map(|etag| format!("ETag: {etag}\r\n")).unwrap_or_default();
@@ -191,27 +194,29 @@ impl Shared {
             "HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {}\r\n{etag}\r\n",
             text.len()
         );
-        let _ = stream.write_all((head + &text).as_bytes()); // who asked may have gone
+        let _ = stream.write_all((head + &text).as_bytes()); // the client may have disconnected
     }
 
-    fn aws(&self, question: &Question) -> Answer {
+    fn aws(&self, request: &Request) -> Response {
         let mut state = self.state();
-        if (&*question.method, &*question.path) == ("PUT", "/latest/api/token") {
-            let seconds = question.header("x-aws-ec2-metadata-token-ttl-seconds").parse::<u64>();
+        if (&*request.method, &*request.path) == ("PUT", "/latest/api/token") {
+            let seconds = request.header("x-aws-ec2-metadata-token-ttl-seconds").parse::<u64>();
             if !seconds.is_ok_and(|seconds| (1..=21_600).contains(&seconds)) {
                 return (400, "Bad Request".into());
             }
             state.newest_token += 1;
             return (200, format!("{}", state.newest_token));
         }
-        let token = question.header("x-aws-ec2-metadata-token").parse::<u64>();
+        let token = request.header("x-aws-ec2-metadata-token").parse::<u64>();
         if !token.is_ok_and(|token| (state.oldest_token.max(1)..=state.newest_token).contains(&token)) {
             return (401, "Unauthorized".into());
         }
-        let item = match question.path.strip_prefix("/latest/meta-data/") {
+        let item = match request.path.strip_prefix("/latest/meta-data/") {
             Some("spot/instance-action") => {
                 self.count(&mut state);
-                state.taken.map(|at| format!(r#"{{"action": "terminate", "time": "{}"}}"#, date::iso(at)))
+                state
+                    .preemption
+                    .map(|at| format!(r#"{{"action": "terminate", "time": "{}"}}"#, date::iso(at)))
             }
             Some("events/recommendations/rebalance") => {
                 state.recommended.map(|at| format!(r#"{{"noticeTime": "{}"}}"#, date::iso(at)))
@@ -221,33 +226,33 @@ impl Shared {
         item.map_or((404, "Not Found".into()), |item| (200, item))
     }
 
-    fn gcp(&self, question: &Question) -> (Answer, Option<String>) {
-        if question.header("metadata-flavor") != "Google" {
+    fn gcp(&self, request: &Request) -> (Response, Option<String>) {
+        if request.header("metadata-flavor") != "Google" {
             return ((403, "Forbidden".into()), None);
         }
-        if !question.path.starts_with("/computeMetadata/v1/instance/preempted") {
+        if !request.path.starts_with("/computeMetadata/v1/instance/preempted") {
             return ((404, "Not Found".into()), None);
         }
         self.count(&mut self.state());
         let etag = |state: &State| format!("e{}", state.version);
         let mut state = self.state();
-        if question.value("wait_for_change") == "true" {
-            let known = question.value("last_etag").to_string();
-            let known = if known.is_empty() { etag(&state) } else { known };
-            let patience = Duration::from_secs(question.value("timeout_sec").parse().unwrap_or(3600));
+        if request.value("wait_for_change") == "true" {
+            let key = request.value("last_etag").to_string();
+            let key = if key.is_empty() { etag(&state) } else { key };
+            let timeout = Duration::from_secs(request.value("timeout_sec").parse().unwrap_or(3600));
             drop(state);
-            state = self.wait(patience, |state| etag(state) == known);
+            state = self.wait(timeout, |state| etag(state) == key);
         }
-        let text = if state.taken.is_some() { "TRUE" } else { "FALSE" };
+        let text = if state.preemption.is_some() { "TRUE" } else { "FALSE" };
         ((200, text.into()), Some(etag(&state)))
     }
 
-    fn azure(&self, question: &Question) -> Answer {
-        if question.header("metadata") != "true" || question.value("api-version").is_empty() {
+    fn azure(&self, request: &Request) -> Response {
+        if request.header("metadata") != "true" || request.value("api-version").is_empty() {
             return (400, r#"{"error": "Bad request"}"#.into());
         }
         let mut state = self.state();
-        match question.path.split('?').next() {
+        match request.path.split('?').next() {
             Some("/metadata/instance/compute/name") => (200, NAME.into()),
             Some("/metadata/scheduledevents") => {
                 self.count(&mut state);
@@ -259,10 +264,10 @@ impl Shared {
                         "DurationInSeconds": -1,
                     })
                 };
-                // Events of others, and those that pass, are in the list of every machine.
+                // Every VM also sees events for other VMs and events that do not terminate it.
                 let others =
                     [("1", "Freeze", NAME, 4_102_444_800), ("2", "Preempt", "mock_1", 4_102_444_800)];
-                let own = state.taken.map(|at| ("3", "Preempt", NAME, at));
+                let own = state.preemption.map(|at| ("3", "Preempt", NAME, at));
                 let events: Vec<_> = others.into_iter().chain(own).map(event).collect();
                 (200, serde_json::json!({"DocumentIncarnation": state.version, "Events": events}).to_string())
             }
@@ -270,9 +275,9 @@ impl Shared {
         }
     }
 
-    /// Somebody has asked whether the machine will be taken. That is no change of what they are told.
+    /// Counts a status poll. This does not change the version that clients see.
     fn count(&self, state: &mut State) {
-        state.questions += 1;
+        state.polls += 1;
         self.changed.notify_all();
     }
 }

@@ -1,54 +1,58 @@
-//! Schedulers that send a signal to a process which has to go: Kubernetes and Slurm. Neither says how long it waits before it kills.
+//! Schedulers that announce termination with a signal: Kubernetes and Slurm. Neither reports its grace
+//! period.
 //!
-//! Kubernetes sends TERM to the first process of a container, and KILL after `terminationGracePeriodSeconds`, 30 unless the pod says otherwise:
+//! Kubernetes sends `SIGTERM` to the container's first process, and `SIGKILL` after
+//! `terminationGracePeriodSeconds` (30 by default):
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-termination/>
 //!
-//! Slurm sends TERM when it preempts a job or its time is up, and KILL after `GraceTime` or `KillWait`. `sbatch --signal=USR1@120` has it send USR1 some time
-//! before; on preemption it does so only if the cluster is set up to: <https://slurm.schedmd.com/preempt.html>, <https://slurm.schedmd.com/sbatch.html>
+//! Slurm sends `SIGTERM` when a job is preempted or reaches its time limit, and `SIGKILL` after `GraceTime`
+//! or `KillWait`. `sbatch --signal=USR1@120` requests an earlier `SIGUSR1`, which is sent on preemption only
+//! if the cluster is configured for it: <https://slurm.schedmd.com/preempt.html>,
+//! <https://slurm.schedmd.com/sbatch.html>
 
-use super::client::Trouble;
-use super::{Provider, Standing, Taken, Teller};
+use super::client::PollError;
+use super::{Poller, Preemption, Provider, Status};
 use dunlin::{Error, Result};
 use signal_hook::consts::{SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 use std::time::Duration;
 
 pub(super) const KUBERNETES: Provider = Provider {
-    word: "kubernetes",
+    name: "kubernetes",
     address: None,
     seconds: 30.0,
-    pause: PAUSE,
-    advice: "",
-    open: |_| hear(&[SIGTERM], "Kubernetes ends this pod"),
+    poll_interval: POLL_INTERVAL,
+    hint: "",
+    open: |_| subscribe(&[SIGTERM], "Kubernetes is terminating this pod"),
 };
 
 pub(super) const SLURM: Provider = Provider {
-    word: "slurm",
+    name: "slurm",
     address: None,
     seconds: 30.0,
-    pause: PAUSE,
-    advice: "",
-    open: |_| hear(&[SIGTERM, SIGUSR1], "Slurm ends this job"),
+    poll_interval: POLL_INTERVAL,
+    hint: "",
+    open: |_| subscribe(&[SIGTERM, SIGUSR1], "Slurm is terminating this job"),
 };
 
-/// Signals are only looked at, which costs next to nothing.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Checking for pending signals is cheap, so the interval is short.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-struct Sent {
+struct SignalPoller {
     signals: Signals,
-    why: &'static str,
-    has_come: bool,
+    reason: &'static str,
+    received: bool,
 }
 
-fn hear(signals: &[i32], why: &'static str) -> Result<Box<dyn Teller>> {
-    let signals = Signals::new(signals).map_err(Error::io("listening for signals"))?;
-    Ok(Box::new(Sent { signals, why, has_come: false }))
+fn subscribe(signals: &[i32], reason: &'static str) -> Result<Box<dyn Poller>> {
+    let signals = Signals::new(signals).map_err(Error::io("cannot install signal handlers"))?;
+    Ok(Box::new(SignalPoller { signals, reason, received: false }))
 }
 
-impl Teller for Sent {
-    fn ask(&mut self) -> std::result::Result<Standing, Trouble> {
-        self.has_come |= self.signals.pending().count() > 0;
-        let taken = self.has_come.then(|| Taken { at: None, why: self.why.into() });
-        Ok(Standing { taken, at_risk: None })
+impl Poller for SignalPoller {
+    fn poll(&mut self) -> std::result::Result<Status, PollError> {
+        self.received |= self.signals.pending().count() > 0;
+        let preemption = self.received.then(|| Preemption { at: None, reason: self.reason.into() });
+        Ok(Status { preemption, at_risk: None })
     }
 }

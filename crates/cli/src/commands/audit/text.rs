@@ -1,54 +1,59 @@
-//! An audit as a table for the terminal.
+//! Formats an audit as a text table.
 
-use super::Compared;
-use crate::commands::show::books::Books;
+use super::CostAnalysis;
 use crate::commands::show::ledger::facts;
+use crate::commands::show::run_ledger::RunLedger;
 use crate::commands::show::text::row;
 use crate::console::plural;
 use dunlin_pipeline::audit::Seconds;
 use std::fmt::Write as _;
 
-/// From so many machine-seconds on, hours are easier to read.
-const LONG: f64 = 7200.0;
+/// The number of machine-seconds from which usage is shown in hours.
+const HOURS_THRESHOLD: f64 = 7200.0;
 
-pub(super) fn table(books: &Books, compared: &Compared) -> String {
+pub(super) fn table(ledger: &RunLedger, costs: &CostAnalysis) -> String {
     let mut text = String::new();
-    let audit = &books.audit;
+    let audit = &ledger.audit;
     row(&mut text, "proof", &audit.proof.to_string());
-    for (name, value) in facts(books) {
+    for (name, value) in facts(ledger) {
         row(&mut text, &name, &value);
     }
     if !audit.decisions.is_empty() {
         let changes = audit.decisions.iter().filter(|decision| decision.from != decision.to).count();
         let all = plural(audit.decisions.len(), "decision");
-        row(&mut text, "planner", &format!("{all}, {changes} for another layout; --json has the reasons"));
+        row(
+            &mut text,
+            "planner",
+            &format!("{all}, {changes} of which changed the layout; see --json for the reasons"),
+        );
     }
-    // Models of `dunlin train` do not say when a machine trained.
+    // The built-in models do not record when each machine was training.
     if audit.plan.is_some() {
         seconds(&mut text, audit.seconds());
     }
-    if let Some(bill) = &compared.bill {
-        let (spot, stay) = (money(bill.spot), money(bill.on_demand));
-        let _ = writeln!(text, "\n$ {} for machines: {spot} spot, {stay} on demand", money(bill.sum())); // cannot fail
-        others(&mut text, books, compared);
+    if let Some(bill) = &costs.bill {
+        let (spot, on_demand) = (money(bill.spot), money(bill.on_demand));
+        let _ = writeln!(text, "\n$ {} for machines: {spot} spot, {on_demand} on demand", money(bill.sum())); // cannot fail
+        alternatives(&mut text, ledger, costs);
     }
-    let notes = books.notes();
-    if !notes.is_empty() || !compared.notes.is_empty() {
+    let notes = ledger.notes();
+    if !notes.is_empty() || !costs.notes.is_empty() {
         text.push('\n');
     }
-    for note in notes.iter().chain(&compared.notes) {
+    for note in notes.iter().chain(&costs.notes) {
         let _ = writeln!(text, "{note}");
     }
     text
 }
 
-/// What machines did, in all and in parts of it.
+/// Appends the machine time by activity, as totals and percentages.
 fn seconds(text: &mut String, seconds: Seconds) {
     let sum = seconds.sum();
     if sum <= 0.0 {
         return;
     }
-    let (unit, name) = if sum < LONG { (1.0, "machine-seconds") } else { (3600.0, "machine-hours") };
+    let (unit, name) =
+        if sum < HOURS_THRESHOLD { (1.0, "machine-seconds") } else { (3600.0, "machine-hours") };
     let _ = writeln!(
         text,
         "\n{name:<17} {:>10} {:>10} {:>10} {:>10} {:>10}",
@@ -61,32 +66,36 @@ fn seconds(text: &mut String, seconds: Seconds) {
     let _ = writeln!(text, "{:<17}{amounts}\n{:<17}{shares}", "", "");
 }
 
-/// This run beside what others would have trained meanwhile.
-fn others(text: &mut String, books: &Books, compared: &Compared) {
-    let (Some(bill), false) = (&compared.bill, compared.instead.is_empty()) else { return };
-    let ran = books.audit.running_seconds(f64::INFINITY);
+/// Appends a comparison of this run with what other policies would have trained in the same time.
+fn alternatives(text: &mut String, ledger: &RunLedger, costs: &CostAnalysis) {
+    let (Some(bill), false) = (&costs.bill, costs.instead.is_empty()) else { return };
+    let elapsed = ledger.audit.running_seconds(f64::INFINITY);
     let _ = writeln!(
         text,
         "\n{:<32} {:>12} {:>10} {:>10} {:>10}",
         "in the same time", "samples", "samples/s", "$", "$/million"
     );
     let mut line = |name: &str, samples: f64, dollars: f64| {
-        let a_million = if samples > 0.0 { money(1e6 * dollars / samples) } else { "-".into() };
-        let speed = if ran > 0.0 { samples / ran } else { 0.0 };
-        let _ =
-            writeln!(text, "{name:<32} {samples:>12.0} {speed:>10.1} {:>10} {a_million:>10}", money(dollars));
+        let per_million = if samples > 0.0 { money(1e6 * dollars / samples) } else { "-".into() };
+        let speed = if elapsed > 0.0 { samples / elapsed } else { 0.0 };
+        let _ = writeln!(
+            text,
+            "{name:<32} {samples:>12.0} {speed:>10.1} {:>10} {per_million:>10}",
+            money(dollars)
+        );
     };
-    line("this run", books.audit.samples() as f64, bill.sum());
-    for other in &compared.instead {
+    line("this run", ledger.audit.samples() as f64, bill.sum());
+    for other in &costs.instead {
         line(&format!("{} ({})", other.about, other.policy), other.samples, other.dollars);
     }
     let _ = writeln!(
         text,
-        "All but the first line are replays with the profile that this run has measured, in whole intervals of the planner: of a run of minutes they say little."
+        "All rows except the first are simulations with this run's profile, in whole planner intervals. \
+         They are unreliable for runs of a few minutes."
     );
 }
 
-/// Dollars, with the digits that say something.
+/// Formats dollars with two decimals, or four for amounts below one dollar.
 fn money(dollars: f64) -> String {
     if dollars != 0.0 && dollars < 1.0 { format!("{dollars:.4}") } else { format!("{dollars:.2}") }
 }

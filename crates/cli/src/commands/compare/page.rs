@@ -1,4 +1,4 @@
-//! A comparison as a page: every metric with one curve a strategy.
+//! Renders a comparison as an HTML report, with one chart per metric and one curve per strategy.
 
 use super::Comparison;
 use crate::commands::show::html::{Curve, Page};
@@ -6,10 +6,10 @@ use crate::commands::show::page::{PARTS, curve};
 use crate::commands::show::svg;
 use std::collections::BTreeSet;
 
-/// The page.
+/// Returns the HTML report.
 pub(super) fn page(comparison: &Comparison) -> String {
-    let mut page = Page::new(&format!("Strategies compared: {}", comparison.title), comparison.time_word);
-    page.text("soft", &comparison.words());
+    let mut page = Page::new(&format!("Strategies compared: {}", comparison.title), comparison.time_unit);
+    page.text("soft", &comparison.describe());
     for row in &comparison.rows {
         if let Err(error) = &row.outcome {
             page.text("note", &format!("{}: {error}", row.strategy));
@@ -20,8 +20,9 @@ pub(super) fn page(comparison: &Comparison) -> String {
     page.heading(&comparison.target.metric);
     page.switches();
     chart(&mut page, comparison, &comparison.target.metric);
-    let others: BTreeSet<String> = comparison.rows.iter().flat_map(|row| row.record.metric_names()).collect();
-    page.heading("Other metrics, and where the time went");
+    let others: BTreeSet<String> =
+        comparison.rows.iter().flat_map(|row| row.run_state.metric_names()).collect();
+    page.heading("Other metrics and time breakdown");
     page.grid(true);
     for metric in others.iter().filter(|metric| **metric != comparison.target.metric) {
         chart(&mut page, comparison, metric);
@@ -32,18 +33,18 @@ pub(super) fn page(comparison: &Comparison) -> String {
 }
 
 fn chart(page: &mut Page, comparison: &Comparison, metric: &str) {
-    let curves = comparison.rows.iter().map(|row| curve(&row.record, metric, &row.strategy));
+    let curves = comparison.rows.iter().map(|row| curve(&row.run_state, metric, &row.strategy));
     page.chart(metric, &curves.collect::<Vec<Curve>>());
 }
 
-/// Time of all workers together, under each strategy.
+/// Adds a chart of the total worker time for each strategy.
 fn times(page: &mut Page, comparison: &Comparison) {
     let rows: Vec<(String, Vec<f64>)> = comparison
         .rows
         .iter()
         .map(|row| {
             let sum =
-                |part: fn(&dunlin::event::WorkerTimes) -> f64| row.record.workers.iter().map(part).sum();
+                |part: fn(&dunlin::event::WorkerTimes) -> f64| row.run_state.workers.iter().map(part).sum();
             let parts = vec![
                 sum(|times| times.compute_seconds),
                 sum(|times| times.blocked_seconds),
@@ -52,6 +53,6 @@ fn times(page: &mut Page, comparison: &Comparison) {
             (row.strategy.clone(), parts)
         })
         .collect();
-    let title = format!("Time of all workers together, {}", comparison.time_word);
-    page.figure(&title, &PARTS, &svg::stacked(&rows, &PARTS, comparison.time_word));
+    let title = format!("Total time of all workers, {}", comparison.time_unit);
+    page.figure(&title, &PARTS, &svg::stacked(&rows, &PARTS, comparison.time_unit));
 }

@@ -1,41 +1,41 @@
-//! A comparison as a table, and as one object.
+//! A comparison of synchronization strategies, as a text table, JSON or an HTML report.
 
-use crate::commands::show::record::Record;
+use crate::commands::show::run_state::RunState;
 use dunlin::event::{Outcome, reason_in_words};
 use dunlin::strategy::mean_and_variance;
 use dunlin::{Error, Result};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// What came of a strategy.
+/// The result of training with one strategy.
 #[derive(Debug)]
 pub(super) struct Row {
     pub(super) strategy: String,
     pub(super) outcome: Result<Outcome>,
-    /// What its events say; nothing if it did not even start.
-    pub(super) record: Record,
+    /// The state read from the run's events. Empty if the run never started.
+    pub(super) run_state: RunState,
 }
 
-/// What all strategies are measured by.
+/// The metric and value by which strategies are compared.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Target {
     pub(super) metric: String,
     pub(super) at_most: bool,
-    /// Nothing if no strategy came to an end.
+    /// The target value, or `None` if no strategy finished.
     pub(super) value: Option<f64>,
 }
 
-/// Rows and target.
+/// The results of several strategies on the same run.
 pub(super) struct Comparison {
     pub(super) title: String,
-    pub(super) time_word: &'static str,
+    pub(super) time_unit: &'static str,
     pub(super) rows: Vec<Row>,
     pub(super) target: Target,
 }
 
 impl Target {
-    /// "test_rmse <= 0.93".
-    pub(super) fn words(&self) -> String {
+    /// Formats the target, such as "test_rmse <= 0.93".
+    pub(super) fn describe(&self) -> String {
         let sign = if self.at_most { "<=" } else { ">=" };
         match self.value {
             Some(value) => format!("{} {sign} {value:.6}", self.metric),
@@ -43,18 +43,18 @@ impl Target {
         }
     }
 
-    /// Seconds and epochs at the first evaluation of `record` that reaches it.
-    pub(super) fn reached(&self, record: &Record) -> Option<(f64, usize)> {
+    /// Returns the seconds and epochs at the first evaluation that reaches the target.
+    pub(super) fn reached(&self, run_state: &RunState) -> Option<(f64, usize)> {
         let value = self.value?;
-        let good = |seen: f64| if self.at_most { seen <= value } else { seen >= value };
-        let mut evaluations = record.evaluations.iter();
-        let first =
-            evaluations.find(|evaluation| evaluation.metrics.get(&self.metric).is_some_and(|v| good(*v)))?;
+        let reaches = |actual: f64| if self.at_most { actual <= value } else { actual >= value };
+        let mut evaluations = run_state.evaluations.iter();
+        let first = evaluations
+            .find(|evaluation| evaluation.metrics.get(&self.metric).is_some_and(|v| reaches(*v)))?;
         Some((first.seconds, first.epochs))
     }
 }
 
-/// Mean staleness over the reads of all tables.
+/// Returns the mean staleness over the reads of all tables.
 fn staleness(outcome: &Outcome) -> Option<f64> {
     let mut all = BTreeMap::<i64, u64>::new();
     for (clocks, count) in outcome.report.staleness.values().flatten() {
@@ -64,21 +64,21 @@ fn staleness(outcome: &Outcome) -> Option<f64> {
 }
 
 impl Comparison {
-    /// Headings of the table.
+    /// Returns the column headers.
     pub(super) fn head(&self) -> Vec<String> {
-        let to = if self.time_word == "seconds" { "s to target" } else { "virtual s to target" };
-        let seconds = if self.time_word == "seconds" { "seconds" } else { "virtual s" };
+        let to = if self.time_unit == "seconds" { "s to target" } else { "virtual s to target" };
+        let seconds = if self.time_unit == "seconds" { "seconds" } else { "virtual s" };
         let final_metric = self.target.metric.as_str();
         ["strategy", to, final_metric, "epochs", seconds, "blocked s", "sent, MB", "staleness", "ended by"]
             .map(String::from)
             .to_vec()
     }
 
-    /// Rows of the table. One that failed has the error in its last column.
+    /// Returns the table rows. A failed strategy has its error in the last column.
     pub(super) fn cells(&self) -> Vec<Vec<String>> {
         let cells = |row: &Row| {
             let time =
-                self.target.reached(&row.record).map_or("not reached".into(), |(s, _)| format!("{s:.3}"));
+                self.target.reached(&row.run_state).map_or("not reached".into(), |(s, _)| format!("{s:.3}"));
             let rest = match &row.outcome {
                 Ok(outcome) => vec![
                     outcome
@@ -93,7 +93,7 @@ impl Comparison {
                     reason_in_words(&outcome.reason).to_string(),
                 ],
                 Err(error) => {
-                    let (epochs, seconds) = row.record.so_far();
+                    let (epochs, seconds) = row.run_state.elapsed();
                     let mut rest = vec!["-".to_string(), format!("{epochs:.0}"), format!("{seconds:.3}")];
                     rest.extend(["-", "-", "-"].map(String::from));
                     rest.push(format!(
@@ -108,34 +108,33 @@ impl Comparison {
         self.rows.iter().map(cells).collect()
     }
 
-    /// The heading's words on what is measured.
-    pub(super) fn words(&self) -> String {
-        let time =
-            if self.time_word == "seconds" { "" } else { "; times are virtual, made by the simulator" };
-        format!("target: {}{time}", self.target.words())
+    /// Returns the subtitle, which states the target.
+    pub(super) fn describe(&self) -> String {
+        let time = if self.time_unit == "seconds" { "" } else { "; times are simulated" };
+        format!("target: {}{time}", self.target.describe())
     }
 
     pub(super) fn text(&self) -> String {
         let (head, cells) = (self.head(), self.cells());
         let last = head.len() - 1;
         let widths: Vec<usize> = (0..head.len())
-            .map(|at| cells.iter().chain([&head]).map(|row| row[at].chars().count()).max().unwrap_or(0))
+            .map(|index| cells.iter().chain([&head]).map(|row| row[index].chars().count()).max().unwrap_or(0))
             .collect();
         let line = |row: &Vec<String>| {
-            let cell = |(at, cell): (usize, &String)| match at {
+            let cell = |(index, cell): (usize, &String)| match index {
                 0 => format!("{cell:<width$}", width = widths[0]),
-                at if at == last => cell.clone(),
-                at => format!("{cell:>width$}", width = widths[at]),
+                index if index == last => cell.clone(),
+                index => format!("{cell:>width$}", width = widths[index]),
             };
             row.iter().enumerate().map(cell).collect::<Vec<_>>().join("  ") + "\n"
         };
         let lines: String = [&head].into_iter().chain(&cells).map(line).collect();
-        format!("{}\n{}\n\n{lines}", self.title, self.words())
+        format!("{}\n{}\n\n{lines}", self.title, self.describe())
     }
 
-    pub(super) fn object(&self) -> Value {
+    pub(super) fn to_json(&self) -> Value {
         let row = |row: &Row| {
-            let reached = self.target.reached(&row.record);
+            let reached = self.target.reached(&row.run_state);
             let mut object = json!({
                 "strategy": row.strategy,
                 "seconds_to_target": reached.map(|reached| reached.0),
@@ -152,7 +151,7 @@ impl Comparison {
         };
         json!({
             "about": self.title,
-            "virtual_time": self.time_word != "seconds",
+            "virtual_time": self.time_unit != "seconds",
             "target": {"metric": self.target.metric, "at_most": self.target.at_most, "value": self.target.value},
             "strategies": self.rows.iter().map(row).collect::<Vec<_>>(),
         })
@@ -164,20 +163,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_strategy_that_diverges_is_a_row_that_says_so() {
-        let good = Outcome { metrics: [("test_rmse".to_string(), 0.9)].into(), ..Outcome::default() };
+    fn diverged_strategy_shows_its_error() {
+        let reaches = Outcome { metrics: [("test_rmse".to_string(), 0.9)].into(), ..Outcome::default() };
         let bad = Err(Error::Diverged("lower rate".into()));
-        let rows = [("bsp", bad), ("asp", Ok(good))].map(|(strategy, outcome)| Row {
+        let rows = [("bsp", bad), ("asp", Ok(reaches))].map(|(strategy, outcome)| Row {
             strategy: strategy.into(),
             outcome,
-            record: Record::default(),
+            run_state: RunState::default(),
         });
         let target = Target { metric: "test_rmse".into(), at_most: true, value: Some(0.9) };
-        let comparison = Comparison { title: "t".into(), time_word: "seconds", rows: rows.into(), target };
+        let comparison = Comparison { title: "t".into(), time_unit: "seconds", rows: rows.into(), target };
         let text = comparison.text();
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[4].starts_with("bsp") && lines[4].ends_with("diverged: lower rate"), "{text}");
         assert!(lines[5].starts_with("asp") && lines[5].contains("0.900000"), "{text}");
-        assert_eq!(comparison.object()["strategies"][0]["error"], "lower rate");
+        assert_eq!(comparison.to_json()["strategies"][0]["error"], "lower rate");
     }
 }

@@ -1,56 +1,62 @@
-//! `dunlin doctor --notice`: gives this program a notice as a provider would, and sees whether a worker could leave in time.
+//! Simulates a preemption notice locally, to check that a worker could drain in time.
 
-use crate::console::out;
+use crate::console::print_line;
 use crate::notice::mock::Mock;
-use crate::notice::{Heard, Listener, Source};
+use crate::notice::{Listener, NoticeSource, PreemptionEvent};
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
 use rustix::process::{Pid, Signal, kill_process};
 use std::process::Command;
 use std::time::Duration;
 
-/// Says how long it takes from a notice to the end of a worker.
+/// Simulates a notice from `source` and returns a summary of how long detection and worker shutdown took.
 ///
 /// # Errors
-/// [`Error::Usage`] if the notice is not heard, or the worker stays.
-pub(super) fn rehearse(source: &Source) -> Result<()> {
-    if !source.is_at_home() {
+/// Returns [`Error::Usage`] if `source` has a custom address, the notice is not detected, or the worker does
+/// not exit.
+pub(super) fn simulate_notice(source: &NoticeSource) -> Result<()> {
+    if !source.has_default_address() {
         return Err(Error::Usage(format!(
-            "the notice is played on this machine, so there is nobody to ask: --notice {source}"
+            "the notice is simulated locally, so no address is needed; use --notice {source}"
         )));
     }
-    let (mock, patience) = (Mock::start()?, source.seconds());
-    let listener = Listener::start(&mock.play(source))?;
-    mock.give(source);
-    let is_heard = || matches!(listener.next(), Some(Heard::Taken { .. }));
-    let Some(heard) = seconds_until(patience, is_heard) else {
-        return Err(Error::Usage(format!("a notice of {source} was not heard within {patience} s")));
+    let (mock, timeout) = (Mock::start()?, source.seconds());
+    let listener = Listener::start(&mock.redirect(source))?;
+    mock.send_notice(source);
+    let is_detected = || matches!(listener.next(), Some(PreemptionEvent::Preemption { .. }));
+    let Some(detection) = seconds_until(timeout, is_detected) else {
+        return Err(Error::Usage(format!(
+            "the simulated {source} notice was not detected within {timeout} s"
+        )));
     };
-    let Some(left) = leave(patience - heard)? else {
+    let Some(shutdown) = time_shutdown(timeout - detection)? else {
         return Err(Error::Usage(
-            "a worker that is asked to leave stays: whoever started this program has it ignore the signal TERM".into(),
+            "the test worker did not exit, because SIGTERM is ignored in this environment; check the \
+             parent process"
+                .into(),
         ));
     };
-    out(&format!(
-        "{source} gives {patience} s. The notice was heard after {heard:.1} s, and a worker that was asked to leave was gone {left:.1} s later"
+    print_line(&format!(
+        "{source} gives {timeout} s of notice. The notice was detected after {detection:.1} s, and the \
+         test worker exited {shutdown:.1} s later"
     ))
 }
 
-/// Asks a process to leave that does nothing, and says how long that took, if it did within `patience`.
-fn leave(patience: f64) -> Result<Option<f64>> {
-    let mut worker = Command::new("sleep").arg("600").spawn().map_err(Error::io("starting sleep"))?;
-    let _ = kill_process(Pid::from_child(&worker), Signal::TERM); // seen by what follows
-    let left = seconds_until(patience.min(5.0), || !matches!(worker.try_wait(), Ok(None)));
-    let _ = worker.kill(); // it has ended if this fails
+/// Terminates an idle process and returns how long it took to exit, or `None` after `timeout` seconds.
+fn time_shutdown(timeout: f64) -> Result<Option<f64>> {
+    let mut worker = Command::new("sleep").arg("600").spawn().map_err(Error::io("cannot start `sleep`"))?;
+    let _ = kill_process(Pid::from_child(&worker), Signal::TERM); // a failure shows up as a timeout below
+    let shutdown = seconds_until(timeout.min(5.0), || !matches!(worker.try_wait(), Ok(None)));
+    let _ = worker.kill(); // fails only if it has exited
     let _ = worker.wait();
-    Ok(left)
+    Ok(shutdown)
 }
 
-/// How long it took until `done`, unless it was longer than `patience`.
-fn seconds_until(patience: f64, mut done: impl FnMut() -> bool) -> Option<f64> {
+/// Returns the seconds until `done` becomes true, or `None` after `timeout` seconds.
+fn seconds_until(timeout: f64, mut done: impl FnMut() -> bool) -> Option<f64> {
     let clock = Clock::start();
     while !done() {
-        if clock.now().seconds() > patience {
+        if clock.now().seconds() > timeout {
             return None;
         }
         sleep(Duration::from_millis(5));

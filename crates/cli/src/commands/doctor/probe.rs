@@ -1,6 +1,8 @@
-//! What looks around on one of the machines: what it has, and how it reaches the others.
+//! The probe that runs on each host. It reports the host's resources and measures its links to the other
+//! hosts.
 //!
-//! A caller says the word of the run and then, as often as it likes, how many bytes follow; each such message is answered by a byte.
+//! A client sends the shared secret and then any number of length-prefixed messages. The server acknowledges
+//! each message with one byte.
 
 use dunlin::comm::time::{Clock, unix_seconds};
 use dunlin::comm::{Hosts, Time};
@@ -12,159 +14,168 @@ use std::io::{BufRead, ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// How long a machine may take to answer before it is out of reach.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// How often the delay is measured.
+/// The time after which a peer is considered unreachable.
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of latency measurements.
 const PINGS: usize = 10;
-/// Bytes of the first message that tells the speed; the second takes about [`STRETCH`] seconds.
-const FIRST: f64 = 262_144.0;
-const STRETCH: f64 = 0.2;
-/// Most bytes of a message.
-const MOST: u64 = 256 << 20;
+/// The size of the first bandwidth test in bytes. The second is sized to take about [`SECOND_TEST_SECONDS`] seconds.
+const FIRST_TEST_BYTES: f64 = 262_144.0;
+const SECOND_TEST_SECONDS: f64 = 0.2;
+/// The size limit for a message, in bytes.
+const MAX_MESSAGE_BYTES: u64 = 256 << 20;
 
-/// A machine as it sees itself.
+/// The resources of a host.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Found {
-    pub(super) processors: usize,
-    /// Bytes that programs may take, if the system says.
+pub(super) struct HostInfo {
+    #[serde(rename = "processors")]
+    pub(super) cores: usize,
+    /// The memory limit in bytes, if known.
     pub(super) memory: Option<f64>,
-    /// Bytes that are free where data and program are kept.
+    /// The free disk space in the remote directory, in bytes.
     pub(super) disk: f64,
-    /// The vector instructions that training uses.
+    /// The SIMD instruction set that training would use.
     pub(super) isa: String,
-    /// Seconds since 1970.
+    /// The host's time as a Unix timestamp.
     pub(super) clock: u64,
-    /// Why nobody can call here.
-    pub(super) deaf: Option<String>,
+    /// The reason why the host cannot listen on its address, if any.
+    #[serde(rename = "deaf")]
+    pub(super) listen_error: Option<String>,
 }
 
-/// The way from one rank to another.
+/// A measurement of the link to another rank.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Way {
+pub(super) struct LinkInfo {
     pub(super) to: usize,
-    /// Why there is none.
-    pub(super) closed: Option<String>,
-    /// Seconds to an answer and back, the least of some.
-    pub(super) delay: f64,
-    /// Bytes a second.
-    pub(super) speed: f64,
+    /// The reason why the connection failed, if it did.
+    #[serde(rename = "closed")]
+    pub(super) failure: Option<String>,
+    /// The minimum round-trip time, in seconds.
+    #[serde(rename = "delay")]
+    pub(super) latency: f64,
+    /// The bandwidth in bytes per second.
+    #[serde(rename = "speed")]
+    pub(super) bandwidth: f64,
 }
 
-/// As rank `rank` of `hosts.txt` here: tells what this machine is, hears who else there is, calls them, and tells. Answers the others
-/// until its standard input ends.
+/// Runs the probe for `rank`, using `hosts.txt` and `token.txt` in the working directory.
+///
+/// The probe prints the host's resources, reads the list of live ranks from standard input, and prints its
+/// link measurements. It serves the other probes until standard input closes.
 ///
 /// # Errors
-/// [`Error::Io`] if what was brought here cannot be read, or nobody listens to what it finds.
-pub(super) fn look_around(rank: usize) -> Result<()> {
+/// Returns [`Error::Io`] if the files cannot be read or standard output is closed.
+pub(super) fn run_probe(rank: usize) -> Result<()> {
     let read = |name: &str| std::fs::read_to_string(name).map_err(Error::io(format!("cannot read {name}")));
-    let (list, word) = (Hosts::parse("hosts.txt", &read("hosts.txt")?)?, read("token.txt")?);
+    let (list, token) = (Hosts::parse("hosts.txt", &read("hosts.txt")?)?, read("token.txt")?);
     let own = list.get(rank).cloned().unwrap_or_default();
-    let deaf = match (Hosts { rank: Some(0), insecure: true, ..Hosts::meet(own, 1) }).listen() {
+    let listen_error = match (Hosts { rank: Some(0), insecure: true, ..Hosts::meet(own, 1) }).listen() {
         Ok(listener) => {
-            let word = word.clone();
-            std::thread::spawn(move || receive(&listener, &word));
+            let token = token.clone();
+            std::thread::spawn(move || serve(&listener, &token));
             None
         }
         Err(error) => Some(error.to_string()),
     };
     let disk = rustix::fs::statvfs(".").map_or(0.0, |disk| disk.f_bavail as f64 * disk.f_frsize as f64);
-    let found = Found {
-        processors: std::thread::available_parallelism().map_or(1, usize::from),
+    let info = HostInfo {
+        cores: std::thread::available_parallelism().map_or(1, usize::from),
         memory: limit().map(|bytes| bytes as f64),
         disk,
         isa: isa::level().word().into(),
         clock: unix_seconds(),
-        deaf,
+        listen_error,
     };
-    tell(&found)?;
+    print_json(&info)?;
     let mut lines = std::io::stdin().lock().lines();
     let line = lines.next().and_then(std::result::Result::ok).unwrap_or_default();
-    let others: Vec<usize> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-    // Each begins with its neighbour, so that as few as possible call on the same at a time.
-    let (before, behind): (Vec<usize>, Vec<usize>) = others.into_iter().partition(|other| *other <= rank);
-    let turns = behind.into_iter().chain(before).filter(|other| *other != rank && *other < list.len());
-    let ways: Vec<Way> = turns.map(|to| way(to, &list[to], &word)).collect();
-    tell(&ways)?;
+    let others: Vec<usize> = line.split_whitespace().filter_map(|token| token.parse().ok()).collect();
+    // Each rank starts with its successor, so that few probes measure the same peer at once.
+    let (before, after): (Vec<usize>, Vec<usize>) = others.into_iter().partition(|other| *other <= rank);
+    let peers = after.into_iter().chain(before).filter(|other| *other != rank && *other < list.len());
+    let links: Vec<LinkInfo> = peers.map(|to| probe_link(to, &list[to], &token)).collect();
+    print_json(&links)?;
     lines.for_each(drop);
     Ok(())
 }
 
-fn tell(what: &impl Serialize) -> Result<()> {
-    let text = serde_json::to_string(what).map_err(|error| Error::Usage(error.to_string()))?;
+fn print_json(message: &impl Serialize) -> Result<()> {
+    let text = serde_json::to_string(message).map_err(|error| Error::Usage(error.to_string()))?;
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(Error::io("telling what was found"))
+    writeln!(out, "{text}").and_then(|()| out.flush()).map_err(Error::io("cannot write the probe results"))
 }
 
-fn way(to: usize, address: &str, word: &str) -> Way {
-    match measure(address, word) {
-        Ok((delay, speed)) => Way { to, closed: None, delay, speed },
+fn probe_link(to: usize, address: &str, token: &str) -> LinkInfo {
+    match measure(address, token) {
+        Ok((latency, bandwidth)) => LinkInfo { to, failure: None, latency, bandwidth },
         Err(error) => {
-            let why = match error.kind() {
+            let reason = match error.kind() {
                 ErrorKind::TimedOut | ErrorKind::WouldBlock => {
-                    "no answer; a firewall may be between them".into()
+                    "no response; a firewall may be blocking the port".into()
                 }
-                ErrorKind::ConnectionRefused => "connection refused; a firewall may be between them".into(),
+                ErrorKind::ConnectionRefused => {
+                    "connection refused; a firewall may be blocking the port".into()
+                }
                 _ => error.to_string(),
             };
-            Way { to, closed: Some(why), delay: 0.0, speed: 0.0 }
+            LinkInfo { to, failure: Some(reason), latency: 0.0, bandwidth: 0.0 }
         }
     }
 }
 
-/// Seconds to the other side and back, and bytes a second.
-fn measure(address: &str, word: &str) -> std::io::Result<(f64, f64)> {
-    let peer = address.to_socket_addrs().ok().and_then(|mut found| found.next());
-    let peer = peer.ok_or_else(|| std::io::Error::other("the name has no address there"))?;
-    let mut stream = TcpStream::connect_timeout(&peer, PATIENCE)?;
+/// Returns the round-trip time in seconds and the bandwidth in bytes per second.
+fn measure(address: &str, token: &str) -> std::io::Result<(f64, f64)> {
+    let peer = address.to_socket_addrs().ok().and_then(|mut info| info.next());
+    let peer = peer.ok_or_else(|| std::io::Error::other("the host name cannot be resolved"))?;
+    let mut stream = TcpStream::connect_timeout(&peer, TIMEOUT)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
-    stream.write_all(word.as_bytes())?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    stream.write_all(token.as_bytes())?;
     let clock = Clock::start();
     let mut send = |bytes: f64| -> std::io::Result<f64> {
         let start: Time = clock.now();
-        let (mut left, chunk) = (bytes as usize, vec![0; 64 << 10]);
-        stream.write_all(&(left as u64).to_le_bytes())?;
-        while left > 0 {
-            let next = left.min(chunk.len());
+        let (mut remaining, chunk) = (bytes as usize, vec![0; 64 << 10]);
+        stream.write_all(&(remaining as u64).to_le_bytes())?;
+        while remaining > 0 {
+            let next = remaining.min(chunk.len());
             stream.write_all(&chunk[..next])?;
-            left -= next;
+            remaining -= next;
         }
         stream.read_exact(&mut [0])?;
         Ok(clock.now().since(start).as_secs_f64().max(1e-6))
     };
-    let mut delay = f64::INFINITY;
+    let mut latency = f64::INFINITY;
     for _ in 0..PINGS {
-        delay = delay.min(send(0.0)?);
+        latency = latency.min(send(0.0)?);
     }
-    let first = FIRST / (send(FIRST)? - delay).max(1e-5);
-    let bytes = (first * STRETCH).clamp(FIRST, MOST as f64 / 4.0);
-    Ok((delay, bytes / (send(bytes)? - delay).max(1e-6)))
+    let first = FIRST_TEST_BYTES / (send(FIRST_TEST_BYTES)? - latency).max(1e-5);
+    let bytes = (first * SECOND_TEST_SECONDS).clamp(FIRST_TEST_BYTES, MAX_MESSAGE_BYTES as f64 / 4.0);
+    Ok((latency, bytes / (send(bytes)? - latency).max(1e-6)))
 }
 
-/// Answers all that know `word`.
-fn receive(listener: &TcpListener, word: &str) {
+/// Serves every client that presents `token`.
+fn serve(listener: &TcpListener, token: &str) {
     for stream in listener.incoming().flatten() {
-        let word = word.to_string();
-        std::thread::spawn(move || answer(stream, word.as_bytes()));
+        let token = token.to_string();
+        std::thread::spawn(move || serve_client(stream, token.as_bytes()));
     }
 }
 
-fn answer(mut stream: TcpStream, word: &[u8]) -> std::io::Result<()> {
+fn serve_client(mut stream: TcpStream, token: &[u8]) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    let (mut said, mut size, mut chunk) = (vec![0; word.len()], [0; 8], vec![0; 64 << 10]);
-    stream.read_exact(&mut said)?;
-    if said != word {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    let (mut received, mut size, mut chunk) = (vec![0; token.len()], [0; 8], vec![0; 64 << 10]);
+    stream.read_exact(&mut received)?;
+    if received != token {
         return Ok(());
     }
     loop {
         stream.read_exact(&mut size)?;
-        let mut left = u64::from_le_bytes(size).min(MOST) as usize;
-        while left > 0 {
-            let next = left.min(chunk.len());
+        let mut remaining = u64::from_le_bytes(size).min(MAX_MESSAGE_BYTES) as usize;
+        while remaining > 0 {
+            let next = remaining.min(chunk.len());
             stream.read_exact(&mut chunk[..next])?;
-            left -= next;
+            remaining -= next;
         }
         stream.write_all(&[0])?;
     }

@@ -2,7 +2,7 @@
 //!
 //! Files arrive in a staging directory and are then renamed into place, so a broken transfer never damages an earlier download.
 
-use super::machine::Machine;
+use super::machine::RemoteHost;
 use super::ssh::{quote, script_output};
 use dunlin::saved::sync_folder;
 use dunlin::{Error, Result};
@@ -18,7 +18,7 @@ const LIST_CHECKSUMS: &str = "find . -type f -exec cksum {} +";
 ///
 /// # Errors
 /// If the transfer or the verification fails. The caller must then keep the remote directory.
-pub(super) fn verified(machine: &Machine, remote: &str, out: &Path) -> Result<bool> {
+pub(super) fn verified(machine: &RemoteHost, remote: &str, out: &Path) -> Result<bool> {
     let directory = quote(remote);
     let script =
         format!("if test -e {directory}; then cd {directory} && {LIST_CHECKSUMS}; else echo absent; fi");
@@ -42,7 +42,7 @@ pub(super) fn verified(machine: &Machine, remote: &str, out: &Path) -> Result<bo
 /// Downloads the directory of a running job if its latest checkpoint is not in `out` yet.
 ///
 /// The files change during the transfer and cannot be verified here. Checkpoints carry their own checksums.
-pub(super) fn latest_checkpoint(machine: &Machine, remote: &str, out: &Path) -> Result<()> {
+pub(super) fn latest_checkpoint(machine: &RemoteHost, remote: &str, out: &Path) -> Result<()> {
     let listing = machine.run(&format!("ls {}/checkpoints", quote(remote)), Stdio::null())?;
     match listing.lines().rfind(|name| name.starts_with("epochs-")) {
         Some(latest) if !out.join("checkpoints").join(latest).exists() => {
@@ -65,7 +65,7 @@ fn checksums(listing: &str) -> BTreeSet<(&str, &str)> {
 struct Staging(PathBuf);
 
 impl Staging {
-    fn download(machine: &Machine, remote: &str, out: &Path) -> Result<Staging> {
+    fn download(machine: &RemoteHost, remote: &str, out: &Path) -> Result<Staging> {
         let staging = Staging(out.join(".download.tmp"));
         let _ = fs::remove_dir_all(&staging.0); // exists only if an earlier launcher was killed
         fs::create_dir_all(&staging.0).map_err(Error::io(format!("cannot create {}", out.display())))?;

@@ -42,7 +42,7 @@ impl<'a> Entry<'a> {
 
 /// Reads the host file at `path` and returns one member per rank.
 pub(crate) fn read(path: &str, options: &RemoteOptions) -> Result<Vec<Member>> {
-    let text = cluster::host_lines(path)?;
+    let text = cluster::read_host_file(path)?;
     let mut entries = Vec::new();
     for (line, number) in text.lines().zip(1..) {
         let line = line.split('#').next().unwrap_or_default().trim();

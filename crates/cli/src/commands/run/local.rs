@@ -1,6 +1,7 @@
-//! Any command as several ranks on this machine, told who they are by the variables that launchers set.
+//! Launches any command as several ranks on this machine, with the environment variables that `torchrun`
+//! sets.
 
-use crate::console::note;
+use crate::console::log_line;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::{Error, Result};
 use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
@@ -13,37 +14,42 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long ranks may take to end once another has failed.
-const LAST_WORDS: f64 = 10.0;
-/// How often a rank is started again: what takes one away each time, such as too little memory, does not go by itself.
-const MOST: usize = 20;
-/// How long one that was started in the place of another may go on once rank 0 has ended well.
-const TOO_LATE: f64 = 60.0;
+/// The time that ranks have to exit after another rank has failed, in seconds.
+const SHUTDOWN_GRACE: f64 = 10.0;
+/// The maximum number of restarts per rank. A recurring cause, such as running out of memory, will not
+/// resolve itself.
+const MAX_RESTARTS: usize = 20;
+/// The time that a replacement process may keep running after rank 0 has finished, in seconds.
+const REPLACEMENT_GRACE: f64 = 60.0;
 
-/// Runs `command` as `ranks` processes to their end; gives the exit code of the first that fails and ends the others, or 0. As long as `least`
-/// of them are left they go on, but not without rank 0, where all meet. If it `replaces` them, those that were killed are started again.
+/// Runs `command` as `ranks` processes. Returns 0, or the exit code of the failure that ended the run.
+///
+/// The run survives failures as long as `min_ranks` ranks remain and rank 0, which hosts the rendezvous, is among
+/// them. If `replace_killed` is set, killed ranks are restarted.
 ///
 /// # Errors
-/// [`Error::Usage`] if the command cannot be started.
-pub(super) fn run(ranks: usize, least: usize, replaces: bool, command: &[String]) -> Result<i32> {
+/// Returns [`Error::Usage`] if a count is out of range, and [`Error::Io`] if a process cannot be started.
+pub(super) fn run(ranks: usize, min_ranks: usize, replace_killed: bool, command: &[String]) -> Result<i32> {
     if !(1..=1000).contains(&ranks) {
-        return Err(Error::Usage(format!("-n {ranks}: from 1 to 1000")));
+        return Err(Error::Usage(format!("invalid value '{ranks}' for -n: expected 1 to 1000")));
     }
-    if !(1..=ranks).contains(&least) {
-        return Err(Error::Usage(format!("--least {least} with -n {ranks}: from 1 to {ranks}")));
+    if !(1..=ranks).contains(&min_ranks) {
+        return Err(Error::Usage(format!(
+            "invalid value '{min_ranks}' for --least (--min-workers): expected 1 to {ranks}, the value of -n"
+        )));
     }
-    // A terminal tells all ranks of a Ctrl-C by itself.
-    let (asked, told) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    for (signal, heard) in [(SIGTERM, &asked), (SIGHUP, &asked), (SIGINT, &told)] {
-        flag::register(signal, heard.clone()).map_err(Error::io("listening for signals"))?;
+    // The terminal sends Ctrl-C to all ranks itself.
+    let (terminated, interrupted) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    for (signal, received) in [(SIGTERM, &terminated), (SIGHUP, &terminated), (SIGINT, &interrupted)] {
+        flag::register(signal, received.clone()).map_err(Error::io("cannot install signal handlers"))?;
     }
     // `torch.distributed` listens on the first port and `dunlin.join` on the second.
     let ports = find_ports(2)?;
-    let program = std::env::current_exe().map_err(Error::io("asking which program this is"))?;
+    let program = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
     let start = |rank: usize| {
-        let own = std::process::id().to_string();
+        let launcher_pid = std::process::id().to_string();
         let mut shim = Command::new(&program);
-        shim.args(["run", "--beneath", &own, "--"]).args(command).env("MASTER_ADDR", "127.0.0.1");
+        shim.args(["run", "--beneath", &launcher_pid, "--"]).args(command).env("MASTER_ADDR", "127.0.0.1");
         // The variables that torchrun sets on a single node.
         for (name, value) in [
             ("RANK", rank),
@@ -64,90 +70,105 @@ pub(super) fn run(ranks: usize, least: usize, replaces: bool, command: &[String]
         shim.env("MASTER_PORT", ports[0].to_string())
             .env("DUNLIN_PORT", ports[1].to_string())
             .env("DUNLIN_CLUSTER", "env");
-        shim.spawn().map_err(Error::io(format!("starting rank {rank}")))
+        shim.spawn().map_err(Error::io(format!("cannot start rank {rank}")))
     };
     let mut children = Vec::new();
     for rank in 0..ranks {
         match start(rank) {
             Ok(child) => children.push((rank, child)),
             Err(error) => {
-                tell(&children, Signal::TERM);
+                signal_all(&children, Signal::TERM);
                 return Err(error);
             }
         }
     }
-    attend(children, least, if replaces { Some(&start) } else { None }, &asked, &told)
+    supervise(
+        children,
+        min_ranks,
+        if replace_killed { Some(&start) } else { None },
+        &terminated,
+        &interrupted,
+    )
 }
 
-/// Waits for all. One that fails ends the others, if fewer than `least` are left. One that was killed may be started again by `replace`: who fails by
-/// itself would do so again. `asked` to stop, it passes that on; of what a terminal has `told` all ranks it only knows.
-fn attend(
+/// Waits for all ranks, and stops them if a failure leaves fewer than `min_ranks`.
+///
+/// A rank killed by a signal is restarted with `replace`. A rank that exits with an error is not, because it
+/// would fail again. `terminated` is a stop request to forward; `interrupted` is a Ctrl-C, which the ranks have already
+/// received.
+fn supervise(
     mut children: Vec<(usize, Child)>,
-    least: usize,
+    min_ranks: usize,
     replace: Option<&dyn Fn(usize) -> Result<Child>>,
-    asked: &AtomicBool,
-    told: &AtomicBool,
+    terminated: &AtomicBool,
+    interrupted: &AtomicBool,
 ) -> Result<i32> {
-    let (clock, mut failed, mut is_asked) = (Clock::start(), None::<(i32, f64)>, false);
-    let (mut running, mut late, mut over) = (children.len(), Vec::new(), None::<f64>);
+    let (clock, mut failed, mut is_stopping) = (Clock::start(), None::<(i32, f64)>, false);
+    let (mut running, mut replaced, mut finished_at) = (children.len(), Vec::new(), None::<f64>);
     while !children.is_empty() {
-        if asked.swap(false, Ordering::Relaxed) {
-            is_asked = true;
-            tell(&children, Signal::TERM);
+        if terminated.swap(false, Ordering::Relaxed) {
+            is_stopping = true;
+            signal_all(&children, Signal::TERM);
         }
-        let (mut left, mut first) = (Vec::new(), None);
+        let (mut alive, mut first_failure) = (Vec::new(), None);
         for (rank, mut child) in children {
-            match child.try_wait().map_err(Error::io(format!("waiting for rank {rank}")))? {
-                None => left.push((rank, child)),
+            match child.try_wait().map_err(Error::io(format!("cannot wait for rank {rank}")))? {
+                None => alive.push((rank, child)),
                 Some(status) if status.success() || failed.is_some() => {
                     running -= 1;
-                    over = over.or((rank == 0).then(|| clock.now().seconds()));
+                    finished_at = finished_at.or((rank == 0).then(|| clock.now().seconds()));
                 }
-                // There was nobody any more whom it could join.
-                Some(_) if over.is_some() && late.contains(&rank) => running -= 1,
-                Some(status) if running > least && rank > 0 => {
-                    let is_hopeless = late.iter().filter(|other| **other == rank).count() >= MOST;
-                    let is_over =
-                        is_asked || told.load(Ordering::Relaxed) || status.signal().is_none() || is_hopeless;
-                    if let Some(replace) = replace.filter(|_| !is_over) {
-                        note(&format!("dunlin: rank {rank} ended with {status}; another takes its place"));
-                        left.push((rank, replace(rank)?));
-                        late.push(rank);
+                // A replacement that started after the run finished had nothing to join.
+                Some(_) if finished_at.is_some() && replaced.contains(&rank) => running -= 1,
+                Some(status) if running > min_ranks && rank > 0 => {
+                    let is_exhausted =
+                        replaced.iter().filter(|other| **other == rank).count() >= MAX_RESTARTS;
+                    let is_final = is_stopping
+                        || interrupted.load(Ordering::Relaxed)
+                        || status.signal().is_none()
+                        || is_exhausted;
+                    if let Some(replace) = replace.filter(|_| !is_final) {
+                        log_line(&format!(
+                            "dunlin: rank {rank} exited with {status}; starting a replacement"
+                        ));
+                        alive.push((rank, replace(rank)?));
+                        replaced.push(rank);
                         continue;
                     }
                     running -= 1;
-                    note(&format!("dunlin: rank {rank} ended with {status}; the others go on"));
+                    log_line(&format!("dunlin: rank {rank} exited with {status}; the other ranks continue"));
                 }
                 Some(status) => {
                     failed = Some((exit_code(status), clock.now().seconds()));
-                    first = Some((rank, status));
+                    first_failure = Some((rank, status));
                 }
             }
         }
-        if let (Some((rank, status)), false) = (first, left.is_empty()) {
-            if !is_asked && !told.load(Ordering::Relaxed) {
-                note(&format!("dunlin: rank {rank} ended with {status}; the others are stopped"));
+        if let (Some((rank, status)), false) = (first_failure, alive.is_empty()) {
+            if !is_stopping && !interrupted.load(Ordering::Relaxed) {
+                log_line(&format!("dunlin: rank {rank} exited with {status}; stopping the other ranks"));
             }
-            tell(&left, Signal::TERM);
+            signal_all(&alive, Signal::TERM);
         }
-        if failed.is_some_and(|(_, since)| clock.now().seconds() - since > LAST_WORDS) {
-            tell(&left, Signal::KILL);
+        if failed.is_some_and(|(_, since)| clock.now().seconds() - since > SHUTDOWN_GRACE) {
+            signal_all(&alive, Signal::KILL);
         }
-        if over.is_some_and(|since| clock.now().seconds() - since > TOO_LATE) {
-            left.iter()
-                .filter(|(rank, _)| late.contains(rank))
-                .for_each(|(_, child)| tell_child(child, Signal::TERM));
+        if finished_at.is_some_and(|since| clock.now().seconds() - since > REPLACEMENT_GRACE) {
+            alive
+                .iter()
+                .filter(|(rank, _)| replaced.contains(rank))
+                .for_each(|(_, child)| signal_child(child, Signal::TERM));
         }
-        children = left;
+        children = alive;
         sleep(Duration::from_millis(10));
     }
     Ok(failed.map_or(0, |(code, _)| code))
 }
 
-/// A port of this machine that nobody listens at.
+/// Returns a free local port.
 ///
 /// # Errors
-/// [`Error::Io`] if there is none.
+/// Returns [`Error::Io`] if there is none.
 pub(crate) fn find_port() -> Result<u16> {
     Ok(find_ports(1)?[0])
 }
@@ -158,38 +179,38 @@ fn find_ports(count: usize) -> Result<Vec<u16>> {
         let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect();
         listeners.into_iter().map(|listener| Ok(listener?.local_addr()?.port())).collect()
     };
-    let mut ports = find().map_err(Error::io("looking for a free port"))?;
+    let mut ports = find().map_err(Error::io("cannot find a free port"))?;
     ports.sort_unstable();
     Ok(ports)
 }
 
-/// As a shell says it.
+/// Returns the exit code as a shell reports it: 128 plus the signal number for a killed process.
 pub(crate) fn exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }
 
-fn tell(children: &[(usize, Child)], signal: Signal) {
-    children.iter().for_each(|(_, child)| tell_child(child, signal));
+fn signal_all(children: &[(usize, Child)], signal: Signal) {
+    children.iter().for_each(|(_, child)| signal_child(child, signal));
 }
 
-pub(crate) fn tell_child(child: &Child, signal: Signal) {
-    let _ = kill_process(Pid::from_child(child), signal); // it may have ended
+pub(crate) fn signal_child(child: &Child, signal: Signal) {
+    let _ = kill_process(Pid::from_child(child), signal); // it may have exited
 }
 
-/// Becomes `command`, which is asked to end if process `launcher` does.
+/// Replaces this process with `command`, which receives `SIGTERM` when the process `launcher` exits.
 ///
 /// # Errors
-/// [`Error::Usage`] if it cannot be started.
-pub(super) fn become_rank(launcher: i32, command: &[String]) -> Result<()> {
+/// Returns [`Error::Usage`] if the command cannot be started.
+pub(super) fn exec_child(launcher: i32, command: &[String]) -> Result<()> {
     set_parent_process_death_signal(Some(Signal::TERM))
-        .map_err(|error| Error::io("asking to end with the launcher")(error.into()))?;
+        .map_err(|error| Error::io("cannot set the parent death signal")(error.into()))?;
     if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(launcher) {
-        return Ok(()); // it has ended before this could be asked for
+        return Ok(()); // the launcher exited before the signal was set up
     }
-    let own = std::env::current_exe().map_err(Error::io("asking which program this is"))?;
+    let executable = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
     let (program, arguments) = match &*command[0] {
-        "dunlin" => (own, &command[1..]),
-        "train" => (own, command),
+        "dunlin" => (executable, &command[1..]),
+        "train" => (executable, command),
         other => (other.into(), &command[1..]),
     };
     let error = Command::new(program).args(arguments).exec();

@@ -31,47 +31,47 @@ fn remote_path(path: &str) -> std::result::Result<String, &'static str> {
     }
 }
 
-/// A rank to be.
+/// The login and address of one rank.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Member {
-    /// As ssh knows its machine.
+    /// The SSH destination of the rank's host.
     pub(crate) login: String,
-    /// Where the others reach it.
+    /// The address at which other ranks connect to it.
     pub(crate) address: String,
 }
 
-/// What is brought to every machine, and run there.
-pub(crate) struct Package {
+/// The executable, files and arguments to deploy to every host.
+pub(crate) struct Deployment {
     pub(crate) program: PathBuf,
-    /// Of the program: who has it needs no second copy.
+    /// The checksum of the executable. A host that already has it skips the upload.
     pub(crate) hash: String,
     pub(crate) files: Vec<PathBuf>,
-    /// Brought to that of rank 0 alone.
+    /// The data files, which are uploaded only to the host of rank 0.
     pub(crate) data: Vec<PathBuf>,
-    /// Holds the addresses of the ranks and the word that keeps others out.
-    pub(crate) papers: PathBuf,
-    /// What the program is told, quoted.
+    /// The local directory that contains the rank addresses and the shared secret.
+    pub(crate) rendezvous_files: PathBuf,
+    /// The shell-quoted arguments for the executable.
     pub(crate) arguments: String,
-    /// The folder of the run there.
+    /// The working directory on the hosts.
     pub(crate) run: String,
 }
 
-/// A machine that can be logged in to.
+/// A remote host and the ranks that it runs.
 #[derive(Clone, Debug)]
-pub(crate) struct Machine {
+pub(crate) struct RemoteHost {
     options: RemoteOptions,
     pub(crate) login: String,
     pub(crate) ranks: Vec<usize>,
 }
 
-impl Machine {
-    /// Those of `members`, each once.
-    pub(crate) fn all(options: &RemoteOptions, members: &[Member]) -> Vec<Machine> {
-        let mut machines: Vec<Machine> = Vec::new();
+impl RemoteHost {
+    /// Groups `members` by host.
+    pub(crate) fn all(options: &RemoteOptions, members: &[Member]) -> Vec<RemoteHost> {
+        let mut machines: Vec<RemoteHost> = Vec::new();
         for (rank, Member { login, .. }) in members.iter().enumerate() {
             match machines.iter_mut().find(|machine| machine.login == *login) {
                 Some(machine) => machine.ranks.push(rank),
-                None => machines.push(Machine {
+                None => machines.push(RemoteHost {
                     options: options.clone(),
                     login: login.clone(),
                     ranks: vec![rank],
@@ -81,15 +81,15 @@ impl Machine {
         machines
     }
 
-    /// What `work` comes to on each of `machines`, all at the same time.
+    /// Runs `work` on all `machines` in parallel and returns the results in order.
     pub(crate) fn on_all<T: Send>(
-        machines: &[Machine],
-        work: impl Fn(&Machine) -> Result<T> + Sync,
+        machines: &[RemoteHost],
+        work: impl Fn(&RemoteHost) -> Result<T> + Sync,
     ) -> Vec<Result<T>> {
         std::thread::scope(|scope| {
             let work = &work;
             let all: Vec<_> = machines.iter().map(|machine| scope.spawn(move || work(machine))).collect();
-            let panicked = |_| Err(Error::Usage("a thread that brings files panicked".into()));
+            let panicked = |_| Err(Error::Usage("a thread that communicates with a host panicked".into()));
             all.into_iter().map(|thread| thread.join().unwrap_or_else(panicked)).collect()
         })
     }
@@ -107,16 +107,16 @@ impl Machine {
     }
 
     /// Returns a shell statement that sets `$program` to the executable, valid in any working directory.
-    fn set_program(&self, package: &Package) -> String {
-        let uploaded = format!("{}/program-{}", self.options.remote_dir, package.hash);
+    fn set_program(&self, deployment: &Deployment) -> String {
+        let uploaded = format!("{}/program-{}", self.options.remote_dir, deployment.hash);
         let path = self.options.remote_program.as_ref().unwrap_or(&uploaded);
         let base = if path.contains('/') && !path.starts_with('/') { "$PWD/" } else { "" };
         format!("program={base}{}", quote(path))
     }
 
     /// Uploads the executable, or checks the installed one if `--remote-program` is given.
-    fn install_program(&self, package: &Package) -> Result<()> {
-        let set_program = self.set_program(package);
+    fn install_program(&self, deployment: &Deployment) -> Result<()> {
+        let set_program = self.set_program(deployment);
         if let Some(installed) = &self.options.remote_program {
             let version = self.run(&format!(r#"{set_program}; "$program" --version"#), Stdio::null())?;
             let (found, expected) =
@@ -129,8 +129,8 @@ impl Machine {
                 ))),
             };
         }
-        let file = std::fs::File::open(&package.program)
-            .map_err(Error::io(format!("cannot read {}", package.program.display())))?;
+        let file = std::fs::File::open(&deployment.program)
+            .map_err(Error::io(format!("cannot read {}", deployment.program.display())))?;
         let upload = r#"cat > "$program.$$" && chmod +x "$program.$$" && mv "$program.$$" "$program""#;
         let script = format!(r#"{set_program}; {upload} && "$program" --version"#);
         self.run(&script, file.into()).map(drop).map_err(|error| {
@@ -143,8 +143,9 @@ impl Machine {
     }
 
     /// Uploads the executable and the input files, unless the host already has them.
-    pub(crate) fn equip(&self, package: &Package) -> Result<()> {
-        let (run, papers, set_program) = (quote(&package.run), &package.papers, self.set_program(package));
+    pub(crate) fn install(&self, deployment: &Deployment) -> Result<()> {
+        let (run, rendezvous_files, set_program) =
+            (quote(&deployment.run), &deployment.rendezvous_files, self.set_program(deployment));
         // In a shared directory, another user could have created a file with the executable's name.
         let has_program = r#"test -O "$program" && "$program" --version >/dev/null 2>&1"#;
         let list_missing = format!(
@@ -154,39 +155,40 @@ impl Machine {
         let missing = self.run(&list_missing, Stdio::null())?;
         let lacks = |what: &str| missing.lines().any(|line| line == what);
         if lacks("program") || self.options.remote_program.is_some() {
-            self.install_program(package)?;
+            self.install_program(deployment)?;
         }
         if !lacks("files") {
             return Ok(());
         }
         let mut pack = Command::new("tar");
-        // The token comes last: where it is, all is.
-        let data = if self.ranks.contains(&0) { &package.data[..] } else { &[] };
+        // The token is archived last, so its presence shows that the upload is complete.
+        let data = if self.ranks.contains(&0) { &deployment.data[..] } else { &[] };
         // -h uploads the targets of symbolic links.
         pack.arg("-chf")
             .arg("-")
-            .args(&package.files)
+            .args(&deployment.files)
             .args(data)
             .arg("-C")
-            .arg(papers)
+            .arg(rendezvous_files)
             .args(["hosts.txt", "token.txt"]);
         let pack = pack.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
-        let mut pack = pack.map_err(Error::io("starting tar"))?;
+        let mut pack = pack.map_err(Error::io("cannot start tar"))?;
         let files = pack.stdout.take().map_or_else(Stdio::null, Stdio::from);
         let unpacked = self.run(&format!("tar -C {run} -xf -"), files);
-        let packed = pack.wait().map_err(Error::io("waiting for tar"))?;
+        let packed = pack.wait().map_err(Error::io("cannot wait for tar"))?;
         unpacked?;
         match packed.success() {
             true => Ok(()),
-            false => Err(Error::Usage("tar cannot read the data files; are they all there?".into())),
+            false => Err(Error::Usage("tar cannot read the data files; check that they all exist".into())),
         }
     }
 
-    /// Starts a rank there. It is asked to stop once its standard input ends, as it does when this program is gone.
-    /// An interrupt is passed on in good order: the command is in a group of its own.
-    pub(crate) fn start(&self, rank: usize, package: &Package) -> Result<Child> {
+    /// Starts a rank on the host. The rank receives `SIGTERM` when its standard input closes, which also
+    /// happens if the launcher dies. The login runs in its own process group, so that Ctrl-C reaches only the
+    /// launcher, which stops the ranks gracefully.
+    pub(crate) fn start(&self, rank: usize, deployment: &Deployment) -> Result<Child> {
         let (run, arguments, set_program) =
-            (quote(&package.run), &package.arguments, self.set_program(package));
+            (quote(&deployment.run), &deployment.arguments, self.set_program(deployment));
         let script = format!(
             "{set_program}; cd {run} && exec 3<&0 && {{ \"$program\" {arguments} --cluster hosts:hosts.txt --rank {rank} \
              --token-file token.txt </dev/null 3<&- & p=$!; {{ cat <&3; kill -TERM $p; }} >/dev/null 2>&1 & wait $p; }}"
@@ -194,23 +196,24 @@ impl Machine {
         let mut command = self.options.ssh.command(&self.login, &script);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
         if rank > 0 {
-            command.stdout(Stdio::null()).stderr(Stdio::null()); // rank 0 speaks for all
+            command.stdout(Stdio::null()).stderr(Stdio::null()); // rank 0 reports for all ranks
         }
         command.spawn().map_err(self.options.ssh.spawn_error(&self.login))
     }
 
-    /// Starts the program there with `arguments`, in the folder of the run, to speak with it.
-    pub(crate) fn ask(&self, package: &Package, arguments: &str) -> Result<Child> {
-        let (run, set_program) = (quote(&package.run), self.set_program(package));
+    /// Starts the executable with `arguments` in the remote working directory, with piped standard input and
+    /// output.
+    pub(crate) fn ask(&self, deployment: &Deployment, arguments: &str) -> Result<Child> {
+        let (run, set_program) = (quote(&deployment.run), self.set_program(deployment));
         self.spawn_piped(&format!(r#"{set_program}; cd {run} && exec "$program" {arguments}"#))
     }
 
-    /// True if it can be logged in to.
-    pub(crate) fn answers(&self) -> bool {
+    /// Returns whether the host accepts a login.
+    pub(crate) fn is_reachable(&self) -> bool {
         self.run("true", Stdio::null()).is_ok()
     }
 
-    /// Takes away the folder of the run; a machine that is gone keeps it.
+    /// Deletes the remote working directory. It remains on a host that is unreachable.
     pub(crate) fn clean(&self, run: &str) {
         let _ = self.run(&format!("rm -rf {}", quote(run)), Stdio::null());
     }

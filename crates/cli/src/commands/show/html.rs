@@ -1,4 +1,4 @@
-//! A page that needs nothing but itself: style, drawings, data and script in one file.
+//! A builder for self-contained HTML reports, with styles, charts, data and script in one file.
 
 use super::svg::{self, Line};
 use serde_json::{Value, json};
@@ -7,10 +7,10 @@ use std::fmt::Write as _;
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
 
-/// Most points that a line is drawn with.
-const POINTS: usize = 500;
+/// The maximum number of points in a plotted line.
+const MAX_POINTS: usize = 500;
 
-/// Text as HTML, in elements and in quoted attributes.
+/// Escapes text for use in HTML elements and quoted attributes.
 pub(crate) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -27,62 +27,63 @@ pub(crate) fn escape(text: &str) -> String {
     escaped
 }
 
-/// A curve: a value for each (seconds, epochs).
+/// A named series of values over time and epochs.
 #[derive(Clone, Debug)]
 pub(crate) struct Curve {
     pub(crate) name: String,
-    /// Seconds, epochs, value; the value may be no number.
+    /// The points as (seconds, epochs, value). The value may be NaN.
     pub(crate) points: Vec<(f64, f64, f64)>,
 }
 
 impl Curve {
-    /// At most about [`POINTS`] of the points, evenly picked, the last among them.
-    fn thinned(&self) -> Vec<(f64, f64, f64)> {
-        let every = self.points.len().div_ceil(POINTS).max(1);
+    /// Returns about [`MAX_POINTS`] evenly spaced points at most, always including the last.
+    fn downsampled(&self) -> Vec<(f64, f64, f64)> {
+        let every = self.points.len().div_ceil(MAX_POINTS).max(1);
         let last = self.points.len().saturating_sub(1);
-        let kept = self.points.iter().enumerate().filter(|(at, _)| at % every == 0 || *at == last);
-        kept.map(|(_, point)| *point).collect()
+        let sampled =
+            self.points.iter().enumerate().filter(|(index, _)| index % every == 0 || *index == last);
+        sampled.map(|(_, point)| *point).collect()
     }
 }
 
-/// A page in the making.
+/// An HTML report under construction.
 pub(crate) struct Page {
     title: String,
-    time_word: &'static str,
-    /// What the two numbers beside a value are: "3 s, epoch 5".
-    places: (&'static str, &'static str),
+    time_unit: &'static str,
+    /// The labels of a point's two coordinates in tooltips, as in "3 s, epoch 5".
+    coordinate_labels: (&'static str, &'static str),
     body: String,
     charts: Vec<Value>,
 }
 
 impl Page {
-    /// An empty page; `time_word` names the time axis.
-    pub(crate) fn new(title: &str, time_word: &'static str) -> Page {
+    /// Creates an empty report whose time axis is labeled `time_unit`.
+    pub(crate) fn new(title: &str, time_unit: &'static str) -> Page {
         let body = format!("<h1>{}</h1>", escape(title));
-        Page { title: title.into(), time_word, places: ("s", "epoch"), body, charts: Vec::new() }
+        Page { title: title.into(), time_unit, coordinate_labels: ("s", "epoch"), body, charts: Vec::new() }
     }
 
-    /// An empty page on something that has other times than runs: `time_word` names the axis, `places` are the unit of
-    /// a curve's first number and the name of its second.
-    pub(crate) fn of_times(
+    /// Creates an empty report with custom axes. `time_unit` labels the time axis, and `coordinate_labels` holds the
+    /// unit of a point's first coordinate and the name of its second.
+    pub(crate) fn with_axes(
         title: &str,
-        time_word: &'static str,
-        places: (&'static str, &'static str),
+        time_unit: &'static str,
+        coordinate_labels: (&'static str, &'static str),
     ) -> Page {
-        Page { places, ..Page::new(title, time_word) }
+        Page { coordinate_labels, ..Page::new(title, time_unit) }
     }
 
-    /// A paragraph.
+    /// Adds a paragraph.
     pub(crate) fn text(&mut self, class: &str, text: &str) {
         let _ = write!(self.body, "<p class=\"{class}\">{}</p>", escape(text)); // writing to a String cannot fail
     }
 
-    /// The heading of a part.
+    /// Adds a section heading.
     pub(crate) fn heading(&mut self, text: &str) {
         let _ = write!(self.body, "<h2>{}</h2>", escape(text));
     }
 
-    /// The switches of all line charts.
+    /// Adds the buttons that switch the axes of all line charts.
     pub(crate) fn switches(&mut self) {
         let _ = write!(
             self.body,
@@ -90,27 +91,28 @@ impl Page {
              <button type=\"button\" data-set=\"x\" data-to=\"epochs\">epochs</button><span class=\"gap\"></span>\
              <button type=\"button\" data-set=\"y\" data-to=\"linear\">linear</button>\
              <button type=\"button\" data-set=\"y\" data-to=\"log\">log</button></p>",
-            self.time_word
+            self.time_unit
         );
     }
 
-    /// Begins, or with `open` false ends, a grid of figures.
+    /// Opens a grid of figures, or closes it if `open` is false.
     pub(crate) fn grid(&mut self, open: bool) {
         self.body.push_str(if open { "<div class=\"grid-of-figures\">" } else { "</div>" });
     }
 
-    /// Curves over seconds and over epochs, on a linear and a log axis: four drawings, one of them shown.
+    /// Adds a line chart. It is drawn four times, by time or epochs and with a linear or log axis, and the
+    /// script shows one version.
     pub(crate) fn chart(&mut self, title: &str, curves: &[Curve]) {
         let chart = self.charts.len();
-        let thinned: Vec<Vec<(f64, f64, f64)>> = curves.iter().map(Curve::thinned).collect();
+        let downsampled: Vec<Vec<(f64, f64, f64)>> = curves.iter().map(Curve::downsampled).collect();
         let mut drawings = String::new();
         for (by_epochs, x) in [(false, "seconds"), (true, "epochs")] {
             let line = |(style, points): (usize, &Vec<(f64, f64, f64)>)| Line {
                 style,
                 points: points.iter().map(|p| (if by_epochs { p.1 } else { p.0 }, p.2)).collect(),
             };
-            let lines: Vec<Line> = thinned.iter().enumerate().map(line).collect();
-            let x_name = if by_epochs { "epochs" } else { self.time_word };
+            let lines: Vec<Line> = downsampled.iter().enumerate().map(line).collect();
+            let x_name = if by_epochs { "epochs" } else { self.time_unit };
             for (log, y) in [(false, "linear"), (true, "log")] {
                 drawings += &svg::lines(&lines, x_name, log, &format!("x-{x} y-{y}"), chart);
             }
@@ -118,7 +120,7 @@ impl Page {
         let names: Vec<(&str, String)> = curves
             .iter()
             .enumerate()
-            .map(|(at, c)| (c.name.as_str(), format!("line s{} d{}", at % 6, at % 4)))
+            .map(|(index, c)| (c.name.as_str(), format!("line s{} d{}", index % 6, index % 4)))
             .collect();
         let _ = write!(
             self.body,
@@ -126,10 +128,11 @@ impl Page {
             escape(title),
             line_legend(&names)
         );
-        self.charts.push(data(curves, &thinned));
+        self.charts.push(data(curves, &downsampled));
     }
 
-    /// A drawing with a title and a legend: names of the parts in the order of their classes.
+    /// Adds a figure with a title and a legend. `parts` lists the legend entries in the order of their CSS
+    /// classes.
     pub(crate) fn figure(&mut self, title: &str, parts: &[&str], drawing: &str) {
         let mut legend = String::new();
         for (class, part) in parts.iter().enumerate() {
@@ -146,7 +149,7 @@ impl Page {
         );
     }
 
-    /// A table; the first column are names. Without `head`, no heading row.
+    /// Adds a table whose first column contains row headers. An empty `head` omits the header row.
     pub(crate) fn table(&mut self, head: &[&str], rows: &[Vec<String>]) {
         self.body.push_str("<div class=\"wide\"><table>");
         if !head.is_empty() {
@@ -159,8 +162,8 @@ impl Page {
         self.body.push_str("<tbody>");
         for row in rows {
             self.body.push_str("<tr>");
-            for (at, cell) in row.iter().enumerate() {
-                let (tag, scope) = if at == 0 { ("th", " scope=\"row\"") } else { ("td", "") };
+            for (index, cell) in row.iter().enumerate() {
+                let (tag, scope) = if index == 0 { ("th", " scope=\"row\"") } else { ("td", "") };
                 let _ = write!(self.body, "<{tag}{scope}>{}</{tag}>", escape(cell));
             }
             self.body.push_str("</tr>");
@@ -168,7 +171,7 @@ impl Page {
         self.body.push_str("</tbody></table></div>");
     }
 
-    /// Begins, or without a title ends, a part that is folded away.
+    /// Opens a collapsed section, or closes it if `title` is `None`.
     pub(crate) fn fold(&mut self, title: Option<&str>) {
         match title {
             Some(title) => {
@@ -178,9 +181,9 @@ impl Page {
         }
     }
 
-    /// The whole page.
+    /// Returns the complete HTML document.
     pub(crate) fn finish(self) -> String {
-        // A script element ends at the next "</script", whatever stands around it.
+        // A script element ends at the first "</script", even inside a string.
         let data = Value::Array(self.charts).to_string().replace('<', "\\u003c");
         format!(
             "<!doctype html>\n<html lang=\"en\" data-x=\"seconds\" data-y=\"linear\" data-unit=\"{}\" data-count=\"{}\"><head><meta charset=\"utf-8\">\
@@ -189,8 +192,8 @@ impl Page {
              <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'\">\
              <title>{}</title>\n<style>\n{STYLE}</style></head>\n<body><main>{}</main>\n\
              <script type=\"application/json\" id=\"charts\">{data}</script>\n<script>\n{SCRIPT}</script>\n</body></html>\n",
-            escape(self.places.0),
-            escape(self.places.1),
+            escape(self.coordinate_labels.0),
+            escape(self.coordinate_labels.1),
             escape(&self.title),
             self.body
         )
@@ -209,8 +212,8 @@ fn line_legend(names: &[(&str, String)]) -> String {
     legend + "</div>"
 }
 
-/// What the script needs of a chart; what is no number is null.
-fn data(curves: &[Curve], thinned: &[Vec<(f64, f64, f64)>]) -> Value {
+/// Returns the chart data for the tooltip script. Non-finite numbers become null.
+fn data(curves: &[Curve], downsampled: &[Vec<(f64, f64, f64)>]) -> Value {
     let curve = |(curve, points): (&Curve, &Vec<(f64, f64, f64)>)| {
         let column = |pick: fn(&(f64, f64, f64)) -> f64| points.iter().map(pick).collect::<Vec<f64>>();
         json!({
@@ -220,7 +223,7 @@ fn data(curves: &[Curve], thinned: &[Vec<(f64, f64, f64)>]) -> Value {
             "values": column(|point| point.2),
         })
     };
-    curves.iter().zip(thinned).map(curve).collect()
+    curves.iter().zip(downsampled).map(curve).collect()
 }
 
 #[cfg(test)]
@@ -228,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_that_is_given_becomes_markup() {
+    fn all_input_is_escaped() {
         let evil = "</script><script>alert(1)</script>\"'&";
         let mut page = Page::new(evil, "seconds");
         page.text("note", evil);
@@ -245,10 +248,10 @@ mod tests {
     }
 
     #[test]
-    fn long_curves_are_thinned_and_keep_their_ends() {
-        let points = (0..12_345).map(|at| (f64::from(at), 0.0, 0.0)).collect();
-        let thinned = Curve { name: String::new(), points }.thinned();
-        assert!(thinned.len() <= POINTS + 1, "{}", thinned.len());
-        assert_eq!((thinned[0].0, thinned[thinned.len() - 1].0), (0.0, 12_344.0));
+    fn downsampling_keeps_the_first_and_last_point() {
+        let points = (0..12_345).map(|index| (f64::from(index), 0.0, 0.0)).collect();
+        let downsampled = Curve { name: String::new(), points }.downsampled();
+        assert!(downsampled.len() <= MAX_POINTS + 1, "{}", downsampled.len());
+        assert_eq!((downsampled[0].0, downsampled[downsampled.len() - 1].0), (0.0, 12_344.0));
     }
 }

@@ -1,29 +1,29 @@
-//! A run on machines that come and go, from its ledger: state, machines now, what happened last.
+//! Formats the ledger of a spot run: its state, current machines and recent events.
 
-use super::books::Books;
 use super::html::Page;
-use super::picture;
+use super::run_ledger::RunLedger;
 use super::text::row;
+use super::timeline;
 use crate::console::{duration, figure, plural};
 use dunlin::comm::time::unix_time;
 use dunlin_pipeline::audit::{End, Use};
 use dunlin_pipeline::ledger::{Event, Line};
 use std::fmt::Write as _;
 
-/// How many events the table ends with.
-const LAST: usize = 10;
-/// Most rows of a table on a page.
-const ROWS: usize = 2000;
+/// The number of recent events in the text report.
+const RECENT_EVENTS: usize = 10;
+/// The maximum number of rows in the HTML event table.
+const MAX_ROWS: usize = 2000;
 
-/// What was run and how it stands, name and value.
-pub(crate) fn facts(books: &Books) -> Vec<(String, String)> {
-    let audit = &books.audit;
-    let mut facts = vec![("state".to_string(), state(books))];
+/// Returns the configuration and state of the run as name-value pairs.
+pub(crate) fn facts(ledger: &RunLedger) -> Vec<(String, String)> {
+    let audit = &ledger.audit;
+    let mut facts = vec![("state".to_string(), state(ledger))];
     let mut fact = |name: &str, value: String| facts.push((name.into(), value));
     fact("time", duration(audit.running_seconds(f64::INFINITY)));
     if let Some(plan) = &audit.plan {
-        let seed = plan.seed.map_or("in the order of the data".into(), |seed| format!("seed {seed}"));
-        fact("data", format!("{} samples, {} a step, {seed}", plan.samples, plan.batch));
+        let seed = plan.seed.map_or("unshuffled".into(), |seed| format!("seed {seed}"));
+        fact("data", format!("{} samples, {} per step, {seed}", plan.samples, plan.batch));
         let epochs = audit.steps.len() as f64 / plan.steps_an_epoch().max(1) as f64;
         fact("steps", format!("{} of {}, {epochs:.1} epochs", audit.steps.len(), plan.steps));
     }
@@ -33,133 +33,141 @@ pub(crate) fn facts(books: &Books) -> Vec<(String, String)> {
     if let Some(last) = audit.layouts.last() {
         fact("layout", format!("{}: {}", last.layout, last.why));
     }
-    let now = audit.machines.iter().filter(|machine| machine.end == End::There).count();
-    let gone = || audit.machines.iter().filter(|machine| matches!(machine.end, End::Gone { .. }));
-    let noticed = gone().filter(|machine| machine.noticed.is_some()).count();
-    let came = plural(audit.machines.len(), "machine");
+    let active = audit.machines.iter().filter(|machine| machine.end == End::There).count();
+    let departed = || audit.machines.iter().filter(|machine| matches!(machine.end, End::Gone { .. }));
+    let noticed = departed().filter(|machine| machine.noticed.is_some()).count();
+    let joined = plural(audit.machines.len(), "machine");
     fact(
         "machines",
-        format!("{now} now; {came} came, {} went, {noticed} of them after a notice", gone().count()),
+        format!(
+            "{active} active; {joined} joined, {} left ({noticed} after a preemption notice)",
+            departed().count()
+        ),
     );
     facts
 }
 
-fn state(books: &Books) -> String {
-    match (books.audit.ended.as_deref(), books.lines.last()) {
-        (Some("steps"), _) => "ended: all steps are done".into(),
-        (Some("epochs" | "epochs_used_up"), _) => "ended: all epochs are done".into(),
-        (Some("interrupted"), _) => "interrupted; it can go on".into(),
+fn state(ledger: &RunLedger) -> String {
+    match (ledger.audit.ended.as_deref(), ledger.lines.last()) {
+        (Some("steps"), _) => "finished: all steps completed".into(),
+        (Some("epochs" | "epochs_used_up"), _) => "finished: all epochs completed".into(),
+        (Some("interrupted"), _) => "interrupted; can be resumed".into(),
         (Some(reason), _) => reason.into(),
-        (None, None) => "nothing has happened yet".into(),
+        (None, None) => "no events yet".into(),
         (None, Some(last)) => {
             let ago = duration((unix_time() - last.at).max(0.0));
-            format!("no end recorded: it goes on, or was killed; the last line is {ago} old")
+            format!("no end recorded: still running or killed; the last entry is {ago} old")
         }
     }
 }
 
-/// All of a run that has no other record.
-pub(super) fn table(books: &Books) -> String {
+/// Returns the text report for a run that has only a ledger.
+pub(super) fn table(ledger: &RunLedger) -> String {
     let mut text = String::new();
-    for (name, value) in facts(books) {
+    for (name, value) in facts(ledger) {
         row(&mut text, &name, &value);
     }
-    text + &machines(books)
+    text + &machines(ledger)
 }
 
-/// What is wrong with the ledger, machines that are there, and what happened last.
-pub(super) fn machines(books: &Books) -> String {
+/// Formats ledger warnings, the active machines and the most recent events.
+pub(super) fn machines(ledger: &RunLedger) -> String {
     let mut text = String::new();
-    for note in books.notes() {
+    for note in ledger.notes() {
         row(&mut text, "warning", &note);
     }
-    let there: Vec<_> = books.audit.machines.iter().filter(|machine| machine.end == End::There).collect();
-    if !there.is_empty() {
-        text.push_str("\nmachines now\n");
+    let active: Vec<_> = ledger.audit.machines.iter().filter(|machine| machine.end == End::There).collect();
+    if !active.is_empty() {
+        text.push_str("\nactive machines\n");
     }
-    for machine in there {
-        let does = machine.uses.last().map_or("came just now", |span| words(span.on));
+    for machine in active {
+        let activity = machine.uses.last().map_or("just joined", |span| activity_name(span.on));
         let zone = machine.zone.as_ref().map_or(String::new(), |zone| format!(", {zone}"));
-        let goes = if machine.noticed.is_some() { ", will be taken away" } else { "" };
-        row(&mut text, &format!("{:>6}", machine.worker), &format!("{}{zone}: {does}{goes}", machine.host));
+        let preemption = if machine.noticed.is_some() { ", being preempted" } else { "" };
+        row(
+            &mut text,
+            &format!("{:>6}", machine.worker),
+            &format!("{}{zone}: {activity}{preemption}", machine.host),
+        );
     }
-    let told = events(books);
-    if !told.is_empty() {
-        text.push_str("\nlast events\n");
+    let events_by_time = events(ledger);
+    if !events_by_time.is_empty() {
+        text.push_str("\nrecent events\n");
     }
-    for (at, what) in &told[told.len().saturating_sub(LAST)..] {
+    for (at, what) in &events_by_time[events_by_time.len().saturating_sub(RECENT_EVENTS)..] {
         row(&mut text, &format!("{at:>10}"), what);
     }
     text
 }
 
-/// What a machine does, as people say it.
-pub(super) fn words(on: Use) -> &'static str {
+/// Returns the display name of a machine's activity.
+pub(super) fn activity_name(on: Use) -> &'static str {
     match on {
         Use::Useful => "training",
-        Use::Repeated => "training that was repeated",
+        Use::Repeated => "repeating lost work",
         Use::Migrating => "migrating",
         Use::Waiting => "waiting",
     }
 }
 
-/// What happened and when, steps left out.
-fn events(books: &Books) -> Vec<(String, String)> {
+/// Returns the time and description of each event, except for training steps.
+fn events(ledger: &RunLedger) -> Vec<(String, String)> {
     let mut events: Vec<_> =
-        books.lines.iter().filter_map(|line| Some((line, told(books, &line.event)?))).collect();
-    // That the planner stays with a layout is said every minute.
+        ledger.lines.iter().filter_map(|line| Some((line, describe_event(ledger, &line.event)?))).collect();
+    // The planner confirms an unchanged layout every minute, so collapse the repetitions.
     let stays = |line: &Line| matches!(&line.event, Event::Decided { from, to, .. } if from == to);
     events.dedup_by(|later, earlier| stays(later.0) && stays(earlier.0));
-    events.into_iter().map(|(line, text)| (clock(line.at - books.audit.began), text)).collect()
+    events.into_iter().map(|(line, text)| (clock(line.at - ledger.audit.began), text)).collect()
 }
 
-/// Seconds as hours, minutes and seconds.
+/// Formats seconds as H:MM:SS.
 fn clock(seconds: f64) -> String {
     let seconds = seconds.max(0.0) as u64;
     format!("{}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
-/// An event in words; none if it is one of very many.
-fn told(books: &Books, event: &Event) -> Option<String> {
-    let name = |worker: &u64| match books.machine(*worker) {
+/// Describes an event, or returns `None` for high-frequency events.
+fn describe_event(ledger: &RunLedger, event: &Event) -> Option<String> {
+    let name = |worker: &u64| match ledger.machine(*worker) {
         Some(machine) => format!("machine {worker} ({})", machine.host),
         None => format!("machine {worker}"),
     };
     event.words(name)
 }
 
-/// The page of a run that has no other record.
-pub(super) fn page(name: &str, books: &Books) -> String {
+/// Returns the HTML report for a run that has only a ledger.
+pub(super) fn page(name: &str, ledger: &RunLedger) -> String {
     let mut page = Page::new(name, "seconds");
-    page.text("soft", &state(books));
-    page.text("soft", &format!("Proof: {}", books.audit.proof));
-    section(&mut page, books);
-    page.heading("The run");
-    page.table(&[], &facts(books).into_iter().map(|(name, value)| vec![name, value]).collect::<Vec<_>>());
+    page.text("soft", &state(ledger));
+    page.text("soft", &format!("Proof: {}", ledger.audit.proof));
+    section(&mut page, ledger);
+    page.heading("Run details");
+    page.table(&[], &facts(ledger).into_iter().map(|(name, value)| vec![name, value]).collect::<Vec<_>>());
     page.finish()
 }
 
-/// The part of a page that is about machines.
-pub(super) fn section(page: &mut Page, books: &Books) {
-    for note in books.notes() {
+/// Adds the section on machine activity to an HTML report.
+pub(super) fn section(page: &mut Page, ledger: &RunLedger) {
+    for note in ledger.notes() {
         page.text("note", &note);
     }
-    page.heading("What the machines did");
-    let seconds = books.audit.seconds();
+    page.heading("Machine activity");
+    let seconds = ledger.audit.seconds();
     if seconds.sum() > 0.0 {
-        let mut shares = String::from("Of all machine time");
+        let mut shares = String::from("Share of machine time:");
         for (on, part) in Use::ALL.into_iter().zip(seconds.each()) {
             let comma = if on == Use::Useful { "" } else { "," };
-            let _ = write!(shares, "{comma} {:.1} % {}", 100.0 * part / seconds.sum(), words(on)); // cannot fail
+            let _ = write!(shares, "{comma} {:.1} % {}", 100.0 * part / seconds.sum(), activity_name(on)); // cannot fail
         }
         page.text("soft", &shares);
-        let title = "Machines over time (▼ told that it goes, ✕ gone)";
-        page.figure(title, &Use::ALL.map(words), &picture::draw(&books.audit));
+        let title = "Machines over time (▼ preemption notice, ✕ left or failed)";
+        page.figure(title, &Use::ALL.map(activity_name), &timeline::draw(&ledger.audit));
     }
-    let told = events(books);
-    let cut = if told.len() > ROWS { format!(" (the last {ROWS})") } else { String::new() };
-    page.fold(Some(&format!("{}{cut}", plural(told.len(), "event"))));
-    let rows = told.into_iter().rev().take(ROWS).rev().map(|(at, what)| vec![at, what]);
+    let events_by_time = events(ledger);
+    let truncation =
+        if events_by_time.len() > MAX_ROWS { format!(" (the last {MAX_ROWS})") } else { String::new() };
+    page.fold(Some(&format!("{}{truncation}", plural(events_by_time.len(), "event"))));
+    let rows = events_by_time.into_iter().rev().take(MAX_ROWS).rev().map(|(at, what)| vec![at, what]);
     page.table(&[], &rows.collect::<Vec<_>>());
     page.fold(None);
 }

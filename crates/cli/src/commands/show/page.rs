@@ -1,58 +1,62 @@
-//! A run as a page.
+//! Renders a training run as an HTML report.
 
-use super::books::Books;
 use super::html::{Curve, Page};
-use super::record::{End, Record};
+use super::run_ledger::RunLedger;
+use super::run_state::{RunState, Status};
 use super::text::{bins, facts};
 use super::{ledger, svg};
 use crate::console::figure;
 use dunlin::strategy::mean_and_variance;
 
-/// Most bins of a histogram.
-const BINS: usize = 40;
-/// Most rows of the table of evaluations.
-const ROWS: usize = 1000;
+/// The maximum number of histogram bins.
+const MAX_BINS: usize = 40;
+/// The maximum number of rows in the table of evaluations.
+const MAX_ROWS: usize = 1000;
 
-/// The page of the run called `name`; with `books`, its machines came and went.
-pub(crate) fn page(name: &str, record: &Record, books: Option<&Books>) -> String {
-    let model = record.start.as_ref().map_or("a run", |start| start.run.model.as_str());
-    let mut page = Page::new(&format!("{model}: {name}"), record.time_word());
-    let (epochs, seconds) = record.so_far();
+/// Returns the HTML report for the run called `name`, with a section on machines if it has a ledger.
+pub(crate) fn page(name: &str, run_state: &RunState, ledger: Option<&RunLedger>) -> String {
+    let model = run_state.start.as_ref().map_or("a run", |start| start.run.model.as_str());
+    let mut page = Page::new(&format!("{model}: {name}"), run_state.time_unit());
+    let (epochs, seconds) = run_state.elapsed();
     page.text(
         "soft",
-        &format!("{}; {epochs:.1} epochs in {seconds:.3} {}", record.end_words(), record.time_word()),
+        &format!(
+            "{}; {epochs:.1} epochs in {seconds:.3} {}",
+            run_state.describe_end(),
+            run_state.time_unit()
+        ),
     );
-    let bad = matches!(record.end, End::Failed(_)).then(|| record.end_words());
-    for note in bad.iter().chain(&record.file_notes()).chain(&record.warnings) {
+    let failure = matches!(run_state.end, Status::Failed(_)).then(|| run_state.describe_end());
+    for note in failure.iter().chain(&run_state.log_warnings()).chain(&run_state.warnings) {
         page.text("note", note);
     }
-    curves(&mut page, record);
-    page.heading("Where the time went, and how stale reads were");
+    curves(&mut page, run_state);
+    page.heading("Time breakdown and staleness");
     page.grid(true);
-    times(&mut page, record);
-    staleness(&mut page, record);
+    times(&mut page, run_state);
+    staleness(&mut page, run_state);
     page.grid(false);
-    if let Some(books) = books {
-        ledger::section(&mut page, books);
+    if let Some(ledger) = ledger {
+        ledger::section(&mut page, ledger);
     }
-    page.heading("The run");
-    let metrics = record.metrics().into_iter().map(|(name, value)| vec![name, figure(value)]);
-    let facts = facts(record).into_iter().map(|(name, value)| vec![name, value]);
+    page.heading("Run details");
+    let metrics = run_state.metrics().into_iter().map(|(name, value)| vec![name, figure(value)]);
+    let facts = facts(run_state).into_iter().map(|(name, value)| vec![name, value]);
     page.table(&[], &facts.chain(metrics).collect::<Vec<_>>());
-    history(&mut page, record);
+    history(&mut page, run_state);
     page.finish()
 }
 
-/// What a metric measures, without on what: `train_rmse` and `test_rmse` share a drawing.
-fn quantity_of(metric: &str) -> &str {
+/// Strips the dataset prefix from a metric name, so that `train_rmse` and `test_rmse` share a chart.
+fn base_metric(metric: &str) -> &str {
     ["train_", "test_", "heldout_", "dual_"]
         .into_iter()
         .find_map(|prefix| metric.strip_prefix(prefix))
         .unwrap_or(metric)
 }
 
-fn curves(page: &mut Page, record: &Record) {
-    let names = record.metric_names();
+fn curves(page: &mut Page, run_state: &RunState) {
+    let names = run_state.metric_names();
     if names.is_empty() {
         return;
     }
@@ -61,70 +65,70 @@ fn curves(page: &mut Page, record: &Record) {
     page.grid(true);
     let mut groups: Vec<(&str, Vec<&String>)> = Vec::new();
     for name in &names {
-        match groups.iter_mut().find(|group| group.0 == quantity_of(name)) {
+        match groups.iter_mut().find(|group| group.0 == base_metric(name)) {
             Some(group) => group.1.push(name),
-            None => groups.push((quantity_of(name), vec![name])),
+            None => groups.push((base_metric(name), vec![name])),
         }
     }
-    groups.sort_by_key(|group| group.0 != "objective"); // what is optimised comes first
+    groups.sort_by_key(|group| group.0 != "objective"); // the objective comes first
     for (title, names) in groups {
-        let curves: Vec<Curve> = names.into_iter().map(|name| curve(record, name, name)).collect();
+        let curves: Vec<Curve> = names.into_iter().map(|name| curve(run_state, name, name)).collect();
         page.chart(&title.replace('_', " "), &curves);
     }
     page.grid(false);
 }
 
-/// The course of `metric` as a curve called `name`.
-pub(crate) fn curve(record: &Record, metric: &str, name: &str) -> Curve {
-    let points = record.evaluations.iter().filter_map(|evaluation| {
+/// Returns the history of `metric` as a curve called `name`.
+pub(crate) fn curve(run_state: &RunState, metric: &str, name: &str) -> Curve {
+    let points = run_state.evaluations.iter().filter_map(|evaluation| {
         let value = evaluation.metrics.get(metric)?;
         Some((evaluation.seconds, evaluation.epochs as f64, *value))
     });
     Curve { name: name.into(), points: points.collect() }
 }
 
-/// What a worker's time is split into.
+/// The categories of a worker's time.
 pub(crate) const PARTS: [&str; 3] = ["compute", "wait", "exchange"];
 
-fn times(page: &mut Page, record: &Record) {
-    if record.workers.is_empty() {
+fn times(page: &mut Page, run_state: &RunState) {
+    if run_state.workers.is_empty() {
         return;
     }
     let row = |(rank, times): (usize, &dunlin::event::WorkerTimes)| {
         let parts = vec![times.compute_seconds, times.blocked_seconds, times.exchange_seconds];
         (format!("worker {rank}"), parts)
     };
-    let rows: Vec<(String, Vec<f64>)> = record.workers.iter().enumerate().map(row).collect();
-    let word = record.time_word();
-    page.figure(&format!("Time per worker, {word}"), &PARTS, &svg::stacked(&rows, &PARTS, word));
+    let rows: Vec<(String, Vec<f64>)> = run_state.workers.iter().enumerate().map(row).collect();
+    let unit = run_state.time_unit();
+    page.figure(&format!("Time per worker, {unit}"), &PARTS, &svg::stacked(&rows, &PARTS, unit));
 }
 
-fn staleness(page: &mut Page, record: &Record) {
-    for (table, histogram) in &record.report.staleness {
+fn staleness(page: &mut Page, run_state: &RunState) {
+    for (table, histogram) in &run_state.report.staleness {
         let Some((mean, variance)) = mean_and_variance(histogram) else { continue };
         let title = format!("Staleness of {table}: mean {mean:.3}, variance {variance:.3} clocks");
         page.figure(
             &title,
             &[],
-            &svg::histogram(&bins(histogram, BINS), "clocks ahead of the others' updates"),
+            &svg::histogram(&bins(histogram, MAX_BINS), "clocks ahead of other workers' updates"),
         );
     }
 }
 
-fn history(page: &mut Page, record: &Record) {
+fn history(page: &mut Page, run_state: &RunState) {
     page.heading("Events");
-    let numbered = |(at, text): (usize, &String)| vec![(at + 1).to_string(), text.clone()];
-    page.table(&[], &record.log.iter().enumerate().map(numbered).collect::<Vec<_>>());
-    if record.evaluations.is_empty() {
+    let numbered = |(index, text): (usize, &String)| vec![(index + 1).to_string(), text.clone()];
+    page.table(&[], &run_state.log.iter().enumerate().map(numbered).collect::<Vec<_>>());
+    if run_state.evaluations.is_empty() {
         return;
     }
-    let every = record.evaluations.len().div_ceil(ROWS);
+    let every = run_state.evaluations.len().div_ceil(MAX_ROWS);
     let thinned = if every > 1 { format!(" (every {every}th)") } else { String::new() };
-    page.fold(Some(&format!("{} evaluations{thinned}", record.evaluations.len())));
-    let names = record.metric_names();
-    let mut head = vec!["epoch", record.time_word()];
+    page.fold(Some(&format!("{} evaluations{thinned}", run_state.evaluations.len())));
+    let names = run_state.metric_names();
+    let mut head = vec!["epoch", run_state.time_unit()];
     head.extend(names.iter().map(String::as_str));
-    let rows = record.evaluations.iter().step_by(every).map(|evaluation| {
+    let rows = run_state.evaluations.iter().step_by(every).map(|evaluation| {
         let values =
             names.iter().map(|name| evaluation.metrics.get(name).map_or("".into(), |v| format!("{v:.6}")));
         [evaluation.epochs.to_string(), format!("{:.3}", evaluation.seconds)]

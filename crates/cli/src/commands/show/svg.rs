@@ -1,13 +1,13 @@
-//! Drawings for pages: axes, lines, stacked bars, histograms. Inline SVG; colours are classes of the page's style.
+//! Inline SVG charts: lines, stacked bars and histograms. Colors come from the report's CSS classes.
 
 use super::html::escape;
 use std::fmt::Write as _;
 
-/// Size of a drawing with axes, and the frame within it: left, right, top, bottom.
+/// The width and height of a chart. `FRAME` holds the left, right, top and bottom of its plot area.
 const SIZE: (f64, f64) = (640.0, 300.0);
 const FRAME: (f64, f64, f64, f64) = (66.0, 626.0, 14.0, 258.0);
 
-/// From values to places on a line.
+/// A mapping from data values to coordinates on one axis.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Scale {
     low: f64,
@@ -18,7 +18,8 @@ pub(crate) struct Scale {
 }
 
 impl Scale {
-    /// A scale over the finite ones of `values`. Logarithmic only if all of them are above 0.
+    /// Creates a scale that covers the finite `values`. It is logarithmic only if `log` is set and all of
+    /// them are positive.
     pub(crate) fn over(values: impl Iterator<Item = f64>, from: f64, to: f64, log: bool) -> Scale {
         let (mut low, mut high) = (f64::INFINITY, f64::NEG_INFINITY);
         for value in values.filter(|value| value.is_finite()) {
@@ -31,13 +32,13 @@ impl Scale {
         if low == high && log {
             (low, high) = (low / 2.0, high * 2.0);
         } else if low == high {
-            let room = (low.abs() / 100.0).max(1e-9);
-            (low, high) = (low - room, high + room);
+            let margin = (low.abs() / 100.0).max(1e-9);
+            (low, high) = (low - margin, high + margin);
         }
         Scale { low, high, from, to, log }
     }
 
-    /// Where `value` is.
+    /// Returns the coordinate of `value`.
     pub(crate) fn at(&self, value: f64) -> f64 {
         let part = match self.log {
             true => (value / self.low).ln() / (self.high / self.low).ln(),
@@ -46,7 +47,7 @@ impl Scale {
         self.from + part * (self.to - self.from)
     }
 
-    /// Round values to mark.
+    /// Returns round values for tick marks.
     pub(crate) fn ticks(&self) -> Vec<f64> {
         if self.log && self.high / self.low >= 10.0 {
             return self.powers();
@@ -70,39 +71,40 @@ impl Scale {
         powers.filter(|tick| (self.low..=self.high).contains(tick)).collect()
     }
 
-    /// "low high from to log" for the page's script.
-    fn words(&self) -> String {
+    /// Encodes the scale as "low high from to log" for the report's script.
+    fn encode(&self) -> String {
         format!("{} {} {} {} {}", self.low, self.high, self.from, self.to, u8::from(self.log))
     }
 }
 
-/// 1, 2 or 5 times a power of ten, at least `step`.
+/// Rounds `step` up to 1, 2 or 5 times a power of ten.
 fn round_step(step: f64) -> f64 {
     let power = 10f64.powf(step.log10().floor());
     [1.0, 2.0, 5.0].into_iter().map(|mark| mark * power).find(|round| *round >= step).unwrap_or(10.0 * power)
 }
 
-/// Labels for ticks: a shared unit and as many decimals as tell them apart.
+/// Formats tick labels with a common unit and enough decimals to tell them apart.
 pub(crate) fn labels(ticks: &[f64]) -> Vec<String> {
-    let most = ticks.iter().fold(0.0f64, |most, tick| most.max(tick.abs()));
-    let least = ticks.iter().map(|tick| tick.abs()).filter(|tick| *tick > 0.0).fold(f64::INFINITY, f64::min);
-    if most < 1e-3 || most / least >= 1e3 {
-        return ticks.iter().map(|tick| alone(*tick)).collect();
+    let largest = ticks.iter().fold(0.0f64, |largest, tick| largest.max(tick.abs()));
+    let smallest =
+        ticks.iter().map(|tick| tick.abs()).filter(|tick| *tick > 0.0).fold(f64::INFINITY, f64::min);
+    if largest < 1e-3 || largest / smallest >= 1e3 {
+        return ticks.iter().map(|tick| standalone_label(*tick)).collect();
     }
-    let (unit, letter) = match most {
+    let (unit, letter) = match largest {
         m if m >= 1e9 => (1e9, "G"),
         m if m >= 1e6 => (1e6, "M"),
         m if m >= 1e4 => (1e3, "k"),
         _ => (1.0, ""),
     };
     let gap = ticks.windows(2).map(|pair| (pair[1] - pair[0]).abs() / unit).fold(f64::INFINITY, f64::min);
-    let gap = if gap.is_finite() { gap } else { most / unit / 10.0 };
+    let gap = if gap.is_finite() { gap } else { largest / unit / 10.0 };
     let decimals = (-(gap.log10() + 1e-9).floor()).clamp(0.0, 6.0) as usize;
     ticks.iter().map(|tick| format!("{:.decimals$}{letter}", tick / unit)).collect()
 }
 
-/// A label that needs no neighbours: three digits, a power of ten where zeros would be many.
-fn alone(tick: f64) -> String {
+/// Formats a single tick with three digits, in scientific notation if it is very large or small.
+fn standalone_label(tick: f64) -> String {
     if tick == 0.0 {
         return "0".into();
     }
@@ -115,15 +117,15 @@ fn alone(tick: f64) -> String {
     }
 }
 
-/// A line to draw; where y is no number, it is broken.
+/// A line to plot. It has a gap wherever y is not finite.
 #[derive(Clone, Debug)]
 pub(crate) struct Line {
-    /// Colour and dashes, by number.
+    /// The index of the color and dash pattern.
     pub(crate) style: usize,
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-/// Lines over axes. `kind` is a class for the page's script to choose by; `chart` the number of its data there.
+/// Draws a line chart. The script selects it by the CSS class `kind` and finds its data at index `chart`.
 pub(crate) fn lines(lines: &[Line], x_name: &str, log: bool, kind: &str, chart: usize) -> String {
     let (left, right, top, bottom) = FRAME;
     let points = || lines.iter().flat_map(|line| &line.points).filter(|point| point.1.is_finite());
@@ -133,8 +135,8 @@ pub(crate) fn lines(lines: &[Line], x_name: &str, log: bool, kind: &str, chart: 
         "<svg class=\"plot {kind}\" viewBox=\"0 0 {} {}\" role=\"img\" data-chart=\"{chart}\" data-x=\"{}\" data-y=\"{}\">",
         SIZE.0,
         SIZE.1,
-        x.words(),
-        y.words()
+        x.encode(),
+        y.encode()
     );
     axes(&mut svg, &x, &y, x_name);
     for line in lines {
@@ -143,7 +145,7 @@ pub(crate) fn lines(lines: &[Line], x_name: &str, log: bool, kind: &str, chart: 
     if log && !y.log {
         let _ = write!(
             svg,
-            "<text class=\"hint\" x=\"{right}\" y=\"{}\">not all above 0: no log axis</text>",
+            "<text class=\"hint\" x=\"{right}\" y=\"{}\">log scale requires positive values</text>",
             top + 2.0
         );
     }
@@ -188,7 +190,7 @@ fn axes(svg: &mut String, x: &Scale, y: &Scale, x_name: &str) {
     let _ = top; // the frame has no upper edge
 }
 
-/// A line alone.
+/// Draws one line without axes.
 pub(super) fn path(line: &Line, x: &Scale, y: &Scale) -> String {
     let (mut data, mut pen_up) = (String::new(), true);
     for (at, value) in &line.points {
@@ -201,20 +203,20 @@ pub(super) fn path(line: &Line, x: &Scale, y: &Scale) -> String {
     }
     let style = line.style;
     let mut svg = format!("<path class=\"line s{} d{}\" d=\"{data}\"></path>", style % 6, style % 4);
-    let seen: Vec<_> = line.points.iter().filter(|point| point.1.is_finite()).collect();
-    if let [only] = seen[..] {
+    let finite: Vec<_> = line.points.iter().filter(|point| point.1.is_finite()).collect();
+    if let [only] = finite[..] {
         let (x, y) = (x.at(only.0), y.at(only.1));
         svg = format!("<circle class=\"dot f{}\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"4\"></circle>", style % 6);
     }
     svg
 }
 
-/// Stacked bars, one a row; each part with its class and its name.
+/// Draws one horizontal stacked bar per row. `parts` names the segments in the order of their CSS classes.
 pub(crate) fn stacked(rows: &[(String, Vec<f64>)], parts: &[&str], unit: &str) -> String {
-    let (thick, gap) = if rows.len() <= 40 { (18.0, 8.0) } else { (7.0, 2.0) };
+    let (thickness, gap) = if rows.len() <= 40 { (18.0, 8.0) } else { (7.0, 2.0) };
     let longest_name = rows.iter().map(|row| row.0.chars().count()).max().unwrap_or(0) as f64;
     let left = (longest_name * 7.5 + 14.0).min(220.0);
-    let height = rows.len() as f64 * (thick + gap) + 40.0;
+    let height = rows.len() as f64 * (thickness + gap) + 40.0;
     let totals = rows.iter().map(|row| row.1.iter().sum::<f64>());
     let x = Scale::over(totals.chain([0.0]), left, SIZE.0 - 14.0, false);
     let mut svg = format!("<svg class=\"bars\" viewBox=\"0 0 {} {height}\" role=\"img\">", SIZE.0);
@@ -230,9 +232,9 @@ pub(crate) fn stacked(rows: &[(String, Vec<f64>)], parts: &[&str], unit: &str) -
     }
     let every = if rows.len() <= 40 { 1 } else { 4 };
     for (number, (name, values)) in rows.iter().enumerate() {
-        let top = number as f64 * (thick + gap) + gap / 2.0;
+        let top = number as f64 * (thickness + gap) + gap / 2.0;
         if number % every == 0 {
-            let middle = top + thick / 2.0 + 4.0;
+            let middle = top + thickness / 2.0 + 4.0;
             let _ = write!(
                 svg,
                 "<text class=\"tick end\" x=\"{}\" y=\"{middle:.1}\">{}</text>",
@@ -249,7 +251,7 @@ pub(crate) fn stacked(rows: &[(String, Vec<f64>)], parts: &[&str], unit: &str) -
             }
             let _ = write!(
                 svg,
-                "<rect class=\"b{class}\" x=\"{from:.1}\" y=\"{top:.1}\" width=\"{:.1}\" height=\"{thick}\">\
+                "<rect class=\"b{class}\" x=\"{from:.1}\" y=\"{top:.1}\" width=\"{:.1}\" height=\"{thickness}\">\
                  <title>{}: {part} {value:.3} {unit}</title></rect>",
                 (to - from).max(0.5),
                 escape(name)
@@ -266,12 +268,12 @@ pub(crate) fn stacked(rows: &[(String, Vec<f64>)], parts: &[&str], unit: &str) -
     svg
 }
 
-/// Upright bars over labelled bins.
+/// Draws a histogram with labeled bins.
 pub(crate) fn histogram(bins: &[(String, u64)], x_name: &str) -> String {
     let (left, right, _, bottom) = FRAME;
     let top = 22.0;
-    let most = bins.iter().map(|bin| bin.1).max().unwrap_or(1).max(1) as f64;
-    let y = Scale::over([0.0, most].into_iter(), bottom, top, false);
+    let largest = bins.iter().map(|bin| bin.1).max().unwrap_or(1).max(1) as f64;
+    let y = Scale::over([0.0, largest].into_iter(), bottom, top, false);
     let mut svg = format!("<svg class=\"bars\" viewBox=\"0 0 {} {}\" role=\"img\">", SIZE.0, SIZE.1);
     let ticks = y.ticks();
     for (tick, label) in ticks.iter().zip(labels(&ticks)) {
@@ -342,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_scale_marks_powers_and_refuses_what_is_not_above_0() {
+    fn log_scale_marks_powers_and_requires_positive_values() {
         let scale = Scale::over([1e-4, 1.0].into_iter(), 0.0, 1.0, true);
         assert_eq!(labels(&scale.ticks()), ["0.0001", "0.001", "0.01", "0.1", "1"]);
         assert!((scale.at(1e-2) - 0.5).abs() < 1e-12);
@@ -358,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_broken_where_there_is_no_number() {
+    fn line_has_a_gap_at_nan() {
         let points = vec![(0.0, 1.0), (1.0, f64::NAN), (2.0, 3.0), (3.0, 4.0)];
         let svg = lines(&[Line { style: 0, points }], "epochs", false, "", 0);
         assert!(!svg.contains("NaN"), "{svg}");

@@ -1,8 +1,8 @@
-//! A run as a table for the terminal.
+//! Formats a training run as a text table.
 
-use super::record::{End, Record, Start, date};
-use crate::console::{epoch_words, figure, plural, quantity};
-use crate::source::in_line;
+use super::run_state::{RunState, Start, Status, date};
+use crate::console::{epoch_structure, figure, plural, quantity};
+use crate::source::file_list;
 use dunlin::event::WorkerTimes;
 use dunlin::report::REPLICAS;
 use dunlin::strategy::mean_and_variance;
@@ -10,57 +10,57 @@ use dunlin::words::in_words;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// Characters of the longest bar.
-const BAR: f64 = 40.0;
-/// Most rows of a histogram.
-const ROWS: usize = 16;
+/// The length of the longest bar, in characters.
+const MAX_BAR_WIDTH: f64 = 40.0;
+/// The maximum number of rows in a histogram.
+const MAX_ROWS: usize = 16;
 
-/// The whole record as text.
-pub(crate) fn table(record: &Record) -> String {
+/// Returns the full text report.
+pub(crate) fn table(run_state: &RunState) -> String {
     let mut text = String::new();
-    for (name, value) in facts(record) {
+    for (name, value) in facts(run_state) {
         row(&mut text, &name, &value);
     }
-    for (name, value) in record.metrics() {
+    for (name, value) in run_state.metrics() {
         row(&mut text, &name, &figure(value));
     }
-    for saved in &record.checkpoints {
+    for saved in &run_state.checkpoints {
         let (epochs, folder, seconds) = (saved.epochs, &saved.folder, saved.seconds);
         row(&mut text, "checkpoint", &format!("{folder}, epoch {epochs}, written in {seconds:.3} s"));
     }
-    for note in record.warnings.iter().chain(&record.file_notes()) {
+    for note in run_state.warnings.iter().chain(&run_state.log_warnings()) {
         row(&mut text, "warning", note);
     }
-    workers(&mut text, record);
-    for (table, histogram) in &record.report.staleness {
+    workers(&mut text, run_state);
+    for (table, histogram) in &run_state.report.staleness {
         staleness(&mut text, table, histogram);
     }
     text
 }
 
-/// A name and its value.
+/// Appends a row with a name and a value.
 pub(crate) fn row(text: &mut String, name: &str, value: &str) {
     let _ = writeln!(text, "{name:<28} {}", printable(value)); // writing to a String cannot fail
 }
 
-/// Without control characters, which a file could smuggle onto a terminal.
+/// Replaces control characters, so that a file cannot inject terminal escape sequences.
 fn printable(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
-/// What was run and what it came to, name and value: head of the table and of the page.
-pub(crate) fn facts(record: &Record) -> Vec<(String, String)> {
-    let mut facts = record.start.as_ref().map(head).unwrap_or_default();
+/// Returns the configuration and results as name-value pairs, for both the text and the HTML report.
+pub(crate) fn facts(run_state: &RunState) -> Vec<(String, String)> {
+    let mut facts = run_state.start.as_ref().map(configuration).unwrap_or_default();
     let mut fact = |name: &str, value: String| facts.push((name.into(), value));
-    fact("state", record.end_words());
-    let (epochs, seconds) = record.so_far();
-    let round = if epochs.fract() == 0.0 { 0 } else { 1 };
-    fact("epochs", format!("{epochs:.round$}"));
-    fact(record.time_word(), format!("{seconds:.3}"));
-    fact("evaluation seconds", format!("{:.3}", record.evaluation_seconds));
-    if let End::Ended(outcome) = &record.end {
+    fact("state", run_state.describe_end());
+    let (epochs, seconds) = run_state.elapsed();
+    let decimals = if epochs.fract() == 0.0 { 0 } else { 1 };
+    fact("epochs", format!("{epochs:.decimals$}"));
+    fact(run_state.time_unit(), format!("{seconds:.3}"));
+    fact("evaluation seconds", format!("{:.3}", run_state.evaluation_seconds));
+    if let Status::Ended(outcome) = &run_state.end {
         if let Some(kept) = &outcome.kept {
-            fact("model kept", kept.words());
+            fact("saved model", kept.words());
         }
         let data = &outcome.data;
         if !data.labels.is_empty() {
@@ -70,41 +70,38 @@ pub(crate) fn facts(record: &Record) -> Vec<(String, String)> {
         fact("samples per second", quantity(outcome.samples_per_second).trim_end().into());
         fact("peak memory, MB", format!("{:.1}", outcome.peak_rss_mb));
     }
-    fact("seconds blocked, all workers", format!("{:.3}", record.report.blocked_seconds));
-    for (table, error) in record.report.mean_merge_errors() {
+    fact("seconds blocked, all workers", format!("{:.3}", run_state.report.blocked_seconds));
+    for (table, error) in run_state.report.mean_merge_errors() {
         if table == REPLICAS {
-            fact(
-                "replicas from their mean",
-                format!("{:.2} %, mean over lanes and evaluations", 100.0 * error),
-            );
+            fact("replica divergence", format!("{:.2} %, mean over lanes and evaluations", 100.0 * error));
             continue;
         }
         let text = format!("{:.4} % at the end of a lap, mean over lanes and laps", 100.0 * error);
-        fact(&format!("error of merged {table}"), text);
+        fact(&format!("merge error of {table}"), text);
     }
-    if record.report.left_out > 0 {
-        fact("clocks left out by slow lanes", record.report.left_out.to_string());
+    if run_state.report.left_out > 0 {
+        fact("clocks skipped by slow lanes", run_state.report.left_out.to_string());
     }
-    if let Some(words) = record.report.managed.words() {
+    if let Some(words) = run_state.report.managed.words() {
         fact("updates", words);
     }
-    fact("bytes sent", format!("{}B", quantity(record.bytes_sent as f64)));
-    if record.resumes > 0 {
-        let times = plural(record.resumes, "time");
-        fact("resumed", format!("{times}; times, bytes and staleness are since the last"));
+    fact("bytes sent", format!("{}B", quantity(run_state.bytes_sent as f64)));
+    if run_state.resumes > 0 {
+        let times = plural(run_state.resumes, "time");
+        fact("resumed", format!("{times}; timings, bytes and staleness count from the last resume"));
     }
-    for text in &record.survived {
-        facts.push(("went on after".into(), text.clone()));
+    for text in &run_state.recovered_from {
+        facts.push(("recovered from".into(), text.clone()));
     }
     facts
 }
 
-fn head(start: &Start) -> Vec<(String, String)> {
+fn configuration(start: &Start) -> Vec<(String, String)> {
     let run = &start.run;
     let settings = run.settings.as_object().into_iter().flatten();
     let settings: Vec<String> = settings.map(|(key, value)| format!("{key}={value}")).collect();
     let test = run.test.as_ref().map(|test| format!(", tested on {test}")).unwrap_or_default();
-    let held = run.validation.map(|share| format!(", a share of {share} held out")).unwrap_or_default();
+    let held_out = run.validation.map(|share| format!(", fraction {share} held out")).unwrap_or_default();
     let servers = match run.servers {
         0 => String::new(),
         servers => format!(", {}", plural(servers, "server")),
@@ -112,9 +109,9 @@ fn head(start: &Start) -> Vec<(String, String)> {
     let samples = plural(start.samples, "sample");
     let mut facts = vec![
         ("model", format!("{} ({})", run.model, settings.join(", "))),
-        ("data", in_line(&format!("{}{held}{test}; {samples}", run.train))),
+        ("data", file_list(&format!("{}{held_out}{test}; {samples}", run.train))),
         ("cluster", format!("{}, {}{servers}", run.cluster, plural(run.workers, "worker"))),
-        ("lanes", format!("{}, {}", run.lanes, epoch_words(run, start.clocks_per_epoch))),
+        ("lanes", format!("{}, {}", run.lanes, epoch_structure(run, start.clocks_per_epoch))),
         ("strategy", run.strategy.to_string()),
         ("seed", run.seed.to_string()),
         ("isa", start.isa.clone()),
@@ -122,26 +119,26 @@ fn head(start: &Start) -> Vec<(String, String)> {
         ("started", date(start.unix_seconds)),
     ];
     if let Some(bandwidth) = run.bandwidth {
-        facts.push(("bandwidth", format!("{}/s a worker", in_words(bandwidth as f64))));
+        facts.push(("bandwidth", format!("{}/s per worker", in_words(bandwidth as f64))));
     }
     if !run.transfer.is_exact() {
-        facts.push(("updates travel as", run.transfer.to_string()));
+        facts.push(("update compression", run.transfer.to_string()));
     }
     if !run.slow.is_empty() {
         let slow: Vec<String> = run.slow.iter().map(ToString::to_string).collect();
-        facts.push(("made slow", slow.join(", ")));
+        facts.push(("injected stragglers", slow.join(", ")));
     }
     facts.into_iter().map(|(name, value)| (name.to_string(), value)).collect()
 }
 
-fn workers(text: &mut String, record: &Record) {
+fn workers(text: &mut String, run_state: &RunState) {
     let parts = |times: &WorkerTimes| [times.compute_seconds, times.blocked_seconds, times.exchange_seconds];
-    let longest = record.workers.iter().map(|times| parts(times).iter().sum()).fold(0.0f64, f64::max);
-    if record.workers.is_empty() {
+    let longest = run_state.workers.iter().map(|times| parts(times).iter().sum()).fold(0.0f64, f64::max);
+    if run_state.workers.is_empty() {
         return;
     }
-    let _ = writeln!(text, "\nworker   # compute     . wait + exchange   ({})", record.time_word());
-    for (rank, times) in record.workers.iter().enumerate() {
+    let _ = writeln!(text, "\nworker   # compute     . wait + exchange   ({})", run_state.time_unit());
+    for (rank, times) in run_state.workers.iter().enumerate() {
         let [compute, wait, exchange] = parts(times);
         let bar: String = [(compute, '#'), (wait, '.'), (exchange, '+')]
             .into_iter()
@@ -152,28 +149,33 @@ fn workers(text: &mut String, record: &Record) {
 }
 
 fn bar_length(value: f64, longest: f64) -> usize {
-    if longest > 0.0 { (value / longest * BAR).round().clamp(0.0, BAR) as usize } else { 0 }
+    if longest > 0.0 {
+        (value / longest * MAX_BAR_WIDTH).round().clamp(0.0, MAX_BAR_WIDTH) as usize
+    } else {
+        0
+    }
 }
 
 fn staleness(text: &mut String, table: &str, histogram: &BTreeMap<i64, u64>) {
     let Some((mean, variance)) = mean_and_variance(histogram) else { return };
     text.push('\n');
     row(text, &format!("staleness of {table}"), &format!("mean {mean:.3}, variance {variance:.3} clocks"));
-    let bins = bins(histogram, ROWS);
-    let most = bins.iter().map(|bin| bin.1).max().unwrap_or(0);
+    let bins = bins(histogram, MAX_ROWS);
+    let max_count = bins.iter().map(|bin| bin.1).max().unwrap_or(0);
     for (name, count) in bins {
-        let bar = "#".repeat(bar_length(count as f64, most as f64));
+        let bar = "#".repeat(bar_length(count as f64, max_count as f64));
         let _ = writeln!(text, "{name:>12} {count:>10}  {bar}");
     }
 }
 
-/// A histogram in at most `most` bins of equal width, empty ones included: label and count.
-pub(crate) fn bins(histogram: &BTreeMap<i64, u64>, most: usize) -> Vec<(String, u64)> {
+/// Groups a histogram into at most `max_bins` bins of equal width. Returns the label and count of each bin,
+/// including empty ones.
+pub(crate) fn bins(histogram: &BTreeMap<i64, u64>, max_bins: usize) -> Vec<(String, u64)> {
     let (Some((low, _)), Some((high, _))) = (histogram.first_key_value(), histogram.last_key_value()) else {
         return Vec::new();
     };
-    let (low, high) = (i128::from(*low), i128::from(*high)); // the difference of two i64 may not be one
-    let width = (high - low) / most as i128 + 1;
+    let (low, high) = (i128::from(*low), i128::from(*high)); // the difference of two i64 values can overflow
+    let width = (high - low) / max_bins as i128 + 1;
     let mut bins = vec![0u64; ((high - low) / width) as usize + 1];
     for (clocks, count) in histogram {
         let bin = &mut bins[((i128::from(*clocks) - low) / width) as usize];
@@ -191,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bins_hold_every_count_however_wide_the_histogram_is() {
+    fn bins_preserve_counts_for_any_range() {
         assert_eq!(bins(&[(0, 3), (2, 1)].into(), 16), [("0".into(), 3), ("1".into(), 0), ("2".into(), 1)]);
         let wide: BTreeMap<i64, u64> = [(i64::MIN, 1), (0, 2), (i64::MAX, 4)].into();
         let binned = bins(&wide, 16);

@@ -1,7 +1,7 @@
-//! `dunlin spot profile`: the throughput of every layout of a model, from the times of its layers.
+//! `dunlin spot profile`: estimates the throughput of every pipeline layout from per-layer timings.
 
-use super::told;
-use crate::console::out;
+use super::spot_error;
+use crate::console::print_line;
 use dunlin::{Error, Result};
 use dunlin_spot::pipeline::{self, Cut, Entry, Fit, LayerTable, Measured, Recompute, Settings};
 use serde_json::json;
@@ -14,32 +14,33 @@ use std::path::{Path, PathBuf};
   dunlin spot profile gpt-1.5b --machines 16
   dunlin spot profile layers.csv --fit measured.csv --csv > profile.csv
 
-A layer table is CSV: settings as name,value (model, global_batch, micro_batch, sequence, hidden; optional memory_gib,
-bytes_per_parameter, tied_embedding, all_reduce_gbit, network), then the line
-layer,count,forward_ms,backward_ms,optimizer_ms,activation_mib,parameters and one line a layer, in order.")]
+A layer table is a CSV file. It starts with name,value settings (model, global_batch, micro_batch, sequence, hidden; optional memory_gib,
+bytes_per_parameter, tied_embedding, all_reduce_gbit, network), followed by the header
+layer,count,forward_ms,backward_ms,optimizer_ms,activation_mib,parameters and one line per layer, in order.")]
 pub(crate) struct Profile {
-    /// A layer table: a CSV file, - for standard input, or one that comes with the program (gpt-1.5b, gpt-2, gpt-2.7b,
+    /// Layer table: a CSV file, - for standard input, or a built-in table (gpt-1.5b, gpt-2, gpt-2.7b or
     /// gpt-6.7b)
     layers: String,
-    /// Layouts of up to this many machines
+    /// Maximum number of machines in a layout
     #[arg(long, default_value_t = 32)]
     machines: u32,
-    /// How layers become stages: balanced (the slowest stage as fast as it can be) or even
+    /// How to partition layers into stages: balanced (minimizes the slowest stage) or even
     #[arg(long, default_value = "balanced")]
     cut: String,
-    /// Who drops activations and computes them again: rule (where those in flight exceed the memory), always, never
+    /// Activation recomputation: rule (when activations in flight exceed memory), always or never
     #[arg(long, default_value = "rule")]
     recompute: String,
-    /// Factor on all computing times: 0.5 for machines twice as fast as those the table was made on
+    /// Multiplier for all compute times, such as 0.5 for machines twice as fast as the profiled ones
     #[arg(long, default_value_t = 1.0, conflicts_with = "fit")]
     compute_scale: f64,
-    /// Find the factor from measured iterations of this model: CSV model,global_batch,micro_batch,dp,pp,iter_ms,...
+    /// Fit the multiplier to measured iteration times: CSV with
+    /// model,global_batch,micro_batch,dp,pp,iter_ms,...
     #[arg(long, value_name = "FILE")]
     fit: Option<PathBuf>,
     /// Print one JSON object
     #[arg(long, conflicts_with = "csv")]
     json: bool,
-    /// Print CSV that other commands take with --profile; layouts that do not fit are left out
+    /// Print CSV for use with --profile, omitting layouts that do not fit in memory
     #[arg(long)]
     csv: bool,
 }
@@ -48,23 +49,23 @@ impl Profile {
     pub(crate) fn run(self) -> Result<()> {
         let table = self.table()?;
         let mut settings = Settings {
-            cut: Cut::from_word(&self.cut).map_err(told)?,
-            recompute: Recompute::from_word(&self.recompute).map_err(told)?,
+            cut: Cut::from_word(&self.cut).map_err(spot_error)?,
+            recompute: Recompute::from_word(&self.recompute).map_err(spot_error)?,
             compute_scale: self.compute_scale,
         };
         let fit = self.fit.as_ref().map(|path| fitted(&table, &settings, path)).transpose()?;
         if let Some(fit) = &fit {
             settings.compute_scale = fit.compute_scale;
         }
-        let entries = pipeline::profile(&table, &settings, self.machines).map_err(told)?;
+        let entries = pipeline::profile(&table, &settings, self.machines).map_err(spot_error)?;
         if self.csv {
-            return out(&csv(&table, &entries));
+            return print_line(&csv(&table, &entries));
         }
         let best = pipeline::best(&entries, self.machines);
         if self.json {
-            return out(&object(&table, &settings, fit.as_ref(), &entries, &best));
+            return print_line(&object(&table, &settings, fit.as_ref(), &entries, &best));
         }
-        out(&page(&table, &settings, fit.as_ref(), &entries, &best))
+        print_line(&text(&table, &settings, fit.as_ref(), &entries, &best))
     }
 
     fn table(&self) -> Result<LayerTable> {
@@ -74,20 +75,21 @@ impl Profile {
             None if name == "-" => LayerTable::read(stdin().lock(), "standard input"),
             None => {
                 let known = LayerTable::shipped_names().collect::<Vec<_>>().join(", ");
-                let what =
-                    format!("cannot read the layer table {name} (no file; with the program come {known})");
-                LayerTable::read(open(Path::new(name), what)?, name)
+                let not_found = format!(
+                    "cannot read the layer table {name}: no such file (the built-in tables are {known})"
+                );
+                LayerTable::read(open(Path::new(name), not_found)?, name)
             }
         };
-        read.map_err(told)
+        read.map_err(spot_error)
     }
 }
 
-/// A folder opens like a file and is refused when it is read.
-fn open(path: &Path, what: String) -> Result<BufReader<File>> {
+/// Opens a file. A directory also opens successfully and fails only when it is read.
+fn open(path: &Path, not_found: String) -> Result<BufReader<File>> {
     match File::open(path) {
         Ok(file) => Ok(BufReader::new(file)),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(Error::Usage(what)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(Error::Usage(not_found)),
         Err(error) => Err(Error::io(format!("cannot read {}", path.display()))(error)),
     }
 }
@@ -95,8 +97,8 @@ fn open(path: &Path, what: String) -> Result<BufReader<File>> {
 fn fitted(table: &LayerTable, settings: &Settings, path: &Path) -> Result<Fit> {
     let name = path.display().to_string();
     let file = open(path, format!("--fit {name}: no such file"))?;
-    let measured = Measured::read(file, &name, &table.model).map_err(told)?;
-    pipeline::fit(table, settings, &measured).map_err(told)
+    let measured = Measured::read(file, &name, &table.model).map_err(spot_error)?;
+    pipeline::fit(table, settings, &measured).map_err(spot_error)
 }
 
 fn csv(table: &LayerTable, entries: &[Entry]) -> String {
@@ -145,7 +147,7 @@ fn object(
     })
 }
 
-fn page(
+fn text(
     table: &LayerTable,
     settings: &Settings,
     fit: Option<&Fit>,
@@ -153,7 +155,8 @@ fn page(
     best: &[Option<&Entry>],
 ) -> String {
     let mut lines = vec![format!(
-        "{}: {} layers, {:.3} billion parameters, batch {} in micro-batches of {}, {} GiB a machine, compute scale {:.4}",
+        "{}: {} layers, {:.3} billion parameters, batch {} in micro-batches of {}, {} GiB per machine, \
+         compute scale {:.4}",
         table.model,
         table.layers.len(),
         table.parameters() / 1e9,
@@ -190,9 +193,9 @@ fn row(table: &LayerTable, entry: &Entry) -> String {
         None => ("-".into(), "-".into()),
     };
     let note = match (&entry.refused, entry.recomputing) {
-        (Some(why), _) => format!("  {why}"),
+        (Some(reason), _) => format!("  {reason}"),
         (None, 0) => String::new(),
-        (None, again) => format!("  {again} of {stages} stages compute forward twice"),
+        (None, recomputing) => format!("  {recomputing} of {stages} stages recompute activations"),
     };
     format!("{pipelines:>3} {stages:>3} {time:>12} {rate:>11} {:>7.2}{note}", entry.memory_gib)
 }

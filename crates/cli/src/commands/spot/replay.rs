@@ -1,14 +1,14 @@
-//! `dunlin spot replay`: what every policy would have trained on a trace of machines.
+//! `dunlin spot replay`: simulates scaling policies on an availability trace.
 
-mod aims;
-mod earned;
+mod ablation;
+mod objective;
 mod page;
 
-use super::{Setting, read_trace, told};
+use super::{PlannerArgs, read_trace, spot_error};
 use crate::commands::show::save;
-use crate::console::{note, out};
-use crate::places;
-use aims::Aims;
+use crate::console::{log_line, print_line};
+use crate::output_paths;
+use ablation::Ablation;
 use dunlin::{Error, Result};
 use dunlin_spot::baseline::LABEL;
 use dunlin_spot::cost::CostModel;
@@ -17,7 +17,7 @@ use dunlin_spot::policy::{Notice, POLICIES};
 use dunlin_spot::profile::{MAX_MACHINES, Profile};
 use dunlin_spot::replay::{Replay as Replayed, Supply, Terms, replay, replay_on};
 use dunlin_spot::trace::{Availability, ByZone, Content, ReadOptions};
-use earned::Earned;
+use objective::ObjectiveArgs;
 use serde_json::{Value, json};
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -30,34 +30,35 @@ use std::path::PathBuf;
   dunlin spot replay sample:p3 --model bert --objective dollars --prices prices.csv
   dunlin spot replay sample:p3 --model bert --objective deadline:8e6@6 --on-demand 8
 
-What a policy sees of the minute it decides for: none (the machines of the minute before), at-event (this minute's too), 25s (and
-a machine that goes hands its state over), 120s (and the next minute's). `ideal` and `reactive` always see this minute's.")]
+--notice sets what a policy knows when it plans a minute: none (only the previous minute), at-event (also this minute), 25s (preempted
+machines also hand over their state) or 120s (also the next minute). `ideal` and `reactive` always know the current minute.")]
 pub(crate) struct Replay {
-    /// The trace: event rows, minutes, polls or a JSON series; - for standard input
+    /// Availability trace (event rows, minutes, polls or a JSON series), or - for standard input
     trace: String,
     #[command(flatten)]
-    setting: Setting,
-    /// Policies, with commas between them [default: all]
+    setting: PlannerArgs,
+    /// Comma-separated policies [default: all]
     #[arg(long, value_delimiter = ',')]
     policies: Vec<String>,
-    /// Machines that are never taken away, beside those of the trace and at their own price
+    /// Number of on-demand machines to add to those in the trace, billed at the on-demand price
     #[arg(long, value_name = "N", default_value_t = 0)]
     on_demand: u32,
-    /// Seconds until a machine that comes can be used
+    /// Boot time of a new machine, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 0.0)]
     boot: f64,
     #[command(flatten)]
-    aims: Aims,
-    /// minK: leave out the first loss that goes below K machines (min12 was used for two of the published models)
+    objective_args: ObjectiveArgs,
+    /// minK: skip the first preemption that leaves fewer than K machines (two of the published models used
+    /// min12)
     #[arg(long)]
     variant: Option<String>,
-    /// The first so many minutes alone
+    /// Replay only this many minutes from the start
     #[arg(long)]
     minutes: Option<usize>,
     /// Print one JSON object
     #[arg(long)]
     json: bool,
-    /// Write a page: machines, forecast, layout, speed and samples over time, and why every decision was taken
+    /// Write an HTML report with machines, forecasts, layouts, throughput and the reason for each decision
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
 }
@@ -66,54 +67,66 @@ impl Replay {
     pub(crate) fn run(self) -> Result<()> {
         let notice = self.setting.notice()?;
         if let Some(file) = &self.html {
-            places::check_file("--html", file)?;
+            output_paths::check_file("--html", file)?;
         }
-        let words = self.words()?;
+        let policies = self.policy_names()?;
         let costs = self.setting.costs()?;
         let profile = costs.profile();
         let (trace, zones) = self.availability()?;
         let supply = Supply { on_demand: self.on_demand, boot_s: self.boot };
-        let aimed = self.aims.read()?;
-        let market = aimed.market(profile, &trace, zones.as_ref(), supply)?;
-        let terms = Terms { objective: aimed.objective, supply, market: market.as_ref() };
-        let one = |word: &str| replay_on(word, &trace, &costs, notice, terms).map_err(told);
-        let replays = words.iter().map(|word| one(word)).collect::<Result<Vec<Replayed>>>()?;
-        let chances = aimed.chances(&words, &trace, &costs, notice, supply)?;
-        let trace = supply.usable(&trace).map_err(told)?;
-        let yardsticks = Yardsticks::new(&trace, &costs, &replays)?;
-        // What planning earns is told in samples, if all that it compares was asked for.
-        let earned = match aimed.objective {
-            Objective::Samples if Earned::POLICIES.iter().all(|word| words.contains(word)) => {
-                Earned::new(&trace, &costs, &replays, notice)?
+        let parsed = self.objective_args.read()?;
+        let market = parsed.market(profile, &trace, zones.as_ref(), supply)?;
+        let terms = Terms { objective: parsed.objective, supply, market: market.as_ref() };
+        let simulate = |word: &str| replay_on(word, &trace, &costs, notice, terms).map_err(spot_error);
+        let replays = policies.iter().map(|word| simulate(word)).collect::<Result<Vec<Replayed>>>()?;
+        let chances = parsed.chances(&policies, &trace, &costs, notice, supply)?;
+        let trace = supply.usable(&trace).map_err(spot_error)?;
+        let baselines = Baselines::new(&trace, &costs, &replays)?;
+        // The ablation is measured in samples and needs all the policies that it compares.
+        let ablation = match parsed.objective {
+            Objective::Samples if Ablation::POLICIES.iter().all(|word| policies.contains(word)) => {
+                Ablation::new(&trace, &costs, &replays, notice)?
             }
             _ => None,
         };
         if self.json {
             let chances = chances.as_deref();
-            out(&self.object(profile, &trace, notice, &replays, chances, &yardsticks, earned.as_ref()))?;
+            print_line(&self.to_json(
+                profile,
+                &trace,
+                notice,
+                &replays,
+                chances,
+                &baselines,
+                ablation.as_ref(),
+            ))?;
         }
-        let chance = |at: usize| chances.as_ref().map(|chances| chances[at]);
-        let row = |(at, replay)| [yardsticks.cells(replay), aimed.cells(replay, chance(at))].concat();
+        let chance = |index: usize| chances.as_ref().map(|chances| chances[index]);
+        let row = |(index, replay)| [baselines.cells(replay), parsed.cells(replay, chance(index))].concat();
         let rows: Vec<Vec<String>> = replays.iter().enumerate().map(row).collect();
-        let mut notes = yardsticks.notes(profile, &replays, &self.aims);
-        notes.extend(aimed.notes());
-        notes.extend(earned.map(|earned| earned.words()));
-        let columns = [&HEAD[..], self.aims.head()].concat();
+        let mut notes = baselines.notes(profile, &replays, &self.objective_args);
+        notes.extend(parsed.notes());
+        notes.extend(ablation.map(|ablation| ablation.summary()));
+        let columns = [&COLUMNS[..], self.objective_args.head()].concat();
         let head = self.head(profile, &trace, notice);
         if !self.json {
-            out(&table(&head, &columns, &rows, &notes))?;
+            print_line(&table(&head, &columns, &rows, &notes))?;
         }
         let Some(file) = &self.html else { return Ok(()) };
         let fewest = profile.fewest_machines();
-        let shown = page::Shown { head, columns, rows, notes, trace: &trace, replays: &replays, fewest };
+        let shown =
+            page::ReplayReport { head, columns, rows, notes, trace: &trace, replays: &replays, fewest };
         save(file, &page::page(&self.trace, &profile.name, &shown), self.json)
     }
 
-    /// The policies to replay.
-    fn words(&self) -> Result<Vec<&str>> {
+    /// Returns the names of the policies to replay.
+    fn policy_names(&self) -> Result<Vec<&str>> {
         let all = POLICIES.map(|policy| policy.word);
         if let Some(word) = self.policies.iter().find(|word| !all.contains(&word.as_str())) {
-            return Err(Error::Usage(format!("--policies {word}; there are {}", all.join(", "))));
+            return Err(Error::Usage(format!(
+                "invalid value '{word}' for --policies: expected one of {}",
+                all.join(", ")
+            )));
         }
         Ok(match self.policies.as_slice() {
             [] => all.to_vec(),
@@ -121,25 +134,26 @@ impl Replay {
         })
     }
 
-    /// The trace, and where its machines stand if it says so.
+    /// Returns the trace, and its breakdown by zone if prices are given and the trace has zones.
     fn availability(&self) -> Result<(Availability, Option<ByZone>)> {
         let interval_ms = self.setting.interval_ms()?;
         let options = ReadOptions { interval_ms: Some(interval_ms), capacity: Some(MAX_MACHINES) };
         let source = read_trace(&self.trace, &options)?;
-        source.notes.iter().for_each(|line| note(line));
-        let mut trace = source.availability(interval_ms).map_err(told)?;
+        source.notes.iter().for_each(|line| log_line(line));
+        let mut trace = source.availability(interval_ms).map_err(spot_error)?;
         let zones = match &source.content {
-            Content::Events(events) if self.aims.prices().is_some() => {
-                Some(events.by_zone(interval_ms).map_err(told)?)
+            Content::Events(events) if self.objective_args.prices().is_some() => {
+                Some(events.by_zone(interval_ms).map_err(spot_error)?)
             }
             _ => None,
         };
         if let Some(variant) = &self.variant {
             let fewest = variant.strip_prefix("min").and_then(|number| number.parse().ok());
             let fewest = fewest.filter(|fewest| *fewest <= trace.highest()).ok_or_else(|| {
-                let most = trace.highest();
+                let maximum = trace.highest();
                 Error::Usage(format!(
-                    "--variant {variant}; minK with a number K is allowed, at most {most}, the trace's highest"
+                    "invalid value '{variant}' for --variant: expected minK with K at most {maximum}, the \
+                     trace's maximum"
                 ))
             })?;
             trace = trace.without_first_fall_below(fewest);
@@ -148,18 +162,18 @@ impl Replay {
             let wanted = (minutes as f64 * 60.0 / self.setting.interval).round() as usize;
             if wanted == 0 {
                 return Err(Error::Usage(format!(
-                    "--minutes {minutes} is no interval of {} s; at least one is wanted",
+                    "--minutes {minutes} is too short; at least one interval of {} s is required",
                     self.setting.interval
                 )));
             }
-            trace = trace.segment(0, wanted.min(trace.intervals.len())).map_err(told)?;
+            trace = trace.segment(0, wanted.min(trace.intervals.len())).map_err(spot_error)?;
         }
         Ok((trace, zones))
     }
 
-    /// What is rented besides the trace's machines, and how long they boot; nothing if nothing was said.
-    fn supply_words(&self) -> String {
-        let stay =
+    /// Describes the GPUs, on-demand machines, boot time and objective, omitting defaults.
+    fn describe_supply(&self) -> String {
+        let on_demand =
             if self.on_demand > 0 { format!(" · {} on demand", self.on_demand) } else { String::new() };
         let boot = if self.boot > 0.0 { format!(" · {} s to boot", self.boot) } else { String::new() };
         let gpus = if self.setting.gpus > 1 {
@@ -167,10 +181,10 @@ impl Replay {
         } else {
             String::new()
         };
-        gpus + &stay + &boot + &self.aims.words()
+        gpus + &on_demand + &boot + &self.objective_args.summary()
     }
 
-    /// What was replayed, in three lines.
+    /// Returns the three header lines, which describe the inputs of the replay.
     fn head(&self, profile: &Profile, trace: &Availability, notice: Notice) -> [String; 3] {
         let hours = trace.intervals.len() as f64 * self.setting.interval / 3600.0;
         [
@@ -181,7 +195,7 @@ impl Replay {
                 self.setting.interval,
                 trace.mean(),
                 trace.highest(),
-                self.supply_words(),
+                self.describe_supply(),
                 notice.word(),
                 self.setting.rules
             ),
@@ -189,30 +203,30 @@ impl Replay {
         ]
     }
 
-    #[expect(clippy::too_many_arguments, reason = "all that was found out")]
-    fn object(
+    #[expect(clippy::too_many_arguments, reason = "the JSON output includes every result")]
+    fn to_json(
         &self,
         profile: &Profile,
         trace: &Availability,
         notice: Notice,
         replays: &[Replayed],
         chances: Option<&[f64]>,
-        yardsticks: &Yardsticks,
-        earned: Option<&Earned>,
+        baselines: &Baselines,
+        ablation: Option<&Ablation>,
     ) -> Value {
-        let policies = replays.iter().enumerate().map(|(at, replay)| {
+        let policies = replays.iter().enumerate().map(|(index, replay)| {
             json!({
                 "policy": replay.policy,
                 "samples_per_second": replay.samples_per_second,
-                "share_of_ideal": yardsticks.share_of_ideal(replay),
-                "gap_share": yardsticks.gap_share(replay),
+                "share_of_ideal": baselines.share_of_ideal(replay),
+                "gap_share": baselines.gap_share(replay),
                 "dollars": replay.dollars,
                 "dollars_per_million_samples": replay.dollars_per_million_samples,
                 "relayouts": replay.relayouts,
                 "hours": replay.hours,
                 "finish": replay.finish,
-                "chance_drawn": chances.map(|chances| chances[at]),
-                "unchecked": is_modelled(replay.policy),
+                "chance_drawn": chances.map(|chances| chances[index]),
+                "unchecked": is_modeled(replay.policy),
             })
         });
         json!({
@@ -223,20 +237,20 @@ impl Replay {
             "on_demand": self.on_demand,
             "boot_seconds": self.boot,
             "gpus": self.setting.gpus,
-            "prices": self.aims.prices(),
-            "objective": self.aims.objective(),
+            "prices": self.objective_args.prices(),
+            "objective": self.objective_args.objective(),
             "intervals": trace.intervals.len(),
             "interval_seconds": self.setting.interval,
             "mean_machines": trace.mean(),
             "trace_fingerprint": format!("{:016x}", fingerprint(trace)),
             "profile_fingerprint": format!("{:016x}", profile.fingerprint()),
-            "earned": earned.map(Earned::object),
+            "earned": ablation.map(Ablation::to_json),
             "policies": policies.collect::<Vec<Value>>(),
         })
     }
 }
 
-/// The table, with what stands above and below it.
+/// Formats the summary table with its header lines and footnotes.
 fn table(head: &[String; 3], columns: &[&str], rows: &[Vec<String>], notes: &[String]) -> String {
     let mut text = head.join("\n");
     text.push_str("\n\n");
@@ -253,8 +267,8 @@ fn table(head: &[String; 3], columns: &[&str], rows: &[Vec<String>], notes: &[St
     text + "\n" + &notes.join("\n")
 }
 
-/// Heads of the columns.
-const HEAD: [&str; 10] = [
+/// The column headers.
+const COLUMNS: [&str; 10] = [
     "policy",
     "samples/s",
     "ideal",
@@ -267,12 +281,12 @@ const HEAD: [&str; 10] = [
     "re-layouts",
 ];
 
-/// True for the systems of others that no measurement on such a profile stands behind.
-fn is_modelled(policy: &str) -> bool {
+/// Returns whether `policy` models another system without measurements on a comparable profile.
+fn is_modeled(policy: &str) -> bool {
     POLICIES.iter().any(|known| known.word == policy && known.about.contains(LABEL))
 }
 
-/// The speed of `policy` under `notice`; of the replays at hand if it is among them.
+/// Returns the throughput of `policy` under `notice`, reusing a result from `replays` if there is one.
 fn rate(
     policy: &str,
     trace: &Availability,
@@ -283,30 +297,31 @@ fn rate(
     if let Some(known) = replays.iter().find(|replay| replay.policy == policy) {
         return Ok(known.samples_per_second);
     }
-    replay(policy, trace, costs, notice).map(|replay| replay.samples_per_second).map_err(told)
+    replay(policy, trace, costs, notice).map(|replay| replay.samples_per_second).map_err(spot_error)
 }
 
-/// What shares are taken of.
-struct Yardsticks {
+/// The reference throughputs that policies are compared with.
+struct Baselines {
     ideal: f64,
     parcae: f64,
     truth: f64,
 }
 
-impl Yardsticks {
-    fn new(trace: &Availability, costs: &CostModel, replays: &[Replayed]) -> Result<Yardsticks> {
-        // The published forecast never sees the minute it plans for; the others do not depend on the notice.
-        Ok(Yardsticks {
+impl Baselines {
+    fn new(trace: &Availability, costs: &CostModel, replays: &[Replayed]) -> Result<Baselines> {
+        // The published forecast never sees the minute that it plans for. The other baselines do not depend
+        // on the notice.
+        Ok(Baselines {
             ideal: rate("ideal", trace, costs, Notice::None, replays)?,
             parcae: rate("parcae", trace, costs, Notice::None, &[])?,
             truth: rate("parcae-truth", trace, costs, Notice::None, replays)?,
         })
     }
 
-    /// The cells of a policy's row, in the order of [`HEAD`].
+    /// Returns the cells of a policy's row, in the order of [`COLUMNS`].
     fn cells(&self, replay: &Replayed) -> Vec<String> {
         let hours = replay.hours;
-        let mark = if is_modelled(replay.policy) { " *" } else { "" };
+        let mark = if is_modeled(replay.policy) { " *" } else { "" };
         vec![
             format!("{}{mark}", replay.policy),
             significant(replay.samples_per_second),
@@ -321,23 +336,23 @@ impl Yardsticks {
         ]
     }
 
-    /// What stands below the table.
-    fn notes(&self, profile: &Profile, replays: &[Replayed], aims: &Aims) -> Vec<String> {
+    /// Returns the footnotes of the table.
+    fn notes(&self, profile: &Profile, replays: &[Replayed], objective_args: &ObjectiveArgs) -> Vec<String> {
         let price = profile.dollars_per_hour;
-        let spot = match aims.prices() {
-            Some(file) => format!("by {file}"),
-            None => format!("at {} a machine and hour", significant(price.spot)),
+        let spot = match objective_args.prices() {
+            Some(file) => format!("from {file}"),
+            None => format!("at {} per machine-hour", significant(price.spot)),
         };
         let mut notes = vec![
-            "ideal: share of the best layout each interval at no cost. gap: 0 is parcae, 1 is parcae told the future.".into(),
-            format!(
-                "Hours are machine-hours; $ {spot}, {} on demand.",
-                significant(price.on_demand)
-            ),
+            "ideal: fraction of the throughput of the best layout in each interval with free migration. \
+             gap: 0 is parcae, 1 is parcae with a perfect forecast."
+                .into(),
+            format!("Hours are machine-hours; $ {spot}, {} on demand.", significant(price.on_demand)),
         ];
-        if replays.iter().any(|replay| is_modelled(replay.policy)) {
+        if replays.iter().any(|replay| is_modeled(replay.policy)) {
             notes.push(format!(
-                "*: {LABEL}; no measurement of this system on such a profile exists, books of its own."
+                "*: {LABEL}; this system has not been measured on such a profile and uses its own \
+                 accounting."
             ));
         }
         notes
@@ -347,14 +362,15 @@ impl Yardsticks {
         if self.ideal > 0.0 { replay.samples_per_second / self.ideal } else { 0.0 }
     }
 
-    /// None where the two ends are too near each other to divide by.
+    /// Returns the policy's position between parcae (0) and parcae with a perfect forecast (1), or `None` if
+    /// the two are too close.
     fn gap_share(&self, replay: &Replayed) -> Option<f64> {
         let gap = self.truth - self.parcae;
         (gap > 1e-6 * self.truth).then(|| (replay.samples_per_second - self.parcae) / gap)
     }
 }
 
-/// A number that changes with what happened in any interval.
+/// Returns a hash of all intervals of the trace.
 fn fingerprint(trace: &Availability) -> u64 {
     let words =
         trace.intervals.iter().flat_map(|interval| [interval.before, interval.added, interval.removed]);
@@ -362,7 +378,7 @@ fn fingerprint(trace: &Availability) -> u64 {
     dunlin_spot::fingerprint(&bytes)
 }
 
-/// Four digits that say something; a power of ten where zeros would be many.
+/// Formats a number with four significant digits, in scientific notation if it is very large or small.
 fn significant(value: f64) -> String {
     let power = if value == 0.0 { 0 } else { value.abs().log10().floor() as i32 };
     match power {
@@ -377,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn four_digits_of_any_number() {
+    fn formats_four_significant_digits() {
         let words = [0.0, 1e-320, 0.01234, 11.5, 555.71, 2324.4, 1e9].map(significant);
         assert_eq!(words[..1], ["0"]);
         assert_eq!(words[2..6], ["0.01234", "11.50", "555.7", "2324"]);

@@ -1,12 +1,12 @@
-//! From flags, or a run file, to a checked run.
+//! Validates flags and run files and converts them to a run configuration.
 
-use super::Checked;
-use crate::again::earlier;
-use crate::cluster::{Details, Place};
-use crate::console::note;
+use super::ValidatedRun;
+use crate::cluster::{ClusterOptions, ClusterSpec};
+use crate::console::log_line;
 use crate::coordinator::Coordinator;
 use crate::flags::TrainFlags;
-use crate::settings;
+use crate::resume::earlier;
+use crate::run_file;
 use dunlin::algorithm::StrategyKind;
 use dunlin::comm::launch::environment::{self, Started};
 use dunlin::data::ReadOptions;
@@ -21,31 +21,32 @@ use std::path::Path;
 use std::sync::Once;
 
 impl TrainFlags {
-    /// Merges the run file, if there is one, and checks everything.
+    /// Merges the run file, if there is one, and validates all options.
     ///
     /// # Errors
-    /// [`Error::Usage`] with the flag or key, what was given and what is allowed.
-    pub(crate) fn check(self) -> Result<Checked> {
+    /// Returns [`Error::Usage`] if an option is missing, invalid or inconsistent with another.
+    pub(crate) fn check(self) -> Result<ValidatedRun> {
         let flags = self.merged()?;
         let missing =
-            |what: &str| Error::Usage(format!("{what} is missing; dunlin train --help shows examples"));
+            |what: &str| Error::Usage(format!("{what} is missing; see `dunlin train --help` for examples"));
         let model = dunlin_models::find(flags.model.as_deref().ok_or_else(|| missing("the model"))?)?;
         if flags.train.is_empty() {
             return Err(missing("--train"));
         }
-        flags.refuse_blank()?;
+        flags.reject_empty()?;
         flags.out.as_deref().map_or(Ok(()), dunlin::location::require_local)?;
-        let cluster = flags.cluster.clone().unwrap_or_else(on_threads);
-        let place = Place::parse(&cluster)?;
-        flags.refuse_irrelevant(&place, &cluster, model.data)?;
+        let cluster = flags.cluster.clone().unwrap_or_else(default_cluster);
+        let backend = ClusterSpec::parse(&cluster)?;
+        flags.reject_irrelevant(&backend, &cluster, model.data)?;
         let servers = flags.servers.unwrap_or(0);
-        let workers = flags.workers_at(&place, &cluster)?;
-        let (train, test) = flags.files(&place, &cluster)?;
+        let workers = flags.worker_count(&backend, &cluster)?;
+        let (train, test) = flags.files(&backend, &cluster)?;
         let strategy = flags.strategy_for(model)?;
-        let settings = model.settings(settings::split(&flags.set)?)?;
+        let settings = model.settings(run_file::split(&flags.set)?)?;
         let reads_once = train == "-" || test.as_deref() == Some("-");
-        let is_open = workers > 1 && flags.leaves_sharing_open() && !reads_once;
-        let alone = is_open.then(|| Box::new(TrainFlags { workers: Some(1), ..flags.clone() }));
+        let workers_are_hint = workers > 1 && flags.workers_are_only_a_hint() && !reads_once;
+        let single_worker =
+            workers_are_hint.then(|| Box::new(TrainFlags { workers: Some(1), ..flags.clone() }));
         let lanes = lanes_for(&strategy, workers, flags.lanes)?;
         let seed = flags.seed.unwrap_or(1);
         let read = flags.reading(model, &settings, model.default_blocks(lanes, &strategy))?;
@@ -79,27 +80,34 @@ impl TrainFlags {
             replay: flags.replay.clone(),
             transfer: flags.transfer.as_deref().map_or(Ok(Transfer::default()), str::parse)?,
             bandwidth: flags.bandwidth.as_deref().map(parse_bandwidth).transpose()?,
-            rehost: auto("--rehost", flags.rehost.as_deref())?,
+            rehost: parse_auto_or_off("--rehost", flags.rehost.as_deref())?,
             memory: flags.memory.as_deref().map(|text| parse_bytes("--memory", text)).transpose()?,
         };
         run.check_strategy().and_then(|()| model.check_transfer(&run))?;
         run.check_validation()?;
         let isa = flags.isa.clone();
-        Ok(Checked { run, place, details: flags.details(seed)?, isa, events: false, alone })
+        Ok(ValidatedRun {
+            run,
+            backend,
+            cluster_options: flags.cluster_options(seed)?,
+            isa,
+            events: false,
+            single_worker,
+        })
     }
 
-    /// How data are read that are cut into so many blocks by default.
+    /// Returns the read options, with `blocks` as the default number of blocks.
     fn reading(&self, model: &Model, settings: &Value, blocks: usize) -> Result<ReadOptions> {
         let read = ReadOptions { blocks, ..ReadOptions::default() };
         let mut read = model.reading(settings, self.over(read)?)?;
-        if let Some(then) = self.out.as_deref().filter(|_| self.resume).and_then(earlier) {
-            // What it has learned is counted from there.
-            read.from_origins = then.read.from_origins;
+        if let Some(previous) = self.out.as_deref().filter(|_| self.resume).and_then(earlier) {
+            // The saved parameters are relative to the origins that the earlier run used.
+            read.from_origins = previous.read.from_origins;
         }
         Ok(ReadOptions { kind: Some(model.data), ..read })
     }
 
-    /// When a run ends that has so many epochs by default.
+    /// Returns the stopping criteria, with `epochs` as the default epoch limit.
     fn stop(&self, epochs: usize) -> Result<Stop> {
         Ok(Stop {
             epochs: self.epochs.unwrap_or(epochs),
@@ -117,12 +125,12 @@ impl TrainFlags {
         Ok(CheckpointPolicy { epochs: self.checkpoint_epochs.unwrap_or(0), seconds })
     }
 
-    /// What the cluster needs to know beside the run.
-    fn details(self, seed: u64) -> Result<Details> {
-        let is_elastic = auto("--elastic", self.elastic.as_deref())?;
+    /// Returns the options of the cluster backend.
+    fn cluster_options(self, seed: u64) -> Result<ClusterOptions> {
+        let is_elastic = parse_auto_or_off("--elastic", self.elastic.as_deref())?;
         let name = self.out.as_ref().map_or("run".into(), |out| out.display().to_string());
         let coordinator = self.coordinator.map(|text| Coordinator::parse(&text, &name));
-        Ok(Details {
+        Ok(ClusterOptions {
             network: self.net,
             stragglers: self.stragglers,
             rank: self.rank,
@@ -133,26 +141,26 @@ impl TrainFlags {
             least: self.min_workers.map(|workers| workers + self.servers.unwrap_or(0)),
             lost_after: positive("--lost-after", self.lost_after)?,
             seed,
-            takes_in: is_elastic && self.out.is_some() && self.log_order.is_none(),
+            accepts_joins: is_elastic && self.out.is_some() && self.log_order.is_none(),
             is_elastic,
         })
     }
 
-    /// These, with what a run file and an earlier run say where they say nothing.
+    /// Fills in omitted flags from the run file and from the run that is being resumed.
     pub(crate) fn merged(self) -> Result<TrainFlags> {
         let flags = match self.model.as_deref().filter(|model| model.ends_with(".toml")) {
             Some(path) => {
-                settings::read::<TrainFlags>(path)?.beneath(&TrainFlags { model: None, ..self.clone() })
+                run_file::read::<TrainFlags>(path)?.overridden_by(&TrainFlags { model: None, ..self.clone() })
             }
             None => self,
         };
-        let flags = flags.with_earlier();
-        // `dunlin run -n` says so to all that it starts.
+        let flags = flags.with_saved_run();
+        // `dunlin run -n` sets this variable for its children.
         let cluster = flags.cluster.or_else(|| std::env::var("DUNLIN_CLUSTER").ok());
         let flags = TrainFlags { cluster, ..flags };
         if let (true, None, Some(out)) = (flags.resume, &flags.model, &flags.out) {
             let text = format!(
-                "--resume: there is no run in {} to go on with; without --resume one begins",
+                "--resume: {} contains no run to resume; specify a model and data to start a new one",
                 out.display()
             );
             return Err(Error::Usage(text));
@@ -160,57 +168,65 @@ impl TrainFlags {
         Ok(flags)
     }
 
-    /// How many workers there are at `place`, which `cluster` names.
-    fn workers_at(&self, place: &Place, cluster: &str) -> Result<usize> {
+    /// Returns the number of workers for the backend `backend`, which was parsed from `cluster`.
+    fn worker_count(&self, backend: &ClusterSpec, cluster: &str) -> Result<usize> {
         let servers = self.servers.unwrap_or(0);
-        let workers = match (place.workers(servers)?, self.workers) {
+        let workers = match (backend.workers(servers)?, self.workers) {
             (Some(implied), Some(given)) if implied != given => {
                 return Err(Error::Usage(format!(
-                    "--workers {given}, but --cluster {cluster} has {implied}"
+                    "--workers is {given}, but --cluster {cluster} has {implied}"
                 )));
             }
-            (None, None) if matches!(place, Place::Join(_)) => {
-                let text = "say for how many workers, --workers N; with --min-workers M it begins with fewer";
+            (None, None) if matches!(backend, ClusterSpec::Join(_)) => {
+                let text =
+                    "set the number of workers with --workers N; add --min-workers M to start with fewer";
                 return Err(Error::Usage(format!("--cluster {cluster}: {text}")));
             }
             (implied, given) => implied.or(given).unwrap_or(1),
         };
-        if let Some(least) = self.min_workers.filter(|least| !(1..=workers).contains(least)) {
+        if let Some(minimum) = self.min_workers.filter(|minimum| !(1..=workers).contains(minimum)) {
             return Err(Error::Usage(format!(
-                "--min-workers {least}: from 1 to the {workers} that there can be"
+                "invalid value '{minimum}' for --min-workers: expected 1 to {workers}, the number of \
+                 workers"
             )));
         }
         let ranks = workers.saturating_add(servers);
         if let Some(rank) = self.rank.filter(|rank| *rank >= ranks) {
-            return Err(Error::Usage(format!("--rank {rank}: {cluster} has {ranks} ranks, counted from 0")));
+            return Err(Error::Usage(format!(
+                "invalid value '{rank}' for --rank: {cluster} has {ranks} ranks, numbered from 0"
+            )));
         }
         Ok(workers)
     }
 
-    /// What to train on and to test on: readers take several files as one text with line ends between.
-    fn files(&self, place: &Place, cluster: &str) -> Result<(String, Option<String>)> {
+    /// Returns the training and test sources, each as a newline-separated list of files.
+    fn files(&self, backend: &ClusterSpec, cluster: &str) -> Result<(String, Option<String>)> {
         let train = self.train.join("\n");
         let test = (!self.test.is_empty()).then(|| self.test.join("\n"));
-        if (train == "-" || test.as_deref() == Some("-")) && !matches!(place, Place::Threads | Place::Sim(_))
+        if (train == "-" || test.as_deref() == Some("-"))
+            && !matches!(backend, ClusterSpec::Threads | ClusterSpec::Sim(_))
         {
-            let text = format!("- (standard input) can be read by one process, not by --cluster {cluster}");
+            let text = format!(
+                "standard input (-) can be read by only one process, so it cannot be used with --cluster \
+             {cluster}"
+            );
             return Err(Error::Usage(text));
         }
         Ok((train, test))
     }
 
-    /// The strategy that is asked for, or the best of `model` that goes with the other flags.
+    /// Returns the requested strategy, or the model's preferred one that is compatible with the other flags.
     fn strategy_for(&self, model: &Model) -> Result<StrategySpec> {
-        // What only a parameter server has asks for one.
-        let served = self.servers.is_some()
+        // These flags are specific to parameter server strategies.
+        let needs_servers = self.servers.is_some()
             || self.transfer.is_some()
             || self.bandwidth.is_some()
             || self.clocks_per_epoch.is_some();
-        let fits = |kind: &&StrategyKind| !served || **kind != StrategyKind::Rotation;
+        let fits = |kind: &&StrategyKind| !needs_servers || **kind != StrategyKind::Rotation;
         let first = model.strategies.iter().find(fits).or(model.strategies.first());
         let has_auto = model.strategies.contains(&StrategyKind::Replicas);
         let strategy: StrategySpec = match &self.strategy {
-            // Their own first one is the fastest that is as careful.
+            // For models without replicas, the default is already the fastest strategy of equal accuracy.
             Some(strategy) if strategy == "auto" && !has_auto => {
                 first.map_or("bsp", |kind| kind.word()).parse()?
             }
@@ -220,54 +236,60 @@ impl TrainFlags {
         model.check_strategy(strategy.kind())?;
         if let Some(servers) = self.servers.filter(|_| !strategy.has_servers()) {
             return Err(Error::Usage(format!(
-                "--servers {servers} with --strategy {strategy}: there is nothing to serve; servers need bsp, ssp, essp or asp"
+                "--servers {servers} cannot be used with --strategy {strategy}; dedicated servers \
+                 require bsp, ssp, essp or asp"
             )));
         }
         Ok(strategy)
     }
 }
 
-/// Where the ranks live if nobody says; tasks of a launcher, which train for themselves then, are told once how they train together.
-fn on_threads() -> String {
+/// Returns the default cluster backend. Warns once if a launcher started several processes that would each
+/// train independently.
+fn default_cluster() -> String {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         if let Ok(Some(Started { by, rank: 0, ranks: 2.., .. })) = environment::started() {
-            note(&format!(
-                "dunlin: {by} has started several of these, and each trains for itself; --cluster env makes them one run"
+            log_line(&format!(
+                "dunlin: {by} started several processes, and each will train independently; add \
+                 --cluster env to combine them into one run"
             ));
         }
     });
     "threads".into()
 }
 
-/// The word that processes of a run share: said, in a file, or in a variable that a launcher passes on.
-fn token(word: Option<String>, file: Option<&Path>) -> Result<Option<String>> {
-    let Some(file) = file else { return Ok(word.or_else(|| std::env::var("DUNLIN_TOKEN").ok())) };
-    let wrong = |what: String| Error::Usage(format!("--token-file {}: {what}", file.display()));
-    if word.is_some() {
-        return Err(wrong("--token is given too; one of them is enough".into()));
+/// Returns the shared secret from `--token`, `--token-file` or `DUNLIN_TOKEN`.
+fn token(secret: Option<String>, file: Option<&Path>) -> Result<Option<String>> {
+    let Some(file) = file else { return Ok(secret.or_else(|| std::env::var("DUNLIN_TOKEN").ok())) };
+    let invalid = |reason: String| Error::Usage(format!("--token-file {}: {reason}", file.display()));
+    if secret.is_some() {
+        return Err(invalid("cannot be combined with --token; use only one of them".into()));
     }
-    let text = std::fs::read_to_string(file).map_err(|error| wrong(format!("cannot read it: {error}")))?;
+    let text =
+        std::fs::read_to_string(file).map_err(|error| invalid(format!("cannot read the file: {error}")))?;
     match text.trim() {
-        "" => Err(wrong("it is empty; a word that all processes of the run share is wanted".into())),
-        word => Ok(Some(word.into())),
+        "" => Err(invalid(
+            "the file is empty; it must contain the secret that all processes of the run share".into(),
+        )),
+        secret => Ok(Some(secret.into())),
     }
 }
 
-/// True unless it is off.
-fn auto(flag: &str, word: Option<&str>) -> Result<bool> {
-    match word {
+/// Parses `parse_auto_or_off` (the default) as true and `off` as false.
+fn parse_auto_or_off(flag: &str, value: Option<&str>) -> Result<bool> {
+    match value {
         None | Some("auto") => Ok(true),
         Some("off") => Ok(false),
-        Some(word) => Err(Error::Usage(format!("{flag} {word}: there is auto and off"))),
+        Some(value) => Err(Error::Usage(format!("invalid value '{value}' for {flag}: expected auto or off"))),
     }
 }
 
 fn positive(flag: &str, value: Option<f64>) -> Result<Option<f64>> {
     match value {
-        Some(given) if !(given > 0.0 && given < 1e9) => {
-            Err(Error::Usage(format!("{flag} {given}: a number above 0 and below 1e9")))
-        }
+        Some(given) if !(given > 0.0 && given < 1e9) => Err(Error::Usage(format!(
+            "invalid value '{given}' for {flag}: expected a number above 0 and below 1e9"
+        ))),
         value => Ok(value),
     }
 }

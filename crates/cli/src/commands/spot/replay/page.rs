@@ -1,4 +1,4 @@
-//! A replay as a page: what every policy did over time, and why.
+//! Renders a policy replay as an HTML report: what each policy did over time, and why.
 
 use crate::commands::show::html::{Curve, Page};
 use crate::commands::show::svg;
@@ -7,36 +7,37 @@ use dunlin_spot::policy::POLICIES;
 use dunlin_spot::replay::{Replay, Turn};
 use dunlin_spot::trace::Availability;
 
-/// Intervals ahead that the forecasts shown were made.
-const AHEAD: usize = 5;
-/// Bands need some tens of microseconds a point and the page has room for no more.
-const BAND_POINTS: usize = 700;
-/// Most rows of a table of decisions.
-const ROWS: usize = 2000;
-const USES: [&str; 4] = ["useful", "redone", "migrating", "idle"];
+/// The horizon of the plotted forecasts, in intervals.
+const HORIZON: usize = 5;
+/// The maximum number of points in a forecast band. Each takes tens of microseconds, and the chart cannot
+/// show more.
+const MAX_BAND_POINTS: usize = 700;
+/// The maximum number of rows in a table of decisions.
+const MAX_ROWS: usize = 2000;
+const ACTIVITIES: [&str; 4] = ["useful", "redone", "migrating", "idle"];
 
-/// What the page shows.
-pub(super) struct Shown<'a> {
+/// The contents of a replay report.
+pub(super) struct ReplayReport<'a> {
     pub(super) head: [String; 3],
-    /// Heads of the summary.
+    /// The column headers of the summary table.
     pub(super) columns: Vec<&'static str>,
-    /// The summary, a row a policy.
+    /// The summary table, with one row per policy.
     pub(super) rows: Vec<Vec<String>>,
-    /// What stands below it.
+    /// The footnotes of the summary table.
     pub(super) notes: Vec<String>,
     pub(super) trace: &'a Availability,
     pub(super) replays: &'a [Replay],
-    /// The fewest machines of any layout.
+    /// The minimum number of machines that any layout needs.
     pub(super) fewest: u32,
 }
 
-impl Shown<'_> {
-    fn hours(&self, at: usize) -> f64 {
-        at as f64 * self.trace.interval_ms as f64 / 3_600_000.0
+impl ReplayReport<'_> {
+    fn hours(&self, index: usize) -> f64 {
+        index as f64 * self.trace.interval_ms as f64 / 3_600_000.0
     }
 
     fn curve(&self, name: &str, values: impl Iterator<Item = f64>) -> Curve {
-        let points = values.enumerate().map(|(at, value)| (self.hours(at), at as f64, value));
+        let points = values.enumerate().map(|(index, value)| (self.hours(index), index as f64, value));
         Curve { name: name.into(), points: points.collect() }
     }
 
@@ -45,29 +46,30 @@ impl Shown<'_> {
     }
 }
 
-pub(super) fn page(trace: &str, model: &str, shown: &Shown<'_>) -> String {
-    let mut page = Page::of_times(&format!("Replay: {model} on {trace}"), "hours", ("h", "interval"));
-    shown.head.iter().for_each(|line| page.text("soft", line));
+pub(super) fn page(trace: &str, model: &str, report: &ReplayReport<'_>) -> String {
+    let mut page = Page::with_axes(&format!("Replay: {model} on {trace}"), "hours", ("h", "interval"));
+    report.head.iter().for_each(|line| page.text("soft", line));
     page.heading("Summary");
-    page.table(&shown.columns, &shown.rows);
-    shown.notes.iter().for_each(|line| page.text("soft", line));
-    hours(&mut page, shown.replays);
+    page.table(&report.columns, &report.rows);
+    report.notes.iter().for_each(|line| page.text("soft", line));
+    hours(&mut page, report.replays);
     page.heading("Machines and forecasts");
     page.grid(true);
-    page.chart("machines at the end of every interval", &[shown.machines()]);
+    page.chart("machines at the end of each interval", &[report.machines()]);
     page.chart(
-        &format!("machines, and where 50 % and 90 % were expected {AHEAD} intervals before"),
-        &bands(shown),
+        &format!("machines, with the 50 % and 90 % bands forecast {HORIZON} intervals earlier"),
+        &bands(report),
     );
     for replay in
-        shown.replays.iter().filter(|replay| replay.turns.iter().any(|turn| !turn.forecast.is_empty()))
+        report.replays.iter().filter(|replay| replay.turns.iter().any(|turn| !turn.forecast.is_empty()))
     {
-        let title = format!("{}: machines, and what it expected {AHEAD} intervals before", replay.policy);
-        page.chart(&title, &[shown.machines(), expected(shown, &replay.turns)]);
+        let title =
+            format!("{}: machines, with the forecast made {HORIZON} intervals earlier", replay.policy);
+        page.chart(&title, &[report.machines(), expected(report, &replay.turns)]);
     }
     page.grid(false);
-    for replay in shown.replays {
-        policy(&mut page, shown, replay);
+    for replay in report.replays {
+        policy(&mut page, report, replay);
     }
     page.finish()
 }
@@ -78,94 +80,95 @@ fn hours(page: &mut Page, replays: &[Replay]) {
         (replay.policy.to_string(), vec![hours.useful, hours.redone, hours.migrating, hours.idle])
     };
     let rows: Vec<(String, Vec<f64>)> = replays.iter().map(row).collect();
-    page.figure("Machine-hours by use", &USES, &svg::stacked(&rows, &USES, "machine-hours"));
+    page.figure("Machine-hours by activity", &ACTIVITIES, &svg::stacked(&rows, &ACTIVITIES, "machine-hours"));
 }
 
-/// What the chances of losses and gains said so many intervals before: the ends of the central 50 % and 90 %.
-fn bands(shown: &Shown<'_>) -> Vec<Curve> {
-    const ENDS: [(&str, f64); 4] = [("5 %", 0.05), ("25 %", 0.25), ("75 %", 0.75), ("95 %", 0.95)];
-    let mut curves = vec![shown.machines()];
-    let settings = Settings { lowest: shown.fewest, ..Settings::default() };
+/// Returns the machine count and the bounds of the central 50% and 90% intervals of the hazard forecast.
+fn bands(report: &ReplayReport<'_>) -> Vec<Curve> {
+    const QUANTILES: [(&str, f64); 4] = [("5 %", 0.05), ("25 %", 0.25), ("75 %", 0.75), ("95 %", 0.95)];
+    let mut curves = vec![report.machines()];
+    let settings = Settings { lowest: report.fewest, ..Settings::default() };
     let Ok(mut forecaster) = Kind::named("hazard").and_then(|kind| kind.make(&settings)) else {
         return curves;
     };
     let mut ends: [Vec<(f64, f64, f64)>; 4] = Default::default();
-    let every = shown.trace.intervals.len().div_ceil(BAND_POINTS).max(1);
-    for (at, interval) in shown.trace.intervals.iter().enumerate() {
+    let every = report.trace.intervals.len().div_ceil(MAX_BAND_POINTS).max(1);
+    for (index, interval) in report.trace.intervals.iter().enumerate() {
         forecaster.observe(*interval);
-        let then = at + AHEAD;
-        if at % every != 0 || then >= shown.trace.intervals.len() {
+        let target = index + HORIZON;
+        if index % every != 0 || target >= report.trace.intervals.len() {
             continue;
         }
-        let outlook = forecaster.outlook(interval.after(), AHEAD);
-        let chances = distributions(interval.after(), forecaster.ceiling(), &outlook);
-        let Some(chances) = chances.last() else { continue };
-        for (end, (_, share)) in ends.iter_mut().zip(ENDS) {
-            end.push((shown.hours(then), then as f64, quantile(chances, share)));
+        let outlook = forecaster.outlook(interval.after(), HORIZON);
+        let probabilities = distributions(interval.after(), forecaster.ceiling(), &outlook);
+        let Some(probabilities) = probabilities.last() else { continue };
+        for (end, (_, share)) in ends.iter_mut().zip(QUANTILES) {
+            end.push((report.hours(target), target as f64, quantile(probabilities, share)));
         }
     }
-    curves.extend(ends.into_iter().zip(ENDS).map(|(points, (name, _))| Curve { name: name.into(), points }));
+    curves.extend(
+        ends.into_iter().zip(QUANTILES).map(|(points, (name, _))| Curve { name: name.into(), points }),
+    );
     curves
 }
 
-/// The smallest number that is not exceeded with probability `share`.
-fn quantile(chances: &[f64], share: f64) -> f64 {
+/// Returns the smallest value whose cumulative probability reaches `share`.
+fn quantile(probabilities: &[f64], share: f64) -> f64 {
     let mut below = 0.0;
-    let found = chances.iter().position(|chance| {
-        below += chance;
+    let found = probabilities.iter().position(|probability| {
+        below += probability;
         below >= share - 1e-12
     });
-    found.unwrap_or(chances.len().saturating_sub(1)) as f64
+    found.unwrap_or(probabilities.len().saturating_sub(1)) as f64
 }
 
-/// What was expected for every interval `AHEAD` intervals before its end. A forecast for the interval at hand is the
-/// first of its path.
-fn expected(shown: &Shown<'_>, turns: &[Turn]) -> Curve {
-    let points = turns.iter().enumerate().filter_map(|(at, turn)| {
-        let then = at + AHEAD - 1;
-        let value = turn.forecast.get(AHEAD - 1).filter(|_| then < turns.len())?;
-        Some((shown.hours(then), then as f64, f64::from(*value)))
+/// Returns the forecast for each interval that was made `HORIZON` intervals before its end. The first entry of
+/// a forecast is for the current interval.
+fn expected(report: &ReplayReport<'_>, turns: &[Turn]) -> Curve {
+    let points = turns.iter().enumerate().filter_map(|(index, turn)| {
+        let target = index + HORIZON - 1;
+        let value = turn.forecast.get(HORIZON - 1).filter(|_| target < turns.len())?;
+        Some((report.hours(target), target as f64, f64::from(*value)))
     });
     Curve { name: "expected".into(), points: points.collect() }
 }
 
-fn policy(page: &mut Page, shown: &Shown<'_>, replay: &Replay) {
+fn policy(page: &mut Page, report: &ReplayReport<'_>, replay: &Replay) {
     page.heading(replay.policy);
     let about = POLICIES.iter().find(|policy| policy.word == replay.policy).map_or("", |policy| policy.about);
     page.text("soft", about);
     page.grid(true);
-    let working = shown.curve("working", replay.turns.iter().map(|turn| f64::from(turn.spent.machines)));
-    page.chart("Machines there, and those with a role", &[shown.machines(), working]);
-    let seconds = shown.trace.interval_ms as f64 / 1000.0;
+    let working = report.curve("working", replay.turns.iter().map(|turn| f64::from(turn.spent.machines)));
+    page.chart("Available and active machines", &[report.machines(), working]);
+    let seconds = report.trace.interval_ms as f64 / 1000.0;
     let speed = replay.turns.iter().map(|turn| turn.spent.samples / seconds);
-    page.chart("samples/s", &[shown.curve(replay.policy, speed)]);
+    page.chart("samples/s", &[report.curve(replay.policy, speed)]);
     let mut sum = 0.0;
-    let so_far = replay.turns.iter().map(|turn| {
+    let cumulative = replay.turns.iter().map(|turn| {
         sum += turn.spent.samples;
         sum
     });
-    page.chart("samples so far", &[shown.curve(replay.policy, so_far)]);
+    page.chart("cumulative samples", &[report.curve(replay.policy, cumulative)]);
     page.grid(false);
     decisions(page, &replay.turns);
 }
 
-/// The intervals in which machines came or went, the layout changed, something was migrated, or a change was considered.
+/// Adds a table of the intervals in which the machines or the layout changed, a migration ran, or a change
+/// was considered.
 fn decisions(page: &mut Page, turns: &[Turn]) {
-    let is_told = |(at, turn): &(usize, &Turn)| {
-        let before = at.checked_sub(1).map(|before| turns[before].spent.layout);
+    let is_notable = |(index, turn): &(usize, &Turn)| {
+        let before = index.checked_sub(1).map(|before| turns[before].spent.layout);
         !turn.interval.is_quiet()
             || before != Some(turn.spent.layout)
             || turn.spent.migrating_s > 0.0
             || turn.why.contains(": stays")
     };
-    let told: Vec<(usize, &Turn)> = turns.iter().enumerate().filter(is_told).collect();
-    let cut = if told.len() > ROWS { format!(" (the first {ROWS})") } else { String::new() };
-    page.fold(Some(&format!("{} of {} decisions, and why{cut}", told.len(), turns.len())));
-    page.text(
-        "soft",
-        "Intervals in which machines came or went, something changed, or a change was considered.",
-    );
-    let rows = told.into_iter().take(ROWS).map(|(at, turn)| {
+    let notable: Vec<(usize, &Turn)> = turns.iter().enumerate().filter(is_notable).collect();
+    let truncation =
+        if notable.len() > MAX_ROWS { format!(" (the first {MAX_ROWS})") } else { String::new() };
+    page.fold(Some(&format!("{} of {} decisions, with reasons{truncation}", notable.len(), turns.len())));
+    page.text("soft", "Intervals in which the machines or the layout changed, or a change was considered.");
+    let rows = notable.into_iter().take(MAX_ROWS).map(|(index, turn)| {
         let interval = turn.interval;
         let machines = match (interval.added, interval.removed) {
             (0, 0) => interval.after().to_string(),
@@ -175,10 +178,10 @@ fn decisions(page: &mut Page, turns: &[Turn]) {
         };
         let lost = turn.spent.migrating_s + turn.spent.redone_s;
         let lost = if lost > 0.0 { format!("{lost:.1}") } else { String::new() };
-        vec![at.to_string(), machines, turn.spent.layout.to_string(), lost, turn.why.clone()]
+        vec![index.to_string(), machines, turn.spent.layout.to_string(), lost, turn.why.clone()]
     });
     let rows: Vec<Vec<String>> = rows.collect();
-    page.table(&["interval", "machines", "layout", "s not training", "why"], &rows);
+    page.table(&["interval", "machines", "layout", "seconds lost", "why"], &rows);
     page.fold(None);
 }
 
@@ -187,9 +190,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_of_chances() {
-        let chances = [0.1, 0.2, 0.3, 0.4];
-        assert_eq!([0.05, 0.25, 0.6, 0.95].map(|share| quantile(&chances, share)), [0.0, 1.0, 2.0, 3.0]);
+    fn quantiles_of_a_discrete_distribution() {
+        let probabilities = [0.1, 0.2, 0.3, 0.4];
+        assert_eq!(
+            [0.05, 0.25, 0.6, 0.95].map(|share| quantile(&probabilities, share)),
+            [0.0, 1.0, 2.0, 3.0]
+        );
         assert_eq!(quantile(&[], 0.5), 0.0);
     }
 }

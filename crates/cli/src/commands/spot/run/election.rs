@@ -1,6 +1,13 @@
-//! Which machine leads where any may: the one that holds the run's name in etcd.
+//! Leader election.
 //!
-//! A machine asks at its start, and then only while it leads or its workers miss whoever does. So nobody takes over a run that has ended.
+//! Dunlin has no consensus protocol of its own. Rank 0 is chosen by whatever started the ranks, by the
+//! process that can bind the rendezvous address, or by etcd. A new rank 0 knows nothing about its predecessor
+//! and restarts the run with the workers that connect to it.
+//!
+//! Workers of `dunlin train` query etcd directly. For a pipeline, the launcher runs the campaign in this
+//! module, because it must start the user's script once more as the leader. It queries etcd at startup, and
+//! afterward only while it is the leader or its workers have lost theirs, so no machine takes over a run that
+//! has ended.
 
 use crate::coordinator::Coordinator;
 use dunlin::Result;
@@ -10,45 +17,56 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// From one question to the next.
-const ROUND: Duration = Duration::from_millis(250);
+/// The interval between election attempts.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// This machine as one that may lead. The name is free again once this is gone.
+/// This machine's candidacy for leader. Dropping it releases the lease.
 pub(super) struct Election {
-    /// Its address and a number: an earlier process at the same address is another.
+    /// This machine's address plus a unique suffix, which distinguishes it from an earlier process at the
+    /// same address.
     own: String,
-    /// Where workers read who leads.
+    /// The file from which workers read the leader's address.
     file: PathBuf,
     holder: String,
     holders: Receiver<String>,
-    /// Who asks, since etcd may take seconds, and what ends it.
-    asking: Option<(JoinHandle<()>, Sender<()>)>,
+    /// The campaign thread and the channel that stops it. A thread is needed because etcd can take seconds to
+    /// respond.
+    campaign: Option<(JoinHandle<()>, Sender<()>)>,
 }
 
 impl Election {
-    /// Of a machine that would lead at `address`. Its workers read `file`, and make one beside it that ends in `.missed`.
+    /// Starts campaigning for a machine that would lead at `address`. Workers read the leader from `file`,
+    /// and create a sibling file ending in `.missed` when they lose their leader.
     pub(super) fn start(coordinator: &Coordinator, address: &str, file: PathBuf) -> Election {
         let own = format!("{address}/{}-{}", std::process::id(), unix_time());
-        let ((told, holders), (end, ended)) = (channel(), channel());
-        let (chair, name, missed) = (coordinator.chair(), own.clone(), file.with_extension("missed"));
-        let ask = move || {
-            let mut follows = false;
+        let ((sender, holders), (stop, stopped)) = (channel(), channel());
+        let (resolve_leader, name, missed) =
+            (coordinator.chair(), own.clone(), file.with_extension("missed"));
+        let run_campaign = move || {
+            let mut is_follower = false;
             loop {
-                if (std::fs::remove_file(&missed).is_ok() || !follows)
-                    && let Some(holder) = chair(&name)
+                if (std::fs::remove_file(&missed).is_ok() || !is_follower)
+                    && let Some(holder) = resolve_leader(&name)
                 {
-                    follows = holder != name;
-                    let _ = told.send(holder); // it is heard as long as this goes on
+                    is_follower = holder != name;
+                    let _ = sender.send(holder); // the receiver outlives this thread
                 }
-                if ended.recv_timeout(ROUND) != Err(RecvTimeoutError::Timeout) {
+                if stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
             }
         };
-        Election { own, file, holder: String::new(), holders, asking: Some((std::thread::spawn(ask), end)) }
+        Election {
+            own,
+            file,
+            holder: String::new(),
+            holders,
+            campaign: Some((std::thread::spawn(run_campaign), stop)),
+        }
     }
 
-    /// If another leads than before: where, and whether that is this machine. The workers are told.
+    /// If the leader has changed, publishes it to the workers and returns its address and whether it is this
+    /// machine.
     pub(super) fn change(&mut self) -> Result<Option<(&str, bool)>> {
         let Some(holder) = self.holders.try_iter().last().filter(|holder| *holder != self.holder) else {
             return Ok(None);
@@ -62,9 +80,9 @@ impl Election {
 
 impl Drop for Election {
     fn drop(&mut self) {
-        if let Some((thread, end)) = self.asking.take() {
-            drop(end);
-            let _ = thread.join(); // if it panicked, etcd forgets the name by itself
+        if let Some((thread, stop)) = self.campaign.take() {
+            drop(stop);
+            let _ = thread.join(); // if it panicked, the lease expires by itself
         }
     }
 }

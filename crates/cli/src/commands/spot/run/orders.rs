@@ -1,76 +1,87 @@
-//! What the processes of a run are started with: their command, and their environment.
+//! The command line and environment of the processes that the spot launcher starts.
 
 use super::Run;
-use super::news::News;
-use crate::commands::run::holds_run;
+use super::relay::EventRelay;
+use crate::commands::run::contains_run;
 use crate::commands::spot::read_prices;
-use crate::console::{note, plural};
+use crate::console::{log_line, plural};
 use dunlin::comm::time::unix_time;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_pipeline::terms::Terms;
 use serde_json::json;
 use std::path::Path;
 
-/// Variables that are set unless the user has.
-const USUAL: [(&str, &str); 4] = [
-    // Several that use all processors each are slower than one.
+/// Default environment variables, which apply unless the user has set them.
+const DEFAULT_VARIABLES: [(&str, &str); 4] = [
+    // Several processes that each use all cores are slower than a single one.
     ("OMP_NUM_THREADS", "1"),
-    // Gradients come and go in large pieces. The GNU C library would give their memory back to the system each time, and a tenth of the time
-    // would go into asking for it again.
+    // Gradients are allocated and freed in large blocks. By default glibc returns them to the system each
+    // time, and reallocating them takes about a tenth of the run time.
     ("MALLOC_TRIM_THRESHOLD_", "4000000000"),
     ("MALLOC_MMAP_THRESHOLD_", "33000000"),
     ("MALLOC_TOP_PAD_", "67108864"),
 ];
 
 impl Run {
-    /// True for a model of `dunlin train`.
-    pub(super) fn is_classical(&self) -> bool {
-        self.command.iter().take(2).find(|word| *word != "dunlin").is_some_and(|word| word == "train")
+    /// Returns whether the command is `dunlin train`.
+    pub(super) fn is_built_in_model(&self) -> bool {
+        self.command
+            .iter()
+            .take(2)
+            .find(|argument| *argument != "dunlin")
+            .is_some_and(|argument| argument == "train")
     }
 
-    /// The command of `dunlin train` for up to `most` workers that meet at `place`.
-    pub(super) fn classical(&self, place: &str, most: usize) -> Result<Vec<String>> {
-        let refuse = |text: &str| Err(Error::Usage(text.into()));
+    /// Returns the `dunlin train` command for up to `max_workers` workers that rendezvous at `rendezvous`.
+    pub(super) fn train_command(&self, rendezvous: &str, max_workers: usize) -> Result<Vec<String>> {
+        let reject = |text: &str| Err(Error::Usage(text.into()));
         let mut command = self.command.clone();
-        let Some(out) = value_of(&command, "--out") else {
-            return refuse("a run on machines that come and go needs a run folder: give `train` an --out");
+        let Some(out) = flag_value(&command, "--out") else {
+            return reject("a spot run needs a run directory; pass --out to `train`");
         };
         let cluster = match (self.coordinator()?, &self.listen) {
             (Some(_), Some(_)) => {
-                return refuse(
-                    "--listen with --coordinator: workers of `train` take ports 7001 to 7100; leave it out",
+                return reject(
+                    "--listen cannot be combined with --coordinator for `train`, whose workers use \
+                     ports 7001 to 7100; remove --listen",
                 );
             }
             (Some(coordinator), None) => {
                 vec!["--cluster=join".into(), format!("--coordinator={coordinator}")]
             }
-            (None, _) => vec![format!("--cluster=join:{place}")],
+            (None, _) => vec![format!("--cluster=join:{rendezvous}")],
         };
         command.extend(cluster);
-        command.extend(value_of(&command, "--min-workers").is_none().then(|| "--min-workers=1".into()));
-        // Any process may have to take over what another has begun.
-        if value_of(&command, "--log-order").is_none() && !command.iter().any(|word| word == "--resume") {
+        command.extend(flag_value(&command, "--min-workers").is_none().then(|| "--min-workers=1".into()));
+        // Any process may have to take over a run that another one started.
+        if flag_value(&command, "--log-order").is_none()
+            && !command.iter().any(|argument| argument == "--resume")
+        {
             command.push("--resume".into());
-            if self.join.is_none() && holds_run(out.as_ref()) {
+            if self.join.is_none() && contains_run(out.as_ref()) {
                 if Path::new(&out).join("model.json").exists() && !checkpoint::any(out.as_ref()) {
-                    return refuse(&format!(
-                        "the run in {out} has ended; name another folder by --out to begin anew"
+                    return reject(&format!(
+                        "the run in {out} has finished; choose another directory with --out to start a \
+                         new one"
                     ));
                 }
-                note(&format!("dunlin: going on with the run in {out}; name another folder to begin anew"));
-            }
-        }
-        if value_of(&command, "--workers").is_none() {
-            // Where other machines join, there is room for as many as there are lanes.
-            let is_open = self.listen.is_some() || self.join.is_some() || self.coordinator.is_some();
-            let lanes = value_of(&command, "--lanes").filter(|_| is_open);
-            if is_open && lanes.is_none() {
-                let room = plural(most, "worker");
-                note(&format!(
-                    "dunlin: there is room for {room} in all; give `train` as many --lanes as all machines have workers"
+                log_line(&format!(
+                    "dunlin: resuming the run in {out}; choose another directory to start a new one"
                 ));
             }
-            command.extend(["--workers".into(), lanes.unwrap_or(most.to_string())]);
+        }
+        if ["--workers", "--max-workers"].iter().all(|flag| flag_value(&command, flag).is_none()) {
+            // If other machines can join, allow one worker per lane.
+            let is_open = self.listen.is_some() || self.join.is_some() || self.coordinator.is_some();
+            let lanes = flag_value(&command, "--lanes").filter(|_| is_open);
+            if is_open && lanes.is_none() {
+                let limit = plural(max_workers, "worker");
+                log_line(&format!(
+                    "dunlin: the run is limited to {limit} in total; pass --lanes to `train` with the \
+                     number of workers across all machines"
+                ));
+            }
+            command.extend(["--workers".into(), lanes.unwrap_or(max_workers.to_string())]);
         }
         if let Some(file) = &self.token_file {
             command.extend(["--token-file".into(), file.display().to_string()]);
@@ -79,37 +90,37 @@ impl Run {
         Ok(command)
     }
 
-    /// The environment of all processes that meet at `place`, `first` workers at the start.
+    /// Returns the environment for processes that rendezvous at `rendezvous`, with `initial_workers` initial workers.
     pub(super) fn variables(
         &self,
-        place: &str,
-        first: usize,
-        news: &News,
+        rendezvous: &str,
+        initial_workers: usize,
+        relay: &EventRelay,
     ) -> Result<Vec<(&'static str, String)>> {
         let mut variables = vec![
-            ("DUNLIN_SPOT", place.into()),
-            ("DUNLIN_SPOT_WORKERS", first.to_string()),
-            ("DUNLIN_SPOT_NOTICE", news.notice().display().to_string()),
-            ("DUNLIN_SPOT_EVENTS", news.events().display().to_string()),
+            ("DUNLIN_SPOT", rendezvous.into()),
+            ("DUNLIN_SPOT_WORKERS", initial_workers.to_string()),
+            ("DUNLIN_SPOT_NOTICE", relay.notice().display().to_string()),
+            ("DUNLIN_SPOT_EVENTS", relay.events().display().to_string()),
             ("DUNLIN_SPOT_TERMS", json!(self.terms()?).to_string()),
             ("DUNLIN_TOKEN", self.token()?),
         ];
         variables.extend(
-            self.coordinator.as_ref().map(|_| ("DUNLIN_SPOT_CHAIR", news.chair().display().to_string())),
+            self.coordinator.as_ref().map(|_| ("DUNLIN_SPOT_CHAIR", relay.chair().display().to_string())),
         );
         variables.extend(self.insecure.then(|| ("DUNLIN_INSECURE", "1".into())));
         variables.extend(self.name.clone().map(|name| ("DUNLIN_HOST", name)));
         variables.extend(self.zone.clone().map(|zone| ("DUNLIN_ZONE", zone)));
         variables.extend(self.stays.then(|| ("DUNLIN_STAYS", "1".into())));
-        let open = USUAL.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
-        variables.extend(open.map(|(name, value)| (name, value.into())));
+        let unset = DEFAULT_VARIABLES.into_iter().filter(|(name, _)| std::env::var_os(name).is_none());
+        variables.extend(unset.map(|(name, value)| (name, value.into())));
         Ok(variables)
     }
 
     fn terms(&self) -> Result<Terms> {
         if let Some(price) = self.on_demand_price.filter(|price| !(0.0..=1e6).contains(price)) {
             return Err(Error::Usage(format!(
-                "--on-demand-price {price}: dollars an hour, from 0 to 1000000"
+                "invalid value '{price}' for --on-demand-price: expected 0 to 1000000 dollars per hour"
             )));
         }
         Ok(Terms {
@@ -127,43 +138,49 @@ impl Run {
         })
     }
 
-    /// The whole path of `file`, once it is known to have prices for this machine.
+    /// Checks that `file` has prices for this machine and returns its absolute path.
     fn checked_prices(&self, file: &str) -> Result<String> {
-        if file == "-" || std::fs::metadata(file).is_ok_and(|found| !found.is_file()) {
+        if file == "-" || std::fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
             return Err(Error::Usage(format!(
-                "--price-file {file}: a plain file is wanted, since it is read again while the run goes on"
+                "--price-file {file}: expected a regular file, because it is reread during the run"
             )));
         }
         let series = read_prices(file)?;
         if series.zone_of(self.zone.as_deref()).is_none() && !self.stays {
             return Err(Error::Usage(format!(
-                "{file} has prices of zones {}; name one by --zone, or give --stays",
+                "{file} has prices for the zones {}; select one with --zone, or pass --non-preemptible",
                 series.zones().collect::<Vec<_>>().join(", ")
             )));
         }
         if self.on_event.is_none() && self.join.is_none() {
-            note(
-                "dunlin: without --on-event, switch machines off and on yourself when the run says so: it rents none",
+            log_line(
+                "dunlin: the run does not start or stop machines itself; follow its recommendations \
+                 manually, or automate them with --on-event",
             );
         }
-        Ok(std::path::absolute(file).map_err(Error::io(format!("finding {file}")))?.display().to_string())
+        Ok(std::path::absolute(file)
+            .map_err(Error::io(format!("cannot resolve {file}")))?
+            .display()
+            .to_string())
     }
 
-    /// The secret that all share; empty if there is none.
+    /// Returns the shared secret, or an empty string if there is none.
     fn token(&self) -> Result<String> {
         let Some(file) = &self.token_file else {
             return Ok(std::env::var("DUNLIN_TOKEN").unwrap_or_default());
         };
-        let text = std::fs::read_to_string(file).map_err(Error::io(format!("reading {}", file.display())))?;
+        let text =
+            std::fs::read_to_string(file).map_err(Error::io(format!("cannot read {}", file.display())))?;
         Ok(text.trim().into())
     }
 }
 
-/// What a flag of `command` was given, as `--flag value` or `--flag=value`.
-fn value_of(command: &[String], flag: &str) -> Option<String> {
-    let at = command.iter().position(|word| word == flag || word.starts_with(&format!("{flag}=")))?;
-    match command[at].split_once('=') {
+/// Returns the value of `flag` in `command`, written as `--flag value` or `--flag=value`.
+fn flag_value(command: &[String], flag: &str) -> Option<String> {
+    let index =
+        command.iter().position(|argument| argument == flag || argument.starts_with(&format!("{flag}=")))?;
+    match command[index].split_once('=') {
         Some((_, value)) => Some(value.into()),
-        None => command.get(at + 1).cloned(),
+        None => command.get(index + 1).cloned(),
     }
 }

@@ -1,18 +1,18 @@
-//! A trace as a page.
+//! Renders an availability trace as an HTML report.
 
-use super::Facts;
-use super::text::{HEAD, facts, forecasters, scores, scores_words};
+use super::TraceReport;
+use super::text::{SCORE_COLUMNS, facts, forecasters, scores, scores_caption};
 use crate::commands::show::html::{Curve, Page};
 use crate::commands::show::svg;
 use crate::commands::show::text::bins;
 use std::collections::BTreeMap;
 
-/// Most bins of a histogram.
-const BINS: usize = 40;
+/// The maximum number of histogram bins.
+const MAX_BINS: usize = 40;
 
-pub(super) fn page(of: &Facts) -> String {
-    let mut page = Page::of_times(&format!("Trace: {}", of.name), "hours", ("h", "interval"));
-    let statistics = &of.statistics;
+pub(super) fn page(report: &TraceReport) -> String {
+    let mut page = Page::with_axes(&format!("Trace: {}", report.name), "hours", ("h", "interval"));
+    let statistics = &report.statistics;
     page.text(
         "soft",
         &format!(
@@ -20,42 +20,37 @@ pub(super) fn page(of: &Facts) -> String {
             statistics.time_average, statistics.lowest, statistics.highest
         ),
     );
-    of.notes.iter().for_each(|note| page.text("note", note));
+    report.notes.iter().for_each(|note| page.text("note", note));
     page.heading("Machines");
-    page.chart("machines at the end of every interval", &[machines(of)]);
-    page.heading("How they come and go");
+    page.chart("machines at the end of each interval", &[machines(report)]);
+    page.heading("Additions and removals");
     page.grid(true);
-    histogram(&mut page, "Removals: how many at once", &statistics.removal_sizes, "machines");
+    histogram(&mut page, "Machines per removal", &statistics.removal_sizes, "machines");
     histogram(
         &mut page,
-        "Additions: how many at once, the first interval apart",
+        "Machines per addition, excluding the first interval",
         &statistics.addition_sizes,
         "machines",
     );
-    histogram(
-        &mut page,
-        "From one interval with removals to the next",
-        &statistics.removal_gaps,
-        "intervals",
-    );
+    histogram(&mut page, "Time between removals", &statistics.removal_gaps, "intervals");
     page.grid(false);
-    if !of.scores.is_empty() {
+    if !report.scores.is_empty() {
         page.heading("Forecasts");
-        page.text("soft", &scores_words(of));
-        page.table(&HEAD, &scores(of));
-        page.fold(Some("What the forecasters are"));
+        page.text("soft", &scores_caption(report));
+        page.table(&SCORE_COLUMNS, &scores(report));
+        page.fold(Some("Forecaster descriptions"));
         page.table(&[], &forecasters());
         page.fold(None);
     }
-    page.heading("The trace");
-    let facts = facts(of).into_iter().map(|(name, value)| vec![name, value]);
+    page.heading("Trace statistics");
+    let facts = facts(report).into_iter().map(|(name, value)| vec![name, value]);
     page.table(&[], &facts.collect::<Vec<_>>());
     page.finish()
 }
 
-fn machines(of: &Facts) -> Curve {
-    let hours = of.availability.interval_ms as f64 / 3_600_000.0;
-    let points = of.availability.intervals.iter().enumerate();
+fn machines(report: &TraceReport) -> Curve {
+    let hours = report.availability.interval_ms as f64 / 3_600_000.0;
+    let points = report.availability.intervals.iter().enumerate();
     let points = points.map(|(at, interval)| (at as f64 * hours, at as f64, f64::from(interval.after())));
     Curve { name: "machines".into(), points: points.collect() }
 }
@@ -65,5 +60,5 @@ fn histogram(page: &mut Page, title: &str, sizes: &BTreeMap<u32, u64>, x_name: &
         return;
     }
     let sizes = sizes.iter().map(|(size, times)| (i64::from(*size), *times)).collect();
-    page.figure(title, &[], &svg::histogram(&bins(&sizes, BINS), x_name));
+    page.figure(title, &[], &svg::histogram(&bins(&sizes, MAX_BINS), x_name));
 }

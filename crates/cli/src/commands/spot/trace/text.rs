@@ -1,29 +1,30 @@
-//! A trace as text: facts, a plot of letters, scores.
+//! Formats an availability trace as text: statistics, a character plot and forecast scores.
 
-use super::{Facts, HORIZONS};
+use super::{HORIZONS, TraceReport};
 use crate::console::duration;
 use dunlin_spot::Interval;
 use dunlin_spot::forecast::{FORECASTERS, Score};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// Marks of a row of the plot, and most rows.
+/// The number of characters per row of the plot.
 const WIDTH: usize = 60;
-const ROWS: usize = 24;
-/// From no machine to the most there are.
+/// The maximum number of rows in the plot.
+const MAX_ROWS: usize = 24;
+/// The plot characters, from zero machines to the maximum.
 const MARKS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// All of it.
-pub(super) fn table(facts: &Facts) -> String {
+/// Returns the full text report.
+pub(super) fn table(facts: &TraceReport) -> String {
     let mut text = String::new();
     for (name, value) in self::facts(facts) {
         let _ = writeln!(text, "{name:<28} {value}"); // writing to a String cannot fail, here and below
     }
     plot(&mut text, &facts.availability.intervals, facts.availability.interval_ms);
     if !facts.scores.is_empty() {
-        let _ = writeln!(text, "\n{}", scores_words(facts));
+        let _ = writeln!(text, "\n{}", scores_caption(facts));
         let rows = scores(facts);
-        let head = HEAD.map(String::from).to_vec();
+        let head = SCORE_COLUMNS.map(String::from).to_vec();
         for row in std::iter::once(&head).chain(&rows) {
             let cells: String = row[1..].iter().map(|cell| format!("{cell:>11}")).collect();
             let _ = writeln!(text, "{:<14}{cells}", row[0]);
@@ -32,8 +33,8 @@ pub(super) fn table(facts: &Facts) -> String {
     text
 }
 
-/// Name and value: the head of the text and of the page.
-pub(super) fn facts(facts: &Facts) -> Vec<(String, String)> {
+/// Returns the statistics as name-value pairs, for both the text and the HTML report.
+pub(super) fn facts(facts: &TraceReport) -> Vec<(String, String)> {
     let s = &facts.statistics;
     let mut rows = vec![
         ("trace", format!("{} ({})", facts.name, facts.form)),
@@ -42,7 +43,7 @@ pub(super) fn facts(facts: &Facts) -> Vec<(String, String)> {
             format!("{} of {seconds} s: {}", s.intervals, duration(seconds * s.intervals as f64))
         }),
         ("machines, mean over time", format!("{:.2}", s.time_average)),
-        ("machines, fewest and most", format!("{} and {}", s.lowest, s.highest)),
+        ("machines, min and max", format!("{} and {}", s.lowest, s.highest)),
         (
             "events",
             format!(
@@ -50,7 +51,7 @@ pub(super) fn facts(facts: &Facts) -> Vec<(String, String)> {
                 s.events, s.additions, s.at_start, s.removals
             ),
         ),
-        ("intervals with additions", format!("{}, the first apart", s.addition_intervals)),
+        ("intervals with additions", format!("{}, excluding the first", s.addition_intervals)),
         ("intervals with removals", s.removal_intervals.to_string()),
         ("sizes of additions", sizes(&s.addition_sizes)),
         ("sizes of removals", sizes(&s.removal_sizes)),
@@ -63,18 +64,18 @@ pub(super) fn facts(facts: &Facts) -> Vec<(String, String)> {
     rows.into_iter().map(|(name, value)| (name.to_string(), value)).collect()
 }
 
-/// "39 of 1, 13 of 2".
+/// Formats a histogram of sizes, such as "39 of 1, 13 of 2".
 fn sizes(sizes: &BTreeMap<u32, u64>) -> String {
-    let words: Vec<String> =
+    let parts: Vec<String> =
         sizes.iter().take(12).map(|(size, times)| format!("{times} of {size}")).collect();
-    match (words.is_empty(), sizes.len() > 12) {
+    match (parts.is_empty(), sizes.len() > 12) {
         (true, _) => "none".into(),
-        (false, false) => words.join(", "),
-        (false, true) => format!("{}, ... up to {}", words.join(", "), sizes.keys().last().unwrap_or(&0)),
+        (false, false) => parts.join(", "),
+        (false, true) => format!("{}, ... up to {}", parts.join(", "), sizes.keys().last().unwrap_or(&0)),
     }
 }
 
-/// Median, mean and longest.
+/// Formats the median, mean and maximum of a histogram of gaps.
 fn gaps(gaps: &BTreeMap<u32, u64>) -> String {
     let all: u64 = gaps.values().sum();
     let Some((longest, _)) = gaps.last_key_value() else { return "fewer than two removals".into() };
@@ -87,68 +88,71 @@ fn gaps(gaps: &BTreeMap<u32, u64>) -> String {
     format!("median {}, mean {mean:.1}, longest {longest}", median.map_or(0, |(gap, _)| *gap))
 }
 
-/// The fewest machines of every few intervals as a mark, some dozen marks a row.
+/// Appends a plot in which each character shows the minimum machine count over a group of intervals.
 fn plot(text: &mut String, intervals: &[Interval], interval_ms: u64) {
-    let each = intervals.len().div_ceil(WIDTH * ROWS).max(1);
-    let fewest: Vec<u32> =
-        intervals.chunks(each).map(|part| part.iter().map(Interval::after).min().unwrap_or(0)).collect();
-    let most = fewest.iter().copied().max().unwrap_or(0).max(1);
-    let what = if each == 1 {
-        "a mark an interval".into()
+    let group_size = intervals.len().div_ceil(WIDTH * MAX_ROWS).max(1);
+    let minima: Vec<u32> = intervals
+        .chunks(group_size)
+        .map(|part| part.iter().map(Interval::after).min().unwrap_or(0))
+        .collect();
+    let maximum = minima.iter().copied().max().unwrap_or(0).max(1);
+    let legend = if group_size == 1 {
+        "one character per interval".into()
     } else {
-        format!("a mark for each {each} intervals, their fewest")
+        format!("each character is the minimum of {group_size} intervals")
     };
-    let _ = writeln!(text, "\nmachines over time, █ = {most} ({what})");
-    for (row, counts) in fewest.chunks(WIDTH).enumerate() {
-        let seconds = (row * WIDTH * each) as f64 * interval_ms as f64 / 1000.0;
-        let marks: String = counts.iter().map(|count| mark(*count, most)).collect();
+    let _ = writeln!(text, "\nmachines over time, █ = {maximum} ({legend})");
+    for (row, counts) in minima.chunks(WIDTH).enumerate() {
+        let seconds = (row * WIDTH * group_size) as f64 * interval_ms as f64 / 1000.0;
+        let marks: String = counts.iter().map(|count| mark(*count, maximum)).collect();
         let (low, high) = (counts.iter().min().unwrap_or(&0), counts.iter().max().unwrap_or(&0));
         let _ = writeln!(text, "{:>8}  {marks:<WIDTH$}  {low}..{high}", clock(seconds));
     }
 }
 
-/// Nothing for no machine, the lowest mark for the first.
-fn mark(count: u32, most: u32) -> char {
-    let eighths = (u64::from(count) * 8).div_ceil(u64::from(most));
+/// Returns the plot character for `count`. Only zero is blank.
+fn mark(count: u32, maximum: u32) -> char {
+    let eighths = (u64::from(count) * 8).div_ceil(u64::from(maximum));
     MARKS[(eighths as usize).min(8)]
 }
 
-/// 10:05 for ten hours and five minutes; with seconds where there are some.
+/// Formats a time as H:MM, or as H:MM:SS if the seconds are not zero.
 fn clock(seconds: f64) -> String {
-    let whole = seconds as u64;
-    let (hours, minutes, rest) = (whole / 3600, whole / 60 % 60, whole % 60);
+    let total = seconds as u64;
+    let (hours, minutes, rest) = (total / 3600, total / 60 % 60, total % 60);
     if rest == 0 { format!("{hours}:{minutes:02}") } else { format!("{hours}:{minutes:02}:{rest:02}") }
 }
 
-/// Heads of the columns of the scores.
-pub(super) const HEAD: [&str; 7] =
+/// The column headers of the score table.
+pub(super) const SCORE_COLUMNS: [&str; 7] =
     ["forecaster", "error 8", "error 12", "CRPS 12", "in 50 %", "in 90 %", "width 90 %"];
 
-/// What the columns mean.
-pub(super) fn scores_words(facts: &Facts) -> String {
+/// Returns the caption that explains the score table.
+pub(super) fn scores_caption(facts: &TraceReport) -> String {
     format!(
-        "a forecast every {} intervals, {} and {} intervals ahead from as many back: mean absolute error and CRPS in \
-         machines; for {} ahead the share that fell into the central 50 % and 90 %, and how wide the latter is",
+        "one forecast every {} intervals, {} and {} intervals ahead, from a history of the same length: \
+         mean absolute error and CRPS in machines; at horizon {}, the coverage of the central 50 % and \
+         90 % intervals and the width of the latter",
         facts.stride, HORIZONS[0], HORIZONS[1], HORIZONS[1]
     )
 }
 
-/// The cells of the scores, a row for every forecaster.
-pub(super) fn scores(facts: &Facts) -> Vec<Vec<String>> {
+/// Returns the score table, with one row per forecaster.
+pub(super) fn scores(facts: &TraceReport) -> Vec<Vec<String>> {
     let row = |(name, scores): &(&'static str, Vec<Score>)| {
-        let [short, long] = &scores[..] else { return vec![name.to_string(); HEAD.len()] };
-        let (half, most) = long.mean_coverage();
+        let [short, long] = &scores[..] else { return vec![name.to_string(); SCORE_COLUMNS.len()] };
+        let (coverage_50, coverage_90) = long.mean_coverage();
         let width = long.width_90.iter().sum::<f64>() / long.width_90.len() as f64;
         let percent = |share: f64| format!("{:.1} %", 100.0 * share);
         let mut cells = vec![name.to_string()];
         cells.extend([short.error, long.error, long.mean_crps()].map(|value| format!("{value:.3}")));
-        cells.extend([percent(half), percent(most), format!("{width:.2}")]);
+        cells.extend([percent(coverage_50), percent(coverage_90), format!("{width:.2}")]);
         cells
     };
     facts.scores.iter().map(row).collect()
 }
 
-/// What the forecasters are.
+/// Returns the name and description of each forecaster.
 pub(super) fn forecasters() -> Vec<Vec<String>> {
     FORECASTERS.iter().map(|kind| vec![kind.name.to_string(), kind.summary.to_string()]).collect()
 }
@@ -158,13 +162,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plot_has_at_most_so_many_rows_and_shows_the_fewest() {
+    fn plot_height_is_bounded() {
         for length in [1usize, 60, 61, 1440, 1441, 100_000] {
             let intervals: Vec<Interval> =
                 (0..length as u32).map(|at| Interval { before: at % 9, added: 0, removed: 0 }).collect();
             let mut text = String::new();
             plot(&mut text, &intervals, 60_000);
-            assert!(text.lines().count() <= ROWS + 2, "{length}: {text}");
+            assert!(text.lines().count() <= MAX_ROWS + 2, "{length}: {text}");
         }
         assert_eq!([0, 1, 4, 31, 32].map(|count| mark(count, 32)), [' ', '▁', '▁', '█', '█']);
         assert_eq!((clock(36_300.0), clock(61.0)), ("10:05".into(), "0:01:01".into()));

@@ -1,13 +1,14 @@
-//! Run files: TOML with the names of the flags as keys.
+//! Run files: TOML files whose keys are flag names.
 
 use dunlin::{Error, Result};
 use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use std::collections::BTreeMap;
 
-/// Reads a run file: the flags that it stands for.
+/// Reads a run file.
 ///
 /// # Errors
-/// [`Error::Usage`] with file, line and what is wrong; an unknown key with a near name.
+/// Returns [`Error::Usage`] with the file name and line number if the file is unreadable or invalid. An
+/// unknown key gets a spelling suggestion.
 pub(crate) fn read<T: DeserializeOwned>(path: &str) -> Result<T> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| Error::Usage(format!("cannot read the run file {path}: {error}")))?;
@@ -16,18 +17,18 @@ pub(crate) fn read<T: DeserializeOwned>(path: &str) -> Result<T> {
             .span()
             .map_or(1, |span| 1 + text.bytes().take(span.start).filter(|byte| *byte == b'\n').count());
         let message = dunlin::words::of_types(&error.message().replace('\n', "; "));
-        Error::Usage(format!("{path}:{line}: {message}{}", near_key(error.message())))
+        Error::Usage(format!("{path}:{line}: {message}{}", suggest_key(error.message())))
     })
 }
 
-/// "; did you mean X?" for serde's "unknown field `X`, expected one of ..." message.
-fn near_key(message: &str) -> String {
+/// Returns a spelling suggestion for serde's "unknown field `X`, expected one of ..." message.
+fn suggest_key(message: &str) -> String {
     let names: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
     let names = names.split_first().filter(|_| message.starts_with("unknown field"));
     names.map(|(unknown, known)| dunlin::words::did_you_mean(unknown, known)).unwrap_or_default()
 }
 
-/// Settings from a table of a run file, as the flag has them: key=value.
+/// Deserializes a TOML table as `key=value` strings.
 pub(crate) fn pairs<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> std::result::Result<Vec<String>, D::Error> {
@@ -41,55 +42,55 @@ pub(crate) fn pairs<'de, D: Deserializer<'de>>(
 
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Given {
+enum StringOrList {
     Text(String),
     List(Vec<String>),
 }
 
-/// Words from a run file: a list, or one text with commas between, as the flag has them.
+/// Deserializes a list or a comma-separated string.
 pub(crate) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Vec<String>, D::Error> {
-    Ok(match Given::deserialize(deserializer)? {
-        Given::Text(text) => text.split(',').map(String::from).collect(),
-        Given::List(list) => list,
+    Ok(match StringOrList::deserialize(deserializer)? {
+        StringOrList::Text(text) => text.split(',').map(String::from).collect(),
+        StringOrList::List(list) => list,
     })
 }
 
-/// A word from a run file, which may be a number alone.
-pub(crate) fn word<'de, D: Deserializer<'de>>(
+/// Deserializes a string or an integer as a string.
+pub(crate) fn string_or_integer<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> std::result::Result<Option<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
-    enum Word {
+    enum StringOrInteger {
         Number(i64),
         Text(String),
     }
-    Ok(Some(match Word::deserialize(deserializer)? {
-        Word::Number(number) => number.to_string(),
-        Word::Text(text) => text,
+    Ok(Some(match StringOrInteger::deserialize(deserializer)? {
+        StringOrInteger::Number(number) => number.to_string(),
+        StringOrInteger::Text(text) => text,
     }))
 }
 
-/// Files from a run file: one, or a list.
+/// Deserializes one file name or a list of file names.
 pub(crate) fn files<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> std::result::Result<Vec<String>, D::Error> {
-    Ok(match Given::deserialize(deserializer)? {
-        Given::Text(text) => vec![text],
-        Given::List(list) => list,
+    Ok(match StringOrList::deserialize(deserializer)? {
+        StringOrList::Text(text) => vec![text],
+        StringOrList::List(list) => list,
     })
 }
 
-/// key=value texts, split.
+/// Splits `key=value` strings.
 ///
 /// # Errors
-/// [`Error::Usage`] for one without `=`.
+/// Returns [`Error::Usage`] if a string has no `=` or no key.
 pub(crate) fn split(set: &[String]) -> Result<Vec<(&str, &str)>> {
     let split = |text: &'_ String| -> Option<(usize, usize)> { text.find('=').map(|at| (at, at + 1)) };
     set.iter()
         .map(|text| match split(text) {
             Some((end, start)) if end > 0 => Ok((&text[..end], &text[start..])),
-            _ => Err(Error::Usage(format!("--set {text}: write key=value"))),
+            _ => Err(Error::Usage(format!("invalid value '{text}' for --set: expected key=value"))),
         })
         .collect()
 }

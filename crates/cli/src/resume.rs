@@ -1,30 +1,30 @@
-//! Going on with a run: what is not said again is taken from what the run was told.
+//! Fills in omitted flags from the saved configuration when resuming a run.
 
 use crate::flags::TrainFlags;
 use dunlin::data::{Format, Missing};
 use dunlin::run::Run;
 use std::path::Path;
 
-/// The run in the folder `out`, with its settings as they were meant, if there is one that can be read; what is wrong with it is
-/// told when the folder is claimed.
+/// Returns the configuration of the run in `out`, migrated to the current version, if it is readable. Errors
+/// are reported later, when the directory is locked.
 pub(crate) fn earlier(out: &Path) -> Option<Run> {
     dunlin::earlier::earlier(out, dunlin_models::MODELS).ok().flatten()
 }
 
 impl TrainFlags {
-    /// These, and where they say nothing what the run in `--out` was told, if `--resume` asks to go on with it.
-    pub(crate) fn with_earlier(self) -> TrainFlags {
+    /// With `--resume`, fills in omitted flags from the run in `--out`.
+    pub(crate) fn with_saved_run(self) -> TrainFlags {
         let Some(run) = self.out.as_deref().filter(|_| self.resume).and_then(earlier) else { return self };
         match &self.model {
-            Some(model) if *model != run.model => self, // to be refused by name; no setting of it fits
-            _ => told(&run, &self).beneath(&self),
+            Some(model) if *model != run.model => self, // none of the settings apply; the mismatch is reported later
+            _ => saved_flags(&run, &self).overridden_by(&self),
         }
     }
 }
 
-/// What `run` was told, in the words of the flags, as far as it goes with `flags`.
-fn told(run: &Run, flags: &TrainFlags) -> TrainFlags {
-    let word = |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), String::from);
+/// Converts a saved `run` to flags, omitting those that could conflict with `flags`.
+fn saved_flags(run: &Run, flags: &TrainFlags) -> TrainFlags {
+    let to_text = |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), String::from);
     let settings = run.settings.as_object().into_iter().flatten();
     let format = |wanted: Format| Format::NAMES.iter().find(|(_, format)| *format == wanted);
     let missing = match run.read.missing {
@@ -37,16 +37,16 @@ fn told(run: &Run, flags: &TrainFlags) -> TrainFlags {
         .columns
         .iter()
         .filter(|(role, _)| role != "numeric")
-        .map(|(word, name)| format!("{word}={name}"));
-    // Where the ranks live is one thing: half of it may not fit the other half.
-    let same_place = flags.workers.is_none() && flags.cluster.is_none() && flags.servers.is_none();
+        .map(|(to_text, name)| format!("{to_text}={name}"));
+    // The cluster options depend on each other, so restore either all of them or none.
+    let same_cluster = flags.workers.is_none() && flags.cluster.is_none() && flags.servers.is_none();
     let same_strategy = flags.strategy.is_none();
     TrainFlags {
         model: Some(run.model.clone()),
         train: vec![run.train.clone()],
         test: run.test.iter().cloned().collect(),
         validation: run.validation,
-        set: settings.map(|(key, value)| format!("{key}={}", word(value))).collect(),
+        set: settings.map(|(key, value)| format!("{key}={}", to_text(value))).collect(),
         format: run.read.format.and_then(format).map(|(name, _)| name.to_string()),
         encoding: run.read.encoding.clone(),
         label: run.read.label.clone(),
@@ -61,15 +61,15 @@ fn told(run: &Run, flags: &TrainFlags) -> TrainFlags {
         zero_based: run.read.zero_based,
         vocabulary: run.read.vocabulary.clone(),
         blocks: Some(run.read.blocks),
-        // On hosts the run may have lost some.
+        // A multi-host run may have shrunk after failures.
         workers: match run.cluster.split(':').next().unwrap_or_default() {
             "hosts" | "env" => None,
             "join" => Some(run.lanes),
             _ => Some(run.workers),
         }
-        .filter(|_| same_place),
-        cluster: Some(run.cluster.clone()).filter(|_| same_place),
-        servers: Some(run.servers).filter(|servers| same_place && same_strategy && *servers > 0),
+        .filter(|_| same_cluster),
+        cluster: Some(run.cluster.clone()).filter(|_| same_cluster),
+        servers: Some(run.servers).filter(|servers| same_cluster && same_strategy && *servers > 0),
         lanes: Some(run.lanes),
         seed: Some(run.seed),
         strategy: Some(run.strategy.to_string()),

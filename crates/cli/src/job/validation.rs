@@ -5,8 +5,8 @@
 
 use super::Signature;
 use super::inputs::{Inputs, mismatch};
-use crate::console::note;
-use crate::source::in_line;
+use crate::console::log_line;
+use crate::source::file_list;
 use dunlin::comm::launch::environment::host_name;
 use dunlin::comm::{self, Buffer, Cluster, Comm, Lost, Message, control};
 use dunlin::run::Run;
@@ -36,7 +36,7 @@ pub(super) fn take_rejection() -> Option<Error> {
 
 /// The leader's policy for workers that fail validation.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Admission {
+pub(super) struct Validation {
     /// The run can continue with fewer workers.
     can_shrink: bool,
     /// Training has started, so the dataset is settled.
@@ -45,12 +45,12 @@ pub(super) struct Admission {
     has_failover: bool,
 }
 
-impl Admission {
+impl Validation {
     /// Records this process's own `run`. Returns `None` unless `cluster` consists of separately started processes.
-    pub(super) fn new(run: &Run, cluster: &Cluster) -> Option<Admission> {
+    pub(super) fn new(run: &Run, cluster: &Cluster) -> Option<Validation> {
         let Cluster::Hosts(hosts) = cluster else { return None };
         *local() = Local { unchecked: Some(run.clone()), inputs: None, rejection: None };
-        Some(Admission {
+        Some(Validation {
             can_shrink: hosts.goes_on && hosts.least.is_some_and(|minimum| minimum < hosts.size()),
             has_started: run.resume && run.keeps().is_some_and(checkpoint::any),
             has_failover: hosts.chair.is_some(),
@@ -93,7 +93,7 @@ impl Admission {
         }
         // Launchers such as the Python package start workers with placeholder flags.
         if let Some(names) = own.differences(&active).filter(|_| run.cluster != "env") {
-            note(&format!(
+            log_line(&format!(
                 "dunlin: warning: this worker differs from rank 0 in {names}; using the values of rank 0"
             ));
         }
@@ -116,7 +116,7 @@ impl Admission {
         let expected: String = comm.broadcast(0, Message::default())?.head()?;
         match loaded {
             Ok(source) if source.fingerprint() == expected => Ok(source),
-            Ok(_) => Err(self.reject(comm, mismatch("training", &in_line(&run.train)))),
+            Ok(_) => Err(self.reject(comm, mismatch("training", &file_list(&run.train)))),
             Err(error) => Err(self.reject(comm, error)),
         }
     }

@@ -1,45 +1,46 @@
-//! One picture of a run on machines that come and go: layouts, a row a machine, and what was learned meanwhile, all over the same time.
+//! A timeline chart of a spot run: pipeline layouts, one row per machine, loss and throughput on a shared
+//! time axis.
 
 use super::html::escape;
-use super::ledger::words;
+use super::ledger::activity_name;
 use super::svg::{Line, Scale, labels, path};
 use dunlin_pipeline::audit::{Audit, End, Machine, Step};
 use std::fmt::Write as _;
 
 const WIDTH: f64 = 900.0;
-/// Where time begins and ends, from the left.
+/// The x coordinates of the start and the end of the time axis.
 const FRAME: (f64, f64) = (128.0, 886.0);
-/// Machines that have a row each; of more, some share one.
-const MOST_ROWS: usize = 40;
-/// Characters of a name that there is room for.
-const NAME: usize = 16;
-/// Most points of a curve.
-const POINTS: usize = 400;
-/// What is narrower cannot be seen.
-const NARROWEST: f64 = 0.2;
+/// The maximum number of machines that each get their own row. Above it, machines share rows.
+const MAX_ROWS: usize = 40;
+/// The maximum length of a row label, in characters.
+const MAX_LABEL_CHARS: usize = 16;
+/// The maximum number of points in a curve.
+const MAX_POINTS: usize = 400;
+/// The width below which a bar is invisible and is skipped.
+const MIN_BAR_WIDTH: f64 = 0.2;
 
-struct Picture<'a> {
+struct Timeline<'a> {
     audit: &'a Audit,
-    /// From seconds in which the run went on, in units of `unit`.
+    /// The scale from running time, in multiples of `unit`, to x coordinates.
     x: Scale,
-    /// Seconds, and what they are called.
+    /// The length of the time unit in seconds, and its name.
     unit: (f64, &'static str),
     svg: String,
-    /// Where the next part begins.
+    /// The y coordinate at which the next section starts.
     top: f64,
 }
 
-/// Some steps that follow each other.
+/// A group of consecutive steps.
 struct Point {
     from: f64,
     to: f64,
     steps: (u64, u64),
     loss: f64,
-    /// Samples a second, with the time in which nobody trained.
+    /// The throughput in samples per second, including idle time.
     speed: f64,
 }
 
-/// Draws the run. The time in which it was stopped is left out.
+/// Returns the timeline as SVG. Periods in which the run was stopped are omitted.
 pub(super) fn draw(audit: &Audit) -> String {
     let seconds = audit.running_seconds(f64::INFINITY);
     let unit = match seconds {
@@ -48,20 +49,20 @@ pub(super) fn draw(audit: &Audit) -> String {
         _ => (3600.0, "hours"),
     };
     let x = Scale::over([0.0, seconds / unit.0].into_iter(), FRAME.0, FRAME.1, false);
-    let mut picture = Picture { audit, x, unit, svg: String::new(), top: 4.0 };
-    picture.layouts();
-    picture.machines();
-    picture.learned();
-    picture.finish()
+    let mut timeline = Timeline { audit, x, unit, svg: String::new(), top: 4.0 };
+    timeline.layouts();
+    timeline.machines();
+    timeline.training_curves();
+    timeline.finish()
 }
 
-impl Picture<'_> {
-    /// Where a time of the ledger is.
+impl Timeline<'_> {
+    /// Returns the x coordinate of a ledger timestamp.
     fn at(&self, seconds: f64) -> f64 {
         self.x.at(self.audit.running_seconds(seconds) / self.unit.0)
     }
 
-    /// A time of the ledger in words.
+    /// Formats a ledger timestamp as running time.
     fn time(&self, seconds: f64) -> String {
         format!("{:.1} {}", self.audit.running_seconds(seconds) / self.unit.0, self.unit.1)
     }
@@ -72,14 +73,14 @@ impl Picture<'_> {
 
     fn name(&mut self, middle: f64, name: &str) {
         let short = match name.chars().count() {
-            0..=NAME => name.to_string(),
-            _ => name.chars().take(NAME - 1).chain(['…']).collect(),
+            0..=MAX_LABEL_CHARS => name.to_string(),
+            _ => name.chars().take(MAX_LABEL_CHARS - 1).chain(['…']).collect(),
         };
         let (x, y) = (FRAME.0 - 8.0, middle + 4.0);
         self.write(format_args!("<text class=\"tick end\" x=\"{x}\" y=\"{y:.1}\">{}</text>", escape(&short)));
     }
 
-    /// A bar for each layout, which says why it was taken.
+    /// Draws one bar per layout, with the reason for the layout as its tooltip.
     fn layouts(&mut self) {
         const HEIGHT: f64 = 18.0;
         let layouts = &self.audit.layouts;
@@ -91,11 +92,11 @@ impl Picture<'_> {
         for (number, layout) in layouts.iter().enumerate() {
             let until = layouts.get(number + 1).map_or(f64::INFINITY, |next| next.at);
             let (from, to) = (self.at(layout.at), self.at(until));
-            if to - from < NARROWEST {
+            if to - from < MIN_BAR_WIDTH {
                 continue;
             }
-            let about = format!(
-                "{} from step {} on, at {}: {}\n{:.1} s of training repeated, {:.1} s without training, {:.1} MB moved",
+            let tooltip = format!(
+                "{} from step {}, at {}: {}\n{:.1} s of training repeated, {:.1} s paused, {:.1} MB moved",
                 layout.layout,
                 layout.step,
                 self.time(layout.at),
@@ -104,10 +105,10 @@ impl Picture<'_> {
                 layout.paused_seconds,
                 layout.moved_bytes as f64 / 1e6
             );
-            let width = (to - from - 1.0).max(NARROWEST);
+            let width = (to - from - 1.0).max(MIN_BAR_WIDTH);
             self.write(format_args!(
                 "<g><title>{}</title><rect class=\"b3\" fill-opacity=\"0.4\" x=\"{from:.1}\" y=\"{top}\" width=\"{width:.1}\" height=\"{HEIGHT}\"></rect>",
-                escape(&about)
+                escape(&tooltip)
             ));
             if width > layout.layout.len() as f64 * 7.0 + 4.0 {
                 let (middle, y) = (from + width / 2.0, top + 13.0);
@@ -125,32 +126,33 @@ impl Picture<'_> {
         let machines = &self.audit.machines;
         let rows = rows(machines);
         let count = rows.iter().max().map_or(0, |last| last + 1);
-        let (thick, gap) = if count <= MOST_ROWS { (14.0, 4.0) } else { (5.0, 1.0) };
+        let (thickness, gap) = if count <= MAX_ROWS { (14.0, 4.0) } else { (5.0, 1.0) };
         let top = self.top;
         for (machine, row) in machines.iter().zip(rows) {
-            let y = top + row as f64 * (thick + gap);
-            if machines.len() <= MOST_ROWS {
-                self.name(y + thick / 2.0, &format!("{} {}", machine.worker, machine.host));
+            let y = top + row as f64 * (thickness + gap);
+            if machines.len() <= MAX_ROWS {
+                self.name(y + thickness / 2.0, &format!("{} {}", machine.worker, machine.host));
             }
-            self.machine(machine, y, thick);
+            self.machine(machine, y, thickness);
         }
-        if machines.len() > MOST_ROWS {
+        if machines.len() > MAX_ROWS {
             self.name(top + 8.0, &format!("{} machines", machines.len()));
         }
-        self.top += count as f64 * (thick + gap) + 10.0;
+        self.top += count as f64 * (thickness + gap) + 10.0;
     }
 
-    fn machine(&mut self, machine: &Machine, y: f64, thick: f64) {
+    fn machine(&mut self, machine: &Machine, y: f64, thickness: f64) {
         let zone = machine.zone.as_ref().map_or(String::new(), |zone| format!(", {zone}"));
         let name = escape(&format!("machine {} ({}{zone})", machine.worker, machine.host));
         for span in &machine.uses {
             let (from, to) = (self.at(span.from), self.at(span.to));
-            if to - from < NARROWEST {
+            if to - from < MIN_BAR_WIDTH {
                 continue;
             }
-            let about = format!("{} from {} to {}", words(span.on), self.time(span.from), self.time(span.to));
+            let tooltip =
+                format!("{} from {} to {}", activity_name(span.on), self.time(span.from), self.time(span.to));
             self.write(format_args!(
-                "<rect class=\"b{}\" x=\"{from:.1}\" y=\"{y:.1}\" width=\"{:.1}\" height=\"{thick}\"><title>{name}: {about}</title></rect>",
+                "<rect class=\"b{}\" x=\"{from:.1}\" y=\"{y:.1}\" width=\"{:.1}\" height=\"{thickness}\"><title>{name}: {tooltip}</title></rect>",
                 span.on as usize,
                 to - from
             ));
@@ -158,24 +160,25 @@ impl Picture<'_> {
         if let Some(noticed) = machine.noticed {
             let (x, when) = (self.at(noticed) - 4.0, self.time(noticed));
             self.write(format_args!(
-                "<path class=\"f3\" d=\"M{x:.1} {y:.1}h8l-4 7z\"><title>{name}: told at {when} that it goes</title></path>"
+                "<path class=\"f3\" d=\"M{x:.1} {y:.1}h8l-4 7z\"><title>{name}: preemption notice at \
+                 {when}</title></path>"
             ));
         }
         if let End::Gone { handed_over, why } = &machine.end {
-            let size = thick.min(8.0);
-            let (x, top) = (self.at(machine.to) - size / 2.0, y + (thick - size) / 2.0);
-            let handed_over = if *handed_over { "; it had handed over what it had" } else { "" };
+            let size = thickness.min(8.0);
+            let (x, top) = (self.at(machine.to) - size / 2.0, y + (thickness - size) / 2.0);
+            let handed_over = if *handed_over { "; its work was handed over" } else { "" };
             self.write(format_args!(
-                "<path class=\"line s3\" d=\"M{x:.1} {top:.1}l{size} {size}m0 -{size}l-{size} {size}\">\
-                 <title>{name}: gone at {}: {}{handed_over}</title></path>",
+                "<path class=\"line s3\" d=\"M{x:.1} {top:.1}l{size} {size}m0 -{size}l-{size} \
+                 {size}\"><title>{name}: left at {}: {}{handed_over}</title></path>",
                 self.time(machine.to),
                 escape(why)
             ));
         }
     }
 
-    /// Loss and speed, if the ledger has steps.
-    fn learned(&mut self) {
+    /// Draws the loss and throughput, if the ledger has steps.
+    fn training_curves(&mut self) {
         let points = points(self.audit);
         if points.is_empty() {
             return;
@@ -196,11 +199,11 @@ impl Picture<'_> {
         }
     }
 
-    /// A curve over seconds in which the run went on. The axis reaches down to `least`, if that is given.
-    fn curve(&mut self, name: &str, style: usize, least: Option<f64>, points: Vec<(f64, f64)>) {
+    /// Draws a curve over running time. The y axis extends down to `y_min` if it is given.
+    fn curve(&mut self, name: &str, style: usize, y_min: Option<f64>, points: Vec<(f64, f64)>) {
         const HEIGHT: f64 = 90.0;
         let (top, bottom) = (self.top + 6.0, self.top + HEIGHT);
-        let y = Scale::over(points.iter().map(|point| point.1).chain(least), bottom, top, false);
+        let y = Scale::over(points.iter().map(|point| point.1).chain(y_min), bottom, top, false);
         let ticks = y.ticks();
         for (tick, label) in ticks.iter().zip(labels(&ticks)) {
             let (at, (left, right)) = (y.at(*tick), FRAME);
@@ -218,7 +221,7 @@ impl Picture<'_> {
         self.top += HEIGHT + 14.0;
     }
 
-    /// The axis of time below, and its lines behind everything.
+    /// Adds the time axis and the grid lines, and returns the SVG.
     fn finish(self) -> String {
         let (bottom, height) = (self.top, self.top + 36.0);
         let mut svg = format!("<svg class=\"bars\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\">");
@@ -243,9 +246,9 @@ impl Picture<'_> {
     }
 }
 
-/// A row for each machine. Where they are too many, a machine takes the row of one that has gone.
+/// Assigns a row to each machine. If there are too many, a machine reuses the row of one that has left.
 fn rows(machines: &[Machine]) -> Vec<usize> {
-    if machines.len() <= MOST_ROWS {
+    if machines.len() <= MAX_ROWS {
         return (0..machines.len()).collect();
     }
     let mut free_from: Vec<f64> = Vec::new();
@@ -258,7 +261,7 @@ fn rows(machines: &[Machine]) -> Vec<usize> {
     machines.iter().map(row).collect()
 }
 
-/// Steps in at most [`POINTS`] groups.
+/// Aggregates the steps into at most [`MAX_POINTS`] groups.
 fn points(audit: &Audit) -> Vec<Point> {
     let first = audit.layouts.first().map_or(0.0, |first| first.at);
     let mut from = audit.running_seconds(first);
@@ -272,22 +275,22 @@ fn points(audit: &Audit) -> Vec<Point> {
         from = to;
         point
     };
-    audit.steps.chunks(audit.steps.len().div_ceil(POINTS).max(1)).map(group).collect()
+    audit.steps.chunks(audit.steps.len().div_ceil(MAX_POINTS).max(1)).map(group).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use dunlin_pipeline::ledger::{Event, Line as Written};
+    use dunlin_pipeline::ledger::{Event, Line as Entry};
 
     #[test]
-    fn of_very_many_machines_those_share_a_row_that_follow_each_other() {
+    fn consecutive_machines_share_a_row_when_there_are_many() {
         let mut lines = Vec::new();
         for worker in 1..=60u32 {
             let (at, host, worker) = (f64::from(worker), "host".to_string(), u64::from(worker));
-            lines.push(Written { at, event: Event::Came { worker, host, zone: None, stays: false } });
+            lines.push(Entry { at, event: Event::Came { worker, host, zone: None, stays: false } });
             let event = Event::Gone { worker, handed_over: false, why: "taken away".into() };
-            lines.push(Written { at: at + 1.0, event });
+            lines.push(Entry { at: at + 1.0, event });
         }
         lines.sort_by(|a, b| a.at.total_cmp(&b.at));
         let machines = Audit::of(&lines).machines;

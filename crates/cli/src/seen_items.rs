@@ -1,4 +1,4 @@
-//! What users have already: the training data of a recommender, read again.
+//! The items that users have already interacted with, which recommenders exclude.
 
 use dunlin::data::Data;
 use dunlin::model::SavedModel;
@@ -6,13 +6,14 @@ use dunlin::{Error, Result};
 use dunlin_models::recommend::{fitted_ratings, no_ratings, training_ratings};
 use std::path::Path;
 
-/// Which items nobody needs to be told of.
+/// Options that select the items to exclude.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Seen {
-    /// For recommenders: what users have already, which is left out [default: the training data, where they were]
+    /// Recommenders: known user-item interactions to exclude [default: the training data, at its original
+    /// path]
     #[arg(long, value_name = "DATA")]
     seen: Option<String>,
-    /// For recommenders: leave nothing out
+    /// Recommenders: do not exclude known interactions
     #[arg(long, conflicts_with = "seen")]
     include_seen: bool,
 }
@@ -35,7 +36,7 @@ impl Seen {
         default: impl FnOnce() -> Result<Data>,
     ) -> Result<Data> {
         let fix =
-            "--seen FILE says what users have already, which is left out; --include-seen leaves nothing out";
+            "use --seen FILE to specify the interactions to exclude, or --include-seen to exclude nothing";
         match &self.seen {
             Some(source) => training_ratings(run, saved, Some(source)),
             None if self.include_seen => Ok(no_ratings(saved)),

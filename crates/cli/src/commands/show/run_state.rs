@@ -1,6 +1,7 @@
-//! What a run folder's events say, whether the run has ended, goes on, or was killed in the middle of a line.
+//! Folds the event log of a run directory into the state of the run. The run may be finished, active, or
+//! killed in the middle of a line.
 
-use crate::console::rehosted_words;
+use crate::console::lane_migration;
 use dunlin::event::{EPOCHS_USED_UP, Event, Outcome, WorkerTimes, reason_in_words};
 use dunlin::run::Run;
 use dunlin::strategy::Report;
@@ -11,19 +12,19 @@ use std::fs::{File, TryLockError};
 use std::io::{BufRead, BufReader, ErrorKind};
 use std::path::Path;
 
-/// How a run stands.
+/// The completion status of a run.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) enum End {
-    /// Nothing says that it has ended: it goes on, or was killed.
+pub(crate) enum Status {
+    /// No end was recorded: the run is still active or was killed.
     #[default]
     Open,
-    /// An error ended it.
+    /// The run ended with an error.
     Failed(String),
-    /// It ended as it should.
+    /// The run ended normally.
     Ended(Box<Outcome>),
 }
 
-/// How a run began.
+/// The contents of a run's start event.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Start {
     pub(crate) run: Run,
@@ -34,92 +35,94 @@ pub(crate) struct Start {
     pub(crate) samples: usize,
 }
 
-/// One evaluation.
+/// The result of one evaluation.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Evaluation {
     pub(crate) seconds: f64,
     pub(crate) epochs: usize,
-    /// Metrics by name; NaN where the run wrote down no number.
+    /// The metrics by name. A value that was logged as null is NaN.
     pub(crate) metrics: BTreeMap<String, f64>,
 }
 
-/// A checkpoint.
+/// A checkpoint that the run wrote.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Saved {
+pub(crate) struct CheckpointInfo {
     pub(crate) epochs: usize,
     pub(crate) folder: String,
     pub(crate) seconds: f64,
 }
 
-/// A run as its events tell it. After a resume, what the checkpoint did not hold is left out; times, bytes and
-/// staleness are counted from the last resume.
+/// The state of a run, reconstructed from its events.
+///
+/// After a resume, results later than the checkpoint are discarded. Timings, bytes and staleness count from
+/// the last resume.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Record {
+pub(crate) struct RunState {
     pub(crate) start: Option<Start>,
     pub(crate) resumes: usize,
-    /// What ended the run before, where it went on all the same.
-    pub(crate) survived: Vec<String>,
+    /// The failures from which the run recovered.
+    pub(crate) recovered_from: Vec<String>,
     pub(crate) evaluations: Vec<Evaluation>,
     pub(crate) workers: Vec<WorkerTimes>,
     pub(crate) report: Report,
     pub(crate) bytes_sent: u64,
     pub(crate) evaluation_seconds: f64,
-    pub(crate) checkpoints: Vec<Saved>,
+    pub(crate) checkpoints: Vec<CheckpointInfo>,
     pub(crate) warnings: Vec<String>,
-    /// Last sign of life between evaluations: seconds, epochs.
+    /// The seconds and epochs of the last progress event since the last evaluation.
     pub(crate) progress: Option<(f64, f64)>,
-    pub(crate) end: End,
-    /// What happened, in words, evaluations and progress left out.
+    pub(crate) end: Status,
+    /// Descriptions of all events except evaluations and progress.
     pub(crate) log: Vec<String>,
-    /// Numbers of lines that are no events, from 1.
+    /// The one-based numbers of lines that are not valid events.
     pub(crate) damaged: Vec<usize>,
-    /// True if the last line has no end.
+    /// Whether the last line is incomplete.
     pub(crate) torn: bool,
-    /// A run has the file locked. Where it does not, it may still be one of another host.
+    /// Whether a run holds the file lock. A run on another host may be active without a visible lock.
     is_running: bool,
 }
 
-impl Record {
-    /// Reads the events of run folder `folder`.
+impl RunState {
+    /// Reads the events in a run directory.
     ///
     /// # Errors
-    /// [`Error::Usage`] if there are none, [`Error::Io`].
-    pub(crate) fn read(folder: &Path) -> Result<Record> {
-        let path = folder.join("events.jsonl");
-        let place = path.display();
+    /// Returns [`Error::Usage`] if there are no events, and [`Error::Io`] if they cannot be read.
+    pub(crate) fn read(directory: &Path) -> Result<RunState> {
+        let path = directory.join("events.jsonl");
+        let file_name = path.display();
         let file = File::open(&path).map_err(|source| match source.kind() {
             ErrorKind::NotFound | ErrorKind::NotADirectory => Error::Usage(format!(
-                "{}: no run folder: there is no events.jsonl in it; `dunlin train --out` writes one",
-                folder.display()
+                "{} is not a run directory: it has no events.jsonl; create one with `dunlin train --out`",
+                directory.display()
             )),
-            _ => Error::Io { what: format!("cannot read {place}"), source },
+            _ => Error::Io { what: format!("cannot read {file_name}"), source },
         })?;
         let mut reader = BufReader::new(file);
-        let (mut record, mut line, mut number, mut events) = (Record::default(), Vec::new(), 0, 0);
+        let (mut run_state, mut line, mut number, mut events) = (RunState::default(), Vec::new(), 0, 0);
         loop {
             line.clear();
             let read = reader.read_until(b'\n', &mut line);
-            if read.map_err(Error::io(format!("cannot read {place}")))? == 0 {
+            if read.map_err(Error::io(format!("cannot read {file_name}")))? == 0 {
                 break;
             }
             number += 1;
             match parse(&line) {
                 Some(event) => {
                     events += 1;
-                    record.take(event);
+                    run_state.take(event);
                 }
-                None if line.last() != Some(&b'\n') => record.torn = true,
+                None if line.last() != Some(&b'\n') => run_state.torn = true,
                 None if line.iter().all(u8::is_ascii_whitespace) => {}
-                None => record.damaged.push(number),
+                None => run_state.damaged.push(number),
             }
         }
-        record.is_running = matches!(reader.get_ref().try_lock_shared(), Err(TryLockError::WouldBlock));
+        run_state.is_running = matches!(reader.get_ref().try_lock_shared(), Err(TryLockError::WouldBlock));
         if events == 0 {
             return Err(Error::Usage(format!(
-                "{place}: no event in its {number} lines; is this a run folder?"
+                "{file_name}: none of its {number} lines is a valid event; check that this is a run directory"
             )));
         }
-        Ok(record)
+        Ok(run_state)
     }
 
     fn take(&mut self, event: Event) {
@@ -135,7 +138,7 @@ impl Record {
                 ..
             } => {
                 self.resume(resumed_epochs);
-                self.log.push(format!("{} started{}", date(unix_seconds), going_on(resumed_epochs)));
+                self.log.push(format!("{} started{}", date(unix_seconds), resume_suffix(resumed_epochs)));
                 self.start = Some(Start { run: *run, version, isa, unix_seconds, clocks_per_epoch, samples });
             }
             Event::Progress { seconds, epochs, .. } => self.progress = Some((seconds, epochs)),
@@ -156,11 +159,11 @@ impl Record {
             }
             Event::Checkpoint { epochs, folder, seconds, .. } => {
                 self.log.push(format!("epoch {epochs}: checkpoint {folder} in {seconds:.3} s"));
-                self.checkpoints.push(Saved { epochs, folder, seconds });
+                self.checkpoints.push(CheckpointInfo { epochs, folder, seconds });
             }
             Event::Rehosted { epochs, worker, slower, had, lanes, cuts, seconds } => {
-                let words = rehosted_words(worker, slower, had, lanes, &cuts);
-                self.log.push(format!("epoch {epochs}: re-hosted in {seconds:.3} s: {words}"));
+                let description = lane_migration(worker, slower, had, lanes, &cuts);
+                self.log.push(format!("epoch {epochs}: rebalanced lanes in {seconds:.3} s: {description}"));
             }
             Event::Remark { text } => self.log.push(text),
             Event::Warning { text } => {
@@ -169,25 +172,26 @@ impl Record {
             }
             Event::Failed { text } => {
                 self.log.push(format!("failed: {text}"));
-                self.end = End::Failed(text);
+                self.end = Status::Failed(text);
             }
             Event::Ended { reason, outcome } => {
                 self.log.push(format!("epoch {}: ended by {}", outcome.epochs, reason_in_words(&reason)));
                 (self.report, self.bytes_sent) = (outcome.report.clone(), outcome.bytes_sent);
                 self.evaluation_seconds = outcome.evaluation_seconds;
-                self.end = End::Ended(outcome);
+                self.end = Status::Ended(outcome);
             }
         }
     }
 
-    /// The run starts, again if it has before: what came after epoch `epochs` is done anew.
+    /// Handles a start event. If the run has started before, discards the results after epoch `epochs`, which
+    /// will be recomputed.
     fn resume(&mut self, epochs: usize) {
         if self.start.is_none() {
             return;
         }
         self.resumes += 1;
-        if let End::Failed(text) = std::mem::take(&mut self.end) {
-            self.survived.push(text);
+        if let Status::Failed(text) = std::mem::take(&mut self.end) {
+            self.recovered_from.push(text);
         }
         self.evaluations.retain(|evaluation| evaluation.epochs <= epochs);
         self.checkpoints.retain(|saved| saved.epochs <= epochs);
@@ -195,15 +199,15 @@ impl Record {
         self.progress = None;
     }
 
-    /// Last metrics.
+    /// Returns the latest metrics.
     pub(crate) fn metrics(&self) -> BTreeMap<String, f64> {
         match &self.end {
-            End::Ended(outcome) => outcome.metrics.clone(),
+            Status::Ended(outcome) => outcome.metrics.clone(),
             _ => self.evaluations.last().map(|last| last.metrics.clone()).unwrap_or_default(),
         }
     }
 
-    /// Names of all metrics that were ever evaluated.
+    /// Returns the names of all metrics that were ever evaluated.
     pub(crate) fn metric_names(&self) -> Vec<String> {
         let mut names: Vec<String> =
             self.evaluations.iter().flat_map(|evaluation| evaluation.metrics.keys().cloned()).collect();
@@ -212,49 +216,54 @@ impl Record {
         names
     }
 
-    /// Epochs and seconds of training so far.
-    pub(crate) fn so_far(&self) -> (f64, f64) {
+    /// Returns the epochs and seconds of training so far.
+    pub(crate) fn elapsed(&self) -> (f64, f64) {
         let last = self.evaluations.last().map_or((0.0, 0.0), |last| (last.epochs as f64, last.seconds));
         match &self.end {
-            End::Ended(outcome) => (outcome.epochs as f64, outcome.seconds),
+            Status::Ended(outcome) => (outcome.epochs as f64, outcome.seconds),
             _ => self.progress.map_or(last, |(seconds, epochs)| (epochs, seconds)),
         }
     }
 
-    /// "virtual seconds" where a simulator made the time.
-    pub(crate) fn time_word(&self) -> &'static str {
+    /// Returns the time unit: "virtual seconds" for a simulated run and "seconds" otherwise.
+    pub(crate) fn time_unit(&self) -> &'static str {
         match &self.start {
             Some(start) if start.run.cluster.starts_with("sim") => "virtual seconds",
             _ => "seconds",
         }
     }
 
-    /// Why the run ended, or that nothing says so.
-    pub(crate) fn end_words(&self) -> String {
+    /// Describes why the run ended, or that no end was recorded.
+    pub(crate) fn describe_end(&self) -> String {
         match &self.end {
-            End::Ended(outcome) => format!("ended by {}", reason_words(&outcome.reason, self.start.as_ref())),
-            End::Failed(text) => format!("failed: {text}"),
-            End::Open if self.is_running => "it is running".into(),
-            End::Open => "no end recorded: it is still running, or was killed".into(),
+            Status::Ended(outcome) => {
+                format!("ended by {}", describe_stop_reason(&outcome.reason, self.start.as_ref()))
+            }
+            Status::Failed(text) => format!("failed: {text}"),
+            Status::Open if self.is_running => "running".into(),
+            Status::Open => "no end recorded: still running or killed".into(),
         }
     }
 
-    /// What is wrong with the file of events, if anything is.
-    pub(crate) fn file_notes(&self) -> Vec<String> {
+    /// Returns warnings about invalid or incomplete lines in the event log.
+    pub(crate) fn log_warnings(&self) -> Vec<String> {
         let mut notes = Vec::new();
         if let [first, ..] = self.damaged[..] {
             let count = self.damaged.len();
-            let lines = if count == 1 { "line is" } else { "lines are" };
-            notes.push(format!("events.jsonl: {count} {lines} no event and left out (line {first} first)"));
+            let lines = if count == 1 { "line" } else { "lines" };
+            notes.push(format!("events.jsonl: skipped {count} invalid {lines}, starting at line {first}"));
         }
         if self.torn {
-            notes.push("events.jsonl: the last line is torn (being written, or cut off by a kill)".into());
+            notes.push(
+                "events.jsonl: the last line is incomplete (still being written, or the process was killed)"
+                    .into(),
+            );
         }
         notes
     }
 }
 
-fn reason_words(reason: &str, start: Option<&Start>) -> String {
+fn describe_stop_reason(reason: &str, start: Option<&Start>) -> String {
     let stop = start.map(|start| &start.run.stop);
     match (reason, stop) {
         ("until", Some(dunlin::run::Stop { until: Some(until), .. })) => format!("--until {until}"),
@@ -266,16 +275,16 @@ fn reason_words(reason: &str, start: Option<&Start>) -> String {
             None => reason.into(),
         },
         ("converged", _) => "convergence (the model's tolerance)".into(),
-        ("interrupted", _) => "interrupt; --resume goes on".into(),
+        ("interrupted", _) => "interrupt; continue with --resume".into(),
         _ => reason_in_words(reason).into(),
     }
 }
 
-fn going_on(epochs: usize) -> String {
-    if epochs == 0 { String::new() } else { format!(", going on after epoch {epochs}") }
+fn resume_suffix(epochs: usize) -> String {
+    if epochs == 0 { String::new() } else { format!(", resuming after epoch {epochs}") }
 }
 
-/// An event of a line. JSON has no NaN: metrics that are null are read as such.
+/// Parses one line as an event. JSON has no NaN, so null metrics are read as NaN.
 fn parse(line: &[u8]) -> Option<Event> {
     let mut value: Value = serde_json::from_slice(line).ok()?;
     let own = take_nulls(value.get_mut("metrics"));
@@ -297,7 +306,7 @@ fn take_nulls(metrics: Option<&mut Value>) -> BTreeMap<String, f64> {
     nulls
 }
 
-/// Seconds since 1970 as a date and time in UTC.
+/// Formats a Unix timestamp as a date and time in UTC.
 pub(crate) fn date(unix_seconds: u64) -> String {
     let (mut day, second) = (unix_seconds / 86_400, unix_seconds % 86_400);
     let leap = |year: u64| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
@@ -324,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_are_those_of_the_calendar() {
+    fn formats_dates_across_leap_years() {
         for (seconds, text) in [
             (0, "1970-01-01 00:00:00 UTC"),
             (951_782_399, "2000-02-28 23:59:59 UTC"),
@@ -337,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_metric_that_is_no_number_is_read_as_nan() {
+    fn null_metric_is_read_as_nan() {
         let event = Event::Evaluated {
             seconds: 1.0,
             epochs: 2,

@@ -1,6 +1,6 @@
-//! What is aimed at, and what machines cost.
+//! The objective and price options of `dunlin spot replay`.
 
-use crate::commands::spot::{read_prices, told};
+use crate::commands::spot::{read_prices, spot_error};
 use dunlin::{Error, Result};
 use dunlin_spot::cost::CostModel;
 use dunlin_spot::market::{Market, PriceSeries};
@@ -11,50 +11,53 @@ use dunlin_spot::replay::{Replay, Supply, Terms, replay_on};
 use dunlin_spot::trace::generate::Bootstrap;
 use dunlin_spot::trace::{Availability, ByZone};
 
-/// Most traces that may be drawn.
-const MOST_DRAWS: u64 = 10_000;
+/// The maximum value of `--draws`.
+const MAX_DRAWS: u64 = 10_000;
 
-/// The settings that are about money and aims.
+/// The objective and price flags.
 #[derive(Debug, clap::Args)]
-pub(super) struct Aims {
-    /// What dunlin plans for: samples, dollars (fewest a sample), dollars:WORTH (of a million samples), deadline:SAMPLES@HOURS
+pub(super) struct ObjectiveArgs {
+    /// Objective of the dunlin policy: samples, dollars (lowest cost per sample), dollars:WORTH (the value of
+    /// a million samples) or deadline:SAMPLES@HOURS
     #[arg(long, default_value = "samples")]
     objective: String,
-    /// Prices over time: CSV with columns seconds (or date), zone, dollars_per_hour; - for standard input
+    /// Price history: CSV with the columns seconds (or date), zone and dollars_per_hour, or - for standard
+    /// input
     #[arg(long, value_name = "FILE")]
     prices: Option<String>,
-    /// With a deadline: the chance to be done in time, on so many new traces drawn from this one
+    /// With a deadline: estimate the probability of meeting it from this many traces resampled from the given
+    /// one
     #[arg(long, value_name = "N", default_value_t = 0)]
     draws: u64,
 }
 
-/// The same, read and checked.
-pub(super) struct Aimed<'a> {
-    aims: &'a Aims,
+/// The parsed objective and prices.
+pub(super) struct ParsedObjective<'a> {
+    args: &'a ObjectiveArgs,
     pub(super) objective: Objective,
     series: Option<PriceSeries>,
 }
 
-impl Aims {
-    /// Where prices come from, if not from the profile.
+impl ObjectiveArgs {
+    /// Returns the price file, if prices do not come from the profile.
     pub(super) fn prices(&self) -> Option<&str> {
         self.prices.as_deref()
     }
 
-    /// As it was given.
+    /// Returns the objective as the user wrote it.
     pub(super) fn objective(&self) -> &str {
         &self.objective
     }
 
-    /// For the head of the table; nothing if nothing was said.
-    pub(super) fn words(&self) -> String {
+    /// Describes the non-default options for the table header.
+    pub(super) fn summary(&self) -> String {
         let prices = self.prices.as_ref().map_or(String::new(), |file| format!(" · prices {file}"));
         let objective =
             if self.objective == "samples" { String::new() } else { format!(" · {}", self.objective) };
         prices + &objective
     }
 
-    /// Heads of the columns that are added.
+    /// Returns the headers of the additional columns.
     pub(super) fn head(&self) -> &'static [&'static str] {
         match self.objective.split(':').next() {
             Some("dollars") => &["released", "$"],
@@ -63,23 +66,24 @@ impl Aims {
         }
     }
 
-    /// Reads and checks them.
-    pub(super) fn read(&self) -> Result<Aimed<'_>> {
-        let objective = Objective::parse(&self.objective).map_err(told)?;
+    /// Parses the objective and reads the prices.
+    pub(super) fn read(&self) -> Result<ParsedObjective<'_>> {
+        let objective = Objective::parse(&self.objective).map_err(spot_error)?;
         let is_deadline = matches!(objective, Objective::Deadline { .. });
-        if self.draws > MOST_DRAWS || (self.draws > 0 && !is_deadline) {
+        if self.draws > MAX_DRAWS || (self.draws > 0 && !is_deadline) {
             return Err(Error::Usage(format!(
-                "--draws {}; at most {MOST_DRAWS}, with --objective deadline:SAMPLES@HOURS",
+                "invalid value '{}' for --draws: expected at most {MAX_DRAWS}, together with \
+                 --objective deadline:SAMPLES@HOURS",
                 self.draws
             )));
         }
         let series = self.prices.as_deref().map(read_prices).transpose()?;
-        Ok(Aimed { aims: self, objective, series })
+        Ok(ParsedObjective { args: self, objective, series })
     }
 }
 
-impl Aimed<'_> {
-    /// The bills of a trace, if there are prices.
+impl ParsedObjective<'_> {
+    /// Returns the market for a trace, if prices were given.
     pub(super) fn market(
         &self,
         profile: &Profile,
@@ -88,37 +92,40 @@ impl Aimed<'_> {
         supply: Supply,
     ) -> Result<Option<Market>> {
         let Some(series) = &self.series else { return Ok(None) };
-        Market::new(Some(series), trace, zones, profile.dollars_per_hour, supply).map(Some).map_err(told)
+        Market::new(Some(series), trace, zones, profile.dollars_per_hour, supply)
+            .map(Some)
+            .map_err(spot_error)
     }
 
-    /// The share of new traces like `trace` on which each of `words` is done in time; none if none was asked for.
+    /// Returns, for each policy, the fraction of resampled traces on which it meets the deadline. Returns
+    /// `None` unless `--draws` is set.
     pub(super) fn chances(
         &self,
-        words: &[&str],
+        policies: &[&str],
         trace: &Availability,
         costs: &CostModel,
         notice: Notice,
         supply: Supply,
     ) -> Result<Option<Vec<f64>>> {
         let Objective::Deadline { seconds, .. } = self.objective else { return Ok(None) };
-        if self.aims.draws == 0 {
+        if self.args.draws == 0 {
             return Ok(None);
         }
         let intervals = (seconds * 1000.0 / trace.interval_ms as f64).ceil() as usize;
-        let mut done = vec![0u32; words.len()];
-        for seed in 0..self.aims.draws {
+        let mut done = vec![0u32; policies.len()];
+        for seed in 0..self.args.draws {
             let drawn = Bootstrap::fit(trace, trace.highest()).generate(intervals, seed);
             let market = self.market(costs.profile(), &drawn, None, supply)?;
             let terms = Terms { objective: self.objective, supply, market: market.as_ref() };
-            for (word, done) in words.iter().zip(&mut done) {
-                let replay = replay_on(word, &drawn, costs, notice, terms).map_err(told)?;
+            for (policy, done) in policies.iter().zip(&mut done) {
+                let replay = replay_on(policy, &drawn, costs, notice, terms).map_err(spot_error)?;
                 *done += u32::from(replay.finish.is_some_and(|finish| finish.seconds.is_some()));
             }
         }
-        Ok(Some(done.into_iter().map(|done| f64::from(done) / self.aims.draws as f64).collect()))
+        Ok(Some(done.into_iter().map(|done| f64::from(done) / self.args.draws as f64).collect()))
     }
 
-    /// The cells that are added, in the order of [`Aims::head`].
+    /// Returns the additional cells, in the order of [`ObjectiveArgs::head`].
     pub(super) fn cells(&self, replay: &Replay, chance: Option<f64>) -> Vec<String> {
         let released = format!("{:.1}", replay.hours.released);
         match self.objective {
@@ -139,24 +146,24 @@ impl Aimed<'_> {
         }
     }
 
-    /// What the columns mean.
+    /// Returns the footnotes for the additional columns.
     pub(super) fn notes(&self) -> Vec<String> {
-        let chance = if self.aims.draws > 0 {
-            format!(
-                "chance: share of {} traces drawn from this one on which it is done in time.",
-                self.aims.draws
-            )
+        let chance = if self.args.draws > 0 {
+            format!("chance: fraction of {} resampled traces on which the deadline is met.", self.args.draws)
         } else {
-            "chance: what dunlin saw at its first decision; --draws N for all.".into()
+            "chance: dunlin's estimate at its first decision; use --draws N to estimate it for all \
+             policies."
+                .into()
         };
         match self.objective {
             Objective::Samples => Vec::new(),
             Objective::Dollars { .. } => {
-                vec!["dunlin alone plans for dollars, and releases what it does not use.".into()]
+                vec!["Only dunlin optimizes cost and releases unused machines.".into()]
             }
             Objective::Deadline { samples, seconds } => vec![
                 format!(
-                    "done h: when {samples} samples were trained, if within {} h. $ so far: until then, or the deadline.",
+                    "done h: time to train {samples} samples, if within {} h. $ so far: cost until \
+                     then, or until the deadline.",
                     seconds / 3600.0
                 ),
                 chance,
