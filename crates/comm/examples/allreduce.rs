@@ -1,4 +1,5 @@
-//! What a sum over two processes costs, small and large. `bench/allreduce.c` is the same for MPI.
+//! Measures all-reduce between two processes for small and large arrays. `bench/allreduce.c` is the MPI
+//! equivalent.
 //!
 //!     cargo run --release -p dunlin-comm --example allreduce
 
@@ -7,18 +8,18 @@ use dunlin_comm::time::Clock;
 use dunlin_comm::{Cluster, Comm, Job, Result, child, job};
 use serde::{Deserialize, Serialize};
 
-/// Numbers, and how often they are added up in a turn.
+/// The array length and the number of reductions per repetition.
 const SIZES: [(usize, usize); 3] = [(1, 5000), (16 << 10, 500), (16 << 20, 5)];
-const TURNS: usize = 7;
+const REPETITIONS: usize = 7;
 
 #[derive(Serialize, Deserialize)]
 struct Bench;
 
-/// Ticks of a hundredth second that this process has computed (proc(5)).
+/// Returns the CPU time of this process in hundredths of a second (see proc(5)).
 fn ticks() -> f64 {
     let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let behind = text.rsplit(')').next().unwrap_or_default();
-    behind.split_whitespace().skip(11).take(2).filter_map(|number| number.parse::<f64>().ok()).sum()
+    let fields = text.rsplit(')').next().unwrap_or_default();
+    fields.split_whitespace().skip(11).take(2).filter_map(|number| number.parse::<f64>().ok()).sum()
 }
 
 impl Job for Bench {
@@ -30,22 +31,22 @@ impl Job for Bench {
         for (numbers, times) in SIZES {
             let mut values = vec![1.0f32; numbers];
             comm.all_reduce(&mut values, Op::Sum)?;
-            let (start, mut turns) = (ticks(), Vec::new());
-            for _ in 0..TURNS {
+            let (start, mut timings) = (ticks(), Vec::new());
+            for _ in 0..REPETITIONS {
                 comm.barrier()?;
                 let clock = Clock::start();
                 for _ in 0..times {
                     values.fill(1.0);
                     comm.all_reduce(&mut values, Op::Sum)?;
                 }
-                turns.push(clock.now().seconds() * 1e6 / times as f64);
+                timings.push(clock.now().seconds() * 1e6 / times as f64);
             }
-            turns.sort_by(f64::total_cmp);
-            let processor = (ticks() - start) * 10.0 / (TURNS * times) as f64;
+            timings.sort_by(f64::total_cmp);
+            let cpu_ms = (ticks() - start) * 10.0 / (REPETITIONS * times) as f64;
             let (bytes, sum) = (4 * numbers, values[numbers - 1]);
             lines.push(format!(
-                "{bytes:>9} bytes {:>10.1} us {processor:>8.3} ms of processor, sum {sum}",
-                turns[TURNS / 2]
+                "{bytes:>9} bytes {:>10.1} us {cpu_ms:>8.3} ms CPU, sum {sum}",
+                timings[REPETITIONS / 2]
             ));
         }
         Ok(lines)

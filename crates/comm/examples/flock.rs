@@ -1,14 +1,15 @@
-//! A program of your own as several ranks: each learns a line from points of its own, and now and then reads what another has come to.
+//! A custom multi-rank program. Each rank fits a line to its own points and periodically averages its
+//! parameters with a peer's snapshot.
 //!
 //!     cargo build --release -p dunlin-comm --example flock
 //!     dunlin run -n 4 -- target/release/examples/flock
 //!
-//! Slurm, MPI and torchrun start it as well.
+//! It also runs under Slurm, MPI and torchrun.
 
 use dunlin_comm::collective::Op;
-use dunlin_comm::{Board, Buffer, Error, Hosts, Result};
+use dunlin_comm::{Buffer, Error, Hosts, Result, SnapshotSlot};
 
-/// y = 2 x − 1, with what is wrong in the ears of rank `rank`.
+/// Returns a point on y = 2x − 1, with noise that depends on `rank`.
 fn point(rank: usize, step: usize) -> [f32; 2] {
     let x = ((step * 7 + rank * 3) % 20) as f32 / 10.0 - 1.0;
     let noise = ((step * 13 + rank * 5) % 11) as f32 / 50.0 - 0.1;
@@ -19,9 +20,9 @@ fn point(rank: usize, step: usize) -> [f32; 2] {
 fn main() -> Result<()> {
     let missing =
         || Error::Launch("start this with `dunlin run -n 4 -- target/release/examples/flock`".into());
-    let mut comm = Hosts::started()?.ok_or_else(missing)?.open()?;
+    let mut comm = Hosts::from_env()?.ok_or_else(missing)?.open()?;
     let (rank, size) = (comm.rank(), comm.size());
-    let board = Board::install(&mut comm);
+    let slot = SnapshotSlot::install(&mut comm);
     comm.barrier()?;
     let mut line = [0.0f32; 2];
     for step in 0..2000 {
@@ -29,10 +30,10 @@ fn main() -> Result<()> {
         let error = line[0] * x + line[1] - y;
         line = [line[0] - 0.05 * error * x, line[1] - 0.05 * error];
         if step % 10 == 9 && size > 1 {
-            board.publish(step as u64, Buffer::from(&line[..]));
+            slot.publish(step as u64, Buffer::from(&line[..]));
             let other = (rank + 1 + step / 10 % (size - 1)) % size;
-            if let Some((_, copy)) = Board::read(&mut comm, other)? {
-                let theirs = copy.slice::<f32>(0, 2).unwrap_or(&line);
+            if let Some((_, snapshot)) = SnapshotSlot::read(&mut comm, other)? {
+                let theirs = snapshot.slice::<f32>(0, 2).unwrap_or(&line);
                 line = [(line[0] + theirs[0]) / 2.0, (line[1] + theirs[1]) / 2.0];
             }
         }

@@ -1,9 +1,9 @@
-//! Round trips and streams between two processes: ours next to plain blocking sockets, turn by turn.
+//! Compares the round-trip latency and throughput between two processes with those of plain blocking sockets.
 //!
 //!     cargo run --release -p dunlin-comm --example roundtrip [trips]
 //!
-//! With `trips` it measures round trips only.
-//! Prints medians of several turns. `spin` is our wait where each rank has a processor, `sleep` where not.
+//! With `trips`, it measures round trips only. It alternates between the two and prints medians over several
+//! repetitions. `spin` rows have one core per rank, and `sleep` rows have more ranks than cores.
 
 use dunlin_comm::Job;
 use dunlin_comm::time::Clock;
@@ -13,9 +13,9 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 
-const TURNS: usize = 7;
+const REPETITIONS: usize = 7;
 const TRIPS: usize = 5000;
-/// Bytes of a row of 32 numbers.
+/// Size in bytes of a row of 32 floats.
 const ROW: usize = 128;
 const STREAM_BYTES: usize = 1 << 30;
 
@@ -35,7 +35,7 @@ impl Job for Bench {
         let mut raw = connect(comm)?;
         let mut lines = Vec::new();
         let mut trips = [Vec::new(), Vec::new()];
-        for _ in 0..TURNS {
+        for _ in 0..REPETITIONS {
             trips[0].push(raw_trips(comm, &mut raw)?);
             trips[1].push(our_trips(comm)?);
         }
@@ -46,7 +46,7 @@ impl Job for Bench {
         ));
         for bytes in [64 << 10, 1 << 20, 16 << 20, 64 << 20].into_iter().filter(|_| self.streams) {
             let mut rates = [Vec::new(), Vec::new()];
-            for _ in 0..TURNS {
+            for _ in 0..REPETITIONS {
                 rates[0].push(raw_stream(comm, &mut raw, bytes)?);
                 rates[1].push(our_stream(comm, bytes)?);
             }
@@ -68,7 +68,7 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// A plain connection between ranks 0 and 1.
+/// Opens a plain TCP connection between ranks 0 and 1.
 fn connect(comm: &mut Comm) -> Result<TcpStream> {
     let stream = if comm.rank() == 0 {
         let listener = TcpListener::bind("127.0.0.1:0").map_err(Error::io("listening"))?;
@@ -83,7 +83,7 @@ fn connect(comm: &mut Comm) -> Result<TcpStream> {
     Ok(stream)
 }
 
-/// Microseconds of a round trip.
+/// Returns the round-trip time in microseconds.
 fn raw_trips(comm: &mut Comm, stream: &mut TcpStream) -> Result<f64> {
     let mut bytes = [0; ROW];
     comm.send(1 - comm.rank(), Channel::USER, Message::default())?;
@@ -118,17 +118,17 @@ fn our_trips(comm: &mut Comm) -> Result<f64> {
     Ok(clock.now().seconds() * 1e6 / TRIPS as f64)
 }
 
-/// GB/s from rank 0 to rank 1 in pieces of `bytes`.
+/// Returns the throughput from rank 0 to rank 1 in GB/s, with chunks of `bytes`.
 fn raw_stream(comm: &mut Comm, stream: &mut TcpStream, bytes: usize) -> Result<f64> {
-    let mut piece = vec![1; bytes];
+    let mut chunk = vec![1; bytes];
     comm.send(1 - comm.rank(), Channel::USER, Message::default())?;
     comm.recv(Channel::USER, Some(1 - comm.rank()), "the turn")?;
     let clock = Clock::start();
     for _ in 0..STREAM_BYTES / bytes {
         if comm.rank() == 0 {
-            stream.write_all(&piece).map_err(Error::io("writing"))?;
+            stream.write_all(&chunk).map_err(Error::io("writing"))?;
         } else {
-            stream.read_exact(&mut piece).map_err(Error::io("reading"))?;
+            stream.read_exact(&mut chunk).map_err(Error::io("reading"))?;
         }
     }
     let mut end = [0];
@@ -142,23 +142,23 @@ fn raw_stream(comm: &mut Comm, stream: &mut TcpStream, bytes: usize) -> Result<f
 
 fn our_stream(comm: &mut Comm, bytes: usize) -> Result<f64> {
     let peer = 1 - comm.rank();
-    let mut piece = Buffer::new();
-    piece.extend(&vec![1u8; bytes]);
-    let piece = Arc::new(piece);
+    let mut chunk = Buffer::new();
+    chunk.extend(&vec![1u8; bytes]);
+    let chunk = Arc::new(chunk);
     comm.send(peer, Channel::USER, Message::default())?;
     comm.recv(Channel::USER, Some(peer), "the turn")?;
     let clock = Clock::start();
     let count = STREAM_BYTES / bytes;
-    // Pieces in flight are bounded, as the layers above bound what is not acknowledged.
+    // Bound the number of unacknowledged chunks, as the layers above do.
     let window = (4 << 20 >> bytes.ilog2()).max(2);
     for sent in 0..count {
         if comm.rank() == 0 {
-            comm.send(peer, Channel::USER, Message::shared(&sent, piece.clone()))?;
+            comm.send(peer, Channel::USER, Message::shared(&sent, chunk.clone()))?;
             if sent >= window {
                 comm.recv(Channel::USER, Some(peer), "an answer")?;
             }
         } else {
-            comm.recv(Channel::USER, Some(peer), "a piece")?;
+            comm.recv(Channel::USER, Some(peer), "a chunk")?;
             comm.send(peer, Channel::USER, Message::default())?;
         }
     }
@@ -172,9 +172,9 @@ fn our_stream(comm: &mut Comm, bytes: usize) -> Result<f64> {
 fn main() -> Result<()> {
     child(&[job::<Bench>()]);
     let job = Bench { streams: std::env::args().nth(1).as_deref() != Some("trips") };
-    let processors = std::thread::available_parallelism().map_or(1, |p| p.get());
-    // One rank more than processors: then nobody spins.
-    for (name, ranks) in [("spin", 2), ("sleep", processors + 1)] {
+    let cores = std::thread::available_parallelism().map_or(1, |p| p.get());
+    // With more ranks than cores, no rank spins.
+    for (name, ranks) in [("spin", 2), ("sleep", cores + 1)] {
         for line in Cluster::processes(ranks).run(&job)?.swap_remove(0) {
             println!("{name:>5}  {line}");
         }

@@ -1,15 +1,15 @@
-//! Bytes aligned to a cache line, so that arrays of numbers are read from a frame without a copy.
+//! Byte buffers aligned to a cache line, so that numeric arrays can be read from a frame without copying.
 
 use bytemuck::{Pod, Zeroable};
 
-/// Bytes that the start of a [`Buffer`] is aligned to: one cache line.
-const LINE: usize = 64;
+/// Alignment of a [`Buffer`] in bytes: one cache line.
+const CACHE_LINE: usize = 64;
 
-/// The unit in which a [`Buffer`] allocates. Memory with a greater alignment than allocators give anyway would be zeroed
-/// by writing to it; this comes as pages that the system maps when they are first written.
+/// The allocation unit of a [`Buffer`]. With a larger alignment than its default, the allocator would zero
+/// the memory by writing to it. With this one, the OS maps zero pages on first write.
 #[derive(Clone, Copy, Pod, Zeroable)]
 #[repr(C, align(16))]
-struct Quarter([u8; LINE / 4]);
+struct Block([u8; CACHE_LINE / 4]);
 
 /// A growable array of bytes whose start is aligned to 64 bytes.
 ///
@@ -23,62 +23,62 @@ struct Quarter([u8; LINE / 4]);
 /// ```
 #[derive(Default)]
 pub struct Buffer {
-    quarters: Vec<Quarter>,
-    /// Quarters before the first that starts a line.
+    blocks: Vec<Block>,
+    /// Index of the first block that starts a cache line.
     start: usize,
     length: usize,
 }
 
 impl Buffer {
-    /// An empty buffer; allocates nothing.
+    /// Creates an empty buffer without allocating.
     pub fn new() -> Buffer {
         Buffer::default()
     }
 
-    /// `length` zero bytes. Pages are mapped when they are first written.
+    /// Creates a buffer of `length` zero bytes. Pages are mapped on first write.
     pub fn zeroed(length: usize) -> Buffer {
-        let count = if length == 0 { 0 } else { 4 * length.div_ceil(LINE) + 3 };
-        let quarters: Vec<Quarter> = bytemuck::allocation::zeroed_vec(count);
-        let before = quarters.as_ptr().addr().wrapping_neg() % LINE;
-        Buffer { start: (before / size_of::<Quarter>()).min(count), quarters, length }
+        let count = if length == 0 { 0 } else { 4 * length.div_ceil(CACHE_LINE) + 3 };
+        let blocks: Vec<Block> = bytemuck::allocation::zeroed_vec(count);
+        let padding = blocks.as_ptr().addr().wrapping_neg() % CACHE_LINE;
+        Buffer { start: (padding / size_of::<Block>()).min(count), blocks, length }
     }
 
-    /// The bytes.
+    /// Returns the contents.
     pub fn bytes(&self) -> &[u8] {
-        &bytemuck::cast_slice(&self.quarters[self.start..])[..self.length]
+        &bytemuck::cast_slice(&self.blocks[self.start..])[..self.length]
     }
 
-    /// The bytes, to write.
+    /// Returns the contents as a mutable slice.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        &mut bytemuck::cast_slice_mut(&mut self.quarters[self.start..])[..self.length]
+        &mut bytemuck::cast_slice_mut(&mut self.blocks[self.start..])[..self.length]
     }
 
-    /// Number of bytes.
+    /// Returns the length in bytes.
     pub fn len(&self) -> usize {
         self.length
     }
 
-    /// True if there are no bytes.
+    /// Returns whether the buffer is empty.
     pub fn is_empty(&self) -> bool {
         self.length == 0
     }
 
-    /// Forgets the bytes and keeps the memory.
+    /// Empties the buffer and keeps its allocation.
     pub fn clear(&mut self) {
         self.length = 0;
     }
 
-    /// Sets the number of bytes; new ones hold zero or what an earlier use left there.
+    /// Sets the length in bytes. New bytes are zero or left over from an earlier use of the buffer.
     pub fn resize(&mut self, length: usize) {
         self.reserve(length);
         self.length = length;
     }
 
-    /// Makes room for `length` bytes in all.
+    /// Ensures a total capacity of at least `length` bytes.
     pub fn reserve(&mut self, length: usize) {
-        let room = (self.quarters.len() - self.start) * size_of::<Quarter>();
-        if length > room {
-            let mut larger = Buffer::zeroed(length.max(2 * room));
+        let capacity = (self.blocks.len() - self.start) * size_of::<Block>();
+        if length > capacity {
+            let mut larger = Buffer::zeroed(length.max(2 * capacity));
             larger.bytes_mut()[..self.length].copy_from_slice(self.bytes());
             *self = Buffer { length: self.length, ..larger };
         }
@@ -93,14 +93,15 @@ impl Buffer {
         start
     }
 
-    /// `count` elements from byte `offset` on; `None` if that passes the end or is misaligned for `T`.
+    /// Returns `count` elements starting at byte `offset`, or `None` if they are out of bounds or misaligned
+    /// for `T`.
     pub fn slice<T: Pod>(&self, offset: usize, count: usize) -> Option<&[T]> {
         let bytes = count.checked_mul(size_of::<T>())?;
         let end = offset.checked_add(bytes)?;
         bytemuck::try_cast_slice(self.bytes().get(offset..end)?).ok()
     }
 
-    /// Like [`Buffer::slice`], to write.
+    /// Returns a mutable slice, with the same checks as [`Buffer::slice`].
     pub fn slice_mut<T: Pod>(&mut self, offset: usize, count: usize) -> Option<&mut [T]> {
         let bytes = count.checked_mul(size_of::<T>())?;
         let end = offset.checked_add(bytes)?;
@@ -140,8 +141,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_start_stays_aligned_however_a_buffer_came_to_be() {
-        let aligned = |buffer: &Buffer| buffer.bytes().as_ptr().addr().is_multiple_of(LINE);
+    fn buffers_stay_aligned_after_clone_and_resize() {
+        let aligned = |buffer: &Buffer| buffer.bytes().as_ptr().addr().is_multiple_of(CACHE_LINE);
         for length in [1, 63, 64, 65, 1000, 1 << 20] {
             let mut buffer = Buffer::zeroed(length);
             assert!(aligned(&buffer) && buffer.bytes().iter().all(|byte| *byte == 0), "{length}");

@@ -1,46 +1,47 @@
-//! [`Cluster`]: where the ranks live.
+//! [`Cluster`], the choice of backend.
 
 use crate::comm::Comm;
-use crate::launch::{hosts::Hosts, processes::Processes};
+use crate::job::{Job, catch_panic};
 use crate::link::memory::Hub;
 use crate::link::sim::SimConfig;
-use crate::task::{Job, guarded};
+use crate::rendezvous::{hosts::Hosts, processes::Processes};
 use crate::{Error, Result};
 
 mod sim;
 
 pub use sim::run_sim;
 
-/// Where the ranks live. The code they run is the same.
+/// A cluster backend. The ranks run the same code on every backend.
 #[derive(Clone, Debug)]
 pub enum Cluster {
     /// Threads of this process.
     Threads(usize),
-    /// Threads of this process that take turns, in virtual time.
+    /// The simulator: threads of this process that run one at a time, in virtual time.
     Sim(SimConfig),
     /// Processes of this host, over TCP on loopback.
     Processes(Processes),
-    /// Processes that somebody starts, at known addresses or with one to meet at, over TCP.
+    /// Externally started processes that connect over TCP, using a host list or a rendezvous address.
     Hosts(Hosts),
 }
 
 impl Cluster {
-    /// `ranks` processes of this host.
+    /// Creates a cluster of `ranks` processes on this host.
     pub fn processes(ranks: usize) -> Cluster {
         Cluster::Processes(Processes::new(ranks))
     }
 
-    /// The cluster to go on with after rank `lost` is gone: of processes of this host as many, with a new one in its place; of hosts
-    /// those that come within 3 seconds. `None` if the others cannot go on without it.
-    pub fn without(&self, lost: usize) -> Option<Cluster> {
+    /// Returns the cluster to recover with after `failed_rank` has failed, or `None` if recovery is
+    /// impossible. A local process is replaced by a new one. A cluster of hosts continues with the ranks that
+    /// reconnect within 3 seconds.
+    pub fn without(&self, failed_rank: usize) -> Option<Cluster> {
         match self {
-            Cluster::Processes(processes) => Some(Cluster::Processes(processes.without(lost))),
-            Cluster::Hosts(hosts) => hosts.without(lost).map(Cluster::Hosts),
+            Cluster::Processes(processes) => Some(Cluster::Processes(processes.without(failed_rank))),
+            Cluster::Hosts(hosts) => hosts.without(failed_rank).map(Cluster::Hosts),
             Cluster::Threads(_) | Cluster::Sim(_) => None,
         }
     }
 
-    /// The number of ranks.
+    /// Returns the number of ranks.
     pub fn ranks(&self) -> usize {
         match self {
             Cluster::Threads(ranks) => *ranks,
@@ -50,27 +51,26 @@ impl Cluster {
         }
     }
 
-    /// Runs `body` on every rank and returns what each returned, in rank order. Only for clusters that live
-    /// in this process: a closure cannot be sent to another.
+    /// Runs `body` on every rank and returns the results in rank order. Works only with threads and the
+    /// simulator, because a closure cannot be sent to another process.
     ///
     /// # Errors
-    /// The first error of any rank; a panic counts as one.
+    /// Returns the first error of any rank. A panic counts as an error.
     pub fn run_closure<T: Send>(&self, body: impl Fn(&mut Comm) -> Result<T> + Sync) -> Result<Vec<T>> {
         match self {
             Cluster::Threads(ranks) => run_threads(*ranks, &body),
             Cluster::Sim(config) => run_sim(config, body).0,
             Cluster::Processes(_) | Cluster::Hosts(_) => Err(Error::Launch(
-                "a closure cannot be sent to another process; run a Job there, which is found by its name"
-                    .into(),
+                "a closure cannot be sent to another process; implement Job and use Cluster::run".into(),
             )),
         }
     }
 
-    /// Runs `job` on every rank and returns what each returned, in rank order. With [`Cluster::Hosts`] only
-    /// rank 0 gets that, and the job is rank 0's; the other processes get an empty list.
+    /// Runs `job` on every rank and returns the results in rank order. With [`Cluster::Hosts`], all ranks run
+    /// the job given to rank 0, and the other ranks return an empty list.
     ///
     /// # Errors
-    /// The first error of any rank; a panic counts as one.
+    /// Returns the first error of any rank. A panic counts as an error.
     pub fn run<J: Job>(&self, job: &J) -> Result<Vec<J::Out>> {
         match self {
             Cluster::Threads(_) | Cluster::Sim(_) => self.run_closure(|comm| job.body(comm)),
@@ -87,7 +87,7 @@ fn run_threads<T: Send>(ranks: usize, body: &(impl Fn(&mut Comm) -> Result<T> + 
             let hub = hub.clone();
             scope.spawn(move || {
                 let mut comm = Comm::new(Box::new(link), rank, ranks);
-                let outcome = guarded(|| body(&mut comm).and_then(|out| comm.finish().map(|()| out)));
+                let outcome = catch_panic(|| body(&mut comm).and_then(|out| comm.finish().map(|()| out)));
                 if let Err(error) = &outcome {
                     hub.lose(rank, format!("its work failed: {error}"), error.status());
                 }
@@ -103,7 +103,8 @@ fn run_threads<T: Send>(ranks: usize, body: &(impl Fn(&mut Comm) -> Result<T> + 
     first_cause(outcomes)
 }
 
-/// All results, or the error that came first: one that is not itself the report of a loss, if there is any.
+/// Returns all results, or the root cause of a failure: preferably an error that does not merely report
+/// another rank's failure.
 pub(crate) fn first_cause<T>(outcomes: Vec<Result<T>>) -> Result<Vec<T>> {
     let mut results = Vec::with_capacity(outcomes.len());
     let mut errors = Vec::new();

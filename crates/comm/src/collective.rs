@@ -1,47 +1,49 @@
-//! Collectives: barrier, broadcast, gather, and all_reduce along a fixed tree.
+//! Collectives: barrier, broadcast, gather, and all-reduce along a fixed tree.
 //!
-//! Sums of floats depend on their order. Here the order is that of a binary tree over *leaves* (lanes), which
-//! does not depend on how many ranks there are or which of them hosts which leaf: a rank adds up the maximal
-//! subtrees it hosts, and whoever puts the parts together goes on along the same tree. So the result is the
-//! same bits on 1, 2, 3 ... ranks. The price: a rank sends up to 2·log2(leaves) parts instead of one.
+//! Floating-point sums depend on their order. The order here is that of a binary tree over *leaves* (lanes,
+//! or logical workers), which depends neither on the number of ranks nor on which rank hosts a leaf. Each
+//! rank reduces the maximal subtrees that it hosts, and these partial results are combined along the same
+//! tree. The result is therefore bitwise identical on any number of ranks. In exchange, a rank sends up to
+//! 2·log2(leaves) partial results instead of one.
 
-use crate::{Buffer, Channel, Comm, Message, Place, Result};
+use crate::{Buffer, Channel, Comm, Locality, Message, Result};
 use std::sync::Arc;
 use tree::{fold, fold_before};
 
-mod pieces;
+mod chunked;
 mod tree;
 
-pub use tree::{Folder, Node, Number, Op};
+pub use tree::{Node, Number, Op, TreeReducer};
 
-/// Bytes up to which every rank sends its parts to everybody; of larger arrays each combines its share.
+// The released name of this type.
+#[doc(hidden)]
+pub use self::TreeReducer as Folder;
+
+/// Arrays up to this size in bytes are sent to every rank. For larger arrays, each rank reduces one shard.
 const SMALL_BYTES: usize = 32 << 10;
-/// Up to this many ranks small arrays go from each to all, in one step. The messages of that are quadratic in the
-/// ranks, so more than these use a tree of ranks: two messages each, in twice log2(ranks) steps.
-const FEW_RANKS: usize = 32;
+/// Up to this many ranks, small arrays are exchanged all-to-all in one step. That takes a quadratic number of
+/// messages, so larger clusters use a tree of ranks: two messages per rank, in 2·log2(ranks) steps.
+const MAX_ALL_TO_ALL_RANKS: usize = 32;
 
-/// A part: what it is the combination of, the message that brought it, and the byte at which its numbers start.
+/// A partial result: its subtree, the message that holds it, and the byte offset of its values.
 type Part = (Node, Message, usize);
 
 impl Comm {
-    /// Waits until every rank has called it.
-    ///
-    /// # Blocking
-    /// On all ranks.
+    /// Blocks until every rank has called this method.
     ///
     /// # Errors
-    /// [`crate::Error::Timeout`], [`crate::Error::Lost`].
+    /// Returns [`crate::Error::Timeout`] or [`crate::Error::Lost`].
     pub fn barrier(&mut self) -> Result<()> {
         self.all_reduce(&mut [0u64], Op::Sum)
     }
 
-    /// Gives every rank the message of rank `root`.
+    /// Returns the message of rank `root` on every rank.
     ///
     /// # Blocking
-    /// Everyone but `root` waits for `root`.
+    /// All other ranks wait for `root`.
     ///
     /// # Errors
-    /// [`crate::Error::Timeout`], [`crate::Error::Lost`].
+    /// Returns [`crate::Error::Timeout`] or [`crate::Error::Lost`].
     pub fn broadcast(&mut self, root: usize, message: Message) -> Result<Message> {
         if self.rank() != root {
             return self.recv(Channel::COLLECTIVE, Some(root), "broadcast");
@@ -52,47 +54,47 @@ impl Comm {
         Ok(Message { from: root, ..message })
     }
 
-    /// Gives rank `root` the messages of all, in rank order; the others get nothing.
+    /// Returns the messages of all ranks in rank order on `root`, and an empty list elsewhere.
     ///
     /// # Blocking
-    /// `root` waits for all.
+    /// `root` waits for all other ranks.
     ///
     /// # Errors
-    /// [`crate::Error::Timeout`], [`crate::Error::Lost`].
+    /// Returns [`crate::Error::Timeout`] or [`crate::Error::Lost`].
     pub fn gather(&mut self, root: usize, message: Message) -> Result<Vec<Message>> {
         if self.rank() != root {
             self.send(root, Channel::COLLECTIVE, message)?;
             return Ok(Vec::new());
         }
-        self.hear_all(message, "gather")
+        self.receive_from_all(message, "gather")
     }
 
-    /// Gives every rank the messages of all, in rank order.
+    /// Returns the messages of all ranks, in rank order, on every rank.
     ///
     /// # Blocking
-    /// On all ranks.
+    /// Waits for all ranks.
     ///
     /// # Errors
-    /// [`crate::Error::Timeout`], [`crate::Error::Lost`].
+    /// Returns [`crate::Error::Timeout`] or [`crate::Error::Lost`].
     pub fn all_gather(&mut self, message: Message) -> Result<Vec<Message>> {
         for rank in self.others() {
             self.send(rank, Channel::COLLECTIVE, message.clone())?;
         }
-        self.hear_all(message, "all_gather")
+        self.receive_from_all(message, "all_gather")
     }
 
-    /// The ranks that take part beside this one.
+    /// Returns the ranks of the other members.
     fn others(&self) -> Vec<usize> {
-        self.others_by_seat().into_iter().map(|(_, rank)| rank).collect()
+        self.indexed_others().into_iter().map(|(_, rank)| rank).collect()
     }
 
-    /// The same, each after its seat.
-    fn others_by_seat(&self) -> Vec<(usize, usize)> {
+    /// Returns the member index and rank of each other member.
+    fn indexed_others(&self) -> Vec<(usize, usize)> {
         self.members().iter().copied().enumerate().filter(|(_, rank)| *rank != self.rank()).collect()
     }
 
-    /// A message of each member, in rank order; `own` is that of this rank.
-    fn hear_all(&mut self, own: Message, what: &str) -> Result<Vec<Message>> {
+    /// Collects one message per member in rank order, using `own` for this rank.
+    fn receive_from_all(&mut self, own: Message, what: &str) -> Result<Vec<Message>> {
         let rank = self.rank();
         let (mut own, members) = (Some(Message { from: rank, ..own }), self.members().to_vec());
         let message = |from: usize| match own.take_if(|_| from == rank) {
@@ -102,13 +104,14 @@ impl Comm {
         members.into_iter().map(message).collect()
     }
 
-    /// Replaces `values` on every rank by their combination over ranks; every rank is one leaf.
+    /// Reduces `values` in place across all ranks. Each rank is one leaf.
     ///
     /// # Blocking
-    /// On all ranks.
+    /// Waits for all ranks.
     ///
     /// # Errors
-    /// [`crate::Error::Timeout`], [`crate::Error::Lost`], [`crate::Error::BadMessage`] if lengths differ.
+    /// Returns [`crate::Error::Timeout`], [`crate::Error::Lost`], or [`crate::Error::BadMessage`] if the
+    /// lengths differ.
     ///
     /// # Examples
     /// ```
@@ -121,25 +124,33 @@ impl Comm {
     /// assert_eq!(sums.unwrap(), [[3.0, 3.0]; 3]);
     /// ```
     pub fn all_reduce<T: Number>(&mut self, values: &mut [T], op: Op) -> Result<()> {
-        if size_of_val(values) > SMALL_BYTES && self.members().len() > 1 && self.place() != Place::Threads {
-            return self.reduce_pieces(&[(Node::leaf(self.seat()), None)], values, self.members().len(), op);
+        if size_of_val(values) > SMALL_BYTES
+            && self.members().len() > 1
+            && self.locality() != Locality::Threads
+        {
+            return self.reduce_chunked(
+                &[(Node::leaf(self.member_index()), None)],
+                values,
+                self.members().len(),
+                op,
+            );
         }
-        let part = (Node::leaf(self.seat()), Buffer::from(&*values));
+        let part = (Node::leaf(self.member_index()), Buffer::from(&*values));
         let result = self.all_reduce_tree::<T>(vec![part], self.members().len(), values.len(), op)?;
         values.copy_from_slice(result.slice(0, values.len()).unwrap_or_default());
         Ok(())
     }
 
-    /// The combination over all `leaves` of arrays of `length` numbers. This rank gives the `parts` of the
-    /// leaves it hosts, in leaf order, each already combined along the tree ([`Folder`]); all ranks' parts
-    /// together cover every leaf once.
+    /// Reduces arrays of `length` numbers across all `leaves`. `parts` holds the partial results of this
+    /// rank's leaves in leaf order, already reduced with a [`TreeReducer`]. The parts of all ranks must cover
+    /// every leaf exactly once.
     ///
     /// # Blocking
-    /// On all ranks.
+    /// Waits for all ranks.
     ///
     /// # Errors
-    /// [`crate::Error::Timeout`], [`crate::Error::Lost`], [`crate::Error::BadMessage`] if lengths or leaves do
-    /// not fit together.
+    /// Returns [`crate::Error::Timeout`], [`crate::Error::Lost`], or [`crate::Error::BadMessage`] if the
+    /// lengths or leaves are inconsistent.
     pub fn all_reduce_tree<T: Number>(
         &mut self,
         parts: Vec<(Node, Buffer)>,
@@ -149,39 +160,40 @@ impl Comm {
     ) -> Result<Arc<Buffer>> {
         let parts: Vec<(Node, Arc<Buffer>)> = parts.into_iter().map(|(n, b)| (n, Arc::new(b))).collect();
         let is_small = length * size_of::<T>() <= SMALL_BYTES;
-        if is_small && self.members().len() > FEW_RANKS {
-            return self.reduce_through_ranks::<T>(parts, leaves, length, op);
+        if is_small && self.members().len() > MAX_ALL_TO_ALL_RANKS {
+            return self.reduce_along_rank_tree::<T>(parts, leaves, length, op);
         }
         if is_small || self.members().len() == 1 {
             let everything = self.exchange(&parts, 0)?;
             return combine::<T>(everything, leaves, length, op).map(Arc::new);
         }
-        if self.place() != Place::Threads {
+        if self.locality() != Locality::Threads {
             let mut result = Buffer::zeroed(length * size_of::<T>());
             let parts: Vec<_> = parts.into_iter().map(|(node, part)| (node, Some(part))).collect();
             let values = result.slice_mut::<T>(0, length).unwrap_or_default();
-            self.reduce_pieces(&parts, values, leaves, op)?;
+            self.reduce_chunked(&parts, values, leaves, op)?;
             return Ok(Arc::new(result));
         }
-        let (seat, members) = (self.seat(), self.members().to_vec());
+        let (member_index, members) = (self.member_index(), self.members().to_vec());
         let size = members.len();
-        let slice = move |seat: usize| length * seat / size..length * (seat + 1) / size;
-        let mine = self.exchange(&parts, slice(seat).start * size_of::<T>())?;
-        let mine = Arc::new(combine::<T>(mine, leaves, slice(seat).len(), op)?);
+        let shard =
+            move |member_index: usize| length * member_index / size..length * (member_index + 1) / size;
+        let mine = self.exchange(&parts, shard(member_index).start * size_of::<T>())?;
+        let mine = Arc::new(combine::<T>(mine, leaves, shard(member_index).len(), op)?);
         for to in self.others() {
             self.send(to, Channel::COLLECTIVE, Message::shared(&Vec::<Node>::new(), mine.clone()))?;
         }
         let mut result = Buffer::zeroed(length * size_of::<T>());
-        for (place, from) in members.into_iter().enumerate() {
-            let message = match place == seat {
+        for (index, from) in members.into_iter().enumerate() {
+            let message = match index == member_index {
                 true => Message { from, head: Vec::new(), body: mine.clone() },
                 false => self.recv(Channel::COLLECTIVE, Some(from), "all_reduce")?,
             };
-            let range = slice(place);
-            let place = result.slice_mut::<T>(range.start * size_of::<T>(), range.len());
-            place.into_iter().for_each(|place| {
+            let range = shard(index);
+            let target = result.slice_mut::<T>(range.start * size_of::<T>(), range.len());
+            target.into_iter().for_each(|target| {
                 if let Ok(values) = message.numbers::<T>(0, range.len()) {
-                    place.copy_from_slice(values);
+                    target.copy_from_slice(values);
                 }
             });
             message.numbers::<T>(0, range.len())?;
@@ -189,7 +201,8 @@ impl Comm {
         Ok(Arc::new(result))
     }
 
-    /// Gives every rank all parts, and returns those of all. The numbers that are wanted of them start at byte `start`.
+    /// Exchanges parts all-to-all and returns those of all ranks. `start` is the byte offset of the values
+    /// that this rank needs.
     fn exchange(&mut self, parts: &[(Node, Arc<Buffer>)], start: usize) -> Result<Vec<Part>> {
         let (rank, count) = (self.rank(), parts.len() as u32);
         for to in self.others() {
@@ -208,7 +221,7 @@ impl Comm {
         Ok(all)
     }
 
-    /// Receives all parts that rank `from` sends, whose numbers start at byte `start`.
+    /// Receives all parts from rank `from`. Their values start at byte `start`.
     fn receive_parts(&mut self, from: usize, start: usize, all: &mut Vec<Part>) -> Result<()> {
         let mut missing = None;
         while missing != Some(0) {
@@ -220,30 +233,35 @@ impl Comm {
         Ok(())
     }
 
-    /// Small arrays between many ranks. The one in seat r gets the parts of r + 1, r + 2, r + 4, ... below its own lowest bit,
-    /// combines what are siblings, and passes the rest to r without that bit; the result comes back the same way.
-    fn reduce_through_ranks<T: Number>(
+    /// Reduces small arrays along a binomial tree of ranks. Member r receives the parts of r + 1, r + 2, r +
+    /// 4, ... (for offsets below its lowest set bit), combines siblings, and sends the remaining parts to r
+    /// with that bit cleared. The result is broadcast back along the same edges.
+    fn reduce_along_rank_tree<T: Number>(
         &mut self,
         parts: Vec<(Node, Arc<Buffer>)>,
         leaves: usize,
         length: usize,
         op: Op,
     ) -> Result<Arc<Buffer>> {
-        let (rank, seat, members) = (self.rank(), self.seat(), self.members().to_vec());
-        let lowest_bit =
-            if seat == 0 { members.len().next_power_of_two() } else { 1 << seat.trailing_zeros() };
+        let (rank, member_index, members) = (self.rank(), self.member_index(), self.members().to_vec());
+        let lowest_bit = if member_index == 0 {
+            members.len().next_power_of_two()
+        } else {
+            1 << member_index.trailing_zeros()
+        };
         let steps = (0..lowest_bit.ilog2()).map(|bit| 1usize << bit);
-        let children: Vec<usize> = steps.filter_map(|step| members.get(seat + step).copied()).collect();
+        let children: Vec<usize> =
+            steps.filter_map(|step| members.get(member_index + step).copied()).collect();
         let own = |(node, body)| (node, Message { from: rank, head: Vec::new(), body }, 0);
         let mut all: Vec<Part> = parts.into_iter().map(own).collect();
         for child in &children {
             self.receive_parts(*child, 0, &mut all)?;
         }
         all.sort_by_key(|(node, _, _)| node.start);
-        let result = if seat == 0 {
+        let result = if member_index == 0 {
             Arc::new(combine::<T>(all, leaves, length, op)?)
         } else {
-            let parent = members[seat - lowest_bit];
+            let parent = members[member_index - lowest_bit];
             let parts = fold_siblings::<T>(all, leaves, length, op)?;
             let count = parts.len() as u32;
             for (node, sum) in parts {
@@ -260,52 +278,52 @@ impl Comm {
     }
 }
 
-/// The numbers of a part, or what several have come to.
-enum Term {
-    /// From a byte on, in memory that others hold too.
-    Lent(Arc<Buffer>, usize),
-    Own(Buffer),
+/// The values of a partial result, either shared or owned.
+enum Operand {
+    /// A shared buffer and the byte offset of the values.
+    Shared(Arc<Buffer>, usize),
+    Owned(Buffer),
 }
 
-impl Term {
-    fn new(message: Message, start: usize, bytes: usize) -> Term {
+impl Operand {
+    fn new(message: Message, start: usize, bytes: usize) -> Operand {
         match Arc::try_unwrap(message.body) {
-            Ok(buffer) if start == 0 && buffer.len() == bytes => Term::Own(buffer),
-            Ok(buffer) => Term::Lent(Arc::new(buffer), start),
-            Err(shared) => Term::Lent(shared, start),
+            Ok(buffer) if start == 0 && buffer.len() == bytes => Operand::Owned(buffer),
+            Ok(buffer) => Operand::Shared(Arc::new(buffer), start),
+            Err(shared) => Operand::Shared(shared, start),
         }
     }
 
     fn numbers<T: Number>(&self, length: usize) -> &[T] {
         match self {
-            Term::Lent(buffer, start) => buffer.slice(*start, length),
-            Term::Own(buffer) => buffer.slice(0, length),
+            Operand::Shared(buffer, start) => buffer.slice(*start, length),
+            Operand::Owned(buffer) => buffer.slice(0, length),
         }
         .unwrap_or_default()
     }
 
     fn into_buffer<T: Number>(self, length: usize) -> Buffer {
         match self {
-            Term::Own(buffer) => buffer,
+            Operand::Owned(buffer) => buffer,
             lent => Buffer::from(lent.numbers::<T>(length)),
         }
     }
 }
 
-/// Combines those of the parts, which are in leaf order, that are siblings in the tree.
+/// Combines sibling subtrees among `parts`, which must be in leaf order.
 fn fold_siblings<T: Number>(
     parts: Vec<Part>,
     leaves: usize,
     length: usize,
     op: Op,
 ) -> Result<Vec<(Node, Buffer)>> {
-    let mut folder = Folder::new(leaves);
+    let mut reducer = TreeReducer::new(leaves);
     for (node, message, start) in parts {
         message.numbers::<T>(start, length)?;
-        folder.push(node, Term::new(message, start, length * size_of::<T>()), |left, right| {
-            // Memory of one's own takes the sum, on whichever side it is.
-            let sum = match (std::mem::replace(left, Term::Own(Buffer::new())), right) {
-                (left @ Term::Lent(..), Term::Own(mut right)) => {
+        reducer.push(node, Operand::new(message, start, length * size_of::<T>()), |left, right| {
+            // Accumulate into whichever operand is owned, to avoid a copy.
+            let sum = match (std::mem::replace(left, Operand::Owned(Buffer::new())), right) {
+                (left @ Operand::Shared(..), Operand::Owned(mut right)) => {
                     let values = right.slice_mut(0, length).unwrap_or_default();
                     fold_before(op, values, left.numbers::<T>(length));
                     right
@@ -316,10 +334,10 @@ fn fold_siblings<T: Number>(
                     left
                 }
             };
-            *left = Term::Own(sum);
+            *left = Operand::Owned(sum);
         });
     }
-    Ok(folder.into_parts().into_iter().map(|(node, part)| (node, part.into_buffer::<T>(length))).collect())
+    Ok(reducer.into_parts().into_iter().map(|(node, part)| (node, part.into_buffer::<T>(length))).collect())
 }
 
 /// Combines parts that cover all leaves, in tree order.
@@ -334,7 +352,9 @@ fn combine<T: Number>(parts: Vec<Part>, leaves: usize, length: usize, op: Op) ->
         }
         _ => Err(crate::Error::BadMessage {
             from: 0,
-            what: format!("the parts of this reduction do not cover {leaves} leaves once each"),
+            what: format!(
+                "the parts of this reduction do not cover each of the {leaves} leaves exactly once"
+            ),
         }),
     }
 }

@@ -1,18 +1,22 @@
-//! [`Comm`]: the only handle a rank gets, and the only thing that waits.
+//! [`Comm`], a rank's communicator. Rank code blocks only in its methods, which is what lets the simulator
+//! run it unchanged.
+//!
+//! A communicator has a fixed set of ranks. A membership change creates a new one, so messages from an
+//! earlier membership can never arrive.
 
-mod waits;
+mod timeouts;
 
-use crate::link::{Link, Place};
+use crate::link::{Link, Locality};
 use crate::message::{Channel, Message, Outbox, Service};
 use crate::wire::{Frame, Kind};
-use crate::{Error, Lost, Result, Time};
+use crate::{Error, RankFailure, Result, Time};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::PoisonError;
 use std::time::Duration;
-use waits::SLOW;
-pub use waits::{DEFAULT_STALL_TIMEOUT, Waits, Warn};
+use timeouts::WARN_AFTER;
+pub use timeouts::{DEFAULT_STALL_TIMEOUT, Waits, Warn};
 
-/// A rank's handle on the cluster: who it is, and all it can send, receive and wait for.
+/// A rank's communicator: its rank, the cluster size, and all send and receive operations.
 pub struct Comm {
     link: Box<dyn Link>,
     rank: usize,
@@ -20,30 +24,31 @@ pub struct Comm {
     inbox: BTreeMap<Channel, VecDeque<Message>>,
     service: Option<Box<dyn Service>>,
     sent: Vec<u64>,
-    seen: Vec<u64>,
+    received: Vec<u64>,
     counters: Counters,
-    /// The ranks that take part in collectives, and the place of this one among them.
+    /// The ranks that take part in collectives.
     members: Vec<usize>,
-    seat: usize,
-    /// How its waits end.
+    /// The index of this rank in `members`.
+    member_index: usize,
+    /// Timeout and warning settings.
     pub waits: Waits,
-    /// Where others can call while it is there.
-    _home: Option<Box<dyn Send>>,
+    /// Keeps this rank's listener open for the lifetime of the communicator.
+    _listener: Option<Box<dyn Send>>,
 }
 
-/// What a rank's communication did so far.
+/// Communication statistics of one rank.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Framed bytes sent over connections.
     pub bytes_sent: u64,
-    /// Frames that came a second time after a reconnect, dropped.
+    /// Duplicate frames dropped after a reconnect.
     pub duplicates: u64,
     /// Nanoseconds spent waiting in [`Comm::recv`].
     pub waited_nanos: u64,
 }
 
 impl Comm {
-    /// The handle of `rank` among `size` ranks.
+    /// Creates the communicator of `rank` in a cluster of `size` ranks.
     pub(crate) fn new(link: Box<dyn Link>, rank: usize, size: usize) -> Comm {
         Comm {
             link,
@@ -52,50 +57,51 @@ impl Comm {
             inbox: BTreeMap::new(),
             service: None,
             sent: vec![0; size],
-            seen: vec![0; size],
+            received: vec![0; size],
             counters: Counters::default(),
             members: (0..size).collect(),
-            seat: rank,
+            member_index: rank,
             waits: Waits::default(),
-            _home: None,
+            _listener: None,
         }
     }
 
-    /// The same, which keeps `home` for as long as it is there.
-    pub(crate) fn at_home(self, home: Box<dyn Send>) -> Comm {
-        Comm { _home: Some(home), ..self }
+    /// Keeps `listener` alive until the communicator is dropped.
+    pub(crate) fn with_listener(self, listener: Box<dyn Send>) -> Comm {
+        Comm { _listener: Some(listener), ..self }
     }
 
-    /// This rank's number, from 0.
+    /// Returns this rank's number, starting at 0.
     pub fn rank(&self) -> usize {
         self.rank
     }
 
-    /// The number of ranks.
+    /// Returns the number of ranks.
     pub fn size(&self) -> usize {
         self.size
     }
 
-    /// The ranks that take part in collectives: all, unless limited.
+    /// Returns the ranks that take part in collectives. By default, all do.
     pub(crate) fn members(&self) -> &[usize] {
         &self.members
     }
 
-    /// The place of this rank among the members.
-    pub(crate) fn seat(&self) -> usize {
-        self.seat
+    /// Returns the index of this rank in [`Comm::members`].
+    pub(crate) fn member_index(&self) -> usize {
+        self.member_index
     }
 
-    /// Lets only the first `members` ranks take part in collectives; the others serve.
+    /// Restricts collectives to the first `members` ranks. The remaining ranks act as servers.
     pub fn limit_collectives(&mut self, members: usize) {
         self.members.truncate(members);
     }
 
-    /// Has `work` done with collectives among `ranks` alone, this one included: the first of them counts as leaf 0, and so on. Others may
-    /// do so among themselves at the same time.
+    /// Runs `work` with collectives restricted to the subgroup `ranks`, whose first rank is leaf 0. Disjoint
+    /// subgroups may do this concurrently.
     ///
     /// # Errors
-    /// [`Error::Body`] unless `ranks` ascend and this rank is one of them; what `work` says.
+    /// Returns [`Error::Body`] if `ranks` is not ascending or does not contain this rank, or the error of
+    /// `work`.
     ///
     /// # Examples
     /// ```
@@ -109,56 +115,63 @@ impl Comm {
     /// assert_eq!(sums.unwrap(), [1, 1, 5, 5]);
     /// ```
     pub fn among<T>(&mut self, ranks: &[usize], work: impl FnOnce(&mut Comm) -> Result<T>) -> Result<T> {
-        let ascend = ranks.is_sorted_by(|left, right| left < right);
-        let seat = ranks.iter().position(|rank| *rank == self.rank);
-        let (Some(seat), true) = (seat, ascend && ranks.iter().all(|rank| *rank < self.size)) else {
+        let is_ascending = ranks.is_sorted_by(|left, right| left < right);
+        let member_index = ranks.iter().position(|rank| *rank == self.rank);
+        let (Some(member_index), true) =
+            (member_index, is_ascending && ranks.iter().all(|rank| *rank < self.size))
+        else {
             let (rank, size) = (self.rank, self.size);
-            let text =
-                format!("a group {ranks:?} at rank {rank} of {size}: it must ascend and have this rank");
+            let text = format!(
+                "invalid group {ranks:?} on rank {rank} of {size}: it must be ascending and contain \
+                 this rank"
+            );
             return Err(Error::Body(text));
         };
-        let all =
-            (std::mem::replace(&mut self.members, ranks.to_vec()), std::mem::replace(&mut self.seat, seat));
-        let done = work(self);
-        (self.members, self.seat) = all;
-        done
+        let previous = (
+            std::mem::replace(&mut self.members, ranks.to_vec()),
+            std::mem::replace(&mut self.member_index, member_index),
+        );
+        let result = work(self);
+        (self.members, self.member_index) = previous;
+        result
     }
 
-    /// The time on this rank.
+    /// Returns the current time on this rank.
     pub fn now(&self) -> Time {
         self.link.now()
     }
 
-    /// Where the ranks are.
-    pub fn place(&self) -> Place {
+    /// Returns whether the ranks share a process, a host or only a network.
+    pub fn locality(&self) -> Locality {
         self.link.place()
     }
 
-    /// Stands still for `duration`, as a slow machine does. Under the simulator that is virtual time, in which work is
-    /// charged like this too; meanwhile this rank's service does not answer there.
+    /// Sleeps for `duration`, as a slow machine would. In the simulator this advances virtual time, which is
+    /// also how computation is charged, and the rank's service does not reply during the pause.
     pub fn pause(&mut self, duration: Duration) {
-        match self.place() {
-            Place::Simulator => self.link.compute(duration),
+        match self.locality() {
+            Locality::Simulator => self.link.compute(duration),
             _ => crate::time::sleep(duration),
         }
     }
 
-    /// Says what this rank does or holds, for the messages that name it if it is lost or slow. Counts as progress.
+    /// Sets this rank's status, which appears in failure and timeout messages. Counts as progress.
     pub fn describe(&mut self, held: &str) {
         self.link.describe(held);
     }
 
-    /// What happened so far.
+    /// Returns the communication statistics so far.
     pub fn counters(&self) -> Counters {
         Counters { bytes_sent: self.link.bytes_sent(), ..self.counters }
     }
 
-    /// Puts a service at this rank, to which messages on [`Channel::SERVICE`] go: what `make` makes of the one that was there.
+    /// Installs the service that handles [`Channel::SERVICE`] on this rank. `make` receives the previous
+    /// service, if any, and may wrap it.
     pub fn install(&mut self, make: impl FnOnce(Option<Box<dyn Service>>) -> Box<dyn Service>) {
         match self.link.services() {
             Some(services) => {
-                let mut place = services[self.rank].lock().unwrap_or_else(PoisonError::into_inner);
-                *place = Some(make(place.take()));
+                let mut slot = services[self.rank].lock().unwrap_or_else(PoisonError::into_inner);
+                *slot = Some(make(slot.take()));
             }
             None => {
                 let mut make = Some(make);
@@ -173,13 +186,13 @@ impl Comm {
         }
     }
 
-    /// Sends `message` to rank `to` (the own rank is allowed). Never blocks.
+    /// Sends `message` to rank `to`, which may be this rank. Never blocks.
     ///
     /// # Errors
-    /// [`Error::Lost`] if a rank is known to be lost.
+    /// Returns [`Error::Lost`] if a rank is known to have failed.
     pub fn send(&mut self, to: usize, channel: Channel, mut message: Message) -> Result<()> {
-        // Where services are called in place, a service's messages to this rank come from several senders; one
-        // mailbox keeps them in the order in which they were made.
+        // If the service runs on other threads, its messages to this rank come through the link. Messages to
+        // self then take the same path to preserve their order.
         if to == self.rank && !self.link.serves() {
             message.from = self.rank;
             return self.deliver(channel, message);
@@ -197,18 +210,18 @@ impl Comm {
         })
     }
 
-    /// Sends `message` to the service of rank `to`: in place where memory is shared, else as a frame.
+    /// Sends `message` to the service of rank `to`. With shared memory, the service is called directly.
     ///
     /// # Errors
-    /// As [`Comm::send`]; in place also what the service says.
+    /// Returns the errors of [`Comm::send`] and, for a direct call, those of the service.
     pub fn call(&mut self, to: usize, mut message: Message) -> Result<()> {
         message.from = self.rank;
         let Some(services) = self.link.services().cloned() else {
             return self.send(to, Channel::SERVICE, message);
         };
-        let mut place = services[to].lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(service) = place.as_mut() else {
-            drop(place); // its owner has not installed it yet, and will find the message when it looks
+        let mut slot = services[to].lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(service) = slot.as_mut() else {
+            drop(slot); // Not installed yet; its rank handles the message when it next polls.
             return self.send(to, Channel::SERVICE, message);
         };
         let mut out = Outbox::new();
@@ -216,10 +229,10 @@ impl Comm {
         out.into_iter().try_for_each(|(to, channel, message)| self.send(to, channel, message))
     }
 
-    /// Takes in everything that has arrived and lets the service answer; does not wait.
+    /// Receives all pending messages and lets the service handle its requests. Never blocks.
     ///
     /// # Errors
-    /// [`Error::Lost`] if a rank is lost.
+    /// Returns [`Error::Lost`] if a rank has failed.
     pub fn poll(&mut self) -> Result<()> {
         while let Some(frame) = self.link.receive(Time(0))? {
             self.accept(frame)?;
@@ -227,20 +240,23 @@ impl Comm {
         Ok(())
     }
 
-    /// The next message of `channel` (from `from`, if given).
+    /// Receives the next message on `channel`, from rank `from` if given. `what` names the awaited message in
+    /// errors and warnings.
     ///
     /// # Blocking
-    /// Until it arrives; meanwhile this rank's service answers. `what` says in messages what is waited for.
+    /// Blocks until the message arrives. The rank's service keeps handling requests meanwhile.
     ///
     /// # Errors
-    /// [`Error::Timeout`] once whoever is waited for has made no progress for the stall timeout: the rank `from`, or
-    /// if that one waits itself, or none is given, all others. [`Error::Lost`] as soon as any rank is lost.
+    /// Returns [`Error::Lost`] as soon as any rank fails. Returns [`Error::Timeout`] if rank `from` makes no
+    /// progress for the stall timeout. If that rank is itself waiting, or `from` is `None`, progress on any
+    /// other rank counts.
     pub fn recv(&mut self, channel: Channel, from: Option<usize>, what: &str) -> Result<Message> {
         let start = self.now();
-        // Where it costs, how far the others are is asked for only by a wait that takes long.
+        // Tracking the progress of peers has a cost, so only long waits request it.
         let limit = self.waits.stall_timeout;
-        let early = if self.place() == Place::Simulator { limit } else { limit.min(SLOW) / 2 };
-        if let Some(message) = self.recv_deadline(channel, from, start + early)? {
+        let short_wait =
+            if self.locality() == Locality::Simulator { limit } else { limit.min(WARN_AFTER) / 2 };
+        if let Some(message) = self.recv_deadline(channel, from, start + short_wait)? {
             return Ok(message);
         }
         self.link.watch(true);
@@ -249,10 +265,11 @@ impl Comm {
         outcome
     }
 
-    /// Like [`Comm::recv`], but `None` once `deadline` has passed: with one in the past, what has arrived already.
+    /// Receives like [`Comm::recv`], but returns `None` once `deadline` has passed. With a deadline in the
+    /// past, it returns only a message that has already arrived.
     ///
     /// # Errors
-    /// [`Error::Lost`] as soon as any rank is lost.
+    /// Returns [`Error::Lost`] as soon as any rank fails.
     pub fn recv_deadline(
         &mut self,
         channel: Channel,
@@ -263,7 +280,7 @@ impl Comm {
             return Ok(Some(message));
         }
         let start = self.now();
-        // A rank that serves others has to hear them all.
+        // A rank with a service must receive from all peers.
         let only = from.filter(|from| self.service.is_none() && *from != self.rank);
         let found = loop {
             let frame = match only {
@@ -285,27 +302,28 @@ impl Comm {
         Ok(found)
     }
 
-    /// Leaves in good order, for who has [opened](crate::Hosts::open) it.
+    /// Cleanly shuts down a communicator created by [`Hosts::open`](crate::Hosts::open).
     ///
     /// # Blocking
-    /// Until all others do the same.
+    /// Blocks until all other ranks close theirs.
     ///
     /// # Errors
-    /// [`Error::Lost`] if a rank is lost before everything went out.
+    /// Returns [`Error::Lost`] if a rank fails before all messages are sent.
     pub fn close(mut self) -> Result<()> {
         self.finish()
     }
 
-    /// Ends the cluster for those that [are at the door](crate::Hosts::is_called): whoever looks at it then is told of [`Lost::JOINING`], and all
-    /// open it again.
-    pub fn let_in(mut self) {
-        self.link.end("others take part", Lost::JOINING);
+    /// Ends the cluster in order to admit [joining workers](crate::Hosts::has_pending_join). The next
+    /// operation on every other rank fails with the status [`RankFailure::JOINING`], and all ranks then
+    /// reopen the cluster.
+    pub fn restart_for_join(mut self) {
+        self.link.end("restarting to admit joining workers", RankFailure::JOINING);
     }
 
-    /// Sends what is queued and leaves in good order.
+    /// Flushes queued messages and shuts down cleanly.
     ///
     /// # Errors
-    /// If a rank is lost before everything went out.
+    /// Returns an error if a rank fails before all messages are sent.
     pub(crate) fn finish(&mut self) -> Result<()> {
         self.link.finish()
     }
@@ -313,23 +331,29 @@ impl Comm {
     fn accept(&mut self, frame: Frame) -> Result<()> {
         let from = usize::from(frame.from);
         if from >= self.size || usize::from(frame.to) != self.rank {
-            return Err(Error::BadFrame(format!("from {from} to {} of {} ranks", frame.to, self.size)));
+            return Err(Error::BadFrame(format!(
+                "unexpected route from rank {from} to rank {} in a cluster of {} ranks",
+                frame.to, self.size
+            )));
         }
         if frame.sequence == 0 && self.link.serves() {
             return self
                 .deliver(Channel(frame.channel), Message { from, head: frame.head, body: frame.body });
         }
-        if frame.sequence <= self.seen[from] {
+        if frame.sequence <= self.received[from] {
             self.counters.duplicates += 1;
             return Ok(());
         }
-        if frame.sequence != self.seen[from] + 1 {
+        if frame.sequence != self.received[from] + 1 {
             return Err(Error::BadMessage {
                 from,
-                what: format!("frame {} after frame {}: some are missing", frame.sequence, self.seen[from]),
+                what: format!(
+                    "frames are missing: received frame {} after frame {}",
+                    frame.sequence, self.received[from]
+                ),
             });
         }
-        self.seen[from] = frame.sequence;
+        self.received[from] = frame.sequence;
         self.deliver(Channel(frame.channel), Message { from, head: frame.head, body: frame.body })
     }
 
@@ -341,8 +365,8 @@ impl Comm {
         let mut out = Outbox::new();
         match self.link.services().cloned() {
             Some(services) => {
-                let mut place = services[self.rank].lock().unwrap_or_else(PoisonError::into_inner);
-                let Some(service) = place.as_mut() else { return Err(no_service(&message)) };
+                let mut slot = services[self.rank].lock().unwrap_or_else(PoisonError::into_inner);
+                let Some(service) = slot.as_mut() else { return Err(no_service(&message)) };
                 service.handle(message, &mut out)?;
                 out.into_iter().try_for_each(|(to, channel, message)| self.send(to, channel, message))
             }
@@ -358,11 +382,12 @@ impl Comm {
         let queue = self.inbox.get_mut(&channel)?;
         match from {
             None => queue.pop_front(),
-            Some(rank) => queue.iter().position(|m| m.from == rank).and_then(|at| queue.remove(at)),
+            Some(rank) => queue.iter().position(|m| m.from == rank).and_then(|index| queue.remove(index)),
         }
     }
 }
 
 fn no_service(message: &Message) -> Error {
-    message.bad("a message for a service, but none is installed here; install it before the first barrier")
+    message
+        .bad("received a service request, but no service is installed; install it before the first barrier")
 }

@@ -1,8 +1,8 @@
-//! A framed connection that never blocks: bytes in and frames out, and the reverse.
+//! Non-blocking framed I/O on one socket.
 //!
-//! Large bodies are read straight into the buffer that the receiver gets, and written from the buffer that the
-//! sender gave. Small frames come through a stage, many to a system call. The checksum is taken piece by piece
-//! as bytes arrive, while they are in the cache.
+//! Large bodies are read directly into the receiver's buffer and written directly from the sender's. Small
+//! frames go through a staging buffer, many per system call. The checksum is computed incrementally as bytes
+//! arrive, while they are still in the CPU cache.
 
 mod reader;
 
@@ -18,14 +18,14 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Most frames that one write gathers.
-const GATHERED: usize = 8;
-/// Frames up to this size go out as one piece: a copy is cheaper than to gather three.
+/// Maximum number of frames in one vectored write.
+const MAX_FRAMES_PER_WRITE: usize = 8;
+/// Frames up to this size are copied into one buffer, which is cheaper than a vectored write of three.
 const SMALL_BYTES: usize = 1 << 10;
-/// How long a [`Connection::fill_patiently`] waits at most, about: the system counts in ticks.
-pub(crate) const PATIENCE: Duration = Duration::from_millis(4);
+/// Approximate timeout of [`Connection::fill_blocking`]. The kernel rounds it to timer ticks.
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(4);
 
-/// How a look at a connection ended.
+/// The result of reading from a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// Some bytes arrived.
@@ -38,12 +38,12 @@ pub(crate) enum Progress {
 
 /// Waits until one of `sources` is ready or `timeout` has passed. An interrupted wait counts as ready.
 pub(crate) fn wait(sources: &mut [PollFd<'_>], timeout: Duration) {
-    let timeout = timeout.min(Duration::from_secs(3600)); // far future deadlines overflow the system's type
+    let timeout = timeout.min(Duration::from_secs(3600)); // Very long timeouts overflow the OS type.
     let limit = Timespec { tv_sec: timeout.as_secs() as i64, tv_nsec: i64::from(timeout.subsec_nanos()) };
-    let _ = poll(sources, Some(&limit)); // what failed shows when the source is read
+    let _ = poll(sources, Some(&limit)); // Errors surface when the source is read.
 }
 
-/// A frame on its way out.
+/// A queued frame and the number of bytes already written.
 struct Outgoing {
     header: [u8; HEADER_BYTES],
     frame: Frame,
@@ -51,24 +51,24 @@ struct Outgoing {
 }
 
 impl Outgoing {
-    /// What is still to be written, as up to three pieces.
-    fn pieces(&self) -> impl Iterator<Item = &[u8]> {
+    /// Returns the unwritten bytes as up to three slices.
+    fn slices_to_write(&self) -> impl Iterator<Item = &[u8]> {
         let mut skip = self.written;
         [&self.header[..], &self.frame.head[..], self.frame.body.bytes()].into_iter().filter_map(
-            move |piece| {
-                let rest = &piece[skip.min(piece.len())..];
-                skip = skip.saturating_sub(piece.len());
+            move |bytes| {
+                let rest = &bytes[skip.min(bytes.len())..];
+                skip = skip.saturating_sub(bytes.len());
                 (!rest.is_empty()).then_some(rest)
             },
         )
     }
 }
 
-/// No write blocks, and none is a plain one: a program may have chosen to be ended by SIGPIPE, for its standard
-/// output.
+/// Writes never block and never raise SIGPIPE. The program may have enabled that signal so that it exits when
+/// its standard output closes.
 const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 
-/// How much the system took of a write; 0 if it takes nothing now.
+/// Returns the number of bytes that a write accepted, or 0 if it would block.
 fn written(outcome: rustix::io::Result<usize>) -> Result<usize> {
     match outcome {
         Ok(count) => Ok(count),
@@ -77,7 +77,7 @@ fn written(outcome: rustix::io::Result<usize>) -> Result<usize> {
     }
 }
 
-/// A connection to one peer and what waits on both of its sides.
+/// A connection to one peer, with its read state and write queue.
 pub(crate) struct Connection {
     stream: TcpStream,
     reader: Reader,
@@ -86,23 +86,26 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new(stream: TcpStream) -> Result<Connection> {
-        // The socket itself blocks, for a patient read; everything else asks not to, call by call.
+        // The socket is in blocking mode for `fill_blocking`. All other calls pass `DONTWAIT`.
         stream.set_nonblocking(false).map_err(Error::io("making a connection blocking"))?;
-        stream.set_read_timeout(Some(PATIENCE)).map_err(Error::io("setting SO_RCVTIMEO"))?;
-        let _ = stream.set_nodelay(true); // the plain end of a sealed connection knows no such thing, and needs it not
+        stream.set_read_timeout(Some(READ_TIMEOUT)).map_err(Error::io("setting SO_RCVTIMEO"))?;
+        let _ = stream.set_nodelay(true); // Fails harmlessly on the Unix socket of a TLS proxy.
         Ok(Connection { stream, reader: Reader::new(), queue: VecDeque::new() })
     }
 
-    /// True if both its ends have one address.
+    /// Returns whether both ends have the same IP address.
     pub(crate) fn is_one_host(&self) -> bool {
-        let (Ok(here), Ok(there)) = (self.stream.local_addr(), self.stream.peer_addr()) else { return false };
-        here.ip() == there.ip()
+        let (Ok(local), Ok(remote)) = (self.stream.local_addr(), self.stream.peer_addr()) else {
+            return false;
+        };
+        local.ip() == remote.ip()
     }
 
-    /// Queues `frame`, and writes at once as much as the system takes if nothing waits before it.
+    /// Queues `frame`. If the queue was empty, writes as much as the socket accepts.
     ///
     /// # Errors
-    /// [`Error::BadFrame`] if it is over a limit; [`Error::Io`] if the connection is broken.
+    /// Returns [`Error::BadFrame`] if the frame exceeds a limit, or [`Error::Io`] if the connection is
+    /// broken.
     pub(crate) fn push(&mut self, frame: Frame) -> Result<()> {
         let header = frame.encode_header()?;
         let first = self.queue.is_empty();
@@ -115,31 +118,31 @@ impl Connection {
         if first { self.flush() } else { Ok(()) }
     }
 
-    /// Writes a small frame as one piece; returns how much of it the system took.
+    /// Writes a small frame from one contiguous buffer and returns the number of bytes written.
     fn write_small(&mut self, header: &[u8; HEADER_BYTES], frame: &Frame) -> Result<usize> {
-        let mut piece = [0; SMALL_BYTES];
+        let mut bytes = [0; SMALL_BYTES];
         let (head, body) = (&frame.head[..], frame.body.bytes());
         let body_start = HEADER_BYTES + head.len();
-        piece[..HEADER_BYTES].copy_from_slice(header);
-        piece[HEADER_BYTES..body_start].copy_from_slice(head);
-        piece[body_start..][..body.len()].copy_from_slice(body);
-        written(send(&self.stream, &piece[..body_start + body.len()], SEND_FLAGS))
+        bytes[..HEADER_BYTES].copy_from_slice(header);
+        bytes[HEADER_BYTES..body_start].copy_from_slice(head);
+        bytes[body_start..][..body.len()].copy_from_slice(body);
+        written(send(&self.stream, &bytes[..body_start + body.len()], SEND_FLAGS))
     }
 
-    /// Writes as much of the queue as the system takes now.
+    /// Writes as much of the queue as the socket accepts.
     ///
     /// # Errors
-    /// [`Error::Io`] if the connection is broken.
+    /// Returns [`Error::Io`] if the connection is broken.
     pub(crate) fn flush(&mut self) -> Result<()> {
         while !self.queue.is_empty() {
-            let mut slices = [IoSlice::new(&[]); 3 * GATHERED];
+            let mut slices = [IoSlice::new(&[]); 3 * MAX_FRAMES_PER_WRITE];
             let mut used = 0;
-            for piece in self.queue.iter().take(GATHERED).flat_map(Outgoing::pieces) {
-                slices[used] = IoSlice::new(piece);
+            for bytes in self.queue.iter().take(MAX_FRAMES_PER_WRITE).flat_map(Outgoing::slices_to_write) {
+                slices[used] = IoSlice::new(bytes);
                 used += 1;
             }
-            let mut nothing = SendAncillaryBuffer::default();
-            match written(sendmsg(&self.stream, &slices[..used], &mut nothing, SEND_FLAGS))? {
+            let mut ancillary = SendAncillaryBuffer::default();
+            match written(sendmsg(&self.stream, &slices[..used], &mut ancillary, SEND_FLAGS))? {
                 0 => break,
                 count => self.written(count),
             }
@@ -149,45 +152,41 @@ impl Connection {
 
     fn written(&mut self, mut count: usize) {
         while let Some(first) = self.queue.front_mut() {
-            let left = first.frame.wire_bytes() - first.written;
-            if count < left {
+            let remaining = first.frame.wire_bytes() - first.written;
+            if count < remaining {
                 first.written += count;
                 return;
             }
-            count -= left;
+            count -= remaining;
             self.queue.pop_front();
         }
     }
 
-    /// True while something waits to be written.
+    /// Returns whether any queued data is unwritten.
     pub(crate) fn is_writing(&self) -> bool {
         !self.queue.is_empty()
     }
 
-    /// Forgets what waits to be written.
+    /// Discards the write queue.
     pub(crate) fn discard(&mut self) {
         self.queue.clear();
     }
 
-    /// Reads once what has arrived and appends the frames that are complete to `ready`.
+    /// Reads once without blocking and appends the complete frames to `ready`.
     ///
     /// # Errors
-    /// As [`Reader::fill`].
+    /// Returns the errors of [`Reader::fill`].
     pub(crate) fn fill(&mut self, pool: &mut Pool, ready: &mut VecDeque<Frame>) -> Result<Progress> {
         let mut source = Source { stream: &self.stream, flags: RecvFlags::DONTWAIT };
         self.reader.fill(&mut source, pool, ready)
     }
 
-    /// Like [`Connection::fill`], but sleeps in the read until something arrives or [`PATIENCE`] has passed:
-    /// one call of the system instead of two.
+    /// Reads like [`Connection::fill`], but blocks until data arrives or [`READ_TIMEOUT`] passes. This takes
+    /// one system call instead of a poll and a read.
     ///
     /// # Errors
-    /// As [`Reader::fill`].
-    pub(crate) fn fill_patiently(
-        &mut self,
-        pool: &mut Pool,
-        ready: &mut VecDeque<Frame>,
-    ) -> Result<Progress> {
+    /// Returns the errors of [`Reader::fill`].
+    pub(crate) fn fill_blocking(&mut self, pool: &mut Pool, ready: &mut VecDeque<Frame>) -> Result<Progress> {
         let mut source = Source { stream: &self.stream, flags: RecvFlags::empty() };
         self.reader.fill(&mut source, pool, ready)
     }
@@ -197,8 +196,8 @@ impl Connection {
     }
 }
 
-/// A frame of the link's own, without a body.
-pub(crate) fn note(kind: Kind, from: usize, to: usize, head: Vec<u8>) -> Frame {
+/// Creates a frame without a body, for the link's own use.
+pub(crate) fn control_frame(kind: Kind, from: usize, to: usize, head: Vec<u8>) -> Frame {
     let body = Arc::new(Buffer::new());
     Frame { kind, from: from as u16, to: to as u16, channel: 0, rest: 0, sequence: 0, head, body }
 }

@@ -1,92 +1,99 @@
-//! What can go wrong between ranks.
+//! Communication errors and rank failures.
 
 use serde::{Deserialize, Serialize};
 
-/// Results of this crate.
+// The released name of this type.
+#[doc(hidden)]
+pub use self::RankFailure as Lost;
+
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// How the cause begins if a rank's work failed while its process lived.
-pub(crate) const FAILED: &str = "its work failed: ";
+/// Prefix of [`RankFailure::cause`] when the job returned an error but its process is still alive. Peers
+/// match on it.
+pub(crate) const JOB_FAILED_PREFIX: &str = "its work failed: ";
 
-/// The first rank that was lost: who, why, and what it held.
+/// The first rank that failed, and the cause.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lost {
-    /// The rank that was lost.
+pub struct RankFailure {
+    /// The rank that failed.
     pub rank: usize,
-    /// Why: "its connection closed", "no sign of life for 3.0 s", "it panicked: ...".
+    /// The cause, such as "its connection closed" or "no heartbeat for 3.0 s".
     pub cause: String,
-    /// What it was doing or held, as it last said itself with [`crate::Comm::describe`]; may be empty.
+    /// The rank's last status, as set by [`crate::Comm::describe`]. May be empty.
     pub held: String,
-    /// The exit status for everybody: [`Lost::GONE`], or what the rank's own body failed with.
+    /// The exit status for all ranks: [`RankFailure::GONE`], or the status of the error that the job
+    /// returned.
     pub status: u8,
 }
 
-impl Lost {
-    /// The exit status where a rank is gone without a word of its own.
+impl RankFailure {
+    /// The exit status when a rank died or became unreachable without reporting an error.
     pub const GONE: u8 = 4;
-    /// The exit status of a run that was interrupted: no rank was lost, one was asked to stop.
+    /// The exit status when no rank failed, but one was interrupted.
     pub const INTERRUPTED: u8 = 3;
-    /// The exit status where no rank was lost, and all are to start again with others that want to join.
+    /// The exit status when no rank failed, but the cluster must restart to admit joining workers.
     pub const JOINING: u8 = 6;
 }
 
-impl std::fmt::Display for Lost {
+impl std::fmt::Display for RankFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if self.status == Lost::INTERRUPTED {
-            return f.write_str(self.cause.trim_start_matches(FAILED));
+        if self.status == RankFailure::INTERRUPTED {
+            return f.write_str(self.cause.trim_start_matches(JOB_FAILED_PREFIX));
         }
-        write!(f, "rank {} was lost: {}", self.rank, self.cause)?;
+        write!(f, "rank {} failed: {}", self.rank, self.cause.trim_start_matches(JOB_FAILED_PREFIX))?;
         if !self.held.is_empty() {
-            write!(f, "; it held {}", self.held)?;
+            write!(f, "; last status: {}", self.held)?;
         }
         Ok(())
     }
 }
 
-/// An error of the communication floor.
+/// An error of the communication layer.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A rank is gone: every wait on every other rank ends with the first loss.
+    /// A rank failed. Every pending wait on every other rank returns the first failure.
     #[error("{0}")]
-    Lost(Lost),
-    /// A wait passed its deadline.
-    #[error("waited {seconds:.1} s for {whom} ({what}); no answer{standing}")]
+    Lost(RankFailure),
+    /// A wait timed out.
+    #[error("timed out after {seconds:.1} s waiting for {whom} ({what}){standing}")]
     Timeout {
-        /// Whom the wait was for: "rank 3", "any rank".
+        /// The awaited peer, such as "rank 3" or "any rank".
         whom: String,
-        /// What it was for: "barrier", "channel 5".
+        /// The awaited operation, such as "barrier" or "channel 5".
         what: String,
-        /// How long, in seconds.
+        /// The time waited, in seconds.
         seconds: f64,
-        /// Who is to blame, as far as it is known: "; rank 3 (lane 5 at clock 12) moved last 120.0 s ago".
+        /// The likely cause, if known, such as "; rank 3 (lane 5 at clock 12) last made progress 120.0 s
+        /// ago".
         standing: String,
     },
-    /// A peer sent something that this program does not understand.
+    /// A peer sent an invalid message.
     #[error("rank {from} sent a bad message: {what}")]
     BadMessage {
         /// The sender.
         from: usize,
-        /// What was wrong.
+        /// A description of the problem.
         what: String,
     },
-    /// Bytes that are no frame.
+    /// The received bytes are not a valid frame.
     #[error("bad frame: {0}")]
     BadFrame(String),
     /// The cluster could not be formed.
     #[error("cannot form the cluster: {0}")]
     Launch(String),
-    /// The operating system refused.
+    /// A system call failed.
     #[error("{what}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that was attempted.
         what: String,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The rank's own body failed; carries the message.
+    /// This rank's job failed with the given message.
     #[error("{0}")]
     Body(String),
-    /// The rank's own body failed, and says with which status the program is to end.
+    /// A job failed and specified the exit status of the program.
     #[error("{text}")]
     Failed {
         /// The exit status.
@@ -97,17 +104,17 @@ pub enum Error {
 }
 
 impl Error {
-    /// The exit status of a program that ends with this error: that of the rank that failed first, wherever it
-    /// is; [`Lost::GONE`] if one is gone; else 1.
+    /// Returns the exit status for this error: the status of the first rank that failed,
+    /// [`RankFailure::GONE`] if a rank died, and 1 otherwise.
     pub fn status(&self) -> u8 {
         match self {
-            Error::Lost(lost) => lost.status,
+            Error::Lost(failure) => failure.status,
             Error::Failed { status, .. } => *status,
             _ => 1,
         }
     }
 
-    /// An [`Error::Io`] that says what was tried.
+    /// Returns a function that wraps an I/O error in [`Error::Io`], with `what` as the attempted operation.
     pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Error {
         let what = what.into();
         move |source| Error::Io { what, source }

@@ -1,41 +1,51 @@
-//! Who the ranks are and how bytes move between them; not a word of machine learning.
+//! Communication between ranks: messages, collectives, rendezvous and failure detection. This crate has no
+//! machine learning code.
 //!
-//! One [`Comm`] is all that a rank gets. What is behind it is chosen by [`Cluster`]: threads of this
-//! process, processes of this host over TCP, processes on many hosts, or a seeded simulator in virtual
-//! time. A rank's code is the same on all of them.
+//! Each rank communicates through one [`Comm`]. [`Cluster`] selects the backend: threads, local processes
+//! over TCP, processes on several hosts, or a deterministic simulator with virtual time. A rank runs the same
+//! code on all of them.
 //!
-//! Reading order: [`buffer`] (aligned bytes), [`time`] (the only clock), [`wire`] (the frame), [`message`], [`link`]
-//! (frames between ranks: memory, tcp, sim), [`comm`] (the handle), [`collective`], [`board`] (what ranks publish), [`control`] (who is alive),
-//! [`standing`] (how far they are), [`launch`] (how processes find each other), [`cluster`]; and apart from ranks [`launch::mail`],
-//! between processes that come and go.
+//! - Basics: [`buffer`] (aligned bytes), [`time`] (the only clock), [`wire`] (frame format) and [`message`].
+//! - Transport: [`link`] moves frames through memory, TCP or the simulator.
+//! - Operations: [`comm`] (send and receive), [`collective`] and [`snapshot`] (buffers that peers read
+//!   remotely).
+//! - Monitoring: [`failure_detector`] (heartbeats) and [`progress`] (stall diagnosis).
+//! - Startup: [`rendezvous`] and [`cluster`].
+//!
+//! A [`Comm`] has a fixed set of ranks and ends at the first failure. [`endpoint`] provides messaging between
+//! named processes that join and leave at any time.
 
-pub mod board;
 pub mod buffer;
 pub mod cluster;
 pub mod collective;
 pub mod comm;
+mod compat;
 mod connection;
-pub mod control;
+pub mod endpoint;
 pub mod error;
-pub mod launch;
+pub mod failure_detector;
+mod job;
 pub mod link;
 pub mod message;
-pub mod standing;
-pub mod task;
+pub mod progress;
+pub mod rendezvous;
+pub mod snapshot;
 pub mod time;
+mod tls;
 pub mod wire;
 
-pub use board::Board;
 pub use buffer::Buffer;
 pub use cluster::Cluster;
 pub use comm::Comm;
-pub use error::{Error, Lost, Result};
-pub use launch::hosts::{Awaited, Chair, Hosts, Seat};
-pub use launch::mail::{Mail, News};
-pub use launch::processes::{JobEntry, Processes, child, job};
-pub use link::Place;
+pub use compat::*;
+pub use endpoint::{Endpoint, EndpointEvent};
+pub use error::{Error, RankFailure, Result};
+pub use job::Job;
+pub use link::Locality;
 pub use link::sim::{Fault, Network, SimConfig, Stragglers};
 pub use message::{Channel, Message, Outbox, Service};
-pub use standing::{Doing, Standing};
-pub use task::Job;
+pub use progress::{Activity, RankProgress};
+pub use rendezvous::hosts::{Hosts, LeaderResolver, MemberInfo, RendezvousStatus};
+pub use rendezvous::processes::{JobEntry, Processes, child, job};
+pub use snapshot::SnapshotSlot;
 pub use time::Time;

@@ -1,4 +1,4 @@
-//! Frames between ranks. One implementation for each place where ranks can live.
+//! Transports that move frames between ranks, one for each kind of cluster backend.
 
 pub mod memory;
 pub mod sim;
@@ -6,108 +6,114 @@ pub(crate) mod spin;
 pub mod tcp;
 
 use crate::wire::Frame;
-use crate::{Result, Service, Standing, Time};
+use crate::{RankProgress, Result, Service, Time};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The services of ranks that share this process, by rank. A caller locks a slot, lets the service handle one
-/// message, and delivers its replies before it unlocks, so that replies leave in the order they were made.
+// The released name of this type.
+#[doc(hidden)]
+pub use self::Locality as Place;
+
+/// The services of the ranks in this process, indexed by rank. A caller locks a slot, lets the service handle
+/// one message, and sends the replies before unlocking, which preserves their order.
 pub type SharedServices = Arc<Vec<Mutex<Option<Box<dyn Service>>>>>;
 
-/// Where the ranks are, seen from each other.
+/// How close the ranks are to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// Threads of one process: what is sent goes as a pointer, and services are called in place.
+pub enum Locality {
+    /// Threads of one process. Messages are passed by pointer, and services are called directly.
     Threads,
-    /// Threads of one process that take turns, in virtual time; messages are framed as over a network.
+    /// Threads of one process that run in turn, in virtual time. Messages are framed as on a network.
     Simulator,
-    /// Processes of one host: what is sent is copied, and no network is in between.
+    /// Processes on one host. Messages are copied but do not cross a network.
     Host,
     /// At least one rank is on another host.
     Network,
 }
 
-impl Place {
-    /// True if all ranks are in this process.
+impl Locality {
+    /// Returns whether all ranks are in this process.
     pub fn is_one_process(self) -> bool {
-        matches!(self, Place::Threads | Place::Simulator)
+        matches!(self, Locality::Threads | Locality::Simulator)
     }
 }
 
-/// One rank's end of the cluster. Reliable and in order until a rank is lost.
+/// One rank's transport. Delivery is reliable and ordered until a rank fails.
 ///
-/// A link never calls back: [`crate::Comm`] drives it, and it alone waits.
+/// A link never calls back into rank code: [`crate::Comm`] drives it and initiates every wait.
 pub trait Link: Send {
-    /// Queues a data frame for `frame.to`; for the own rank only where memory is shared. Never blocks.
+    /// Queues a data frame for `frame.to`, which may be this rank only if [`Link::serves`] is true. Never
+    /// blocks.
     ///
     /// # Errors
-    /// [`crate::Error::Lost`] if any rank is known to be lost.
+    /// Returns [`crate::Error::Lost`] if a rank is known to have failed.
     fn send(&mut self, frame: Frame) -> Result<()>;
 
-    /// The next data frame that arrived, waiting for it until `deadline` at most; `None` when that has passed.
-    /// With a deadline in the past it looks once and returns.
+    /// Returns the next data frame, or `None` if none arrives before `deadline`. With a deadline in the past,
+    /// it polls once.
     ///
     /// # Errors
-    /// [`crate::Error::Lost`] as soon as any rank is known to be lost.
+    /// Returns [`crate::Error::Lost`] as soon as a rank is known to have failed.
     fn receive(&mut self, deadline: Time) -> Result<Option<Frame>>;
 
-    /// Like [`Link::receive`], for a caller to whom only frames of rank `from` matter now: what others say may
-    /// be taken in some milliseconds later.
+    /// Receives like [`Link::receive`], but prioritizes rank `from`. Frames from other ranks may be delayed
+    /// by a few milliseconds.
     ///
     /// # Errors
-    /// As [`Link::receive`].
+    /// Returns the errors of [`Link::receive`].
     fn receive_from(&mut self, _from: usize, deadline: Time) -> Result<Option<Frame>> {
         self.receive(deadline)
     }
 
-    /// The time on this rank: wall clock, or virtual.
+    /// Returns the wall-clock or virtual time on this rank.
     fn now(&self) -> Time;
 
-    /// Charges `cost` of computing to this rank. Only the simulator's time moves by it.
+    /// Charges `cost` of computation to this rank. Only the simulator advances its time.
     fn compute(&mut self, _cost: Duration) {}
 
-    /// Where the ranks are.
-    fn place(&self) -> Place;
+    /// Returns the locality of the ranks.
+    fn place(&self) -> Locality;
 
-    /// Says what this rank is doing or holds, for the message that names it if it is lost. Also counts as
-    /// progress.
+    /// Sets this rank's status, which is reported if the rank fails. Counts as progress.
     fn describe(&mut self, _held: &str) {}
 
-    /// Tells all ranks that this one ends the cluster, and why: nothing where it cannot be opened again.
+    /// Notifies all ranks that this rank is ending the cluster, with the reason and exit status. Does nothing
+    /// on backends that cannot be reopened.
     fn end(&mut self, _why: &str, _status: u8) {}
 
-    /// Asks that [`Link::standings`] be kept up to date from now on, or no more; needed where ranks hear of each
-    /// other only through rank 0.
+    /// Turns updates of [`Link::standings`] on or off. Needed when progress is relayed through rank 0.
     fn watch(&mut self, _on: bool) {}
 
-    /// How far the other ranks are, as far as it is known here.
-    fn standings(&self) -> Vec<Standing>;
+    /// Returns the known progress of the other ranks.
+    fn standings(&self) -> Vec<RankProgress>;
 
-    /// The services of all ranks, if they share this process's memory and may be called in place.
+    /// Returns the services of all ranks, if they share this process and can be called directly.
     fn services(&self) -> Option<&SharedServices> {
         None
     }
 
-    /// Puts a service at this rank, made of the one that was there, if the link has messages for it answered itself; false if it does not.
+    /// Installs the service that `make` builds from the previous one. Returns false, without installing it,
+    /// if this link does not run services itself.
     fn install(&mut self, _make: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>) -> bool {
         false
     }
 
-    /// True if services are called where the rank's thread does not see it. Then what the rank sends to itself goes through the link
-    /// too, so that it does not overtake what its service has sent to it.
+    /// Returns whether services can run outside the rank's thread. If so, messages from the rank to itself
+    /// also go through the link, so that they cannot overtake messages from its service.
     fn serves(&self) -> bool {
         self.services().is_some()
     }
 
-    /// Bytes of frames sent over connections so far; 0 where nothing is framed.
+    /// Returns the number of framed bytes sent so far, or 0 if the link does not frame messages.
     fn bytes_sent(&self) -> u64 {
         0
     }
 
-    /// Sends what is queued, says goodbye to all peers, and closes. A peer that ends after that is not lost.
+    /// Flushes queued frames, sends a goodbye to all peers and closes the link. A peer that exits afterwards
+    /// does not count as failed.
     ///
     /// # Errors
-    /// If a peer is lost before everything went out.
+    /// Returns an error if a peer fails before all frames are sent.
     fn finish(&mut self) -> Result<()> {
         Ok(())
     }

@@ -1,10 +1,10 @@
-//! Messages, the channels they travel on, and who answers them.
+//! Messages, channels, and services that handle requests.
 
 use crate::{Buffer, Error, Result};
 use serde::{Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 
-/// Names a conversation: messages of one channel are received apart from those of another.
+/// A message tag. Each channel has its own receive queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Channel(pub u16);
 
@@ -13,19 +13,19 @@ impl Channel {
     pub const SERVICE: Channel = Channel(0);
     /// The collectives of this crate.
     pub const COLLECTIVE: Channel = Channel(1);
-    /// What a rank in another process returns.
+    /// The results of ranks in other processes.
     pub(crate) const RESULT: Channel = Channel(2);
-    /// What ranks publish ([`crate::Board`]).
+    /// Replies to [`crate::SnapshotSlot::read`].
     pub(crate) const PUBLISHED: Channel = Channel(3);
-    /// First channel that is free for users of this crate.
+    /// The first channel available to users of this crate.
     pub const USER: Channel = Channel(16);
-    /// First of the channels, also free for users, on which the body of a message belongs to its receiver alone, to be kept or
-    /// sent on without a copy ([`Arc::unwrap_or_clone`]). On the others a link over connections keeps a share of
-    /// large bodies, and uses their memory again.
+    /// The first of the user channels on which the receiver owns the message body exclusively, and so can
+    /// keep or forward it without a copy ([`Arc::unwrap_or_clone`]). On lower channels, a TCP link keeps a
+    /// reference to large bodies in order to reuse their memory.
     pub const KEPT: Channel = Channel(1 << 15);
 }
 
-/// A small structured head and a large flat body. The body is shared: cloning a message copies no numbers.
+/// A message with a small serialized head and a bulk body. Clones share the body.
 #[derive(Clone, Debug, Default)]
 pub struct Message {
     /// The rank that sent it.
@@ -37,50 +37,53 @@ pub struct Message {
 }
 
 impl Message {
-    /// A message with `head` encoded.
+    /// Creates a message, serializing `head`.
     pub fn new<H: Serialize>(head: &H, body: Buffer) -> Message {
         Message::shared(head, Arc::new(body))
     }
 
-    /// A message whose body other messages have too.
+    /// Creates a message that shares its body with other messages.
     pub fn shared<H: Serialize>(head: &H, body: Arc<Buffer>) -> Message {
-        #[expect(clippy::expect_used, reason = "plain data always encode; a failure is a bug of ours")]
+        #[expect(clippy::expect_used, reason = "serializing plain data cannot fail")]
         let head = postcard::to_stdvec(head).expect("a message head is plain data");
         Message { from: 0, head, body }
     }
 
-    /// The head, decoded.
+    /// Deserializes the head.
     ///
     /// # Errors
-    /// [`Error::BadMessage`] if the bytes are no `H`.
+    /// Returns [`Error::BadMessage`] if the head is not a valid `H`.
     pub fn head<H: DeserializeOwned>(&self) -> Result<H> {
-        postcard::from_bytes(&self.head).map_err(|e| self.bad(format!("its head does not decode: {e}")))
+        postcard::from_bytes(&self.head).map_err(|e| self.bad(format!("cannot decode its head: {e}")))
     }
 
-    /// `count` numbers at byte `offset` of the body.
+    /// Returns `count` numbers starting at byte `offset` of the body.
     ///
     /// # Errors
-    /// [`Error::BadMessage`] if the body is too short.
+    /// Returns [`Error::BadMessage`] if the body is too short.
     pub fn numbers<T: bytemuck::Pod>(&self, offset: usize, count: usize) -> Result<&[T]> {
         self.body.slice(offset, count).ok_or_else(|| {
-            self.bad(format!("{count} numbers at byte {offset} of a body of {} bytes", self.body.len()))
+            self.bad(format!(
+                "expected {count} numbers at byte {offset}, but the body has {} bytes",
+                self.body.len()
+            ))
         })
     }
 
-    /// An error that says what is wrong with this message.
+    /// Returns an [`Error::BadMessage`] that attributes `what` to the sender of this message.
     pub fn bad(&self, what: impl Into<String>) -> Error {
         Error::BadMessage { from: self.from, what: what.into() }
     }
 }
 
-/// Messages that a [`Service`] wants sent: receiver, channel, message.
+/// The outgoing messages of a [`Service`], as (destination, channel, message).
 pub type Outbox = Vec<(usize, Channel, Message)>;
 
-/// A state machine that lives at a rank and answers messages; it never waits and does no IO.
+/// A state machine that handles requests on one rank. It must not block or perform I/O.
 pub trait Service: Send {
-    /// Handles one message from `message.from` and puts what is to be sent into `out`.
+    /// Handles one message from `message.from` and appends any replies to `out`.
     ///
     /// # Errors
-    /// [`Error::BadMessage`] for what it does not understand; ends the run.
+    /// Returns [`Error::BadMessage`] if the message is invalid, which ends the run.
     fn handle(&mut self, message: Message, out: &mut Outbox) -> Result<()>;
 }

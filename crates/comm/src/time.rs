@@ -1,7 +1,7 @@
-//! Time: the only place that reads a clock.
+//! Time and sleeping. No other module reads a clock.
 //!
-//! A [`Time`] counts nanoseconds since the cluster started, on the wall clock or in the simulator's virtual
-//! time; which of the two is the link's business. Nothing above it can tell.
+//! A [`Time`] counts nanoseconds since the cluster started. The link decides whether that is wall-clock time
+//! or the simulator's virtual time, and code above the link cannot tell the difference.
 
 use std::ops::{Add, Sub};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -11,20 +11,20 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 pub struct Time(pub u64);
 
 impl Time {
-    /// An instant that never comes.
+    /// An instant later than any other, used to wait without a deadline.
     pub const NEVER: Time = Time(u64::MAX);
 
-    /// Seconds since the cluster started.
+    /// Returns the seconds since the cluster started.
     pub fn seconds(self) -> f64 {
         self.0 as f64 * 1e-9
     }
 
-    /// The instant `seconds` after the start.
+    /// Returns the instant `seconds` after the start.
     pub fn from_seconds(seconds: f64) -> Time {
         Time((seconds * 1e9) as u64)
     }
 
-    /// Time since `earlier`; zero if `earlier` is later.
+    /// Returns the time since `earlier`, or zero if `earlier` is later.
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -44,37 +44,37 @@ impl Sub<Time> for Time {
     }
 }
 
-/// A running wall clock whose zero is the moment it was started.
+/// A monotonic clock that measures the time since it was started.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock(Instant);
 
 impl Clock {
     /// Starts a clock.
-    #[expect(clippy::disallowed_methods, reason = "this is the place that reads the clock")]
+    #[expect(clippy::disallowed_methods, reason = "only this module reads the clock")]
     pub fn start() -> Clock {
         Clock(Instant::now())
     }
 
-    /// The time since the start.
+    /// Returns the time since the clock was started.
     pub fn now(&self) -> Time {
         Time(self.0.elapsed().as_nanos() as u64)
     }
 }
 
-/// Seconds since 1970, for names and records; never used to order or to wait.
-#[expect(clippy::disallowed_methods, reason = "this is the place that reads the clock")]
+/// Returns the Unix time in whole seconds. Use it for names and records, never for ordering or timeouts.
+#[expect(clippy::disallowed_methods, reason = "only this module reads the clock")]
 pub fn unix_seconds() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs())
 }
 
-/// The same with fractions.
-#[expect(clippy::disallowed_methods, reason = "this is the place that reads the clock")]
+/// Returns the Unix time in fractional seconds.
+#[expect(clippy::disallowed_methods, reason = "only this module reads the clock")]
 pub fn unix_time() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |d| d.as_secs_f64())
 }
 
 /// Sleeps for `duration` of wall-clock time. For links, tests and straggler injection, not for rank code.
-#[expect(clippy::disallowed_methods, reason = "this is the place that waits on the clock")]
+#[expect(clippy::disallowed_methods, reason = "only this module sleeps")]
 pub fn sleep(duration: Duration) {
     std::thread::sleep(duration)
 }

@@ -1,4 +1,4 @@
-//! The frame: what crosses a connection. Encode and decode only.
+//! The wire format: encoding and decoding of frames.
 //!
 //! ```text
 //!  0        4    5    6        8      10      12      16                24      28      32            40
@@ -10,11 +10,13 @@
 //! +-----------------------------------------------------------------------------------------------------+
 //! ```
 //!
-//! All numbers are little-endian. `v` is [`VERSION`], `k` a [`Kind`]. The checksum is xxh3-64 of the first 32
-//! header bytes, the head and the body, in that order. Both lengths are checked before anything is allocated.
+//! All numbers are little-endian. `v` is [`VERSION`] and `k` is a [`Kind`]. The checksum is xxh3-64 of the
+//! first 32 header bytes, the head and the body, in that order. Both lengths are checked before anything is
+//! allocated.
 //!
-//! A message whose head or body exceeds the frame limit is split into consecutive frames, with `rest` counting down to 0.
-//! The receiver concatenates the heads and the bodies. It allocates for the frames that arrive, never for `rest`.
+//! A message whose head or body exceeds the frame limit is split into consecutive frames, with `rest`
+//! counting down to 0. The receiver concatenates the heads and the bodies. It allocates for the frames that
+//! arrive, never for `rest`.
 
 use crate::{Buffer, Error, Result};
 use std::hash::Hasher;
@@ -23,18 +25,18 @@ use twox_hash::XxHash3_64 as Xxh3;
 
 /// "DLNf", read as a little-endian number.
 pub const MAGIC: u32 = u32::from_le_bytes(*b"DLNf");
-/// Version of the frame format; peers of another version are refused at the handshake.
+/// Version of the frame format. The handshake rejects peers with a different version.
 pub const VERSION: u8 = 4;
-/// Bytes of a frame header.
+/// Size of a frame header in bytes.
 pub const HEADER_BYTES: usize = 40;
 /// Maximum size of a frame's head in bytes. A larger head is split across frames.
 pub const MAX_HEAD: usize = 4 << 20;
-/// Most bytes in the body of a frame. Larger ones go in several.
+/// Maximum size of a frame's body in bytes. A larger body is split across frames.
 pub const MAX_BODY: usize = 256 << 20;
 /// Maximum size of a reassembled message in bytes.
 const MAX_MESSAGE: u64 = 64 << 30;
 
-/// What a frame is for. Data frames reach [`crate::Comm`]; the others belong to the link.
+/// The type of a frame. Data frames reach [`crate::Comm`]; the link handles the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
@@ -42,13 +44,13 @@ pub enum Kind {
     Data = 0,
     /// First frame of a connection.
     Hello = 1,
-    /// Sign of life, with a progress counter.
+    /// A heartbeat, with a progress counter.
     Heartbeat = 2,
-    /// A rank was lost; the head names it.
+    /// A failure report. The head names the rank.
     Lost = 3,
-    /// An orderly end.
+    /// Notice of a clean shutdown.
     Goodbye = 4,
-    /// The launcher's address book and job.
+    /// The leader's reply to a hello, with the address list and the job.
     Welcome = 5,
 }
 
@@ -63,32 +65,33 @@ impl Kind {
 /// A frame in memory. The body is shared, so that one buffer can go to many ranks without a copy.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// What it is for.
+    /// The frame type.
     pub kind: Kind,
     /// The rank that sent it.
     pub from: u16,
-    /// The rank it is for.
+    /// The destination rank.
     pub to: u16,
-    /// Which conversation it belongs to.
+    /// The [`crate::Channel`] number.
     pub channel: u16,
     /// Number of frames of the same message that follow this one.
     pub rest: u32,
-    /// Counts the data frames from `from` to `to`, from 1.
+    /// Sequence number among the data frames from `from` to `to`, starting at 1.
     pub sequence: u64,
-    /// Small structured part.
+    /// Small serialized metadata.
     pub head: Vec<u8>,
-    /// Large flat part.
+    /// The bulk payload.
     pub body: Arc<Buffer>,
 }
 
 impl Frame {
-    /// Bytes that this frame takes on a connection.
+    /// Returns the encoded size of this frame in bytes.
     pub fn wire_bytes(&self) -> usize {
         HEADER_BYTES + self.head.len() + self.body.len()
     }
 
-    /// Splits a message into frames within [`MAX_HEAD`] and [`MAX_BODY`]. A head or body that fits is not copied.
-    pub(crate) fn cut(mut self) -> impl Iterator<Item = Frame> {
+    /// Splits a message into frames within [`MAX_HEAD`] and [`MAX_BODY`]. A head or body that fits is not
+    /// copied.
+    pub(crate) fn split(mut self) -> impl Iterator<Item = Frame> {
         let count = self.body.len().div_ceil(MAX_BODY).max(self.head.len().div_ceil(MAX_HEAD)).max(1);
         (0..count).map(move |part| {
             let head = match self.head.len() <= MAX_HEAD {
@@ -106,7 +109,8 @@ impl Frame {
     /// Appends this frame to the `partial` message, and returns the message once it is complete.
     ///
     /// # Errors
-    /// [`Error::BadFrame`] if the frame does not continue the message, or the message exceeds [`MAX_MESSAGE`].
+    /// Returns [`Error::BadFrame`] if the frame does not continue the message, or the message exceeds
+    /// [`MAX_MESSAGE`].
     pub(crate) fn join(self, partial: &mut Option<Frame>) -> Result<Option<Frame>> {
         match partial {
             None => *partial = Some(self),
@@ -135,14 +139,14 @@ impl Frame {
         Ok(())
     }
 
-    /// The header of this frame, checksum included.
+    /// Encodes the header, including the checksum.
     ///
     /// # Errors
-    /// If head or body are over their limits.
+    /// Returns [`Error::BadFrame`] if the head or body exceeds its limit.
     pub fn encode_header(&self) -> Result<[u8; HEADER_BYTES]> {
         if self.head.len() > MAX_HEAD || self.body.len() > MAX_BODY {
             return Err(Error::BadFrame(format!(
-                "head of {} and body of {} bytes; at most {MAX_HEAD} and {MAX_BODY}",
+                "head of {} and body of {} bytes exceed the limits of {MAX_HEAD} and {MAX_BODY}",
                 self.head.len(),
                 self.body.len()
             )));
@@ -158,15 +162,16 @@ impl Frame {
         header[16..24].copy_from_slice(&self.sequence.to_le_bytes());
         header[24..28].copy_from_slice(&(self.head.len() as u32).to_le_bytes());
         header[28..32].copy_from_slice(&(self.body.len() as u32).to_le_bytes());
-        let sum = checksum(&header[..COVERED], &self.head, self.body.bytes());
+        let sum = checksum(&header[..HASHED_HEADER_BYTES], &self.head, self.body.bytes());
         header[32..40].copy_from_slice(&sum.to_le_bytes());
         Ok(header)
     }
 
-    /// The whole frame as bytes; for tests and for small frames. Large ones go out by vectored writes.
+    /// Encodes the entire frame. Intended for tests and small frames; large frames are sent with vectored
+    /// writes.
     ///
     /// # Errors
-    /// As [`Frame::encode_header`].
+    /// Returns the errors of [`Frame::encode_header`].
     pub fn encode(&self) -> Result<Vec<u8>> {
         let mut bytes = self.encode_header()?.to_vec();
         bytes.extend_from_slice(&self.head);
@@ -175,11 +180,10 @@ impl Frame {
     }
 }
 
-/// Up to this many bytes of header, head and body the checksum is taken in one go: cheaper than to set up a
-/// hasher that takes pieces.
+/// Frames up to this size are hashed in one call, which is cheaper than setting up a streaming hasher.
 const SMALL_BYTES: usize = 512;
-/// Bytes of a header that the checksum covers.
-const COVERED: usize = 32;
+/// Number of header bytes that the checksum covers.
+const HASHED_HEADER_BYTES: usize = 32;
 
 fn checksum(header: &[u8], head: &[u8], body: &[u8]) -> u64 {
     let length = header.len() + head.len() + body.len();
@@ -197,72 +201,79 @@ fn checksum(header: &[u8], head: &[u8], body: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// A checked header: the lengths are within their limits, the checksum is still to be compared.
+/// A decoded header whose lengths are within the limits. The checksum is not yet verified.
 #[derive(Clone, Debug)]
 pub struct Header {
     bytes: [u8; HEADER_BYTES],
-    /// What the frame is for.
+    /// The frame type.
     pub kind: Kind,
-    /// Bytes of the head that follows.
+    /// Size of the head in bytes.
     pub head_bytes: usize,
-    /// Bytes of the body that follows the head.
+    /// Size of the body in bytes.
     pub body_bytes: usize,
 }
 
 impl Header {
-    /// Checks magic, version, kind and lengths.
+    /// Decodes a header and checks its magic number, version, kind and lengths.
     ///
     /// # Errors
-    /// [`Error::BadFrame`] that says which of them is wrong.
+    /// Returns [`Error::BadFrame`], naming the invalid field.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Header> {
-        let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        if word(0) != MAGIC {
-            return Err(Error::BadFrame("it does not start with \"DLNf\"; is the peer a dunlin?".into()));
+        let u32_at = |offset: usize| {
+            u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+        };
+        if u32_at(0) != MAGIC {
+            return Err(Error::BadFrame(
+                "missing \"DLNf\" prefix; check that the peer is a dunlin process".into(),
+            ));
         }
         if bytes[4] != VERSION {
             return Err(Error::BadFrame(format!(
-                "wire version {}, this program speaks {VERSION}; run the same dunlin everywhere",
+                "the peer uses wire version {}, but this process uses {VERSION}; run the same dunlin \
+                 version on all hosts",
                 bytes[4]
             )));
         }
         let kind =
             Kind::from_byte(bytes[5]).ok_or_else(|| Error::BadFrame(format!("unknown kind {}", bytes[5])))?;
-        let (head_bytes, body_bytes) = (word(24) as usize, word(28) as usize);
+        let (head_bytes, body_bytes) = (u32_at(24) as usize, u32_at(28) as usize);
         if head_bytes > MAX_HEAD || body_bytes > MAX_BODY {
             return Err(Error::BadFrame(format!(
-                "head of {head_bytes} and body of {body_bytes} bytes; at most {MAX_HEAD} and {MAX_BODY}"
+                "head of {head_bytes} and body of {body_bytes} bytes exceed the limits of {MAX_HEAD} \
+                 and {MAX_BODY}"
             )));
         }
         Ok(Header { bytes: *bytes, kind, head_bytes, body_bytes })
     }
 
-    /// True if the frame is so small that [`Header::finish`] takes its checksum faster than a
+    /// Returns whether the frame is small enough that [`Header::finish`] is faster than a streaming
     /// [`Header::hasher`].
     pub fn is_small(&self) -> bool {
-        COVERED + self.head_bytes + self.body_bytes <= SMALL_BYTES
+        HASHED_HEADER_BYTES + self.head_bytes + self.body_bytes <= SMALL_BYTES
     }
 
-    /// A hasher that has seen what the checksum covers of this header. A reader feeds it head and body as they
-    /// arrive, while they are still in the cache.
+    /// Returns a streaming hasher initialized with this header. Feed it the head and body as they arrive,
+    /// while they are still in the CPU cache.
     pub fn hasher(&self) -> Xxh3 {
         let mut hasher = Xxh3::new();
-        hasher.write(&self.bytes[..COVERED]);
+        hasher.write(&self.bytes[..HASHED_HEADER_BYTES]);
         hasher
     }
 
-    /// Puts the frame together once head and body have arrived.
+    /// Assembles the frame from its complete head and body.
     ///
     /// # Errors
-    /// [`Error::BadFrame`] if a length or the checksum does not agree.
+    /// Returns [`Error::BadFrame`] if a length or the checksum does not match.
     pub fn finish(&self, head: Vec<u8>, body: Buffer) -> Result<Frame> {
-        let found = checksum(&self.bytes[..COVERED], &head, body.bytes());
+        let found = checksum(&self.bytes[..HASHED_HEADER_BYTES], &head, body.bytes());
         self.finish_hashed(head, body, found)
     }
 
-    /// Like [`Header::finish`], with the checksum `found` by a [`Header::hasher`] that was fed all of it.
+    /// Assembles the frame like [`Header::finish`], using the checksum `found` that a [`Header::hasher`]
+    /// computed.
     ///
     /// # Errors
-    /// [`Error::BadFrame`] if a length or the checksum does not agree.
+    /// Returns [`Error::BadFrame`] if a length or the checksum does not match.
     pub fn finish_hashed(&self, head: Vec<u8>, body: Buffer, found: u64) -> Result<Frame> {
         if head.len() != self.head_bytes || body.len() != self.body_bytes {
             return Err(Error::BadFrame("head or body is incomplete".into()));
@@ -270,14 +281,16 @@ impl Header {
         let b = &self.bytes;
         let sent = u64::from_le_bytes([b[32], b[33], b[34], b[35], b[36], b[37], b[38], b[39]]);
         if found != sent {
-            return Err(Error::BadFrame(format!("checksum {found:016x}, the sender wrote {sent:016x}")));
+            return Err(Error::BadFrame(format!(
+                "checksum mismatch: computed {found:016x}, expected {sent:016x}"
+            )));
         }
-        let half = |at: usize| u16::from_le_bytes([b[at], b[at + 1]]);
+        let u16_at = |offset: usize| u16::from_le_bytes([b[offset], b[offset + 1]]);
         Ok(Frame {
             kind: self.kind,
-            channel: half(6),
-            from: half(8),
-            to: half(10),
+            channel: u16_at(6),
+            from: u16_at(8),
+            to: u16_at(10),
             rest: u32::from_le_bytes([b[12], b[13], b[14], b[15]]),
             sequence: u64::from_le_bytes([b[16], b[17], b[18], b[19], b[20], b[21], b[22], b[23]]),
             head,
@@ -286,11 +299,11 @@ impl Header {
     }
 }
 
-/// Reads one frame from the front of `bytes`: the frame and how many bytes it took, or `None` if more are
-/// needed.
+/// Decodes one frame from the start of `bytes`. Returns the frame and its encoded size, or `None` if it is
+/// incomplete.
 ///
 /// # Errors
-/// [`Error::BadFrame`] if the bytes cannot become a frame, whatever follows.
+/// Returns [`Error::BadFrame`] if `bytes` is not the start of a valid frame.
 pub fn decode(bytes: &[u8]) -> Result<Option<(Frame, usize)>> {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
     let header = Header::decode(header)?;
@@ -303,11 +316,11 @@ pub fn decode(bytes: &[u8]) -> Result<Option<(Frame, usize)>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connection::note;
+    use crate::connection::control_frame;
 
     #[test]
     fn a_frame_that_does_not_continue_the_message_is_rejected() {
-        let frame = |channel, rest| Frame { channel, rest, ..note(Kind::Data, 0, 1, vec![1]) };
+        let frame = |channel, rest| Frame { channel, rest, ..control_frame(Kind::Data, 0, 1, vec![1]) };
         for next in [frame(7, u32::MAX), frame(7, 0), frame(8, u32::MAX - 1)] {
             let mut partial = None;
             assert!(frame(7, u32::MAX).join(&mut partial).unwrap().is_none());

@@ -1,9 +1,9 @@
-//! Tests of ranks: on threads, in processes, on hosts and in the simulator; one program, linked once.
+//! Integration tests for all cluster backends, in one binary so that they link once.
 
 mod hosts;
 mod many_ranks;
 mod processes;
 mod services;
 mod sim;
-mod standings;
-mod waits;
+mod stall_detection;
+mod timeouts;

@@ -1,10 +1,10 @@
-//! Ranks as processes: real processes, real sockets, real kills.
+//! Ranks as local processes, tested with real sockets and signals.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use dunlin_comm::Job;
 use dunlin_comm::collective::Op;
-use dunlin_comm::control::last_line;
+use dunlin_comm::failure_detector::print_error;
 use dunlin_comm::time::{Clock, sleep};
 use dunlin_comm::{
     Buffer, Channel, Cluster, Comm, Error, Message, Outbox, Processes, Result, Service, child, job,
@@ -16,7 +16,7 @@ use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Adds up over all ranks.
+/// A job that sums an array across all ranks.
 #[derive(Serialize, Deserialize)]
 struct Adding {
     count: usize,
@@ -33,7 +33,7 @@ impl Job for Adding {
     }
 }
 
-/// Everybody sends everybody a large body before anybody receives.
+/// A job in which every rank sends a large body to every other rank before receiving.
 #[derive(Serialize, Deserialize)]
 struct Exchange {
     bytes: usize,
@@ -60,10 +60,10 @@ impl Job for Exchange {
     }
 }
 
-/// Works until somebody is lost: `computing` ranks never look at their link.
+/// A job that runs until a rank fails. The `computing` ranks never poll their link.
 #[derive(Serialize, Deserialize)]
 struct Endless {
-    folder: PathBuf,
+    dir: PathBuf,
     computing: Vec<usize>,
 }
 
@@ -73,7 +73,7 @@ impl Job for Endless {
     fn body(&self, comm: &mut Comm) -> Result<()> {
         comm.describe(&format!("part {} of the work", comm.rank()));
         comm.barrier()?;
-        note_pid(&self.folder, comm.rank());
+        write_pid(&self.dir, comm.rank());
         if self.computing.contains(&comm.rank()) {
             sleep(Duration::from_secs(60));
         }
@@ -84,7 +84,7 @@ impl Job for Endless {
     }
 }
 
-/// Rank 1 fails.
+/// A job that fails on rank 1.
 #[derive(Serialize, Deserialize)]
 struct Failing {
     panics: bool,
@@ -99,24 +99,24 @@ impl Job for Failing {
             assert!(!self.panics, "on purpose");
             return Err(Error::Body("ratings.tsv:17: no number".into()));
         }
-        comm.recv(Channel::USER, None, "what never comes").map(drop)
+        comm.recv(Channel::USER, None, "a message that is never sent").map(drop)
     }
 }
 
-/// Some ranks end their process in the middle of it; the others say how many runs theirs has seen.
+/// A job in which some ranks abort. The others return how many runs their process has taken part in.
 #[derive(Serialize, Deserialize)]
-struct Mortal {
-    ends: Vec<usize>,
+struct Aborting {
+    aborting_ranks: Vec<usize>,
 }
 
-impl Job for Mortal {
+impl Job for Aborting {
     const NAME: &'static str = "mortal";
     type Out = usize;
     fn body(&self, comm: &mut Comm) -> Result<usize> {
         static RUNS: AtomicUsize = AtomicUsize::new(0);
         let runs = RUNS.fetch_add(1, Ordering::Relaxed) + 1;
         comm.barrier()?;
-        if self.ends.contains(&comm.rank()) {
+        if self.aborting_ranks.contains(&comm.rank()) {
             std::process::abort();
         }
         comm.barrier()?;
@@ -124,40 +124,41 @@ impl Job for Mortal {
     }
 }
 
-/// Rank 0 sends more than the system buffers, and then only computes, until its service has heard that all of it has come.
+/// A job in which rank 0 sends more than the socket buffers hold, then computes until its service receives
+/// the acknowledgment.
 #[derive(Serialize, Deserialize)]
-struct Absent;
+struct BusySender;
 
-static HEARD: AtomicUsize = AtomicUsize::new(0);
+static ACKNOWLEDGED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
-struct Hears;
+struct AckService;
 
-impl Service for Hears {
+impl Service for AckService {
     fn handle(&mut self, message: Message, out: &mut Outbox) -> Result<()> {
-        HEARD.store(message.head()?, Ordering::Relaxed);
+        ACKNOWLEDGED_BYTES.store(message.head()?, Ordering::Relaxed);
         out.push((message.from, Channel::USER, Message::default()));
         Ok(())
     }
 }
 
-impl Job for Absent {
+impl Job for BusySender {
     const NAME: &'static str = "absent";
     type Out = usize;
     fn body(&self, comm: &mut Comm) -> Result<usize> {
-        comm.install(|_| Box::new(Hears));
+        comm.install(|_| Box::new(AckService));
         comm.barrier()?;
         if comm.rank() > 0 {
             let length = comm.recv(Channel::USER, Some(0), "a large body")?.body.len();
             comm.call(0, Message::new(&length, Buffer::new()))?;
-            comm.recv(Channel::USER, Some(0), "the answer of one who computes")?;
+            comm.recv(Channel::USER, Some(0), "the reply of a busy rank")?;
             return Ok(length);
         }
         comm.send(1, Channel::USER, Message::new(&(), Buffer::zeroed(64 << 20)))?;
         let clock = Clock::start();
-        while HEARD.load(Ordering::Relaxed) == 0 && clock.now().seconds() < 60.0 {
+        while ACKNOWLEDGED_BYTES.load(Ordering::Relaxed) == 0 && clock.now().seconds() < 60.0 {
             std::hint::spin_loop();
         }
-        Ok(HEARD.load(Ordering::Relaxed))
+        Ok(ACKNOWLEDGED_BYTES.load(Ordering::Relaxed))
     }
 }
 
@@ -166,12 +167,12 @@ const JOBS: [dunlin_comm::JobEntry; 7] = [
     job::<Exchange>(),
     job::<Endless>(),
     job::<Failing>(),
-    job::<Mortal>(),
-    job::<Absent>(),
-    job::<crate::services::Asking>(),
+    job::<Aborting>(),
+    job::<BusySender>(),
+    job::<crate::services::CallPeers>(),
 ];
 
-/// Where the children of all tests here begin.
+/// The entry point of the child processes for all tests in this file.
 #[test]
 fn entry() {
     child(&JOBS);
@@ -183,14 +184,14 @@ pub(crate) fn cluster(ranks: usize) -> Cluster {
 }
 
 #[test]
-fn the_same_bits_as_on_threads() {
+fn results_are_bitwise_identical_to_threads() {
     for ranks in 1..=4 {
         for count in [1, 1000, 100_000] {
             let job = Adding { count };
-            let ours = cluster(ranks).run(&job).unwrap();
-            let theirs = Cluster::Threads(ranks).run(&job).unwrap();
-            assert_eq!(ours.len(), ranks);
-            for (rank, (a, b)) in ours.iter().zip(&theirs).enumerate() {
+            let on_processes = cluster(ranks).run(&job).unwrap();
+            let on_threads = Cluster::Threads(ranks).run(&job).unwrap();
+            assert_eq!(on_processes.len(), ranks);
+            for (rank, (a, b)) in on_processes.iter().zip(&on_threads).enumerate() {
                 assert_eq!(a.0, rank);
                 assert_eq!(a.1, b.1, "{ranks} ranks, {count} numbers");
                 assert!(a.1.iter().all(|v| v.is_finite()));
@@ -208,49 +209,51 @@ fn large_bodies_both_ways_do_not_block() {
 }
 
 #[test]
-fn those_that_are_left_after_a_loss_are_in_the_next_run() {
+fn surviving_processes_take_part_in_the_next_run() {
     let Cluster::Processes(processes) = cluster(4) else { panic!("processes") };
     let mut cluster = Cluster::Processes(Processes { goes_on: true, ..processes });
-    for ends in [vec![2], vec![1, 3]] {
-        let Err(Error::Lost(lost)) = cluster.run(&Mortal { ends: ends.clone() }) else { panic!("lost") };
-        assert!(ends.contains(&lost.rank), "{lost}");
+    for aborting_ranks in [vec![2], vec![1, 3]] {
+        let Err(Error::Lost(lost)) = cluster.run(&Aborting { aborting_ranks: aborting_ranks.clone() }) else {
+            panic!("lost")
+        };
+        assert!(aborting_ranks.contains(&lost.rank), "{lost}");
         cluster = cluster.without(lost.rank).unwrap();
     }
-    assert_eq!(cluster.run(&Mortal { ends: vec![] }).unwrap(), [0, 1, 2, 1]);
+    assert_eq!(cluster.run(&Aborting { aborting_ranks: vec![] }).unwrap(), [0, 1, 2, 1]);
     assert_eq!(
-        cluster.run(&Mortal { ends: vec![] }).unwrap(),
+        cluster.run(&Aborting { aborting_ranks: vec![] }).unwrap(),
         [0, 1, 1, 1],
-        "all have ended with the last run"
+        "all children exited after the previous run"
     );
 }
 
 #[test]
-fn bytes_move_and_services_answer_while_a_rank_computes() {
-    assert_eq!(cluster(2).run(&Absent).unwrap(), [64 << 20; 2]);
+fn io_and_services_continue_while_a_rank_computes() {
+    assert_eq!(cluster(2).run(&BusySender).unwrap(), [64 << 20; 2]);
 }
 
 #[test]
-fn a_closure_is_refused() {
+fn closures_are_rejected() {
     let error = cluster(2).run_closure(|_| Ok(())).unwrap_err().to_string();
     assert!(error.contains("closure") && error.contains("Job"), "{error}");
 }
 
 #[test]
-fn a_failing_rank_is_quoted() {
+fn error_of_a_failing_rank_is_propagated() {
     let error = cluster(3).run(&Failing { panics: false }).unwrap_err();
     assert!(matches!(error, Error::Failed { status: 1, .. }), "{error:?}");
     assert_eq!(error.to_string(), "rank 1: ratings.tsv:17: no number");
     let error = cluster(3).run(&Failing { panics: true }).unwrap_err().to_string();
-    assert!(error.contains("rank 1: a bug") && error.contains("on purpose"), "{error}");
+    assert!(error.contains("rank 1: internal error") && error.contains("on purpose"), "{error}");
 }
 
 #[test]
 fn a_child_that_does_not_join_is_named() {
-    // Without arguments a child of this binary would run all tests; this one runs none and ends.
+    // Without arguments, a child would run all tests. With these, it runs none and exits.
     let arguments = vec!["--exact".into(), "no such test".into()];
     let cluster = Cluster::Processes(Processes { arguments, ..Processes::new(3) });
     let error = cluster.run(&Adding { count: 1 }).unwrap_err().to_string();
-    assert!(error.contains("ended before it joined: exit status: 0"), "{error}");
+    assert!(error.contains("exited before it joined: exit status: 0"), "{error}");
 }
 
 #[test]
@@ -265,58 +268,58 @@ fn an_unknown_job_is_named() {
         }
     }
     let error = cluster(2).run(&Unknown).unwrap_err().to_string();
-    assert!(error.contains("no job \"unknown\"") && error.contains("adding"), "{error}");
+    assert!(error.contains("the job \"unknown\" is not registered") && error.contains("adding"), "{error}");
 }
 
-// The tests of losses look at a whole run from outside: the launcher, too, is a process of its own.
+// The failure tests observe a run from outside, so the launcher is also a separate process.
 
-const FOLDER: &str = "DUNLIN_TEST_FOLDER";
+const DIR_VARIABLE: &str = "DUNLIN_TEST_FOLDER";
 
-/// Not a test: the launcher of the runs below.
+/// The launcher process for the tests below; not a test itself.
 #[test]
 #[ignore = "run by other tests"]
 fn launcher() {
-    let Some(folder) = std::env::var_os(FOLDER) else { return };
+    let Some(dir) = std::env::var_os(DIR_VARIABLE) else { return };
     let ranks = std::env::var("DUNLIN_TEST_RANKS").unwrap().parse().unwrap();
     let computing = std::env::var("DUNLIN_TEST_COMPUTING").unwrap();
     let computing = computing.split_whitespace().map(|rank| rank.parse().unwrap()).collect();
-    let Err(error) = cluster(ranks).run(&Endless { folder: folder.into(), computing }) else { return };
-    last_line(&error);
+    let Err(error) = cluster(ranks).run(&Endless { dir: dir.into(), computing }) else { return };
+    print_error(&error);
     std::process::exit(if matches!(error, Error::Lost(_)) { 4 } else { 1 });
 }
 
-fn note_pid(folder: &Path, rank: usize) {
-    let temporary = folder.join(format!("{rank}.tmp"));
+fn write_pid(dir: &Path, rank: usize) {
+    let temporary = dir.join(format!("{rank}.tmp"));
     std::fs::write(&temporary, std::process::id().to_string()).unwrap();
-    std::fs::rename(temporary, folder.join(rank.to_string())).unwrap();
+    std::fs::rename(temporary, dir.join(rank.to_string())).unwrap();
 }
 
-/// Runs [`Endless`], does `act` with the process ids once all ranks work, and returns how the launcher ended.
-/// Fails if a rank is still there some time later.
+/// Runs [`Endless`], calls `act` with the process IDs once all ranks are working, and returns the launcher's
+/// output. Panics if a rank is still alive a few seconds later.
 fn observe(name: &str, ranks: usize, computing: &str, act: impl FnOnce(&[Pid])) -> Output {
-    let folder = std::env::temp_dir().join(format!("dunlin-{name}-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
+    let dir = std::env::temp_dir().join(format!("dunlin-{name}-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).unwrap();
     let launcher = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "processes::launcher", "--ignored", "--nocapture"])
-        .env(FOLDER, &folder)
+        .env(DIR_VARIABLE, &dir)
         .env("DUNLIN_TEST_RANKS", ranks.to_string())
         .env("DUNLIN_TEST_COMPUTING", computing)
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let pids: Vec<Pid> = (0..ranks).map(|rank| wait_for_pid(&folder.join(rank.to_string()))).collect();
-    sleep(Duration::from_millis(300)); // into the work, and what they hold is told
+    let pids: Vec<Pid> = (0..ranks).map(|rank| wait_for_pid(&dir.join(rank.to_string()))).collect();
+    sleep(Duration::from_millis(300)); // Let the ranks start working and send their status.
     act(&pids);
     let output = launcher.wait_with_output().unwrap();
     let clock = Clock::start();
     while let Some(rank) =
         pids.iter().position(|pid| Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists())
     {
-        assert!(clock.now().seconds() < 5.0, "rank {rank} is still there");
+        assert!(clock.now().seconds() < 5.0, "rank {rank} is still running");
         sleep(Duration::from_millis(10));
     }
-    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::remove_dir_all(&dir).unwrap();
     output
 }
 
@@ -326,54 +329,54 @@ fn wait_for_pid(file: &Path) -> Pid {
         if let Ok(text) = std::fs::read_to_string(file) {
             return Pid::from_raw(text.parse().unwrap()).unwrap();
         }
-        assert!(clock.now().seconds() < 60.0, "{} does not come", file.display());
+        assert!(clock.now().seconds() < 60.0, "{} was not created", file.display());
         sleep(Duration::from_millis(10));
     }
 }
 
-fn last_lines(output: &Output) -> Vec<String> {
+fn error_lines(output: &Output) -> Vec<String> {
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     text.lines().filter(|line| line.starts_with("dunlin:")).map(String::from).collect()
 }
 
 #[test]
-fn a_killed_rank_is_named_by_all() {
+fn killed_rank_is_reported_once() {
     let output = observe("killed", 4, "", |pids| kill_process(pids[2], Signal::KILL).unwrap());
     assert_eq!(output.status.code(), Some(4));
-    let expected = "dunlin: rank 2 was lost: its connection closed; it held part 2 of the work";
-    assert_eq!(last_lines(&output), [expected], "rank 0 says it for all");
+    let expected = "dunlin: rank 2 failed: its connection closed; last status: part 2 of the work";
+    assert_eq!(error_lines(&output), [expected], "only rank 0 prints the failure");
 }
 
 #[test]
-fn a_killed_rank_ends_those_that_compute() {
+fn killed_rank_aborts_busy_ranks() {
     let output = observe("computing", 3, "0 1", |pids| kill_process(pids[2], Signal::KILL).unwrap());
     assert_eq!(output.status.code(), Some(4));
-    let expected = "dunlin: rank 2 was lost: its connection closed; it held part 2 of the work";
-    assert_eq!(last_lines(&output), [expected]);
+    let expected = "dunlin: rank 2 failed: its connection closed; last status: part 2 of the work";
+    assert_eq!(error_lines(&output), [expected]);
 }
 
 #[test]
-fn a_stopped_rank_is_found_by_its_silence() {
+fn stopped_rank_is_detected_by_heartbeat_timeout() {
     let output = observe("stopped", 3, "", |pids| kill_process(pids[1], Signal::STOP).unwrap());
     assert_eq!(output.status.code(), Some(4));
-    let expected = "dunlin: rank 1 was lost: no sign of life for 1.5 s; it held part 1 of the work";
-    assert_eq!(last_lines(&output), [expected], "the stopped one was killed");
+    let expected = "dunlin: rank 1 failed: no heartbeat for 1.5 s; last status: part 1 of the work";
+    assert_eq!(error_lines(&output), [expected], "the stopped rank was killed");
 }
 
 #[test]
-fn the_launchers_death_ends_its_children() {
+fn children_exit_when_the_launcher_dies() {
     let output = observe("launcher", 3, "1", |pids| kill_process(pids[0], Signal::KILL).unwrap());
     assert_eq!(output.status.code(), None, "killed");
-    let expected = "dunlin: rank 0 was lost: its connection closed; it held part 0 of the work";
-    assert_eq!(last_lines(&output), [expected; 2]);
+    let expected = "dunlin: rank 0 failed: its connection closed; last status: part 0 of the work";
+    assert_eq!(error_lines(&output), [expected; 2]);
 }
 
 #[test]
-fn the_launchers_death_ends_a_stopped_child() {
+fn stopped_child_exits_when_the_launcher_dies() {
     let output = observe("orphan", 3, "", |pids| {
         kill_process(pids[1], Signal::STOP).unwrap();
         kill_process(pids[0], Signal::KILL).unwrap();
     });
     assert_eq!(output.status.code(), None, "killed");
-    assert!(last_lines(&output).iter().any(|line| line.contains("rank 0 was lost")), "{output:?}");
+    assert!(error_lines(&output).iter().any(|line| line.contains("rank 0 failed")), "{output:?}");
 }

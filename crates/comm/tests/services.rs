@@ -1,13 +1,15 @@
-//! Services: what they send arrives in the order in which they made it, whoever called them.
+//! Replies of a service arrive in the order in which it produced them, regardless of the caller.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
-use dunlin_comm::{Buffer, Channel, Cluster, Comm, Job, Message, Outbox, Place, Result, Service, SimConfig};
+use dunlin_comm::{
+    Buffer, Channel, Cluster, Comm, Job, Locality, Message, Outbox, Result, Service, SimConfig,
+};
 use serde::{Deserialize, Serialize};
 
 const REPLIES: Channel = Channel(Channel::USER.0 + 7);
 
-/// Tells rank 0 how many messages it has had.
+/// A service that sends its message count to rank 0.
 struct Counter(u64);
 
 impl Service for Counter {
@@ -19,7 +21,7 @@ impl Service for Counter {
 }
 
 #[test]
-fn replies_keep_their_order_whoever_asked() {
+fn replies_stay_ordered_with_concurrent_callers() {
     let calls = 5000;
     let body = |comm: &mut Comm| {
         if comm.rank() == 0 {
@@ -40,28 +42,29 @@ fn replies_keep_their_order_whoever_asked() {
     Cluster::Threads(3).run_closure(body).unwrap();
 }
 
-/// Tells both who asks and its own rank how many messages it has had.
-struct Both(usize, u64);
+/// A service that sends its message count to both the caller and its own rank.
+struct ReplyToBoth(usize, u64);
 
-impl Service for Both {
+impl Service for ReplyToBoth {
     fn handle(&mut self, message: Message, out: &mut Outbox) -> Result<()> {
         self.1 += 1;
-        let told = |to| (to, REPLIES, Message::new(&self.1, Buffer::new()));
-        out.extend([told(message.from), told(self.0)]);
+        let reply = |to| (to, REPLIES, Message::new(&self.1, Buffer::new()));
+        out.extend([reply(message.from), reply(self.0)]);
         Ok(())
     }
 }
 
-/// Every rank asks the service of every other, while its own tells it what others ask.
+/// A job in which every rank calls every other rank's service, while its own service reports the incoming
+/// calls.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Asking;
+pub(crate) struct CallPeers;
 
-impl Job for Asking {
+impl Job for CallPeers {
     const NAME: &'static str = "asking";
     type Out = Vec<u64>;
     fn body(&self, comm: &mut Comm) -> Result<Vec<u64>> {
         let (rank, size, rounds) = (comm.rank(), comm.size(), 300);
-        comm.install(|_| Box::new(Both(rank, 0)));
+        comm.install(|_| Box::new(ReplyToBoth(rank, 0)));
         comm.barrier()?;
         let others: Vec<usize> = (0..size).filter(|other| *other != rank).collect();
         for _ in 0..rounds {
@@ -70,8 +73,8 @@ impl Job for Asking {
         let (mut own, wanted) = (Vec::new(), rounds * others.len());
         for _ in 0..2 * wanted {
             let message = comm.recv(REPLIES, None, "a count")?;
-            // In place the answers of others come under the own name.
-            if message.from == rank && comm.place() != Place::Threads {
+            // With shared memory, replies of other services also appear to come from this rank.
+            if message.from == rank && comm.locality() != Locality::Threads {
                 own.push(message.head::<u64>()?);
             }
         }
@@ -81,9 +84,9 @@ impl Job for Asking {
 }
 
 #[test]
-fn a_service_tells_its_own_rank_between_the_answers_to_others() {
+fn service_messages_to_own_rank_stay_ordered() {
     let counts: Vec<u64> = (1..=600).collect();
-    assert_eq!(crate::processes::cluster(3).run(&Asking).unwrap(), vec![counts.clone(); 3]);
-    assert_eq!(Cluster::Sim(SimConfig::new(3, 5)).run(&Asking).unwrap(), vec![counts; 3]);
-    assert_eq!(Cluster::Threads(3).run(&Asking).unwrap(), vec![Vec::<u64>::new(); 3]);
+    assert_eq!(crate::processes::cluster(3).run(&CallPeers).unwrap(), vec![counts.clone(); 3]);
+    assert_eq!(Cluster::Sim(SimConfig::new(3, 5)).run(&CallPeers).unwrap(), vec![counts; 3]);
+    assert_eq!(Cluster::Threads(3).run(&CallPeers).unwrap(), vec![Vec::<u64>::new(); 3]);
 }

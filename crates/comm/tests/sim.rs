@@ -1,4 +1,4 @@
-//! The simulator: it replays, it models the network, and nothing that goes wrong in it ends in silence.
+//! The simulator is reproducible, models the network, and reports every failure.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -9,44 +9,44 @@ use dunlin_comm::collective::Op;
 use dunlin_comm::link::sim::Report;
 use dunlin_comm::time::Clock;
 use dunlin_comm::{
-    Buffer, Channel, Cluster, Comm, Error, Fault, Lost, Message, Network, Outbox, Place, Result, Service,
-    SimConfig, Stragglers, Time,
+    Buffer, Channel, Cluster, Comm, Error, Fault, Locality, Message, Network, Outbox, RankFailure, Result,
+    Service, SimConfig, Stragglers, Time,
 };
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-const MAIL: Channel = Channel::USER;
+const MESSAGES: Channel = Channel::USER;
 
 fn message(values: &[u64]) -> Message {
     Message::new(&(), Buffer::from(values))
 }
 
-/// A network without jitter, and ranks without it.
+/// Returns a configuration without network or compute jitter.
 fn exact(ranks: usize) -> SimConfig {
     let network = Network { jitter: 0.0, ..Network::default() };
     SimConfig { network, compute_jitter: 0.0, ..SimConfig::new(ranks, 1) }
 }
 
-/// Adds up what it is sent and answers with the sum so far.
+/// A service that replies with the running sum of the values it receives.
 #[derive(Default)]
 struct Adder(u64);
 
 impl Service for Adder {
     fn handle(&mut self, message: Message, out: &mut Outbox) -> Result<()> {
         self.0 += message.head::<u64>()?;
-        out.push((message.from, MAIL, Message::new(&self.0, Buffer::new())));
+        out.push((message.from, MESSAGES, Message::new(&self.0, Buffer::new())));
         Ok(())
     }
 }
 
-/// Some of everything that a rank may do: compute, send, receive from one and from any, look, call a service,
-/// reduce. Returns a number that depends on all of it but not on the order of events.
+/// Exercises every operation: compute, send, receive from one or any rank, poll, call a service and reduce.
+/// The result depends on all of them but not on the order of events.
 fn mixed(comm: &mut Comm, rounds: u64) -> Result<u64> {
     let (rank, size) = (comm.rank(), comm.size());
     comm.install(|_| Box::new(Adder::default()));
     comm.barrier()?;
-    let (mut total, mut letters) = (0, 0);
+    let (mut total, mut messages) = (0, 0);
     for round in 0..rounds {
         comm.describe(&format!("round {round}"));
         comm.pause(Duration::from_micros(100 + 137 * ((rank as u64 + round) % 5)));
@@ -54,11 +54,11 @@ fn mixed(comm: &mut Comm, rounds: u64) -> Result<u64> {
         comm.send((rank + 1) % size, Channel(20), message(&bulk))?;
         comm.call((rank + round as usize) % size, Message::new(&(round + 1), Buffer::new()))?;
         while comm.recv_deadline(Channel(21), None, Time(0))?.is_some() {
-            letters += 1; // how many are there by now depends on the order
+            messages += 1; // The count at this point depends on the order.
         }
-        let got = comm.recv(Channel(20), Some((rank + size - 1) % size), "the neighbour")?;
+        let got = comm.recv(Channel(20), Some((rank + size - 1) % size), "the neighbor")?;
         total += got.numbers::<u64>(0, 1)?[0];
-        let _: u64 = comm.recv(MAIL, None, "the adder")?.head()?;
+        let _: u64 = comm.recv(MESSAGES, None, "the adder")?.head()?;
         comm.send((rank + 2) % size, Channel(21), message(&[1]))?;
         if round % 3 == 0 {
             let mut sum = [total, 1];
@@ -67,11 +67,11 @@ fn mixed(comm: &mut Comm, rounds: u64) -> Result<u64> {
             total = total.wrapping_mul(31).wrapping_add(sum[0] % 7);
         }
     }
-    comm.barrier()?; // all small letters are under way, and links keep their order
+    comm.barrier()?; // All small messages have been sent, and links preserve order.
     while comm.recv_deadline(Channel(21), None, Time(0))?.is_some() {
-        letters += 1;
+        messages += 1;
     }
-    Ok(total * 1000 + letters)
+    Ok(total * 1000 + messages)
 }
 
 #[test]
@@ -100,30 +100,30 @@ fn seeds_explore_different_orders() {
     for seed in 0..50 {
         let (results, _) = run_sim(&SimConfig::new(4, seed), |comm| {
             if comm.rank() > 0 {
-                comm.send(0, MAIL, message(&[]))?;
+                comm.send(0, MESSAGES, message(&[]))?;
                 return Ok(Vec::new());
             }
-            (0..3).map(|_| comm.recv(MAIL, None, "anybody").map(|m| m.from)).collect::<Result<Vec<_>>>()
+            (0..3).map(|_| comm.recv(MESSAGES, None, "anybody").map(|m| m.from)).collect::<Result<Vec<_>>>()
         });
         orders.insert(results.unwrap().swap_remove(0));
     }
-    assert_eq!(orders.len(), 6, "three letters can come in six orders");
+    assert_eq!(orders.len(), 6, "three messages can arrive in six orders");
 }
 
-/// When the last of `frames` (sender, receiver), sent at once with a megabyte each, is there.
+/// Sends one megabyte for each (sender, receiver) pair at once, and returns the time of the last arrival.
 fn last_arrival(frames: &[(usize, usize)]) -> f64 {
     let (times, _) = run_sim(&exact(3), |comm| {
         let rank = comm.rank();
         for (_, to) in frames.iter().filter(|(from, _)| *from == rank) {
             let body = Buffer::zeroed(1_000_000 - dunlin_comm::wire::HEADER_BYTES);
-            comm.send(*to, MAIL, Message::new(&(), body))?;
+            comm.send(*to, MESSAGES, Message::new(&(), body))?;
         }
         for _ in frames.iter().filter(|(_, to)| *to == rank) {
-            comm.recv(MAIL, None, "a megabyte")?;
+            comm.recv(MESSAGES, None, "a megabyte")?;
         }
         Ok(if frames.iter().any(|(_, to)| *to == rank) { comm.now().seconds() } else { 0.0 })
     });
-    times.expect("nothing goes wrong").into_iter().fold(0.0, f64::max)
+    times.expect("no faults are injected").into_iter().fold(0.0, f64::max)
 }
 
 #[test]
@@ -142,8 +142,8 @@ fn bandwidth_is_shared_per_nic_and_latency_adds_up() {
     let (times, _) = run_sim(&far, |comm| {
         for hop in 0..4 {
             match hop % 2 == comm.rank() {
-                true => comm.send(1 - comm.rank(), MAIL, message(&[]))?,
-                false => drop(comm.recv(MAIL, None, "the ball")?),
+                true => comm.send(1 - comm.rank(), MESSAGES, message(&[]))?,
+                false => drop(comm.recv(MESSAGES, None, "the ball")?),
             }
         }
         Ok(comm.now())
@@ -177,20 +177,20 @@ fn a_straggler_takes_its_factor_of_virtual_time() {
 }
 
 #[test]
-fn looking_for_ever_ends_in_an_error_and_looking_long_enough_finds() {
+fn endless_polling_fails_but_long_polling_succeeds() {
     let (outcome, _) = run_sim(&SimConfig::new(2, 1), |comm| {
-        while comm.recv_deadline(MAIL, None, Time(0))?.is_none() {}
+        while comm.recv_deadline(MESSAGES, None, Time(0))?.is_none() {}
         Ok(())
     });
     let text = outcome.unwrap_err().to_string();
-    assert!(text.contains("nobody has done anything but look"), "{text}");
+    assert!(text.contains("all ranks have only been polling"), "{text}");
 
     let (times, _) = run_sim(&SimConfig::new(2, 1), |comm| {
         if comm.rank() == 0 {
             comm.pause(Duration::from_secs(500));
-            comm.send(1, MAIL, message(&[1]))?;
+            comm.send(1, MESSAGES, message(&[1]))?;
         } else {
-            while comm.recv_deadline(MAIL, None, Time(0))?.is_none() {}
+            while comm.recv_deadline(MESSAGES, None, Time(0))?.is_none() {}
         }
         Ok(comm.now().seconds())
     });
@@ -202,28 +202,28 @@ fn looking_for_ever_ends_in_an_error_and_looking_long_enough_finds() {
 fn waits_end_at_their_virtual_deadline() {
     let (times, _) = run_sim(&SimConfig::new(2, 1), |comm| {
         let deadline = Time::from_seconds(3600.0 * (1 + comm.rank()) as f64);
-        assert!(comm.recv_deadline(MAIL, None, deadline)?.is_none());
+        assert!(comm.recv_deadline(MESSAGES, None, deadline)?.is_none());
         let now = comm.now();
         comm.waits.stall_timeout = Duration::from_secs(5);
-        let stalled = comm.recv(MAIL, Some(1 - comm.rank()), "nothing").unwrap_err().to_string();
-        assert!(stalled.contains("waited 5.0 s for rank"), "{stalled}");
+        let stalled = comm.recv(MESSAGES, Some(1 - comm.rank()), "nothing").unwrap_err().to_string();
+        assert!(stalled.contains("timed out after 5.0 s waiting for rank"), "{stalled}");
         Ok(now.seconds())
     });
     assert_eq!(times.unwrap(), [3600.0, 7200.0]);
 }
 
 #[test]
-fn a_rank_that_ends_early_is_not_lost_and_its_last_frames_arrive() {
+fn rank_that_finishes_early_delivers_its_frames_and_does_not_fail() {
     let (results, report) = run_sim(&SimConfig::new(2, 3), |comm| {
-        assert_eq!(comm.place(), Place::Simulator);
+        assert_eq!(comm.locality(), Locality::Simulator);
         if comm.rank() == 0 {
-            (0..50).try_for_each(|i| comm.send(1, MAIL, message(&[i])))?;
+            (0..50).try_for_each(|i| comm.send(1, MESSAGES, message(&[i])))?;
             return Ok((0, comm.counters().bytes_sent));
         }
         comm.pause(Duration::from_secs(1));
         let mut sum = 0;
         for _ in 0..50 {
-            sum += comm.recv(MAIL, Some(0), "a number")?.numbers::<u64>(0, 1)?[0];
+            sum += comm.recv(MESSAGES, Some(0), "a number")?.numbers::<u64>(0, 1)?[0];
         }
         Ok((sum, comm.counters().bytes_sent))
     });
@@ -243,32 +243,33 @@ fn the_same_code_gives_the_same_results_on_threads() {
 }
 
 #[test]
-fn a_bad_configuration_is_refused() {
+fn invalid_configuration_is_rejected() {
     let outcome = Cluster::Sim(SimConfig::new(0, 1)).run_closure(|_| Ok(()));
     assert!(matches!(outcome, Err(Error::Launch(_))), "{outcome:?}");
 }
 
 #[test]
-fn a_look_sees_all_that_happened_up_to_now() {
+fn poll_sees_all_frames_delivered_so_far() {
     let mut config = exact(2);
     config.network =
         Network { bandwidth_bits_per_second: f64::INFINITY, latency_seconds: 0.001, jitter: 0.0 };
     let (found, _) = run_sim(&config, |comm| {
         if comm.rank() == 0 {
             comm.pause(Duration::from_millis(1));
-            comm.send(1, MAIL, message(&[]))?;
+            comm.send(1, MESSAGES, message(&[]))?;
             return Ok([false; 2]);
         }
         comm.pause(Duration::from_nanos(1_990_000));
-        let early = comm.recv_deadline(MAIL, None, Time(0))?.is_some();
+        let early = comm.recv_deadline(MESSAGES, None, Time(0))?.is_some();
         let rest = Time(2_000_000).since(comm.now());
         comm.pause(rest);
-        Ok([early, comm.recv_deadline(MAIL, None, Time(0))?.is_some()])
+        Ok([early, comm.recv_deadline(MESSAGES, None, Time(0))?.is_some()])
     });
     assert_eq!(found.unwrap()[1], [false, true]);
 }
 
-/// Prints what a hand-over costs: `cargo test -p dunlin-comm --test ranks -- hand_over --ignored --nocapture`.
+/// Prints the cost of a handover: `cargo test -p dunlin-comm --test ranks -- hand_over --ignored
+/// --nocapture`.
 #[test]
 #[ignore = "prints a measurement"]
 fn hand_over_cost() {
@@ -278,9 +279,9 @@ fn hand_over_cost() {
         let (outcome, report) = run_sim(&SimConfig::new(ranks, 1), |comm| {
             for lap in 0..laps {
                 if comm.rank() > 0 || lap > 0 {
-                    comm.recv(MAIL, None, "the ball")?;
+                    comm.recv(MESSAGES, None, "the ball")?;
                 }
-                comm.send((comm.rank() + 1) % ranks, MAIL, message(&[]))?;
+                comm.send((comm.rank() + 1) % ranks, MESSAGES, message(&[]))?;
             }
             Ok(())
         });

@@ -1,15 +1,16 @@
 //! Runs ranks in the simulator.
 
 use super::first_cause;
-use crate::link::sim::{Hub, Report, SimConfig, SimLink, current_processor, pin_to};
-use crate::task::guarded;
+use crate::job::catch_panic;
+use crate::link::sim::{Hub, Report, SimConfig, SimLink, current_core, pin_to};
 use crate::{Comm, Error, Result, Time};
 
-/// Runs `body` on every rank of a simulated cluster: what each returned, in rank order, and what happened.
+/// Runs `body` on every rank of a simulated cluster. Returns the results in rank order and a report of the
+/// simulation.
 ///
 /// # Errors
-/// The error that was first in virtual time; a panic counts as one. [`Error::Launch`] if `config` is out of
-/// range or a thread does not start.
+/// Returns the earliest error in virtual time; a panic counts as an error. Returns [`Error::Launch`] if
+/// `config` is invalid or a thread cannot be started.
 ///
 /// # Examples
 /// ```
@@ -31,14 +32,14 @@ pub fn run_sim<T: Send>(
         Ok(parts) => parts,
         Err(error) => return (Err(error), Report::default()),
     };
-    let processor = current_processor();
+    let core = current_core();
     let run = |(rank, mut link): (usize, SimLink)| {
-        pin_to(processor);
+        pin_to(core);
         let mut time = Time(0);
-        let outcome = guarded(|| {
+        let outcome = catch_panic(|| {
             link.enter()?;
             let mut comm = Comm::new(Box::new(link), rank, config.ranks);
-            let outcome = guarded(|| body(&mut comm).and_then(|out| comm.finish().map(|()| out)));
+            let outcome = catch_panic(|| body(&mut comm).and_then(|out| comm.finish().map(|()| out)));
             time = comm.now();
             outcome
         });
@@ -51,7 +52,10 @@ pub fn run_sim<T: Send>(
             let thread = builder.spawn_scoped(scope, move || run((rank, link)));
             thread.map_err(|error| {
                 hub.absent(rank, format!("its thread did not start: {error}"));
-                Error::Launch(format!("simulated rank {rank} of {}: no thread: {error}", config.ranks))
+                Error::Launch(format!(
+                    "cannot start a thread for simulated rank {rank} of {}: {error}",
+                    config.ranks
+                ))
             })
         };
         let threads: Vec<_> = links.into_iter().enumerate().map(start).collect();
@@ -62,11 +66,11 @@ pub fn run_sim<T: Send>(
     (first_in_time(outcomes, &hub), hub.report())
 }
 
-/// All results, or the error of the rank whose loss became known first.
+/// Returns all results, or the error of the rank whose failure was detected first.
 fn first_in_time<T>(mut outcomes: Vec<Result<T>>, hub: &Hub) -> Result<Vec<T>> {
-    let Some(lost) = hub.lost() else { return first_cause(outcomes) };
-    match outcomes.swap_remove(lost.rank) {
+    let Some(failure) = hub.lost() else { return first_cause(outcomes) };
+    match outcomes.swap_remove(failure.rank) {
         Err(error) if !matches!(error, Error::Lost(_)) => Err(error),
-        _ => Err(Error::Lost(lost)),
+        _ => Err(Error::Lost(failure)),
     }
 }

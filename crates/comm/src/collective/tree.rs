@@ -1,13 +1,13 @@
-//! The tree over leaves, and what is added up along it.
+//! The reduction tree and the element types that it supports.
 
 use bytemuck::Pod;
 use serde::{Deserialize, Serialize};
 
 /// A number that can be reduced.
 pub trait Number: Pod + PartialOrd + Send + Sync + std::fmt::Debug {
-    /// The sum; wraps for integers, so that it does not depend on the order.
+    /// Returns the sum. Integers wrap, so that their sum is independent of the order.
     fn plus(self, other: Self) -> Self;
-    /// `self / count`; integers round down.
+    /// Returns `self / count`, using integer division for integers.
     fn divided(self, count: usize) -> Self;
 }
 
@@ -27,15 +27,15 @@ numbers!(|a, b| a.wrapping_add(b); u64, i64, u32, i32);
 /// How values are combined. A mean is a sum divided by the number of leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
-    /// Add.
+    /// The sum.
     Sum,
-    /// Add, then divide by the number of leaves.
+    /// The sum divided by the number of leaves.
     Mean,
-    /// The larger; of two that do not compare (NaN) the earlier leaf's.
+    /// The maximum. If two values are unordered (NaN), the earlier leaf's value is kept.
     Max,
 }
 
-/// A subtree of the tree over the leaves: those in `start..end`.
+/// A subtree that covers the leaves `start..end`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Node {
     /// First leaf.
@@ -45,12 +45,12 @@ pub struct Node {
 }
 
 impl Node {
-    /// The subtree of one leaf.
+    /// Returns the subtree that consists of one leaf.
     pub fn leaf(leaf: usize) -> Node {
         Node { start: leaf as u32, end: leaf as u32 + 1 }
     }
 
-    /// Height of the smallest aligned power-of-two span that holds this node.
+    /// Returns the height of the smallest aligned power-of-two span that contains this node.
     fn level(self) -> u32 {
         let mut level = 0;
         while (self.start >> level) << level != self.start || self.start + (1 << level) < self.end {
@@ -59,14 +59,14 @@ impl Node {
         level
     }
 
-    /// The node that `self` and `right` form together in a tree over `leaves`, if they are siblings.
+    /// Returns the parent of `self` and `right` in a tree over `leaves`, or `None` if they are not siblings.
     ///
     /// # Examples
     /// ```
     /// use dunlin_comm::collective::Node;
     /// let node = |start, end| Node { start, end };
     /// assert_eq!(node(0, 2).join(node(2, 4), 5), Some(node(0, 4)));
-    /// assert_eq!(node(2, 4).join(node(4, 5), 5), None, "neighbours, but not siblings");
+    /// assert_eq!(node(2, 4).join(node(4, 5), 5), None, "neighbors, but not siblings");
     /// assert_eq!(node(0, 4).join(node(4, 5), 5), Some(node(0, 5)), "the last subtree may be incomplete");
     /// ```
     pub fn join(self, right: Node, leaves: usize) -> Option<Node> {
@@ -82,22 +82,22 @@ impl Node {
     }
 }
 
-/// Adds up parts in the order of the tree. Parts come in leaf order; siblings are combined as soon as both
-/// are there, so that at most log2(leaves) + 1 wait.
+/// A reducer that combines parts in tree order. Parts are pushed in leaf order, and siblings are combined
+/// immediately, so at most log2(leaves) + 1 parts are pending.
 #[derive(Debug)]
-pub struct Folder<P> {
+pub struct TreeReducer<P> {
     leaves: usize,
     stack: Vec<(Node, P)>,
 }
 
-impl<P> Folder<P> {
-    /// A folder for a tree over `leaves`.
-    pub fn new(leaves: usize) -> Folder<P> {
-        Folder { leaves, stack: Vec::new() }
+impl<P> TreeReducer<P> {
+    /// Creates a reducer for a tree over `leaves`.
+    pub fn new(leaves: usize) -> TreeReducer<P> {
+        TreeReducer { leaves, stack: Vec::new() }
     }
 
-    /// Takes the next part, in leaf order; `combine(left, right)` adds `right` into `left`.
-    // Always part of the caller, which may be compiled for more instructions than the rest.
+    /// Adds the next part in leaf order. `combine(left, right)` must accumulate `right` into `left`.
+    // Always inlined, because the caller may be compiled with additional CPU features.
     #[inline(always)]
     pub fn push(&mut self, node: Node, part: P, mut combine: impl FnMut(&mut P, P)) {
         self.stack.push((node, part));
@@ -111,13 +111,13 @@ impl<P> Folder<P> {
         }
     }
 
-    /// The parts that could not be combined further; one if all leaves were there.
+    /// Returns the parts that could not be combined further. There is exactly one if all leaves were pushed.
     pub fn into_parts(self) -> Vec<(Node, P)> {
         self.stack
     }
 }
 
-/// Combines `other` into `into`, number by number.
+/// Combines `other` into `into`, element by element.
 pub(super) fn fold<T: Number>(op: Op, into: &mut [T], other: &[T]) {
     match op {
         Op::Sum | Op::Mean => into.iter_mut().zip(other).for_each(|(a, b)| *a = a.plus(*b)),
@@ -125,7 +125,7 @@ pub(super) fn fold<T: Number>(op: Op, into: &mut [T], other: &[T]) {
     }
 }
 
-/// The same where `other` comes first.
+/// Combines like [`fold`], but with `other` as the left operand.
 pub(super) fn fold_before<T: Number>(op: Op, into: &mut [T], other: &[T]) {
     match op {
         Op::Sum | Op::Mean => into.iter_mut().zip(other).for_each(|(b, a)| *b = a.plus(*b)),

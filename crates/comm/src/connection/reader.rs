@@ -1,4 +1,4 @@
-//! Frames from bytes as they arrive.
+//! Incremental decoding of frames from a byte stream.
 
 use super::Progress;
 use crate::wire::{Frame, HEADER_BYTES, Header};
@@ -11,14 +11,14 @@ use std::net::TcpStream;
 use std::sync::Arc;
 use twox_hash::XxHash3_64 as Xxh3;
 
-/// Bytes of the stage. Of each large frame up to this much is copied twice, so it is kept small.
+/// Size of the staging buffer. It is small because up to this much of each large frame is copied twice.
 const STAGE_BYTES: usize = 16 << 10;
 
-/// Most bytes of a body read at once, so that its checksum is taken in the cache.
+/// Maximum number of body bytes per read, so that they are hashed while still in the cache.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Buffers that were delivered and may come back: the pool keeps a share of each, and takes those that nobody
-/// else holds any more.
+/// A pool of receive buffers. It keeps a reference to each delivered buffer and reuses those that the
+/// receiver has dropped.
 #[derive(Default)]
 pub(crate) struct Pool {
     lent: VecDeque<Arc<Buffer>>,
@@ -27,19 +27,19 @@ pub(crate) struct Pool {
 
 impl Pool {
     /// Smaller buffers are left to the allocator.
-    pub(super) const LEAST: usize = 16 << 10;
-    /// Most bytes that the pool keeps alive: room for two bodies of 64 MiB.
-    const MOST: usize = 128 << 20;
-    /// Most buffers that it knows, so that looking for one is cheap.
-    const COUNT: usize = 32;
+    pub(super) const MIN_BUFFER_BYTES: usize = 16 << 10;
+    /// Maximum total size of the pool: enough for two bodies of 64 MiB.
+    const MAX_BYTES: usize = 128 << 20;
+    /// Maximum number of buffers, which keeps the search cheap.
+    const MAX_BUFFERS: usize = 32;
 
-    /// A buffer of `length` bytes with any content.
+    /// Returns a buffer of `length` bytes with unspecified contents.
     pub(super) fn take(&mut self, length: usize) -> Buffer {
         let fits = |b: &Arc<Buffer>| {
             Arc::strong_count(b) == 1 && b.len() >= length / 2 && b.len() <= length.saturating_mul(2)
         };
-        let found = if length < Self::LEAST { None } else { self.lent.iter().position(fits) };
-        let shared = found.and_then(|at| self.lent.remove(at));
+        let found = if length < Self::MIN_BUFFER_BYTES { None } else { self.lent.iter().position(fits) };
+        let shared = found.and_then(|index| self.lent.remove(index));
         self.bytes -= shared.as_ref().map_or(0, |b| b.len());
         match shared.and_then(Arc::into_inner) {
             Some(mut buffer) => {
@@ -50,14 +50,14 @@ impl Pool {
         }
     }
 
-    /// Remembers a buffer that goes out.
+    /// Tracks a delivered buffer for later reuse.
     pub(super) fn lend(&mut self, buffer: &Arc<Buffer>) {
-        if buffer.len() < Self::LEAST || buffer.len() > Self::MOST {
+        if buffer.len() < Self::MIN_BUFFER_BYTES || buffer.len() > Self::MAX_BYTES {
             return;
         }
         self.lent.push_back(buffer.clone());
         self.bytes += buffer.len();
-        while self.bytes > Self::MOST || self.lent.len() > Self::COUNT {
+        while self.bytes > Self::MAX_BYTES || self.lent.len() > Self::MAX_BUFFERS {
             self.bytes -= self.lent.pop_front().map_or(self.bytes, |b| b.len());
         }
     }
@@ -66,7 +66,7 @@ impl Pool {
 /// A frame that has not arrived in full.
 struct Partial {
     header: Header,
-    /// A small frame has none: it is hashed at once when it is complete.
+    /// `None` for a small frame, which is hashed in one call once it is complete.
     hasher: Option<Xxh3>,
     head: Vec<u8>,
     body: Buffer,
@@ -81,7 +81,7 @@ impl Partial {
         Partial { hasher, head, body, body_filled: 0, header }
     }
 
-    /// Takes what belongs to this frame from the front of `bytes`; returns how many that were.
+    /// Consumes this frame's bytes from the start of `bytes` and returns their count.
     fn absorb(&mut self, bytes: &[u8]) -> usize {
         let (head, rest) = bytes.split_at(bytes.len().min(self.header.head_bytes - self.head.len()));
         if let Some(hasher) = &mut self.hasher {
@@ -98,7 +98,7 @@ impl Partial {
         self.body.len() - self.body_filled
     }
 
-    /// Counts `length` more bytes that are in the body.
+    /// Accounts for `length` bytes that were written into the body.
     fn body_arrived(&mut self, length: usize) {
         if let Some(hasher) = &mut self.hasher {
             hasher.write(&self.body.bytes()[self.body_filled..][..length]);
@@ -114,7 +114,7 @@ impl Partial {
         self.head_is_complete() && self.body_missing() == 0
     }
 
-    /// The frame, once it is complete.
+    /// Verifies the checksum and returns the complete frame.
     fn finish(self) -> Result<Frame> {
         match self.hasher {
             Some(hasher) => self.header.finish_hashed(self.head, self.body, hasher.finish()),
@@ -134,16 +134,17 @@ impl Read for Source<'_> {
         Ok(recv(self.stream, into, self.flags)?.1)
     }
 
-    fn read_vectored(&mut self, pieces: &mut [IoSliceMut<'_>]) -> std::io::Result<usize> {
-        let mut nothing = RecvAncillaryBuffer::default();
-        Ok(recvmsg(self.stream, pieces, &mut nothing, self.flags)?.bytes)
+    fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> std::io::Result<usize> {
+        let mut ancillary = RecvAncillaryBuffer::default();
+        Ok(recvmsg(self.stream, buffers, &mut ancillary, self.flags)?.bytes)
     }
 }
 
-/// Turns bytes into frames, however they are cut.
+/// A decoder that reassembles frames from reads of any size.
 pub(crate) struct Reader {
     stage: Box<[u8]>,
-    /// Bytes in the stage that wait to be understood: less than a header, and none while a frame is partial.
+    /// Number of unparsed bytes in the staging buffer. Between reads, this is less than a header, and zero
+    /// while a frame is partial.
     staged: usize,
     partial: Option<Partial>,
 }
@@ -153,10 +154,10 @@ impl Reader {
         Reader { stage: vec![0; STAGE_BYTES].into(), staged: 0, partial: None }
     }
 
-    /// Reads once from `source` and appends the frames that are complete to `ready`.
+    /// Reads once from `source` and appends the complete frames to `ready`.
     ///
     /// # Errors
-    /// [`Error::BadFrame`] for bytes that are no frame; [`Error::Io`]. The reader is of no use after that.
+    /// Returns [`Error::BadFrame`] for invalid data, or [`Error::Io`]. The reader is unusable after an error.
     pub(crate) fn fill(
         &mut self,
         source: &mut impl Read,
@@ -173,7 +174,7 @@ impl Reader {
         };
         match outcome {
             Ok(0) => Ok(Progress::Closed),
-            Ok(_) => self.understand(pool, ready).map(|()| Progress::Some),
+            Ok(_) => self.parse_staged(pool, ready).map(|()| Progress::Some),
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Progress::Nothing),
             Err(source) => Err(Error::Io { what: "reading".into(), source }),
         }
@@ -185,24 +186,24 @@ impl Reader {
         Ok(count)
     }
 
-    /// Reads into the body of the partial frame, and what follows it into the stage.
+    /// Reads into the body of the partial frame. Any following bytes go into the staging buffer.
     fn read_body(&mut self, source: &mut impl Read) -> std::io::Result<usize> {
         let Some(partial) = &mut self.partial else { return self.read_stage(source) };
         let missing = partial.body_missing();
-        let room = missing.min(CHUNK_BYTES);
-        let rest = &mut partial.body.bytes_mut()[partial.body_filled..][..room];
-        let count = if room == missing {
+        let limit = missing.min(CHUNK_BYTES);
+        let rest = &mut partial.body.bytes_mut()[partial.body_filled..][..limit];
+        let count = if limit == missing {
             source.read_vectored(&mut [IoSliceMut::new(rest), IoSliceMut::new(&mut self.stage)])?
         } else {
             source.read(rest)?
         };
-        partial.body_arrived(count.min(room));
-        self.staged = count.saturating_sub(room);
+        partial.body_arrived(count.min(limit));
+        self.staged = count.saturating_sub(limit);
         Ok(count)
     }
 
-    /// Makes frames of what is there.
-    fn understand(&mut self, pool: &mut Pool, ready: &mut VecDeque<Frame>) -> Result<()> {
+    /// Parses the staged bytes and appends the complete frames to `ready`.
+    fn parse_staged(&mut self, pool: &mut Pool, ready: &mut VecDeque<Frame>) -> Result<()> {
         let mut start = 0;
         loop {
             let mut partial = match self.partial.take() {

@@ -3,10 +3,10 @@ use super::*;
 use crate::Channel;
 use std::io::{self, ErrorKind, IoSliceMut, Read};
 
-/// Numbers that look random: splitmix64.
-struct Numbers(u64);
+/// A splitmix64 generator.
+struct Rng(u64);
 
-impl Numbers {
+impl Rng {
     fn next(&mut self) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -15,52 +15,52 @@ impl Numbers {
     }
 
     fn frame(&mut self, sequence: u64) -> Frame {
-        let most = [1, 100, 20_000, 600_000][self.next() % 4];
-        let mut body = Buffer::zeroed(self.next() % most);
+        let max = [1, 100, 20_000, 600_000][self.next() % 4];
+        let mut body = Buffer::zeroed(self.next() % max);
         body.bytes_mut().iter_mut().for_each(|byte| *byte = self.next() as u8);
-        let head = (0..self.next() % most.min(20_000)).map(|_| self.next() as u8).collect();
-        Frame { sequence, body: Arc::new(body), ..note(Kind::Data, 1, 2, head) }
+        let head = (0..self.next() % max.min(20_000)).map(|_| self.next() as u8).collect();
+        Frame { sequence, body: Arc::new(body), ..control_frame(Kind::Data, 1, 2, head) }
     }
 }
 
-/// Gives bytes in pieces of random size, with pauses; then it is closed.
-struct Pieces<'a> {
+/// A source that yields chunks of random size, sometimes would block, and then reaches EOF.
+struct ChunkedSource<'a> {
     bytes: &'a [u8],
-    numbers: Numbers,
+    rng: Rng,
 }
 
-impl Read for Pieces<'_> {
+impl Read for ChunkedSource<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if self.numbers.next().is_multiple_of(3) && !self.bytes.is_empty() {
+        if self.rng.next().is_multiple_of(3) && !self.bytes.is_empty() {
             return Err(ErrorKind::WouldBlock.into());
         }
-        let most = [1, 50, 5000, usize::MAX][self.numbers.next() % 4];
-        let count = into.len().min(self.bytes.len()).min(most);
+        let max = [1, 50, 5000, usize::MAX][self.rng.next() % 4];
+        let count = into.len().min(self.bytes.len()).min(max);
         let (now, later) = self.bytes.split_at(count);
         into[..count].copy_from_slice(now);
         self.bytes = later;
         Ok(count)
     }
 
-    fn read_vectored(&mut self, pieces: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
+    fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
         let mut total = 0;
-        for piece in pieces {
-            match self.read(piece) {
+        for buffer in buffers {
+            match self.read(buffer) {
                 Ok(count) => total += count,
                 Err(error) if total == 0 => return Err(error),
                 Err(_) => break,
             }
-            if self.numbers.next().is_multiple_of(2) || total < piece.len() {
-                break; // only a filled piece is followed by the next
+            if self.rng.next().is_multiple_of(2) || total < buffer.len() {
+                break; // The next buffer is used only if this one is full.
             }
         }
         Ok(total)
     }
 }
 
-/// All frames in `bytes`, and the error that ended the reading, if any.
+/// Returns all frames in `bytes`, and the error that stopped reading, if any.
 fn read_all(bytes: &[u8], seed: u64) -> (Vec<Frame>, Option<Error>) {
-    let mut source = Pieces { bytes, numbers: Numbers(seed) };
+    let mut source = ChunkedSource { bytes, rng: Rng(seed) };
     let (mut reader, mut pool, mut ready) = (Reader::new(), Pool::default(), VecDeque::new());
     let error = loop {
         match reader.fill(&mut source, &mut pool, &mut ready) {
@@ -79,10 +79,10 @@ fn assert_same(sent: &Frame, found: &Frame, seed: u64) {
 }
 
 #[test]
-fn frames_arrive_however_they_are_cut() {
+fn frames_are_reassembled_from_arbitrary_chunks() {
     for seed in 0..60 {
-        let mut numbers = Numbers(seed);
-        let sent: Vec<Frame> = (1..12).map(|sequence| numbers.frame(sequence)).collect();
+        let mut rng = Rng(seed);
+        let sent: Vec<Frame> = (1..12).map(|sequence| rng.frame(sequence)).collect();
         let bytes: Vec<u8> = sent.iter().flat_map(|frame| frame.encode().unwrap()).collect();
         let (found, error) = read_all(&bytes, seed);
         assert!(error.is_none(), "seed {seed}: {error:?}");
@@ -92,62 +92,65 @@ fn frames_arrive_however_they_are_cut() {
 }
 
 #[test]
-fn random_bytes_are_refused() {
+fn random_bytes_are_rejected() {
     for seed in 0..2000 {
-        let mut numbers = Numbers(seed);
-        let mut bytes: Vec<u8> = (0..numbers.next() % 300).map(|_| numbers.next() as u8).collect();
+        let mut rng = Rng(seed);
+        let mut bytes: Vec<u8> = (0..rng.next() % 300).map(|_| rng.next() as u8).collect();
         if seed % 2 == 0 && bytes.len() >= HEADER_BYTES {
-            // As far into a header as garbage gets by chance: magic, version, kind, small lengths.
+            // Make part of the header plausible: magic, version, kind and small lengths.
             bytes[..6].copy_from_slice(b"DLNf\x01\x00");
             bytes[24..32].copy_from_slice(&[7, 0, 0, 0, 9, 0, 0, 0]);
         }
         let (found, error) = read_all(&bytes, seed);
         assert!(found.is_empty(), "seed {seed}");
-        assert!(error.is_some() || bytes.len() < HEADER_BYTES + 16, "seed {seed}: it waits for more");
+        assert!(
+            error.is_some() || bytes.len() < HEADER_BYTES + 16,
+            "seed {seed}: the reader is still waiting for data"
+        );
     }
 }
 
 #[test]
-fn no_truncation_and_no_flipped_bit_passes() {
-    let mut numbers = Numbers(7);
-    let head = (0..30).map(|_| numbers.next() as u8).collect();
+fn truncated_and_corrupted_frames_are_not_delivered() {
+    let mut rng = Rng(7);
+    let head = (0..30).map(|_| rng.next() as u8).collect();
     let body = Arc::new(Buffer::from(&[1.5f32, -2.0, 3.25][..]));
-    let frame = Frame { body, sequence: 9, ..note(Kind::Data, 1, 2, head) };
+    let frame = Frame { body, sequence: 9, ..control_frame(Kind::Data, 1, 2, head) };
     let bytes = frame.encode().unwrap();
     for end in 0..bytes.len() {
         let (found, error) = read_all(&bytes[..end], end as u64);
-        assert!(found.is_empty() && error.is_none(), "cut at {end}: {error:?}");
+        assert!(found.is_empty() && error.is_none(), "truncated at {end}: {error:?}");
     }
     for bit in 0..bytes.len() * 8 {
         let mut bytes = bytes.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);
         let (found, _) = read_all(&bytes, bit as u64);
-        assert!(found.is_empty(), "bit {bit} flipped, and nobody noticed");
+        assert!(found.is_empty(), "flipping bit {bit} went undetected");
     }
 }
 
 #[test]
-fn a_returned_buffer_is_used_again() {
+fn released_buffers_are_reused() {
     let mut pool = Pool::default();
     let first = Arc::new(pool.take(100_000));
     pool.lend(&first);
-    let place = first.bytes().as_ptr();
-    assert_ne!(pool.take(100_000).bytes().as_ptr(), place, "it is still in use");
+    let address = first.bytes().as_ptr();
+    assert_ne!(pool.take(100_000).bytes().as_ptr(), address, "it is still in use");
     drop(first);
-    assert_eq!(pool.take(90_000).bytes().as_ptr(), place);
+    assert_eq!(pool.take(90_000).bytes().as_ptr(), address);
 }
 
-/// Of a body on one of the channels from [`Channel::KEPT`] on the pool keeps no share.
+/// The pool keeps no reference to bodies on channels from [`Channel::KEPT`] upward.
 #[test]
-fn a_body_that_is_to_be_kept_belongs_to_its_receiver_alone() {
-    for (channel, shares) in [(Channel::USER.0, 2), (Channel::KEPT.0, 1), (u16::MAX, 1)] {
-        let body = Arc::new(Buffer::zeroed(2 * Pool::LEAST));
-        let frame = Frame { body, channel, sequence: 1, ..note(Kind::Data, 0, 1, Vec::new()) };
+fn bodies_on_kept_channels_are_not_pooled() {
+    for (channel, references) in [(Channel::USER.0, 2), (Channel::KEPT.0, 1), (u16::MAX, 1)] {
+        let body = Arc::new(Buffer::zeroed(2 * Pool::MIN_BUFFER_BYTES));
+        let frame = Frame { body, channel, sequence: 1, ..control_frame(Kind::Data, 0, 1, Vec::new()) };
         let bytes = frame.encode().unwrap();
         let (mut reader, mut pool, mut ready) = (Reader::new(), Pool::default(), VecDeque::new());
         let mut source = &bytes[..];
         while reader.fill(&mut source, &mut pool, &mut ready).unwrap() == Progress::Some {}
         let found = ready.pop_front().unwrap();
-        assert_eq!((found.channel, Arc::strong_count(&found.body)), (channel, shares));
+        assert_eq!((found.channel, Arc::strong_count(&found.body)), (channel, references));
     }
 }

@@ -1,138 +1,139 @@
-//! Ranks as threads of one process: a frame moves as a pointer.
+//! The in-memory transport for threads of one process. Frames are passed by pointer.
 //!
-//! Who waits first looks into its mailbox again and again, for a moment that is shorter than a wake-up; where each rank
-//! has a processor of its own, for as long as a wake-up takes and half as much again.
+//! A waiting rank first spins on its mailbox for less time than a wake-up takes. If each rank has its own
+//! core, it spins for about 1.5 times the wake-up latency.
 
-use super::spin::{Spin, has_processors};
-use super::{Link, Place, SharedServices};
+use super::spin::{Spin, has_core_per_rank};
+use super::{Link, Locality, SharedServices};
 use crate::time::Clock;
 use crate::wire::Frame;
-use crate::{Doing, Error, Lost, Result, Standing, Time};
+use crate::{Activity, Error, RankFailure, RankProgress, Result, Time};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// What travels between threads.
-enum Letter {
+/// An item in a rank's mailbox.
+enum MailboxItem {
     Frame(Frame),
-    /// Somebody was lost; look at [`Hub::lost`].
+    /// A rank has failed; see [`Hub::failure`].
     Wake,
 }
 
-/// What a rank lets the others know of itself.
+/// The progress that a rank shares with the other ranks.
 #[derive(Default)]
-#[repr(align(64))] // written by one rank, and seldom read by the others
-struct Notes {
+#[repr(align(64))] // Written by one rank and rarely read by the others.
+struct SharedProgress {
     held: Mutex<String>,
     progress: AtomicU64,
-    /// When it last moved, in nanoseconds.
+    /// When the rank last made progress, in nanoseconds.
     moved_at: AtomicU64,
-    waits: AtomicBool,
+    is_waiting: AtomicBool,
     has_ended: AtomicBool,
 }
 
-impl Notes {
-    fn standing(&self, rank: usize) -> Standing {
-        let doing = match (self.has_ended.load(Relaxed), self.waits.load(Relaxed)) {
-            (true, _) => Doing::Ended,
-            (false, true) => Doing::Waits,
-            (false, false) => Doing::Works,
+impl SharedProgress {
+    fn snapshot(&self, rank: usize) -> RankProgress {
+        let doing = match (self.has_ended.load(Relaxed), self.is_waiting.load(Relaxed)) {
+            (true, _) => Activity::Ended,
+            (false, true) => Activity::Waits,
+            (false, false) => Activity::Works,
         };
         let held = self.held.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let moved_at = Time(self.moved_at.load(Relaxed));
-        Standing { rank, doing, progress: self.progress.load(Relaxed), moved_at, held }
+        RankProgress { rank, doing, progress: self.progress.load(Relaxed), moved_at, held }
     }
 }
 
-/// What the ranks of one process share.
+/// The state shared by the ranks of one process.
 pub struct Hub {
     clock: Clock,
-    mailboxes: Vec<Sender<Letter>>,
+    mailboxes: Vec<Sender<MailboxItem>>,
     services: SharedServices,
-    ranks: Vec<Notes>,
-    lost: Mutex<Option<Lost>>,
+    ranks: Vec<SharedProgress>,
+    failure: Mutex<Option<RankFailure>>,
 }
 
 impl Hub {
-    /// The links of `ranks` threads, in rank order, and what they share.
+    /// Creates the shared state and the links of `ranks` threads, in rank order.
     pub fn links(ranks: usize) -> (Arc<Hub>, Vec<MemoryLink>) {
         let (mailboxes, receivers): (Vec<_>, Vec<_>) = (0..ranks).map(|_| unbounded()).unzip();
         let hub = Arc::new(Hub {
             clock: Clock::start(),
             mailboxes,
             services: Arc::new((0..ranks).map(|_| Mutex::new(None)).collect()),
-            ranks: (0..ranks).map(|_| Notes::default()).collect(),
-            lost: Mutex::new(None),
+            ranks: (0..ranks).map(|_| SharedProgress::default()).collect(),
+            failure: Mutex::new(None),
         });
-        let spins = has_processors(ranks);
+        let spins = has_core_per_rank(ranks);
         let spin = || Spin::new(spins, LONG_SPIN, PENALTIES);
         let link = |(rank, inbox)| MemoryLink { rank, hub: hub.clone(), inbox, spin: spin() };
         let links = receivers.into_iter().enumerate().map(link).collect();
         (hub, links)
     }
 
-    /// Records that `rank` is gone, if it is the first, and wakes everybody.
+    /// Records the failure of `rank` if it is the first, and wakes all ranks.
     pub fn lose(&self, rank: usize, cause: String, status: u8) {
         let held = self.ranks[rank].held.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        self.lost.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(Lost {
+        self.failure.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(RankFailure {
             rank,
             cause,
             held,
             status,
         });
         for mailbox in &self.mailboxes {
-            let _ = mailbox.send(Letter::Wake); // a rank that has ended needs no waking
+            let _ = mailbox.send(MailboxItem::Wake); // Fails only if that rank has finished.
         }
     }
 
     fn check(&self) -> Result<()> {
-        match &*self.lost.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(lost) => Err(Error::Lost(lost.clone())),
+        match &*self.failure.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(failure) => Err(Error::Lost(failure.clone())),
             None => Ok(()),
         }
     }
 }
 
-/// A thread's end of the [`Hub`].
+/// One thread's link to the [`Hub`].
 pub struct MemoryLink {
     rank: usize,
     hub: Arc<Hub>,
-    inbox: Receiver<Letter>,
+    inbox: Receiver<MailboxItem>,
     spin: Spin,
 }
 
-/// What looking came to: a frame, or none because of the deadline; or nothing yet.
-type Looked = ControlFlow<Option<Frame>>;
+/// The result of polling: `Break` with a frame, `Break(None)` at the deadline, or `Continue` if nothing has
+/// arrived yet.
+type Polled = ControlFlow<Option<Frame>>;
 
-/// How many times a waiting rank looks into its mailbox before it sleeps: some 10 µs, less than a wake-up.
+/// Number of times a waiting rank polls its mailbox before it sleeps. This takes about 10 µs, less than a
+/// wake-up.
 const SPINS: usize = 200;
-/// How long it looks where each rank has a processor of its own: a wake-up takes some 50 µs.
+/// How long a rank with its own core keeps spinning. A wake-up takes about 50 µs.
 const LONG_SPIN: Duration = Duration::from_micros(80);
-/// Waits that look only [`SPINS`] times, at least and at most, after one has lost its processor while it looked.
+/// Minimum and maximum number of waits that poll only [`SPINS`] times after a preemption.
 const PENALTIES: (u32, u32) = (20, 2_000);
 
 impl MemoryLink {
-    fn notes(&self) -> &Notes {
+    fn shared_progress(&self) -> &SharedProgress {
         &self.hub.ranks[self.rank]
     }
 
-    /// Notes that this rank got on.
-    fn moved(&self) {
-        self.notes().progress.fetch_add(1, Relaxed);
-        self.notes().moved_at.store(self.hub.clock.now().0, Relaxed);
+    fn record_progress(&self) {
+        self.shared_progress().progress.fetch_add(1, Relaxed);
+        self.shared_progress().moved_at.store(self.hub.clock.now().0, Relaxed);
     }
 
     fn await_frame(&mut self, deadline: Time) -> Result<Option<Frame>> {
-        if let Break(found) = self.look(deadline)? {
+        if let Break(found) = self.spin_for_frame(deadline)? {
             return Ok(found);
         }
-        self.notes().waits.store(true, Relaxed);
+        self.shared_progress().is_waiting.store(true, Relaxed);
         loop {
-            let left = deadline.since(self.hub.clock.now());
-            match self.inbox.recv_timeout(left) {
-                Ok(letter) => match self.open(letter)? {
+            let remaining = deadline.since(self.hub.clock.now());
+            match self.inbox.recv_timeout(remaining) {
+                Ok(item) => match self.unpack(item)? {
                     None => continue,
                     found => return Ok(found),
                 },
@@ -144,32 +145,32 @@ impl MemoryLink {
         }
     }
 
-    /// Looks into the mailbox without sleeping, for as long as it pays.
-    fn look(&mut self, deadline: Time) -> Result<Looked> {
+    /// Polls the mailbox without sleeping, for as long as the spinning policy allows.
+    fn spin_for_frame(&mut self, deadline: Time) -> Result<Polled> {
         for _ in 0..SPINS {
-            if let Break(found) = self.glance(deadline)? {
+            if let Break(found) = self.poll_once(deadline)? {
                 return Ok(Break(found));
             }
         }
-        let Some(patience) = self.spin.patience() else { return Ok(Continue(())) };
+        let Some(budget) = self.spin.budget() else { return Ok(Continue(())) };
         let mut last = self.hub.clock.now();
-        let (end, mut longest_gap) = (last + patience, Duration::ZERO);
+        let (end, mut longest_gap) = (last + budget, Duration::ZERO);
         loop {
-            let looked = self.glance(deadline)?;
+            let polled = self.poll_once(deadline)?;
             let now = self.hub.clock.now();
             longest_gap = longest_gap.max(now.since(last));
             last = now;
-            if looked.is_break() || now >= end {
-                self.spin.learn(looked.is_break(), longest_gap);
-                return Ok(looked);
+            if polled.is_break() || now >= end {
+                self.spin.record_spin(polled.is_break(), longest_gap);
+                return Ok(polled);
             }
         }
     }
 
-    /// One look: a frame, or none because of the deadline.
-    fn glance(&self, deadline: Time) -> Result<Looked> {
+    /// Polls the mailbox once.
+    fn poll_once(&self, deadline: Time) -> Result<Polled> {
         let found = match self.inbox.try_recv() {
-            Ok(letter) => self.open(letter)?,
+            Ok(item) => self.unpack(item)?,
             Err(_) if self.hub.clock.now() >= deadline => return Ok(Break(None)),
             Err(_) => None,
         };
@@ -179,28 +180,28 @@ impl MemoryLink {
         Ok(found.map_or(Continue(()), |frame| Break(Some(frame))))
     }
 
-    fn open(&self, letter: Letter) -> Result<Option<Frame>> {
-        match letter {
-            Letter::Frame(frame) => Ok(Some(frame)),
-            Letter::Wake => self.hub.check().map(|()| None),
+    fn unpack(&self, item: MailboxItem) -> Result<Option<Frame>> {
+        match item {
+            MailboxItem::Frame(frame) => Ok(Some(frame)),
+            MailboxItem::Wake => self.hub.check().map(|()| None),
         }
     }
 }
 
 impl Link for MemoryLink {
     fn send(&mut self, frame: Frame) -> Result<()> {
-        self.moved();
-        if self.hub.mailboxes[usize::from(frame.to)].send(Letter::Frame(frame)).is_err() {
-            self.hub.check()?; // the receiver ended in good order: nobody will miss the frame
+        self.record_progress();
+        if self.hub.mailboxes[usize::from(frame.to)].send(MailboxItem::Frame(frame)).is_err() {
+            self.hub.check()?; // Otherwise the receiver finished normally and does not need the frame.
         }
         Ok(())
     }
 
     fn receive(&mut self, deadline: Time) -> Result<Option<Frame>> {
         let found = self.await_frame(deadline);
-        self.notes().waits.store(false, Relaxed);
+        self.shared_progress().is_waiting.store(false, Relaxed);
         if let Ok(Some(_)) = &found {
-            self.moved();
+            self.record_progress();
         }
         found
     }
@@ -210,19 +211,19 @@ impl Link for MemoryLink {
     }
 
     fn describe(&mut self, held: &str) {
-        self.moved();
-        let mut place = self.notes().held.lock().unwrap_or_else(PoisonError::into_inner);
-        place.clear();
-        place.push_str(held);
+        self.record_progress();
+        let mut status = self.shared_progress().held.lock().unwrap_or_else(PoisonError::into_inner);
+        status.clear();
+        status.push_str(held);
     }
 
-    fn standings(&self) -> Vec<Standing> {
+    fn standings(&self) -> Vec<RankProgress> {
         let others = self.hub.ranks.iter().enumerate().filter(|(rank, _)| *rank != self.rank);
-        others.map(|(rank, notes)| notes.standing(rank)).collect()
+        others.map(|(rank, shared_progress)| shared_progress.snapshot(rank)).collect()
     }
 
     fn finish(&mut self) -> Result<()> {
-        self.notes().has_ended.store(true, Relaxed);
+        self.shared_progress().has_ended.store(true, Relaxed);
         Ok(())
     }
 
@@ -230,7 +231,7 @@ impl Link for MemoryLink {
         Some(&self.hub.services)
     }
 
-    fn place(&self) -> Place {
-        Place::Threads
+    fn place(&self) -> Locality {
+        Locality::Threads
     }
 }

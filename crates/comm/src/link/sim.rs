@@ -1,15 +1,15 @@
-//! A seeded simulator: the unchanged code of the ranks, one at a time, in virtual time.
+//! A deterministic simulator that runs unmodified rank code in virtual time.
 //!
-//! Every rank is a thread, all on one processor, and a baton says which of them runs. A rank keeps the baton
-//! while it computes and sends; it gives it up when it waits or looks while another rank or a frame is behind
-//! it in virtual time. So the order of all things is a function of the [`SimConfig`] alone, and a seed that
-//! found a bug finds it again. The price is a switch of threads for each hand-over, some microseconds.
+//! Every rank is a thread, all pinned to one core, and only the rank that holds the baton runs. A rank keeps
+//! the baton while it computes and sends. It yields when it waits or polls while another rank or a frame is
+//! earlier in virtual time. The order of events thus depends only on the [`SimConfig`], and a seed that finds
+//! a bug reproduces it. Each handover costs a context switch of a few microseconds.
 //!
-//! Rank code must wait in [`crate::Comm`] only: whoever waits for another rank elsewhere (a lock, a thread)
-//! holds the baton and waits for ever.
+//! Rank code must block only in [`crate::Comm`]. A rank that waits for another rank through a lock or a
+//! thread keeps the baton and deadlocks.
 //!
-//! Reading order: [`SimConfig`] and [`Fault`] (what is simulated), `network` (what happens to a frame),
-//! `world` (who goes on next), this file (the baton and the link).
+//! [`SimConfig`] and [`Fault`] describe the simulation, `network` models frame delivery, and `world`
+//! schedules the ranks. This file implements the baton and the link.
 
 mod config;
 mod faults;
@@ -21,57 +21,57 @@ pub use config::{Network, SimConfig, Stragglers};
 pub use faults::{Fault, HEARTBEAT_SECONDS, MISSED_HEARTBEATS};
 pub use world::Report;
 
-use super::{Link, Place};
+use super::{Link, Locality};
 use crate::wire::Frame;
-use crate::{Lost, Result, Standing, Time};
+use crate::{RankFailure, RankProgress, Result, Time};
 use random::{Purpose, Random};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use world::World;
 
-/// What a look at an empty inbox costs in virtual time. Without it a rank that looks until something comes
-/// would hold time still.
-const LOOK: Duration = Duration::from_micros(1);
-/// After this many fruitless looks in a row they take twice as long, after twice as many three times, ...: a
-/// rank that looks for minutes of virtual time does not need millions of looks.
-const LOOKS: u32 = 16;
+/// Virtual time charged for polling an empty inbox. Without it, a rank that polls in a loop would stop time.
+const POLL_COST: Duration = Duration::from_micros(1);
+/// The cost of a poll grows by [`POLL_COST`] after this many consecutive empty polls, so that polling for
+/// minutes of virtual time does not take millions of iterations.
+const POLLS_PER_STEP: u32 = 16;
 
-/// A rank's turn. The flag is set by whoever hands over and cleared by its owner; the lock is never held
-/// longer than that.
+/// A rank's permission to run. The yielding rank sets the flag and the owner clears it; the lock is held for
+/// nothing else.
 #[derive(Default)]
 struct Baton {
-    here: Mutex<bool>,
+    is_held: Mutex<bool>,
     handed_over: Condvar,
 }
 
 impl Baton {
     fn hand_over(&self) {
-        *self.here.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.is_held.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.handed_over.notify_one();
     }
 
     fn wait(&self) {
-        let mut here = self.here.lock().unwrap_or_else(PoisonError::into_inner);
-        while !*here {
-            here = self.handed_over.wait(here).unwrap_or_else(PoisonError::into_inner);
+        let mut is_held = self.is_held.lock().unwrap_or_else(PoisonError::into_inner);
+        while !*is_held {
+            is_held = self.handed_over.wait(is_held).unwrap_or_else(PoisonError::into_inner);
         }
-        *here = false;
+        *is_held = false;
     }
 }
 
-/// What the ranks of a simulation share.
+/// The state shared by the ranks of a simulation.
 pub struct Hub {
     config: SimConfig,
-    /// Locked by the rank that has the baton, which hands it over after it has unlocked; nobody ever waits here.
+    /// Locked only by the rank that holds the baton, which unlocks it before yielding, so it is never
+    /// contended.
     world: Mutex<World>,
     batons: Vec<Baton>,
 }
 
 impl Hub {
-    /// The links of the ranks, in rank order, and what they share.
+    /// Creates the shared state and the links of all ranks, in rank order.
     ///
     /// # Errors
-    /// [`crate::Error::Launch`] if the configuration is out of range.
+    /// Returns [`crate::Error::Launch`] if the configuration is invalid.
     pub fn links(config: &SimConfig) -> Result<(Arc<Hub>, Vec<SimLink>)> {
         config.check()?;
         let hub = Arc::new(Hub {
@@ -84,7 +84,7 @@ impl Hub {
             hub: hub.clone(),
             time: Time(0),
             random: Random::new(config.seed, Purpose::Compute, rank),
-            looks: 0,
+            empty_polls: 0,
             bytes_sent: 0,
         };
         let links = (0..config.ranks).map(link).collect();
@@ -97,7 +97,8 @@ impl Hub {
         self.hand_over(next);
     }
 
-    /// `rank` has returned at `time`, and frees the baton; with a `failure`, it counts as lost.
+    /// Records that `rank` returned at `time`, and passes the baton on. With a `failure`, the rank counts as
+    /// failed.
     pub fn leave(&self, rank: usize, time: Time, failure: Option<String>) {
         let mut world = self.world();
         world.end(rank, time, failure);
@@ -106,17 +107,17 @@ impl Hub {
         self.hand_over(next);
     }
 
-    /// `rank` could not be started; like [`Hub::leave`], but before [`Hub::start`].
+    /// Records that `rank` could not be started. Use it instead of [`Hub::leave`] before [`Hub::start`].
     pub fn absent(&self, rank: usize, cause: String) {
         self.world().end(rank, Time(0), Some(cause));
     }
 
-    /// The first loss that became known, if any.
-    pub fn lost(&self) -> Option<Lost> {
-        self.world().lost().cloned()
+    /// Returns the first detected failure, if any.
+    pub fn lost(&self) -> Option<RankFailure> {
+        self.world().failure().cloned()
     }
 
-    /// What happened so far.
+    /// Returns the report of the simulation so far.
     pub fn report(&self) -> Report {
         self.world().report.clone()
     }
@@ -131,16 +132,16 @@ impl Hub {
         }
     }
 
-    /// `rank` stops at `time` until `deadline`, or until a frame comes unless `deaf`; meanwhile others run.
-    /// Returns when it is the earliest of all again.
+    /// Suspends `rank` at `time` until `deadline`, or until a frame arrives unless `ignores_frames` is set.
+    /// Returns when the rank is again the earliest in virtual time.
     fn park<'a>(
         &'a self,
         rank: usize,
         mut world: MutexGuard<'a, World>,
         (time, deadline): (Time, Time),
-        deaf: bool,
+        ignores_frames: bool,
     ) -> MutexGuard<'a, World> {
-        world.park(rank, time, deadline, deaf);
+        world.park(rank, time, deadline, ignores_frames);
         let next = world.schedule();
         if next == Some(rank) {
             return world;
@@ -152,22 +153,22 @@ impl Hub {
     }
 }
 
-/// A rank's end of the [`Hub`].
+/// One rank's link to the [`Hub`].
 pub struct SimLink {
     rank: usize,
     hub: Arc<Hub>,
     time: Time,
     random: Random,
-    /// Fruitless looks since this rank last did anything else.
-    looks: u32,
+    /// Number of consecutive empty polls.
+    empty_polls: u32,
     bytes_sent: u64,
 }
 
 impl SimLink {
-    /// Waits for this rank's first turn; to be called by its thread before its body.
+    /// Waits for this rank's first turn. The rank's thread must call it before running the job.
     ///
     /// # Errors
-    /// [`crate::Error::Lost`] if another rank could not be started.
+    /// Returns [`crate::Error::Lost`] if another rank could not be started.
     pub fn enter(&mut self) -> Result<()> {
         self.hub.batons[self.rank].wait();
         self.hub.world().check(self.rank)
@@ -179,15 +180,15 @@ impl Link for SimLink {
         let bytes = frame.wire_bytes() as u64;
         self.hub.world().send(self.time, frame)?;
         self.bytes_sent += bytes;
-        self.looks = 0;
+        self.empty_polls = 0;
         Ok(())
     }
 
     fn receive(&mut self, deadline: Time) -> Result<Option<Frame>> {
-        let looking = deadline <= self.time;
+        let is_polling = deadline <= self.time;
         let mut world = self.hub.world();
-        match looking && self.looks > 0 {
-            true => world.limit_looking(self.rank, self.time),
+        match is_polling && self.empty_polls > 0 {
+            true => world.limit_polling(self.rank, self.time),
             false => world.progressed(self.time),
         }
         let mut world = self.hub.park(self.rank, world, (self.time, deadline), false);
@@ -195,11 +196,11 @@ impl Link for SimLink {
         world.check(self.rank)?;
         let found = world.take(self.rank);
         drop(world);
-        if found.is_some() || !looking {
-            self.looks = 0;
+        if found.is_some() || !is_polling {
+            self.empty_polls = 0;
         } else {
-            self.time = self.time + LOOK * (1 + self.looks / LOOKS);
-            self.looks = self.looks.saturating_add(1);
+            self.time = self.time + POLL_COST * (1 + self.empty_polls / POLLS_PER_STEP);
+            self.empty_polls = self.empty_polls.saturating_add(1);
         }
         Ok(found)
     }
@@ -212,19 +213,19 @@ impl Link for SimLink {
         let jitter = 1.0 + self.hub.config.compute_jitter * (2.0 * self.random.unit() - 1.0);
         let factor = self.hub.config.stragglers.factor(self.rank, &mut self.random);
         self.time = self.time + Duration::from_nanos((cost.as_nanos() as f64 * factor * jitter) as u64);
-        self.looks = 0;
+        self.empty_polls = 0;
     }
 
-    fn place(&self) -> Place {
-        Place::Simulator
+    fn place(&self) -> Locality {
+        Locality::Simulator
     }
 
     fn describe(&mut self, held: &str) {
         self.hub.world().describe(self.rank, self.time, held);
     }
 
-    fn standings(&self) -> Vec<Standing> {
-        self.hub.world().standings(self.rank, self.time)
+    fn standings(&self) -> Vec<RankProgress> {
+        self.hub.world().peer_progress(self.rank, self.time)
     }
 
     fn bytes_sent(&self) -> u64 {
@@ -234,7 +235,7 @@ impl Link for SimLink {
     fn finish(&mut self) -> Result<()> {
         let mut drained = self.time;
         for _ in 0..2 {
-            // First everything that was sent enters the NIC, then it leaves it.
+            // The first pass waits for sent frames to enter the NIC, the second for them to leave it.
             let world = self.hub.park(self.rank, self.hub.world(), (self.time, drained), true);
             self.time = world.time(self.rank);
             world.check(self.rank)?;
@@ -244,22 +245,22 @@ impl Link for SimLink {
     }
 }
 
-/// The processor that this thread runs on, if the system says so.
-pub(crate) fn current_processor() -> Option<usize> {
+/// Returns the CPU core that this thread runs on, if the OS reports it.
+pub(crate) fn current_core() -> Option<usize> {
     #[cfg(target_os = "linux")]
     return Some(rustix::thread::sched_getcpu());
     #[cfg(not(target_os = "linux"))]
     None
 }
 
-/// Keeps this thread on one processor, where a hand-over is cheapest; without success if the system forbids it.
-pub(crate) fn pin_to(processor: Option<usize>) {
+/// Pins this thread to one core, which makes handovers cheapest. Errors are ignored.
+pub(crate) fn pin_to(core: Option<usize>) {
     #[cfg(target_os = "linux")]
-    if let Some(processor) = processor.filter(|number| *number < rustix::thread::CpuSet::MAX_CPU) {
+    if let Some(core) = core.filter(|number| *number < rustix::thread::CpuSet::MAX_CPU) {
         let mut set = rustix::thread::CpuSet::new();
-        set.set(processor);
+        set.set(core);
         let _ = rustix::thread::sched_setaffinity(None, &set);
     }
     #[cfg(not(target_os = "linux"))]
-    let _ = processor;
+    let _ = core;
 }

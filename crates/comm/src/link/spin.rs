@@ -1,60 +1,59 @@
-//! When it pays to look again and again before a wait sleeps.
+//! Adaptive spinning: decides whether a wait should busy-poll before it sleeps.
 
 use std::time::Duration;
 
-/// A time between two looks of a wait that means that the processor was given to somebody else meanwhile.
-const LATE: Duration = Duration::from_micros(300);
+/// A gap between two polls longer than this means that the thread was preempted.
+const PREEMPTION_GAP: Duration = Duration::from_micros(300);
 
-/// True if `ranks` can each have a processor of this host.
-pub(crate) fn has_processors(ranks: usize) -> bool {
-    std::thread::available_parallelism().is_ok_and(|processors| processors.get() >= ranks)
+/// Returns whether this host has a CPU core for each of `ranks` ranks.
+pub(crate) fn has_core_per_rank(ranks: usize) -> bool {
+    std::thread::available_parallelism().is_ok_and(|cores| cores.get() >= ranks)
 }
 
-/// Whether it pays to look again and again before a wait sleeps. Where another program needs the processor, or
-/// frames come late, it does not: then it is tried again only now and then.
+/// The spinning policy of one rank. It backs off when other programs need the core or frames arrive late, and
+/// retries occasionally.
 #[derive(Debug)]
 pub(super) struct Spin {
     is_allowed: bool,
-    /// How long a wait may look.
-    patience: Duration,
-    /// Waits that are still to be slept through.
+    /// How long a wait may spin.
+    budget: Duration,
+    /// Number of upcoming waits that sleep without spinning.
     skip: u32,
-    /// Fruitless tries in a row.
-    fruitless: u32,
-    /// Waits that will be slept through once the processor is given to somebody else again; it grows as long as that
-    /// happens.
+    /// Number of consecutive spins that received no frame.
+    misses: u32,
+    /// Number of waits to skip after the next preemption. It grows while preemptions continue.
     penalty: u32,
-    /// The least and the most that `penalty` is.
+    /// The minimum and maximum of `penalty`.
     penalties: (u32, u32),
 }
 
 impl Spin {
-    /// Looks for `patience`, if it `is_allowed`; after the processor was given to somebody else meanwhile, the least
-    /// to the most of `penalties` waits sleep at once.
-    pub(super) fn new(is_allowed: bool, patience: Duration, penalties: (u32, u32)) -> Spin {
-        Spin { is_allowed, patience, skip: 0, fruitless: 0, penalty: penalties.0, penalties }
+    /// Creates a policy that spins for `budget` if `is_allowed`. `penalties` bounds the number of waits that
+    /// skip spinning after a preemption.
+    pub(super) fn new(is_allowed: bool, budget: Duration, penalties: (u32, u32)) -> Spin {
+        Spin { is_allowed, budget, skip: 0, misses: 0, penalty: penalties.0, penalties }
     }
 
-    /// How long the next wait may look; `None` if it should sleep at once.
-    pub(super) fn patience(&mut self) -> Option<Duration> {
+    /// Returns how long the next wait may spin, or `None` if it should sleep immediately.
+    pub(super) fn budget(&mut self) -> Option<Duration> {
         if self.skip > 0 {
             self.skip -= 1;
             return None;
         }
-        self.is_allowed.then_some(self.patience)
+        self.is_allowed.then_some(self.budget)
     }
 
-    /// Takes in how a try went: whether a frame came, and the longest time between two looks. A long one
-    /// means that the system gave the processor to somebody else.
-    pub(super) fn learn(&mut self, came: bool, longest_gap: Duration) {
-        self.fruitless = if came { 0 } else { (self.fruitless + 1).min(6) };
-        let (least, most) = self.penalties;
-        if longest_gap > LATE {
+    /// Records whether a spin received a frame, and the longest gap between two of its polls. A long gap
+    /// indicates preemption.
+    pub(super) fn record_spin(&mut self, received: bool, longest_gap: Duration) {
+        self.misses = if received { 0 } else { (self.misses + 1).min(6) };
+        let (min, max) = self.penalties;
+        if longest_gap > PREEMPTION_GAP {
             self.skip = self.penalty;
-            self.penalty = (self.penalty * 2).min(most);
+            self.penalty = (self.penalty * 2).min(max);
         } else {
-            self.skip = (1 << self.fruitless) - 1;
-            self.penalty = self.penalty.saturating_sub(1).max(least);
+            self.skip = (1 << self.misses) - 1;
+            self.penalty = self.penalty.saturating_sub(1).max(min);
         }
     }
 }
@@ -69,36 +68,37 @@ mod tests {
         Spin::new(true, Duration::from_micros(60), (3, 10))
     }
 
-    /// Waits that sleep at once until the next one that looks.
+    /// Counts the waits that sleep before the next one spins.
     fn slept(spin: &mut Spin) -> usize {
-        (0..).take_while(|_| spin.patience().is_none()).count()
+        (0..).take_while(|_| spin.budget().is_none()).count()
     }
 
     #[test]
-    fn frames_that_come_in_time_are_looked_for_every_time() {
+    fn always_spins_while_frames_arrive_promptly() {
         let mut spin = spin();
         for _ in 0..5 {
-            assert_eq!(spin.patience(), Some(Duration::from_micros(60)));
-            spin.learn(true, FAST);
+            assert_eq!(spin.budget(), Some(Duration::from_micros(60)));
+            spin.record_spin(true, FAST);
         }
-        assert_eq!(Spin::new(false, FAST, (3, 10)).patience(), None);
+        assert_eq!(Spin::new(false, FAST, (3, 10)).budget(), None);
     }
 
     #[test]
-    fn late_frames_are_looked_for_less_and_less_but_never_given_up() {
+    fn misses_cause_bounded_exponential_backoff() {
         let mut spin = spin();
-        let slept: Vec<usize> = (0..8).map(|_| (slept(&mut spin), spin.learn(false, FAST)).0).collect();
+        let slept: Vec<usize> = (0..8).map(|_| (slept(&mut spin), spin.record_spin(false, FAST)).0).collect();
         assert_eq!(slept, [0, 1, 3, 7, 15, 31, 63, 63]);
     }
 
     #[test]
-    fn a_lost_processor_is_paid_for_more_each_time_up_to_a_bound() {
+    fn preemption_penalty_grows_up_to_its_maximum() {
         let mut spin = spin();
-        let slept: Vec<usize> = (0..4).map(|_| (slept(&mut spin), spin.learn(true, 2 * LATE)).0).collect();
+        let slept: Vec<usize> =
+            (0..4).map(|_| (slept(&mut spin), spin.record_spin(true, 2 * PREEMPTION_GAP)).0).collect();
         assert_eq!(slept, [0, 3, 6, 10]);
         spin.skip = 0;
-        (0..20).for_each(|_| spin.learn(true, FAST));
-        spin.learn(true, 2 * LATE);
-        assert_eq!(spin.skip, 3, "forgiven");
+        (0..20).for_each(|_| spin.record_spin(true, FAST));
+        spin.record_spin(true, 2 * PREEMPTION_GAP);
+        assert_eq!(spin.skip, 3, "the penalty should decay to its minimum");
     }
 }

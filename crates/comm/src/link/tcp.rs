@@ -1,98 +1,100 @@
-//! Ranks in different processes: one TCP connection between each two of them.
+//! The TCP transport: a full mesh with one connection per pair of ranks.
 //!
-//! Whoever waits drives all connections of its process, in both directions: a send writes what the system
-//! takes at once and queues the rest, and a wait goes on writing while it reads. So two ranks that send each
-//! other more than the system buffers cannot block each other. While a rank computes, a thread does it in its place (`tcp/mover.rs`).
+//! A waiting rank drives all of its connections in both directions. A send writes what the socket accepts and
+//! queues the rest, and a wait keeps writing while it reads. Two ranks that send each other more than the
+//! socket buffers hold therefore cannot deadlock. The rank's own thread does this I/O, because a thread in
+//! between would double the round-trip time. While the rank computes, `io_thread` takes over.
 //!
-//! A wait first looks again and again for some microseconds, which is cheaper than to sleep and be woken, but
-//! only where all ranks are on one host and each has a processor of its own: a network takes longer, and the
-//! processor may have other work meanwhile. Then, if it is for one connection only, it sleeps in the read of that
-//! one for some milliseconds, and only then in a poll of all: a round trip that is fast takes one write and one
-//! read of each side, as it does between plain blocking sockets.
+//! A wait first spins for some microseconds, which is cheaper than sleeping and being woken. It does so only
+//! if all ranks are on one host and each has its own core, since a network takes longer and a shared core has
+//! other work. A wait for a single connection then blocks in a read for a few milliseconds, and only
+//! afterwards polls all connections. A fast round trip thus costs each side one write and one read, as with
+//! plain blocking sockets.
 
+mod io_thread;
 mod mesh;
-mod mover;
 
 use super::spin::Spin;
-use super::{Link, Place};
-use crate::connection::{Connection, PATIENCE};
-use crate::control::Control;
+use super::{Link, Locality};
+use crate::connection::{Connection, READ_TIMEOUT};
+use crate::failure_detector::FailureDetector;
 use crate::message::Service;
 use crate::time::Clock;
 use crate::wire::Frame;
-use crate::{Error, Result, Standing, Time};
+use crate::{Error, RankProgress, Result, Time};
+use io_thread::IoThread;
 use mesh::Mesh;
-use mover::Mover;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// How long a wait looks before it sleeps, where it may.
+/// How long a wait spins before it sleeps, if spinning is allowed.
 const SPIN: Duration = Duration::from_micros(60);
-/// Waits slept through, at least and at most, after a wait has lost its processor while it looked: such a time costs as
-/// much as a hundred round trips.
+/// Minimum and maximum number of waits that skip spinning after a preemption. One preemption costs as much as
+/// a hundred round trips.
 const PENALTIES: (u32, u32) = (200, 20_000);
 
-/// A process's end of the mesh.
+/// One process's link to the TCP mesh.
 pub struct TcpLink {
     mesh: Arc<Mutex<Mesh>>,
-    control: Control,
+    detector: FailureDetector,
     clock: Clock,
     spin: Spin,
     one_host: bool,
-    _mover: Mover,
+    _io_thread: IoThread,
 }
 
-/// The mesh, for the rank's thread.
-fn enter(mesh: &Mutex<Mesh>) -> MutexGuard<'_, Mesh> {
+/// Locks the mesh on behalf of the rank's thread.
+fn lock_mesh(mesh: &Mutex<Mesh>) -> MutexGuard<'_, Mesh> {
     let is_poisoned = mesh.is_poisoned();
     let mut mesh = mesh.lock().unwrap_or_else(PoisonError::into_inner);
     if is_poisoned {
-        mesh.fail(Error::Body("a bug: a service panicked".into()));
+        mesh.fail(Error::Body("internal error: a service panicked".into()));
     }
     mesh.visits += 1;
     mesh
 }
 
 impl TcpLink {
-    /// The link of `rank` over `connections` (rank and connection, for all other ranks), which also drives its
-    /// `control` connection. `spins` where each rank of this host has a processor.
+    /// Creates the link of `rank` from its `connections` to all other ranks and its failure detector. Set
+    /// `spins` if every rank on this host has its own core.
     ///
     /// # Errors
-    /// [`crate::Error::Io`] if the system has no thread to give.
+    /// Returns [`crate::Error::Io`] if the I/O thread cannot be started.
     pub(crate) fn new(
         rank: usize,
         connections: Vec<(usize, Connection)>,
-        control: Control,
+        detector: FailureDetector,
         spins: bool,
     ) -> Result<TcpLink> {
         let one_host = connections.iter().all(|(_, connection)| connection.is_one_host());
-        let clock = control.shared.clock();
-        let mesh = Arc::new(Mutex::new(Mesh::new(rank, connections, control.shared.clone())));
-        let (spin, _mover) = (Spin::new(spins && one_host, SPIN, PENALTIES), Mover::start(mesh.clone())?);
-        Ok(TcpLink { mesh, control, clock, spin, one_host, _mover })
+        let clock = detector.shared.clock();
+        let mesh = Arc::new(Mutex::new(Mesh::new(rank, connections, detector.shared.clone())));
+        let (spin, _io_thread) =
+            (Spin::new(spins && one_host, SPIN, PENALTIES), IoThread::start(mesh.clone())?);
+        Ok(TcpLink { mesh, detector, clock, spin, one_host, _io_thread })
     }
 
-    /// The next frame; `from` says whose matter.
+    /// Receives the next frame, prioritizing rank `from` if given.
     fn receive_any(&mut self, from: Option<usize>, deadline: Time) -> Result<Option<Frame>> {
-        let TcpLink { mesh, control, clock, spin, .. } = self;
-        let mut mesh = enter(mesh);
-        let from = from.filter(|_| !mesh.has_service()); // who serves others has to hear them all
+        let TcpLink { mesh, detector, clock, spin, .. } = self;
+        let mut mesh = lock_mesh(mesh);
+        let from = from.filter(|_| !mesh.has_service()); // A rank with a service must receive from all peers.
         if mesh.ready.is_empty() {
-            control.shared.waits(true);
+            detector.shared.set_waiting(true);
         }
-        let found = Wait { mesh: &mut mesh, control, clock, spin }.for_frame(from, deadline);
-        control.shared.waits(false);
+        let found = Wait { mesh: &mut mesh, detector, clock, spin }.for_frame(from, deadline);
+        detector.shared.set_waiting(false);
         if let Ok(Some(_)) = &found {
-            control.shared.moved();
+            detector.shared.record_progress();
         }
         found
     }
 }
 
-/// A wait of the rank's thread, which has the mesh meanwhile.
+/// A wait in progress. The rank's thread holds the mesh lock throughout.
 struct Wait<'a> {
     mesh: &'a mut Mesh,
-    control: &'a Control,
+    detector: &'a FailureDetector,
     clock: &'a Clock,
     spin: &'a mut Spin,
 }
@@ -101,59 +103,60 @@ impl Wait<'_> {
     fn for_frame(&mut self, from: Option<usize>, deadline: Time) -> Result<Option<Frame>> {
         let mut may_sleep_in_read = true;
         loop {
-            self.control.shared.check()?;
+            self.detector.shared.check()?;
             self.mesh.check()?;
             if let Some(frame) = self.mesh.ready.pop_front() {
                 return Ok(Some(frame));
             }
             let now = self.clock.now();
             if now >= deadline {
-                while self.mesh.look() && self.mesh.ready.is_empty() {}
+                while self.mesh.poll() && self.mesh.ready.is_empty() {}
                 self.mesh.check()?;
                 return Ok(self.mesh.ready.pop_front());
             }
             if self.spin(deadline) {
                 continue;
             }
-            // Once only: a read does not hear the bell, and what takes longer need not save a call.
-            let is_far = deadline.since(now) > 4 * PATIENCE;
-            let only = if may_sleep_in_read && is_far { self.mesh.only_peer(from) } else { None };
+            // Block in a read at most once: the waker cannot interrupt it, and saving a system call matters
+            // only for short waits.
+            let has_time = deadline.since(now) > 4 * READ_TIMEOUT;
+            let only = if may_sleep_in_read && has_time { self.mesh.only_peer(from) } else { None };
             may_sleep_in_read = false;
             match only {
-                Some(at) => self.mesh.sleep_at(at),
-                None => drop(self.mesh.wait(deadline.since(now), Some(&self.control.bell))),
+                Some(index) => self.mesh.read_blocking(index),
+                None => drop(self.mesh.wait(deadline.since(now), Some(&self.detector.waker))),
             }
         }
     }
 
-    /// Looks without sleeping until a frame is there or it does not pay any more; true if one is.
+    /// Spins until a frame arrives or the budget is spent. Returns whether a frame is ready.
     fn spin(&mut self, deadline: Time) -> bool {
-        let Some(patience) = self.spin.patience() else { return false };
+        let Some(budget) = self.spin.budget() else { return false };
         let mut last = self.clock.now();
-        let mut end = (last + patience).min(deadline);
+        let mut end = (last + budget).min(deadline);
         let mut longest_gap = Duration::ZERO;
-        while self.mesh.ready.is_empty() && last < end && self.control.shared.check().is_ok() {
-            let moved = self.mesh.look();
+        while self.mesh.ready.is_empty() && last < end && self.detector.shared.check().is_ok() {
+            let is_active = self.mesh.poll();
             let now = self.clock.now();
-            // Whatever has arrived by then: it was late if the processor was away before this look.
+            // Record the gap even if a frame arrived, since preemption may have delayed it.
             longest_gap = longest_gap.max(now.since(last));
-            if moved {
-                end = (now + patience).min(deadline);
+            if is_active {
+                end = (now + budget).min(deadline);
             } else {
-                std::thread::yield_now(); // the peer may be on this very processor
+                std::thread::yield_now(); // The peer may be running on this core.
             }
             last = now;
         }
-        self.spin.learn(!self.mesh.ready.is_empty(), longest_gap);
+        self.spin.record_spin(!self.mesh.ready.is_empty(), longest_gap);
         !self.mesh.ready.is_empty()
     }
 }
 
 impl Link for TcpLink {
     fn send(&mut self, frame: Frame) -> Result<()> {
-        self.control.shared.check()?;
-        self.control.shared.moved();
-        enter(&self.mesh).push(frame)
+        self.detector.shared.check()?;
+        self.detector.shared.record_progress();
+        lock_mesh(&self.mesh).push(frame)
     }
 
     fn receive(&mut self, deadline: Time) -> Result<Option<Frame>> {
@@ -169,28 +172,28 @@ impl Link for TcpLink {
     }
 
     fn describe(&mut self, held: &str) {
-        self.control.shared.moved();
-        self.control.shared.describe(held);
+        self.detector.shared.record_progress();
+        self.detector.shared.describe(held);
     }
 
     fn end(&mut self, why: &str, status: u8) {
-        self.control.shared.fail(why.into(), status);
+        self.detector.shared.fail(why.into(), status);
     }
 
     fn watch(&mut self, on: bool) {
-        self.control.shared.watch(on);
+        self.detector.shared.watch(on);
     }
 
-    fn standings(&self) -> Vec<Standing> {
-        self.control.shared.standings()
+    fn standings(&self) -> Vec<RankProgress> {
+        self.detector.shared.peer_progress()
     }
 
-    fn place(&self) -> Place {
-        if self.one_host { Place::Host } else { Place::Network }
+    fn place(&self) -> Locality {
+        if self.one_host { Locality::Host } else { Locality::Network }
     }
 
     fn install(&mut self, make: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>) -> bool {
-        enter(&self.mesh).install(make);
+        lock_mesh(&self.mesh).install(make);
         true
     }
 
@@ -199,23 +202,23 @@ impl Link for TcpLink {
     }
 
     fn bytes_sent(&self) -> u64 {
-        enter(&self.mesh).bytes_sent
+        lock_mesh(&self.mesh).bytes_sent
     }
 
-    /// Also waits until all peers have said goodbye, so that no connection closes on bytes that somebody still
-    /// needs; as long as they live, and their signs of life tell, that may take them.
+    /// Also waits for a goodbye from every peer, so that no connection closes while data is still needed.
+    /// Peers may take any amount of time as long as their heartbeats continue.
     fn finish(&mut self) -> Result<()> {
-        self.control.shared.waits(true);
-        let mut mesh = enter(&self.mesh);
-        mesh.say_goodbye()?;
+        self.detector.shared.set_waiting(true);
+        let mut mesh = lock_mesh(&self.mesh);
+        mesh.send_goodbye()?;
         while !mesh.is_done() {
-            self.control.shared.check()?;
-            mesh.wait(Duration::from_secs(1), Some(&self.control.bell));
-            mesh.ready.clear(); // nobody will ask for it any more
+            self.detector.shared.check()?;
+            mesh.wait(Duration::from_secs(1), Some(&self.detector.waker));
+            mesh.ready.clear(); // Nothing will receive these frames.
         }
         drop(mesh);
-        self.control.shared.check()?;
-        self.control.close(true);
+        self.detector.shared.check()?;
+        self.detector.close(true);
         Ok(())
     }
 }

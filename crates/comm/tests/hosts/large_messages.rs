@@ -1,8 +1,8 @@
 //! Messages that exceed the head limit, the body limit or both.
 
-use super::{addresses, guest, rank};
+use super::{addresses, dynamic_member, rank};
 use dunlin_comm::wire::{MAX_BODY, MAX_HEAD};
-use dunlin_comm::{Buffer, Channel, Cluster, Comm, Job, Message, News, Result};
+use dunlin_comm::{Buffer, Channel, Cluster, Comm, EndpointEvent, Job, Message, Result};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -57,11 +57,11 @@ fn large_jobs_and_messages_reach_other_ranks() {
 #[test]
 fn large_messages_reach_other_endpoints() {
     let address = &addresses(1)[0];
-    let [leader, worker] = [true, false].map(|leads| guest(address, 2).mail(leads).unwrap());
+    let [leader, worker] = [true, false].map(|leads| dynamic_member(address, 2).endpoint(leads).unwrap());
     for sizes in SIZES {
         worker.send(address, Channel::USER, &message(sizes));
         match leader.next(Duration::from_secs(120)) {
-            Some(News::Message { message, .. }) => assert_intact(&message, sizes),
+            Some(EndpointEvent::Message { message, .. }) => assert_intact(&message, sizes),
             other => panic!("{sizes:?}: {other:?}"),
         }
     }

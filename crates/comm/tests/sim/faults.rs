@@ -1,9 +1,9 @@
-//! What goes wrong, and how it is told.
+//! Fault injection and failure reporting.
 
 use super::*;
 
-/// When the fault is known to all.
-fn known(fault: &Fault, config: &SimConfig) -> Option<f64> {
+/// Returns when all ranks have detected the fault.
+fn detection_time(fault: &Fault, config: &SimConfig) -> Option<f64> {
     match fault {
         Fault::Crash { at, .. } => Some(at.seconds() + config.network.latency_seconds),
         Fault::Silence { at, .. } | Fault::Cut { at, .. } => Some(at.seconds() + 1.5),
@@ -11,10 +11,10 @@ fn known(fault: &Fault, config: &SimConfig) -> Option<f64> {
     }
 }
 
-/// What a run with faults must look like: the right result, or the loss that was known first.
+/// Checks that a run with faults either returns the correct result or reports the first detected failure.
 fn check_outcome(seed: u64, config: &SimConfig, outcome: &Result<Vec<(u64, u64)>>, report: &Report) {
     let first = (report.fired.iter())
-        .filter_map(|fault| Some((known(fault, config)?, fault)))
+        .filter_map(|fault| Some((detection_time(fault, config)?, fault)))
         .min_by(|a, b| a.0.total_cmp(&b.0));
     match (outcome, first) {
         (Ok(results), None | Some((_, Fault::Cut { .. }))) => {
@@ -29,9 +29,9 @@ fn check_outcome(seed: u64, config: &SimConfig, outcome: &Result<Vec<(u64, u64)>
             assert_eq!(Some(lost.rank), fault.loses(), "seed {seed}: {lost} after {:?}", report.fired);
             let cause = match fault {
                 Fault::Crash { .. } => "it crashed".to_string(),
-                Fault::Silence { .. } => "no sign of life for 1.5 s".to_string(),
+                Fault::Silence { .. } => "no heartbeat for 1.5 s".to_string(),
                 Fault::Cut { a, b, .. } => format!("cut off from rank {}", a.min(b)),
-                _ => unreachable!("a fault that loses nobody"),
+                _ => unreachable!("this fault is not fatal"),
             };
             assert_eq!(lost.cause, cause, "seed {seed}");
         }
@@ -40,9 +40,9 @@ fn check_outcome(seed: u64, config: &SimConfig, outcome: &Result<Vec<(u64, u64)>
 }
 
 #[test]
-fn a_thousand_seeds_with_faults_end_well_or_name_the_loss_and_replay() {
+fn random_faults_reproducibly_succeed_or_report_the_first_failure() {
     let mut fired = BTreeMap::new();
-    let (mut resent, mut doubled, mut duplicates, mut well, mut held) = (0, 0, 0, 0, 0);
+    let (mut resent, mut doubled, mut duplicates, mut successes, mut held) = (0, 0, 0, 0, 0);
     for seed in 0..1000 {
         let ranks = 3 + seed as usize % 3;
         let mut config = SimConfig::new(ranks, seed);
@@ -59,25 +59,29 @@ fn a_thousand_seeds_with_faults_end_well_or_name_the_loss_and_replay() {
         (resent, doubled) = (resent + report.frames_resent, doubled + report.frames_doubled);
         match outcome {
             Ok(results) => {
-                well += 1;
+                successes += 1;
                 duplicates += results.iter().map(|(_, duplicates)| duplicates).sum::<u64>();
             }
-            Err(Error::Lost(Lost { held: text, .. })) => held += usize::from(text.starts_with("round")),
+            Err(Error::Lost(RankFailure { held: text, .. })) => {
+                held += usize::from(text.starts_with("round"))
+            }
             Err(_) => {}
         }
     }
-    println!("{well} ended well; fired {fired:?}; {resent} resent, {doubled} doubled, {duplicates} dropped");
+    println!(
+        "{successes} succeeded; fired {fired:?}; {resent} resent, {doubled} duplicated, {duplicates} dropped"
+    );
     for kind in Fault::KINDS {
         assert!(fired.get(kind).is_some_and(|count| *count >= 100), "{kind} fired too rarely: {fired:?}");
     }
     assert!(resent > 100 && doubled > 100 && duplicates > 100, "{resent}, {doubled}, {duplicates}");
-    assert!((300..700).contains(&well), "{well} ended well");
-    assert!(held > 200, "{held} losses say what was held");
+    assert!((300..700).contains(&successes), "{successes} runs succeeded");
+    assert!(held > 200, "{held} failures include a status");
 }
 
 #[test]
-fn a_panic_or_an_error_frees_the_baton_and_is_the_cause_that_is_told() {
-    let told = Mutex::new(Vec::new());
+fn panic_or_error_releases_the_baton_and_is_reported() {
+    let errors = Mutex::new(Vec::new());
     let fail = |how: fn() -> Result<()>| {
         let (outcome, _) = run_sim(&SimConfig::new(3, 1), |comm| {
             if comm.rank() == 1 {
@@ -85,95 +89,101 @@ fn a_panic_or_an_error_frees_the_baton_and_is_the_cause_that_is_told() {
                 comm.pause(Duration::from_millis(3));
                 how()?;
             }
-            let waited = comm.recv(MAIL, Some(1), "a letter");
-            told.lock().unwrap().push((comm.now(), waited.as_ref().unwrap_err().to_string()));
+            let waited = comm.recv(MESSAGES, Some(1), "a message");
+            errors.lock().unwrap().push((comm.now(), waited.as_ref().unwrap_err().to_string()));
             waited
         });
         outcome.unwrap_err().to_string()
     };
     assert!(fail(|| panic!("on purpose")).contains("panicked: on purpose"));
     assert_eq!(fail(|| Err(Error::Body("no more data".into()))), "no more data");
-    let told = told.into_inner().unwrap();
-    assert_eq!(told.len(), 4);
-    for (time, text) in &told {
-        assert!(text.starts_with("rank 1 was lost: its work failed"), "{text}");
-        assert!(text.ends_with("it held lane 7"), "{text}");
+    let errors = errors.into_inner().unwrap();
+    assert_eq!(errors.len(), 4);
+    for (time, text) in &errors {
+        assert!(text.starts_with("rank 1 failed: "), "{text}");
+        assert!(text.ends_with("last status: lane 7"), "{text}");
         assert!((0.0030..0.0033).contains(&time.seconds()), "one latency after it happened: {time:?}");
     }
 }
 
 #[test]
-fn a_deadlock_is_reported_to_everybody_with_names() {
-    let told = Mutex::new(Vec::new());
+fn deadlock_is_reported_to_all_ranks_with_their_states() {
+    let errors = Mutex::new(Vec::new());
     let (outcome, _) = run_sim(&SimConfig::new(3, 1), |comm| {
         comm.describe(&format!("lane {}", comm.rank()));
         if comm.rank() == 2 {
             return Ok(());
         }
-        let waited = comm.recv_deadline(MAIL, None, Time::NEVER);
-        told.lock().unwrap().push(waited.as_ref().unwrap_err().to_string());
+        let waited = comm.recv_deadline(MESSAGES, None, Time::NEVER);
+        errors.lock().unwrap().push(waited.as_ref().unwrap_err().to_string());
         waited.map(drop)
     });
     assert!(matches!(outcome, Err(Error::Timeout { .. })), "{outcome:?}");
-    let told = told.into_inner().unwrap();
-    assert_eq!(told.len(), 2);
-    for text in told {
-        for part in
-            ["deadlock", "rank 0 waits", "holds lane 0", "rank 1 waits", "holds lane 1", "rank 2 ended"]
-        {
+    let errors = errors.into_inner().unwrap();
+    assert_eq!(errors.len(), 2);
+    for text in errors {
+        for part in [
+            "deadlock",
+            "rank 0 has been waiting",
+            "(lane 0)",
+            "rank 1 has been waiting",
+            "(lane 1)",
+            "rank 2 ended",
+        ] {
             assert!(text.contains(part), "{part:?} is not in {text}");
         }
     }
 }
 
-/// When rank 1 receives each of the megabytes that rank 0 sends at these milliseconds.
+/// Returns the arrival times at rank 1 of one-megabyte messages that rank 0 sends at the given milliseconds.
 fn arrivals(fault: Fault, sent: &[u64]) -> Vec<f64> {
     let config = SimConfig { faults: vec![fault], ..exact(2) };
     let (times, report) = run_sim(&config, |comm| {
         let mut times = Vec::new();
         for at in sent {
             if comm.rank() == 1 {
-                comm.recv(MAIL, Some(0), "a megabyte")?;
+                comm.recv(MESSAGES, Some(0), "a megabyte")?;
                 times.push(comm.now().seconds());
                 continue;
             }
             let wait = Time(at * 1_000_000).since(comm.now());
             comm.pause(wait);
             let body = Buffer::zeroed(1_000_000 - dunlin_comm::wire::HEADER_BYTES);
-            comm.send(1, MAIL, Message::new(&(), body))?;
+            comm.send(1, MESSAGES, Message::new(&(), body))?;
         }
         match comm.rank() {
-            // Rank 0 stays until all is there: who has ended has no connections that could break.
-            0 => drop(comm.recv(MAIL, Some(1), "the thanks")?),
-            _ => comm.send(0, MAIL, message(&[]))?,
+            // Keep rank 0 alive until everything arrives, because a finished rank has no connections to
+            // break.
+            0 => drop(comm.recv(MESSAGES, Some(1), "the acknowledgment")?),
+            _ => comm.send(0, MESSAGES, message(&[]))?,
         }
         Ok(times)
     });
     assert_eq!(report.fired, config.faults);
-    times.expect("nobody is lost").swap_remove(1)
+    times.expect("no rank should fail").swap_remove(1)
 }
 
 #[test]
-fn delay_and_reconnect_move_frames_by_what_they_say() {
+fn delay_and_reconnect_shift_arrival_times() {
     let near = |got: Vec<f64>, expected: &[f64]| {
         let close = got.iter().zip(expected).all(|(a, b)| (a - b).abs() < 1e-8);
         assert!(close && got.len() == expected.len(), "{got:?} is not {expected:?}");
     };
     let (from, until) = (Time(0), Time(1_000_000));
     let late = Fault::Delay { a: 1, b: 0, from, until, extra_seconds: 1.0 };
-    near(arrivals(late, &[0, 2]), &[1.0081, 1.0161]); // the second is on time, but must not overtake
+    near(arrivals(late, &[0, 2]), &[1.0081, 1.0161]); // The second frame is not delayed but must not overtake.
     let broken = Fault::Reconnect { a: 1, b: 0, at: Time(4_000_000) };
-    near(arrivals(broken.clone(), &[0]), &[0.0161]); // half of it was wasted, and the NIC's time for the rest
+    near(arrivals(broken.clone(), &[0]), &[0.0161]); // The first attempt still occupies the NIC in full.
     near(arrivals(broken, &[5]), &[0.0131]); // not yet sent
     let doubling = Fault::Reconnect { a: 1, b: 0, at: Time(50_000_000) };
-    near(arrivals(doubling, &[0, 51]), &[0.0081, 0.0662]); // a handshake and the first once more
+    near(arrivals(doubling, &[0, 51]), &[0.0081, 0.0662]); // A handshake, then a duplicate of the first frame.
 }
 
 #[test]
-fn nothing_leaves_a_rank_after_it_stopped_and_it_is_told_when_the_run_ends() {
+fn stopped_rank_sends_nothing_and_is_reported_as_failed() {
     for (fault, cause) in [
         (Fault::Crash { rank: 0, at: Time(5_000_000) }, "it crashed"),
-        (Fault::Silence { rank: 0, at: Time(5_000_000) }, "no sign of life"),
+        (Fault::Silence { rank: 0, at: Time(5_000_000) }, "no heartbeat"),
     ] {
         let mut config = exact(2);
         config.record = true;
@@ -182,26 +192,26 @@ fn nothing_leaves_a_rank_after_it_stopped_and_it_is_told_when_the_run_ends() {
         let seen = Mutex::new(0);
         let (outcome, report) = run_sim(&config, |comm| {
             if comm.rank() == 0 {
-                comm.send(1, MAIL, message(&[1]))?;
-                comm.pause(Duration::from_millis(10)); // stopped in the middle of it
-                comm.send(1, MAIL, message(&[2]))?;
-                comm.recv(MAIL, Some(1), "an answer")?;
+                comm.send(1, MESSAGES, message(&[1]))?;
+                comm.pause(Duration::from_millis(10)); // The fault occurs during this pause.
+                comm.send(1, MESSAGES, message(&[2]))?;
+                comm.recv(MESSAGES, Some(1), "an answer")?;
                 *seen.lock().unwrap() += 1;
                 return Ok(());
             }
-            comm.recv(MAIL, Some(0), "what was sent before")?;
-            comm.send(0, MAIL, message(&[3]))?;
-            comm.recv(MAIL, Some(0), "what was sent after").map(drop)
+            comm.recv(MESSAGES, Some(0), "what was sent before")?;
+            comm.send(0, MESSAGES, message(&[3]))?;
+            comm.recv(MESSAGES, Some(0), "what was sent after").map(drop)
         });
         assert_eq!(*seen.lock().unwrap(), 0, "a rank that has stopped sees nothing");
         assert_eq!(report.transcript.lines().filter(|line| line.contains(" 0>1 ")).count(), 1);
-        let text = outcome.expect_err("rank 0 is lost").to_string();
-        assert!(text.starts_with(&format!("rank 0 was lost: {cause}")), "{text}");
+        let text = outcome.expect_err("rank 0 should fail").to_string();
+        assert!(text.starts_with(&format!("rank 0 failed: {cause}")), "{text}");
     }
 }
 
 #[test]
-fn a_cut_between_ranks_that_have_ended_harms_nobody() {
+fn cut_between_finished_ranks_is_harmless() {
     let cut = |at| {
         let mut config = SimConfig::new(3, 1);
         config.faults = vec![Fault::Cut { a: 1, b: 2, at: Time::from_seconds(at) }];

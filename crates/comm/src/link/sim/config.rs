@@ -1,31 +1,31 @@
-//! What is simulated: the network, the speeds, and the words of the command line for both.
+//! Simulator configuration: the network, stragglers, and parsers for their command-line options.
 
 use super::faults::Fault;
 use super::random::Random;
 use crate::{Error, Result, Time};
 
-/// A simulated cluster. The same value replays the same run, byte for byte.
+/// The configuration of a simulated cluster. Equal configurations produce identical runs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SimConfig {
-    /// Number of ranks, 1 to 4096; each is a thread, of which one runs at a time.
+    /// Number of ranks, from 1 to 4096. Each is a thread, and one runs at a time.
     pub ranks: usize,
-    /// Chooses every delay, every tie and every straggler.
+    /// The seed for all delays, ties and stragglers.
     pub seed: u64,
-    /// What carries the frames.
+    /// The network model.
     pub network: Network,
-    /// Who computes slowly.
+    /// The ranks that compute slowly.
     pub stragglers: Stragglers,
-    /// Computing takes cost · (1 ± this), drawn evenly for each call; 0 to 1. Without it a thousand seeds
-    /// would explore one order.
+    /// Relative jitter of compute times, from 0 to 1. Each call takes cost · (1 ± jitter), drawn uniformly.
+    /// Without jitter, all seeds would explore the same order.
     pub compute_jitter: f64,
-    /// What goes wrong, and when.
+    /// The faults to inject.
     pub faults: Vec<Fault>,
     /// Whether every delivery is written to [`super::Report::transcript`].
     pub record: bool,
 }
 
 impl SimConfig {
-    /// `ranks` equally fast ranks on a network of 1 Gbit/s and 100 µs; nothing goes wrong.
+    /// Returns a fault-free cluster of `ranks` equally fast ranks on a 1 Gbit/s network with 100 µs latency.
     pub fn new(ranks: usize, seed: u64) -> SimConfig {
         SimConfig {
             ranks,
@@ -41,13 +41,13 @@ impl SimConfig {
     /// Checks every field against its range.
     ///
     /// # Errors
-    /// [`Error::Launch`] that names the field and what is allowed.
+    /// Returns [`Error::Launch`], naming the field and its allowed values.
     pub fn check(&self) -> Result<()> {
         if !(1..=4096).contains(&self.ranks) {
-            return Err(bad(format!("{} simulated ranks; 1 to 4096 are allowed", self.ranks)));
+            return Err(bad(format!("invalid number of simulated ranks {}: expected 1 to 4096", self.ranks)));
         }
         if !(0.0..=1.0).contains(&self.compute_jitter) {
-            return Err(bad(format!("a compute jitter of {}; 0 to 1 is allowed", self.compute_jitter)));
+            return Err(bad(format!("invalid compute jitter {}: expected 0 to 1", self.compute_jitter)));
         }
         self.network.check()?;
         self.stragglers.check(self.ranks)?;
@@ -55,15 +55,16 @@ impl SimConfig {
     }
 }
 
-/// Full-duplex NICs, one per rank, around a switch that never blocks. A NIC serves one frame after the other
-/// in each direction, so that its bandwidth is shared by all of its rank's peers.
+/// A network of full-duplex NICs, one per rank, connected by a non-blocking switch. A NIC handles one frame
+/// at a time in each direction, so all peers of a rank share its bandwidth.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Network {
-    /// Of each NIC, in each direction; positive.
+    /// Bandwidth of each NIC in each direction. Must be positive.
     pub bandwidth_bits_per_second: f64,
-    /// From one NIC to another, for the first byte.
+    /// Time for the first byte to travel from one NIC to another.
     pub latency_seconds: f64,
-    /// A frame takes latency · (1 + u · jitter), u drawn evenly from 0..1. Frames of one link keep their order.
+    /// Relative jitter: a frame takes latency · (1 + u · jitter), with u uniform in 0..1. Frames on one link
+    /// stay in order.
     pub jitter: f64,
 }
 
@@ -75,11 +76,12 @@ impl Default for Network {
 }
 
 impl Network {
-    /// Reads `1gbit,0.5ms`: a bandwidth (`kbit`, `mbit`, `gbit`, per second), a latency (`s`, `ms`, `us`) and a
-    /// jitter (`%` of the latency), each at most once, in any order; what is left out keeps its default.
+    /// Parses a specification such as `1gbit,0.5ms`: a bandwidth per second (`kbit`, `mbit`, `gbit`), a
+    /// latency (`s`, `ms`, `us`) and a jitter (`%` of the latency). Each may appear once, in any order;
+    /// omitted values keep their defaults.
     ///
     /// # Errors
-    /// [`Error::Launch`] with the word that is not understood and what is allowed.
+    /// Returns [`Error::Launch`], naming the invalid item and the expected syntax.
     ///
     /// # Examples
     /// ```
@@ -90,7 +92,7 @@ impl Network {
     /// assert_eq!(network.jitter, 0.05);
     /// ```
     pub fn parse(text: &str) -> Result<Network> {
-        /// Longer endings first: `ms` ends in `s`.
+        /// Longer suffixes come first, because `ms` ends in `s`.
         const UNITS: [(&str, usize, f64); 8] = [
             ("kbit", 0, 1e3),
             ("mbit", 0, 1e6),
@@ -101,19 +103,19 @@ impl Network {
             ("s", 1, 1.0),
             ("%", 2, 0.01),
         ];
-        const ALLOWED: &str = "a bandwidth like 1gbit, a latency like 0.5ms and a jitter like 10% are allowed, \
-                               each at most once, separated by commas";
+        const EXPECTED: &str = "expected a comma-separated bandwidth (1gbit), latency (0.5ms) and jitter (10%), each at most \
+         once";
         let mut found = [None; 3];
-        for word in text.split(',') {
-            let word = word.trim();
-            let complain = |what: &str| bad(format!("network {text:?}: {word:?} {what}; {ALLOWED}"));
+        for item in text.split(',') {
+            let item = item.trim();
+            let invalid = |what: &str| bad(format!("invalid network {text:?}: {item:?} {what}; {EXPECTED}"));
             let unit = UNITS
                 .iter()
-                .find_map(|(unit, place, scale)| Some((word.strip_suffix(unit)?.trim_end(), *place, *scale)));
-            let (number, place, scale) = unit.ok_or_else(|| complain("has no known unit"))?;
-            let number: f64 = number.parse().map_err(|_| complain("does not start with a number"))?;
-            if found[place].replace(number * scale).is_some() {
-                return Err(complain("says again what an earlier word said"));
+                .find_map(|(unit, field, scale)| Some((item.strip_suffix(unit)?.trim_end(), *field, *scale)));
+            let (number, field, scale) = unit.ok_or_else(|| invalid("has no known unit"))?;
+            let number: f64 = number.parse().map_err(|_| invalid("does not start with a number"))?;
+            if found[field].replace(number * scale).is_some() {
+                return Err(invalid("repeats an earlier setting"));
             }
         }
         let default = Network::default();
@@ -128,83 +130,83 @@ impl Network {
     fn check(&self) -> Result<()> {
         let Network { bandwidth_bits_per_second: bandwidth, latency_seconds: latency, jitter } = *self;
         if bandwidth.is_nan() || bandwidth <= 0.0 {
-            return Err(bad(format!("a bandwidth of {bandwidth} bit/s; it must be above 0")));
+            return Err(bad(format!("invalid bandwidth {bandwidth} bit/s: expected a value above 0")));
         }
         if !(0.0..=3600.0).contains(&latency) {
-            return Err(bad(format!("a latency of {latency} s; 0 to 3600 s are allowed")));
+            return Err(bad(format!("invalid latency {latency} s: expected 0 to 3600 s")));
         }
         if !(0.0..=100.0).contains(&jitter) {
-            return Err(bad(format!("a jitter of {jitter} times the latency; 0 to 100 are allowed")));
+            return Err(bad(format!("invalid jitter {jitter}: expected 0 to 100 times the latency")));
         }
         Ok(())
     }
 }
 
-/// Who computes slowly. A factor of 5 makes computing take five times as long.
+/// The straggler model. A factor of 5 makes a computation take five times as long.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Stragglers {
-    /// Nobody.
+    /// No stragglers.
     None,
-    /// These ranks, always, each by its factor.
+    /// Ranks that are always slow, each with its factor.
     Fixed(Vec<(usize, f64)>),
-    /// Every rank, now and then: each call of [`crate::Comm::pause`] with this probability.
+    /// Any call of [`crate::Comm::pause`] on any rank may be slow.
     Random {
-        /// Of each call, 0 to 1.
+        /// The probability that a call is slow, from 0 to 1.
         probability: f64,
         /// How many times longer the call takes.
         factor: f64,
     },
-    /// One rank at a time, drawn afresh for each clock. The simulator knows no clocks and does nothing: the
+    /// One slow rank at a time, drawn for each training clock. The simulator itself ignores this variant: the
     /// training loop draws the rank and charges it `factor` times the cost.
     Rotating {
-        /// How many times longer the rank that is drawn computes.
+        /// How many times longer the chosen rank computes.
         factor: f64,
     },
 }
 
 impl Stragglers {
-    /// Reads `none`, `0.1:5x` (each call with probability 0.1 takes 5 times as long), `rotating:4x`, or
+    /// Parses `none`, `0.1:5x` (each call takes 5 times as long with probability 0.1), `rotating:4x` or
     /// `rank3:2x,rank5:10x`.
     ///
     /// # Errors
-    /// [`Error::Launch`] with the word that is not understood and what is allowed.
+    /// Returns [`Error::Launch`], naming the invalid item and the expected syntax.
     ///
     /// # Examples
-    /// ```
-    /// use dunlin_comm::link::sim::Stragglers;
-    /// assert_eq!(Stragglers::parse("0.1:5x").unwrap(), Stragglers::Random { probability: 0.1, factor: 5.0 });
-    /// assert_eq!(Stragglers::parse("rank3:2x").unwrap(), Stragglers::Fixed(vec![(3, 2.0)]));
-    /// ```
+    /// ``` use dunlin_comm::link::sim::Stragglers; assert_eq!(Stragglers::parse("0.1:5x").unwrap(),
+    /// Stragglers::Random { probability: 0.1, factor: 5.0 });
+    /// assert_eq!(Stragglers::parse("rank3:2x").unwrap(), Stragglers::Fixed(vec![(3, 2.0)])); ```
     pub fn parse(text: &str) -> Result<Stragglers> {
-        const ALLOWED: &str =
-            "none, 0.1:5x (probability:factor), rotating:4x and rank3:2x,rank5:10x are allowed";
-        let complain = |what: String| bad(format!("stragglers {text:?}: {what}; {ALLOWED}"));
+        const EXPECTED: &str =
+            "expected none, 0.1:5x (probability:factor), rotating:4x or rank3:2x,rank5:10x";
+        let invalid = |what: String| bad(format!("invalid stragglers {text:?}: {what}; {EXPECTED}"));
         if text.trim() == "none" {
             return Ok(Stragglers::None);
         }
         let mut fixed = Vec::new();
-        let words: Vec<&str> = text.split(',').map(str::trim).collect();
-        for word in &words {
-            let (who, factor) =
-                word.split_once(':').ok_or_else(|| complain(format!("{word:?} has no colon")))?;
+        let items: Vec<&str> = text.split(',').map(str::trim).collect();
+        for item in &items {
+            let (target, factor) =
+                item.split_once(':').ok_or_else(|| invalid(format!("{item:?} has no colon")))?;
             let factor: f64 = (factor.strip_suffix('x').unwrap_or(factor).parse())
-                .map_err(|_| complain(format!("{factor:?} is no factor")))?;
-            let single = match (who, who.strip_prefix("rank")) {
+                .map_err(|_| invalid(format!("{factor:?} is not a factor")))?;
+            let single = match (target, target.strip_prefix("rank")) {
                 (_, Some(rank)) => {
-                    let rank = rank.parse().map_err(|_| complain(format!("{who:?} names no rank")))?;
+                    let rank = rank.parse().map_err(|_| invalid(format!("{target:?} is not a rank")))?;
                     fixed.push((rank, factor));
                     continue;
                 }
                 ("rotating", _) => Stragglers::Rotating { factor },
                 _ => {
-                    let probability = who.parse();
+                    let probability = target.parse();
                     let probability =
-                        probability.map_err(|_| complain(format!("{who:?} is no probability")))?;
+                        probability.map_err(|_| invalid(format!("{target:?} is not a probability")))?;
                     Stragglers::Random { probability, factor }
                 }
             };
-            if words.len() > 1 {
-                return Err(complain(format!("{word:?} stands with other words; only ranks can be listed")));
+            if items.len() > 1 {
+                return Err(invalid(format!(
+                    "{item:?} must be used alone, because only ranks can be listed"
+                )));
             }
             return single.check(usize::MAX).map(|()| single);
         }
@@ -213,29 +215,33 @@ impl Stragglers {
     }
 
     fn check(&self, ranks: usize) -> Result<()> {
-        let factor_fits = |factor: f64| match factor > 0.0 && factor <= 1e6 {
+        let check_factor = |factor: f64| match factor > 0.0 && factor <= 1e6 {
             true => Ok(()),
-            false => Err(bad(format!("a straggler's factor of {factor}; above 0 and up to 1e6 is allowed"))),
+            false => Err(bad(format!(
+                "invalid straggler factor {factor}: expected a value above 0 and at most 1e6"
+            ))),
         };
         match self {
             Stragglers::None => Ok(()),
-            Stragglers::Rotating { factor } => factor_fits(*factor),
+            Stragglers::Rotating { factor } => check_factor(*factor),
             Stragglers::Random { probability, factor } => match (0.0..=1.0).contains(probability) {
-                true => factor_fits(*factor),
-                false => Err(bad(format!("a straggler's probability of {probability}; 0 to 1 is allowed"))),
+                true => check_factor(*factor),
+                false => Err(bad(format!("invalid straggler probability {probability}: expected 0 to 1"))),
             },
             Stragglers::Fixed(list) => list.iter().try_for_each(|(rank, factor)| match *rank < ranks {
-                true => factor_fits(*factor),
-                false => Err(bad(format!("straggler rank {rank}; ranks are 0 to {}", ranks - 1))),
+                true => check_factor(*factor),
+                false => Err(bad(format!("invalid straggler rank {rank}: expected 0 to {}", ranks - 1))),
             }),
         }
     }
 
-    /// How many times longer the next computation of `rank` takes.
+    /// Returns the slowdown factor for the next computation of `rank`.
     pub(super) fn factor(&self, rank: usize, random: &mut Random) -> f64 {
         match self {
             Stragglers::None | Stragglers::Rotating { .. } => 1.0,
-            Stragglers::Fixed(list) => list.iter().filter(|(who, _)| *who == rank).map(|(_, f)| f).product(),
+            Stragglers::Fixed(list) => {
+                list.iter().filter(|(target, _)| *target == rank).map(|(_, f)| f).product()
+            }
             Stragglers::Random { probability, factor } => match random.unit() < *probability {
                 true => *factor,
                 false => 1.0,
@@ -248,7 +254,7 @@ pub(super) fn bad(what: String) -> Error {
     Error::Launch(what)
 }
 
-/// `seconds` as a span of virtual time; what does not fit is cut off at the ends.
+/// Converts `seconds` to nanoseconds of virtual time, saturating at the ends of the range.
 pub(super) fn nanos(seconds: f64) -> u64 {
     Time::from_seconds(seconds).0
 }
@@ -262,27 +268,27 @@ mod tests {
     }
 
     #[test]
-    fn network_words_are_read() {
-        let read = |text| Network::parse(text).unwrap();
-        let network = read("1gbit,0.5ms");
+    fn parses_network_specifications() {
+        let parse = |text| Network::parse(text).unwrap();
+        let network = parse("1gbit,0.5ms");
         assert_eq!((network.bandwidth_bits_per_second, network.latency_seconds), (1e9, 0.0005));
-        assert_eq!(network.jitter, Network::default().jitter, "what is left out keeps its default");
-        assert_eq!(read("20us, 100mbit").latency_seconds, 20.0 * 1e-6);
-        assert_eq!(read("2s").latency_seconds, 2.0);
-        assert_eq!(read("0%").jitter, 0.0);
+        assert_eq!(network.jitter, Network::default().jitter, "omitted values keep their defaults");
+        assert_eq!(parse("20us, 100mbit").latency_seconds, 20.0 * 1e-6);
+        assert_eq!(parse("2s").latency_seconds, 2.0);
+        assert_eq!(parse("0%").jitter, 0.0);
     }
 
     #[test]
-    fn a_wrong_network_word_is_named() {
-        for (text, word) in [
+    fn network_errors_name_the_invalid_item() {
+        for (text, item) in [
             ("1gbit,0.5parsec", "0.5parsec"),
             ("fast", "fast"),
             ("", "\"\""),
             ("xms", "xms"),
             ("1ms,2ms", "2ms"),
         ] {
-            let said = message(Network::parse(text));
-            assert!(said.contains(word) && said.contains("allowed"), "{text}: {said}");
+            let error = message(Network::parse(text));
+            assert!(error.contains(item) && error.contains("expected"), "{text}: {error}");
         }
         assert!(message(Network::parse("0gbit")).contains("above 0"));
         assert!(message(Network::parse("-1ms")).contains("0 to 3600"));
@@ -290,28 +296,28 @@ mod tests {
     }
 
     #[test]
-    fn straggler_words_are_read() {
-        let read = |text| Stragglers::parse(text).unwrap();
-        assert_eq!(read("none"), Stragglers::None);
-        assert_eq!(read("0.1:5x"), Stragglers::Random { probability: 0.1, factor: 5.0 });
-        assert_eq!(read("rotating:4x"), Stragglers::Rotating { factor: 4.0 });
-        assert_eq!(read("rank3:2x, rank5:1.5"), Stragglers::Fixed(vec![(3, 2.0), (5, 1.5)]));
+    fn parses_straggler_specifications() {
+        let parse = |text| Stragglers::parse(text).unwrap();
+        assert_eq!(parse("none"), Stragglers::None);
+        assert_eq!(parse("0.1:5x"), Stragglers::Random { probability: 0.1, factor: 5.0 });
+        assert_eq!(parse("rotating:4x"), Stragglers::Rotating { factor: 4.0 });
+        assert_eq!(parse("rank3:2x, rank5:1.5"), Stragglers::Fixed(vec![(3, 2.0), (5, 1.5)]));
     }
 
     #[test]
-    fn a_wrong_straggler_word_is_named() {
-        for (text, word) in [
+    fn straggler_errors_name_the_invalid_item() {
+        for (text, item) in [
             ("5x", "no colon"),
             ("0.1:fast", "fast"),
             ("often:5x", "often"),
-            ("rank:5x", "names no rank"),
+            ("rank:5x", "not a rank"),
             ("0.1:5x,0.2:3x", "0.1:5x"),
             ("rank1:2x,rotating:3x", "rotating"),
             ("1.5:5x", "0 to 1"),
             ("0.5:0x", "above 0"),
         ] {
-            let said = message(Stragglers::parse(text));
-            assert!(said.contains(word) && said.contains("allowed"), "{text}: {said}");
+            let error = message(Stragglers::parse(text));
+            assert!(error.contains(item) && error.contains("expected"), "{text}: {error}");
         }
     }
 
@@ -321,8 +327,8 @@ mod tests {
         config.check().unwrap();
         assert!(message(SimConfig::new(0, 1).check()).contains("4096"));
         let slow = SimConfig { stragglers: Stragglers::Fixed(vec![(3, 2.0)]), ..config.clone() };
-        assert!(message(slow.check()).contains("ranks are 0 to 2"));
-        let alone = Fault::Cut { a: 1, b: 1, at: Time(0) };
-        assert!(SimConfig { faults: vec![alone], ..config }.check().is_err());
+        assert!(message(slow.check()).contains("expected 0 to 2"));
+        let self_loop = Fault::Cut { a: 1, b: 1, at: Time(0) };
+        assert!(SimConfig { faults: vec![self_loop], ..config }.check().is_err());
     }
 }

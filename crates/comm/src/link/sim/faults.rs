@@ -1,63 +1,63 @@
-//! What can go wrong in a simulated cluster.
+//! Fault injection for the simulator.
 
 use super::config::bad;
 use super::random::{Purpose, Random};
 use crate::{Result, Time};
 
-/// Virtual time between two signs of life.
+/// Virtual time between two heartbeats, in seconds.
 pub const HEARTBEAT_SECONDS: f64 = 0.5;
-/// Silence for this many heartbeats counts as a loss.
+/// Number of missed heartbeats after which a rank counts as failed.
 pub const MISSED_HEARTBEATS: u32 = 3;
 
-/// One thing that goes wrong, in virtual time. A fault of a rank or link that is gone by then does nothing.
+/// A fault scheduled in virtual time. It has no effect if its rank or link has already ended.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Fault {
-    /// The rank dies: its next operation fails, nothing that it sends from `at` on leaves it, and the others
-    /// learn of it one latency later.
+    /// The rank crashes. Its next operation fails, nothing it sends from `at` onward is delivered, and the
+    /// other ranks are notified one latency later.
     Crash {
-        /// Who.
+        /// The affected rank.
         rank: usize,
-        /// When.
+        /// The time of the fault.
         at: Time,
     },
-    /// The rank stops without a word, as if by SIGSTOP; the others notice by the missing signs of life.
+    /// The rank hangs, as if stopped by SIGSTOP. The other ranks detect this through missed heartbeats.
     Silence {
-        /// Who.
+        /// The affected rank.
         rank: usize,
-        /// When.
+        /// The time of the fault.
         at: Time,
     },
-    /// Nothing passes between two ranks any more; when the signs of life are missed, the higher-numbered
-    /// one counts as lost.
+    /// The link between two ranks drops all frames. After the heartbeat timeout, the higher-numbered rank
+    /// counts as failed.
     Cut {
         /// One end.
         a: usize,
         /// The other end.
         b: usize,
-        /// When.
+        /// The time of the fault.
         at: Time,
     },
-    /// Frames that leave one of the two ranks for the other in `from..until` take longer.
+    /// Frames sent between the two ranks during `from..until` are delayed.
     Delay {
         /// One end.
         a: usize,
         /// The other end.
         b: usize,
-        /// Start.
+        /// The start of the interval.
         from: Time,
-        /// End.
+        /// The end of the interval.
         until: Time,
-        /// How much longer.
+        /// The additional delay.
         extra_seconds: f64,
     },
-    /// The connection of two ranks breaks and is made again: frames in flight are lost and sent again, in
-    /// order, and before them some that had arrived already.
+    /// The connection between two ranks breaks and reopens. Some delivered frames are duplicated, and then
+    /// the frames in flight are resent in order.
     Reconnect {
         /// One end.
         a: usize,
         /// The other end.
         b: usize,
-        /// When.
+        /// The time of the fault.
         at: Time,
     },
 }
@@ -66,7 +66,7 @@ impl Fault {
     /// Names of the kinds, in the order of the variants.
     pub const KINDS: [&'static str; 5] = ["crash", "silence", "cut", "delay", "reconnect"];
 
-    /// The name of this kind.
+    /// Returns the name of this kind of fault.
     pub fn kind(&self) -> &'static str {
         match self {
             Fault::Crash { .. } => "crash",
@@ -77,7 +77,7 @@ impl Fault {
         }
     }
 
-    /// The rank that counts as lost through this fault, if any.
+    /// Returns the rank that fails because of this fault, if any.
     pub fn loses(&self) -> Option<usize> {
         match *self {
             Fault::Crash { rank, .. } | Fault::Silence { rank, .. } => Some(rank),
@@ -86,8 +86,8 @@ impl Fault {
         }
     }
 
-    /// Draws up to two delays, two reconnects, and in about half of all cases one or two faults that lose a
-    /// rank, all before `horizon`. The same `seed` draws the same faults.
+    /// Draws up to two delays, up to two reconnects and, in about half of all cases, one or two fatal faults,
+    /// all before `horizon`. The same `seed` yields the same faults.
     pub fn random(seed: u64, ranks: usize, horizon: Time) -> Vec<Fault> {
         let mut random = Random::new(seed, Purpose::Faults, 0);
         let mut faults = Vec::new();
@@ -128,20 +128,20 @@ impl Fault {
             }
         };
         if first >= ranks || second.is_some_and(|rank| rank >= ranks) {
-            return Err(bad(format!("fault {self:?}: ranks are 0 to {}", ranks - 1)));
+            return Err(bad(format!("invalid fault {self:?}: expected ranks from 0 to {}", ranks - 1)));
         }
         if second == Some(first) {
-            return Err(bad(format!("fault {self:?}: a link has two different ends")));
+            return Err(bad(format!("invalid fault {self:?}: the two ranks must differ")));
         }
         match self {
             Fault::Delay { extra_seconds, .. } if !(0.0..=1e6).contains(extra_seconds) => {
-                Err(bad(format!("fault {self:?}: the extra time must be 0 to 1e6 s")))
+                Err(bad(format!("invalid fault {self:?}: expected a delay of 0 to 1e6 s")))
             }
             _ => Ok(()),
         }
     }
 
-    /// When it begins.
+    /// Returns the start time of the fault.
     pub(super) fn at(&self) -> Time {
         match *self {
             Fault::Crash { at, .. } | Fault::Silence { at, .. } => at,
@@ -151,7 +151,7 @@ impl Fault {
     }
 }
 
-/// Two different ranks.
+/// Draws two different ranks.
 fn pair(random: &mut Random, ranks: usize) -> (usize, usize) {
     let a = random.below(ranks);
     (a, (a + 1 + random.below(ranks - 1)) % ranks)
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drawn_faults_are_valid_repeatable_and_of_every_kind() {
+    fn random_faults_are_valid_reproducible_and_cover_every_kind() {
         let mut kinds = std::collections::BTreeSet::new();
         for seed in 0..200 {
             let ranks = 1 + seed as usize % 5;

@@ -1,25 +1,26 @@
-//! NICs, links and the frames on them: what happens to a frame from the moment it is sent, as events.
+//! The network model: NICs, links, and the events that deliver a frame.
 //!
 //! ```text
-//! Submit ──▶ the sender's NIC, one frame after the other ──latency──▶ Arrive (first byte)
-//!        ──▶ the receiver's NIC, one frame after the other ──▶ Deliver (last byte)
+//! Submit ──▶ the sender's NIC (FIFO) ──latency──▶ Arrive (first byte)
+//!        ──▶ the receiver's NIC (FIFO) ──▶ Deliver (last byte)
 //! ```
 //!
-//! Bytes flow through both NICs at once, so that a frame alone takes latency + bytes / bandwidth.
+//! Bytes flow through both NICs concurrently, so an uncontended frame takes latency + bytes / bandwidth.
 
 use super::config::{Network, SimConfig, nanos};
 use super::faults::Fault;
 use super::random::{Purpose, Random, mix};
 use crate::wire::Frame;
-use crate::{Lost, Time};
+use crate::{RankFailure, Time};
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::Duration;
 
-/// From which rank to which.
+/// The source and destination ranks of a link.
 pub(super) type Ends = (usize, usize);
 
-/// What can happen. `connection` counts the connections of a link: events of a broken one are stale.
+/// A simulation event. `connection` numbers a link's successive connections, so that events of a broken one
+/// can be ignored.
 #[derive(Debug)]
 pub(super) enum Event {
     /// A frame enters its sender's NIC.
@@ -30,14 +31,15 @@ pub(super) enum Event {
     Deliver { ends: Ends, connection: u32 },
     /// The fault of this index begins.
     Fault(usize),
-    /// The signs of life over a link that was cut are missed.
+    /// Missed heartbeats reveal that a link was cut.
     CutNoticed { a: usize, b: usize },
-    /// The loss becomes known to all.
-    Announce(Lost),
+    /// All ranks are notified of a failure.
+    Announce(RankFailure),
 }
 
 impl Event {
-    /// Events of one source keep their order when their times are equal; of others the seed decides.
+    /// Identifies the event's source. Simultaneous events of one source keep their order; the seed orders
+    /// those of different sources.
     fn source(&self) -> u64 {
         match self {
             Event::Submit(frame) => u64::from(frame.from),
@@ -45,13 +47,13 @@ impl Event {
             Event::Deliver { ends, .. } => 2 << 40 | (ends.0 as u64) << 20 | ends.1 as u64,
             Event::Fault(index) => 3 << 40 | *index as u64,
             Event::CutNoticed { a, b } => 5 << 40 | (*a as u64) << 20 | *b as u64,
-            Event::Announce(lost) => 4 << 40 | lost.rank as u64,
+            Event::Announce(failure) => 4 << 40 | failure.rank as u64,
         }
     }
 }
 
 struct Entry {
-    /// Time, tie, and how many events were queued before.
+    /// Time, tie-breaker and insertion number.
     key: (Time, u64, u64),
     event: Event,
 }
@@ -73,7 +75,7 @@ impl Ord for Entry {
     }
 }
 
-/// The events to come, earliest first.
+/// Pending events, earliest first.
 pub(super) struct Queue {
     seed: u64,
     queued: u64,
@@ -100,57 +102,57 @@ impl Queue {
     }
 }
 
-/// Orders what happens at one `time`: a number that only the seed explains.
+/// Returns a pseudorandom key that orders simultaneous events.
 pub(super) fn tie(seed: u64, time: Time, source: u64) -> u64 {
     mix(seed ^ mix(time.0 ^ mix(source)))
 }
 
 /// How many delivered frames a link keeps, to send them again after a reconnect.
-const REMEMBERED: usize = 3;
+const REPLAY_WINDOW: usize = 3;
 
 /// One direction between two ranks.
-struct Line {
+struct DirectedLink {
     random: Random,
     connection: u32,
     cut: bool,
-    /// When the first byte of the latest frame arrives: no later frame overtakes it.
+    /// Arrival time of the latest frame's first byte. Later frames cannot overtake it.
     latest: Time,
     /// Submitted and not delivered, oldest first; the first `arriving` have reached the receiver's NIC.
     in_flight: VecDeque<Frame>,
     arriving: usize,
-    /// The last frames delivered, if a reconnect is to come.
+    /// The most recently delivered frames, kept only if a reconnect is scheduled.
     delivered: Option<VecDeque<Frame>>,
 }
 
 /// All NICs and links.
-pub(super) struct Wires {
+pub(super) struct NetworkState {
     seed: u64,
     network: Network,
     send_free: Vec<Time>,
     receive_free: Vec<Time>,
-    lines: BTreeMap<Ends, Line>,
+    links: BTreeMap<Ends, DirectedLink>,
     reconnecting: Vec<Ends>,
 }
 
-impl Wires {
-    pub(super) fn new(config: &SimConfig) -> Wires {
+impl NetworkState {
+    pub(super) fn new(config: &SimConfig) -> NetworkState {
         let reconnecting = config.faults.iter().filter_map(|fault| match *fault {
             Fault::Reconnect { a, b, .. } => Some((a, b)),
             _ => None,
         });
-        Wires {
+        NetworkState {
             seed: config.seed,
             network: config.network,
             send_free: vec![Time(0); config.ranks],
             receive_free: vec![Time(0); config.ranks],
-            lines: BTreeMap::new(),
+            links: BTreeMap::new(),
             reconnecting: reconnecting.collect(),
         }
     }
 
-    fn line(&mut self, ends: Ends) -> &mut Line {
+    fn link(&mut self, ends: Ends) -> &mut DirectedLink {
         let (seed, reconnecting) = (self.seed, &self.reconnecting);
-        self.lines.entry(ends).or_insert_with(|| Line {
+        self.links.entry(ends).or_insert_with(|| DirectedLink {
             random: Random::new(seed, Purpose::Link, ends.0 << 20 | ends.1),
             connection: 0,
             cut: false,
@@ -167,88 +169,88 @@ impl Wires {
         Duration::from_nanos(nanos(seconds))
     }
 
-    /// The time from one NIC to another without jitter.
+    /// Returns the latency between two NICs, without jitter.
     pub(super) fn latency(&self) -> Duration {
         Duration::from_nanos(nanos(self.network.latency_seconds))
     }
 
-    /// When all frames that `rank` submitted so far have left it.
+    /// Returns when all frames that `rank` has submitted will have left its NIC.
     pub(super) fn drained(&self, rank: usize) -> Time {
         self.send_free[rank]
     }
 
-    /// A frame enters its sender's NIC and takes `extra` longer than usual.
+    /// Queues a frame in its sender's NIC, with an `extra` delay.
     pub(super) fn submit(&mut self, now: Time, frame: Frame, extra: Duration, queue: &mut Queue) {
         let ends = (usize::from(frame.from), usize::from(frame.to));
         let (transmission, network) = (self.transmission(frame.wire_bytes()), self.network);
-        if self.line(ends).cut {
+        if self.link(ends).cut {
             return;
         }
         let start = self.send_free[ends.0].max(now);
         self.send_free[ends.0] = start + transmission;
-        let line = self.line(ends);
-        let latency = network.latency_seconds * (1.0 + network.jitter * line.random.unit());
-        let first_byte = (start + Duration::from_nanos(nanos(latency)) + extra).max(line.latest);
-        line.latest = first_byte;
-        line.in_flight.push_back(frame);
-        queue.push(first_byte, Event::Arrive { ends, connection: line.connection });
+        let link = self.link(ends);
+        let latency = network.latency_seconds * (1.0 + network.jitter * link.random.unit());
+        let first_byte = (start + Duration::from_nanos(nanos(latency)) + extra).max(link.latest);
+        link.latest = first_byte;
+        link.in_flight.push_back(frame);
+        queue.push(first_byte, Event::Arrive { ends, connection: link.connection });
     }
 
-    /// A frame's first byte is there.
+    /// Handles the arrival of a frame's first byte.
     pub(super) fn arrive(&mut self, now: Time, ends: Ends, connection: u32, queue: &mut Queue) {
-        let line = self.line(ends);
-        if line.connection != connection || line.cut {
+        let link = self.link(ends);
+        if link.connection != connection || link.cut {
             return;
         }
-        let Some(bytes) = line.in_flight.get(line.arriving).map(Frame::wire_bytes) else { return };
-        line.arriving += 1;
+        let Some(bytes) = link.in_flight.get(link.arriving).map(Frame::wire_bytes) else { return };
+        link.arriving += 1;
         let done = self.receive_free[ends.1].max(now) + self.transmission(bytes);
         self.receive_free[ends.1] = done;
         queue.push(done, Event::Deliver { ends, connection });
     }
 
-    /// A frame's last byte is there: the frame, unless the connection it was on is gone.
+    /// Handles the arrival of a frame's last byte. Returns the frame, unless its connection has broken.
     pub(super) fn deliver(&mut self, ends: Ends, connection: u32) -> Option<Frame> {
-        let line = self.line(ends);
-        if line.connection != connection || line.cut {
+        let link = self.link(ends);
+        if link.connection != connection || link.cut {
             return None;
         }
-        let frame = line.in_flight.pop_front()?;
-        line.arriving = line.arriving.saturating_sub(1);
-        if let Some(delivered) = &mut line.delivered {
+        let frame = link.in_flight.pop_front()?;
+        link.arriving = link.arriving.saturating_sub(1);
+        if let Some(delivered) = &mut link.delivered {
             delivered.push_back(frame.clone());
-            if delivered.len() > REMEMBERED {
+            if delivered.len() > REPLAY_WINDOW {
                 delivered.pop_front();
             }
         }
         Some(frame)
     }
 
-    /// Nothing passes in this direction any more.
+    /// Drops all current and future frames in this direction.
     pub(super) fn cut(&mut self, ends: Ends) {
-        let line = self.line(ends);
-        line.cut = true;
-        line.in_flight.clear();
+        let link = self.link(ends);
+        link.cut = true;
+        link.in_flight.clear();
     }
 
-    /// The connection breaks. What was in flight is sent again on the next one, after a handshake of two
-    /// latencies and after some frames that had arrived already. Says how many of each.
+    /// Breaks and reopens the connection. After a handshake of two latencies, it duplicates some delivered
+    /// frames and resends those in flight. Returns the numbers of resent and duplicated frames.
     pub(super) fn reconnect(&mut self, now: Time, ends: Ends, queue: &mut Queue) -> (usize, usize) {
         let handshake = self.latency() * 2;
-        let line = self.line(ends);
-        if line.cut {
+        let link = self.link(ends);
+        if link.cut {
             return (0, 0);
         }
-        line.connection += 1;
-        line.latest = now + handshake;
-        line.arriving = 0;
-        let lost = std::mem::take(&mut line.in_flight);
-        let delivered = line.delivered.clone().unwrap_or_default();
-        let doubled = if delivered.is_empty() { 0 } else { 1 + line.random.below(delivered.len()) };
-        let resent = lost.len();
-        for frame in delivered.into_iter().rev().take(doubled).rev().chain(lost) {
+        link.connection += 1;
+        link.latest = now + handshake;
+        link.arriving = 0;
+        let in_flight = std::mem::take(&mut link.in_flight);
+        let delivered = link.delivered.clone().unwrap_or_default();
+        let duplicated = if delivered.is_empty() { 0 } else { 1 + link.random.below(delivered.len()) };
+        let resent = in_flight.len();
+        for frame in delivered.into_iter().rev().take(duplicated).rev().chain(in_flight) {
             self.submit(now, frame, Duration::ZERO, queue);
         }
-        (resent, doubled)
+        (resent, duplicated)
     }
 }

@@ -5,29 +5,29 @@
 pub(super) struct Random(u64);
 
 impl Random {
-    /// The stream of `seed` for one purpose: whose, and what for.
-    pub(super) fn new(seed: u64, purpose: Purpose, who: usize) -> Random {
-        Random(mix(seed ^ mix(purpose as u64 ^ mix(who as u64))))
+    /// Creates the stream for `purpose` and the rank or link `id`.
+    pub(super) fn new(seed: u64, purpose: Purpose, id: usize) -> Random {
+        Random(mix(seed ^ mix(purpose as u64 ^ mix(id as u64))))
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 bits.
     pub(super) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.0)
     }
 
-    /// Evenly from 0 to 1, 1 excluded.
+    /// Returns a uniform number in [0, 1).
     pub(super) fn unit(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// One of `0..count`; the bias of 2^-64 · count matters to nobody here.
+    /// Returns a number in `0..count`. The bias of 2^-64 · count is negligible here.
     pub(super) fn below(&mut self, count: usize) -> usize {
         (self.unit() * count as f64) as usize
     }
 }
 
-/// What a stream is for.
+/// The purpose of a stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Purpose {
     Compute = 1,
@@ -35,7 +35,7 @@ pub(super) enum Purpose {
     Faults = 3,
 }
 
-/// Scatters the bits of `x`.
+/// Mixes the bits of `x`.
 pub(super) fn mix(x: u64) -> u64 {
     let x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

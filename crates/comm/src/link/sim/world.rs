@@ -1,68 +1,68 @@
-//! Everything the ranks share: who waits until when, what is to happen, and who goes on next.
+//! The simulator's scheduler and shared state.
 //!
-//! The rule that makes a run repeatable: a rank gets the baton only when no other rank and no event is
-//! behind it in virtual time. What it then finds in its inbox no longer depends on what others still do. At
-//! equal times events come before ranks; among events, and among ranks, the seed decides.
+//! Runs are reproducible because a rank gets the baton only when no other rank or event is earlier in virtual
+//! time. Its inbox then cannot depend on what other ranks do later. At equal times, events come before ranks,
+//! and the seed breaks the remaining ties.
 
 mod events;
 
 use super::config::SimConfig;
 use super::faults::Fault;
-use super::network::{Event, Queue, Wires, tie};
+use super::network::{Event, NetworkState, Queue, tie};
 use crate::wire::Frame;
-use crate::{Doing, Error, Lost, Result, Standing, Time};
+use crate::{Activity, Error, RankFailure, RankProgress, Result, Time};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Ranks that do nothing but look for this much virtual time are taken to be stuck.
-const LOOKING_LIMIT: Duration = Duration::from_secs(600);
+/// Ranks that only poll for this much virtual time are considered deadlocked.
+const POLLING_LIMIT: Duration = Duration::from_secs(600);
 
-/// What happened in a run.
+/// Statistics and the transcript of a simulation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Report {
-    /// The faults that did something, in the order in which they began to.
+    /// The faults that took effect, in order.
     pub fired: Vec<Fault>,
     /// Frames that were lost with a connection and sent again.
     pub frames_resent: usize,
-    /// Frames that were sent a second time though they had arrived.
+    /// Frames that were sent again although they had already arrived.
     pub frames_doubled: usize,
-    /// Frames that were delivered, doubled ones included.
+    /// Frames that were delivered, including duplicates.
     pub frames_delivered: u64,
-    /// How often one rank stopped and another went on.
+    /// Number of context switches between ranks.
     pub hand_overs: u64,
     /// Virtual time when the last rank ended.
     pub end: Time,
-    /// If [`SimConfig::record`]: a line for each delivery and for each fault, in order. A delivery is "time in
-    /// ns, sender>receiver, channel, bytes on the wire, xxh3 of head and body".
+    /// One line for each delivery and fault, in order, if [`SimConfig::record`] is set. A delivery is written
+    /// as "time in ns, sender>receiver, channel, bytes on the wire, xxh3 of head and body".
     pub transcript: String,
 }
 
-/// How exactly it is known when a rank moved.
-const MOVES_APART: Duration = Duration::from_millis(1);
-/// How many times at which a rank moved are known.
-const MOVES_KEPT: usize = 1024;
+/// Resolution of the progress history.
+const HISTORY_RESOLUTION: Duration = Duration::from_millis(1);
+/// Maximum length of the progress history.
+const HISTORY_LENGTH: usize = 1024;
 
-/// Where a rank stands.
+/// The scheduling state of a rank.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum State {
-    /// It has the baton.
+    /// The rank holds the baton.
     Running,
-    /// It goes on at `wake`, or when a frame is delivered unless it is `deaf`.
-    Parked { wake: Time, deaf: bool },
-    /// It has returned.
+    /// The rank resumes at `wake`, or when a frame is delivered unless it `ignores_frames`.
+    Parked { wake: Time, ignores_frames: bool },
+    /// The rank has returned.
     Ended,
 }
 
 struct Rank {
     state: State,
-    /// Its own time when it last parked or ended.
+    /// The rank's virtual time when it last parked or ended.
     time: Time,
     inbox: VecDeque<Frame>,
     held: String,
-    /// Frames sent and taken, and descriptions.
-    moves: u64,
-    /// When it moved of late, in order, to about a [`MOVES_APART`]. A rank may run ahead of the others, so the
-    /// latest is not enough to tell when it had moved last at some time of theirs.
+    /// Number of frames sent, frames received and status updates.
+    progress_count: u64,
+    /// Recent times of progress, in order, at [`HISTORY_RESOLUTION`]. A rank may run ahead in virtual time,
+    /// so the latest entry alone does not show its progress as of another rank's time.
     moved_at: VecDeque<Time>,
     crashed: bool,
     silent: bool,
@@ -70,37 +70,37 @@ struct Rank {
 }
 
 impl Rank {
-    fn moved(&mut self, time: Time) {
-        self.moves += 1;
-        if self.moved_at.back().is_none_or(|last| time.since(*last) >= MOVES_APART) {
+    fn record_progress(&mut self, time: Time) {
+        self.progress_count += 1;
+        if self.moved_at.back().is_none_or(|last| time.since(*last) >= HISTORY_RESOLUTION) {
             self.moved_at.push_back(time);
-            if self.moved_at.len() > MOVES_KEPT {
+            if self.moved_at.len() > HISTORY_LENGTH {
                 self.moved_at.pop_front();
             }
         }
     }
 
-    /// How far this `rank` is at `now`.
-    fn standing(&self, rank: usize, now: Time) -> Standing {
+    /// Returns the progress of this rank as of `now`.
+    fn progress_at(&self, rank: usize, now: Time) -> RankProgress {
         let doing = match self.state {
-            State::Ended => Doing::Ended,
-            State::Parked { .. } if self.time <= now => Doing::Waits,
-            _ => Doing::Works, // perhaps parked ahead of the others: until then it computes
+            State::Ended => Activity::Ended,
+            State::Parked { .. } if self.time <= now => Activity::Waits,
+            _ => Activity::Works, // A rank parked at a later time is still computing at `now`.
         };
         let moved_at = self.moved_at.iter().rev().find(|time| **time <= now).copied().unwrap_or_default();
-        Standing { rank, doing, progress: self.moves, moved_at, held: self.held.clone() }
+        RankProgress { rank, doing, progress: self.progress_count, moved_at, held: self.held.clone() }
     }
 }
 
-/// The state of a simulated cluster; whoever has the baton changes it.
+/// The state of a simulated cluster. Only the rank that holds the baton modifies it.
 pub(super) struct World {
     config: SimConfig,
     ranks: Vec<Rank>,
-    wires: Wires,
+    network: NetworkState,
     queue: Queue,
-    lost: Option<Lost>,
+    failure: Option<RankFailure>,
     running: Option<usize>,
-    /// The latest time at which anybody did anything but look.
+    /// The latest time at which any rank did something other than poll.
     progress: Time,
     pub(super) report: Report,
 }
@@ -108,11 +108,11 @@ pub(super) struct World {
 impl World {
     pub(super) fn new(config: &SimConfig) -> World {
         let rank = || Rank {
-            state: State::Parked { wake: Time(0), deaf: true },
+            state: State::Parked { wake: Time(0), ignores_frames: true },
             time: Time(0),
             inbox: VecDeque::new(),
             held: String::new(),
-            moves: 0,
+            progress_count: 0,
             moved_at: VecDeque::new(),
             crashed: false,
             silent: false,
@@ -126,9 +126,9 @@ impl World {
         }
         World {
             ranks: (0..config.ranks).map(|_| rank()).collect(),
-            wires: Wires::new(config),
+            network: NetworkState::new(config),
             queue,
-            lost: None,
+            failure: None,
             running: None,
             progress: Time(0),
             report: Report::default(),
@@ -139,54 +139,54 @@ impl World {
     /// Queues a frame that its sender sends at `time`.
     pub(super) fn send(&mut self, time: Time, frame: Frame) -> Result<()> {
         self.check(usize::from(frame.from))?;
-        self.ranks[usize::from(frame.from)].moved(time);
+        self.ranks[usize::from(frame.from)].record_progress(time);
         self.queue.push(time, Event::Submit(frame));
         Ok(())
     }
 
-    /// The next frame of `rank`'s inbox.
+    /// Removes the next frame from the inbox of `rank`.
     pub(super) fn take(&mut self, rank: usize) -> Option<Frame> {
         let this = &mut self.ranks[rank];
         let frame = this.inbox.pop_front()?;
-        this.moved(this.time);
+        this.record_progress(this.time);
         Some(frame)
     }
 
-    /// The time of `rank` when it last got the baton.
+    /// Returns the time at which `rank` last got the baton.
     pub(super) fn time(&self, rank: usize) -> Time {
         self.ranks[rank].time
     }
 
-    /// `rank` says at `time` what it does.
+    /// Sets the status of `rank` at `time`.
     pub(super) fn describe(&mut self, rank: usize, time: Time, held: &str) {
         let this = &mut self.ranks[rank];
-        this.moved(time);
+        this.record_progress(time);
         this.held.clear();
         this.held.push_str(held);
     }
 
-    /// How far all ranks but `rank` are at `now`. Counter and text are the latest, also of a rank that
-    /// ran ahead in virtual time.
-    pub(super) fn standings(&self, rank: usize, now: Time) -> Vec<Standing> {
+    /// Returns the progress of all ranks except `rank` as of `now`. Counters and statuses are the latest
+    /// ones, even for a rank that has run ahead in virtual time.
+    pub(super) fn peer_progress(&self, rank: usize, now: Time) -> Vec<RankProgress> {
         let others = self.ranks.iter().enumerate().filter(|(other, _)| *other != rank);
-        others.map(|(other, this)| this.standing(other, now)).collect()
+        others.map(|(other, this)| this.progress_at(other, now)).collect()
     }
 
-    /// When all frames that `rank` submitted so far have left it.
+    /// Returns when all frames that `rank` has submitted will have left its NIC.
     pub(super) fn drained(&self, rank: usize) -> Time {
-        self.wires.drained(rank)
+        self.network.drained(rank)
     }
 
-    /// The first loss, once it is known.
-    pub(super) fn lost(&self) -> Option<&Lost> {
-        self.lost.as_ref()
+    /// Returns the first failure, once it has been detected.
+    pub(super) fn failure(&self) -> Option<&RankFailure> {
+        self.failure.as_ref()
     }
 
-    /// Fails if `rank` must not go on.
+    /// Returns an error if `rank` must stop.
     pub(super) fn check(&self, rank: usize) -> Result<()> {
         let this = &self.ranks[rank];
         if this.crashed {
-            return Err(Error::Lost(self.loss(rank, "it crashed".into())));
+            return Err(Error::Lost(self.build_failure(rank, "it crashed".into())));
         }
         if let Some(what) = &this.deadlock {
             let latest = self.ranks.iter().map(|r| r.time).max().unwrap_or_default();
@@ -198,50 +198,50 @@ impl World {
                 standing: String::new(),
             });
         }
-        self.lost.as_ref().map_or(Ok(()), |lost| Err(Error::Lost(lost.clone())))
+        self.failure.as_ref().map_or(Ok(()), |failure| Err(Error::Lost(failure.clone())))
     }
 
-    /// `rank` stops at `time`, to go on at `deadline`, or earlier with a frame unless it is `deaf`.
-    pub(super) fn park(&mut self, rank: usize, time: Time, deadline: Time, deaf: bool) {
-        let stop = self.lost.is_some() || self.ranks[rank].deadlock.is_some();
+    /// Suspends `rank` at `time` until `deadline`, or until a frame arrives unless `ignores_frames` is set.
+    pub(super) fn park(&mut self, rank: usize, time: Time, deadline: Time, ignores_frames: bool) {
+        let stop = self.failure.is_some() || self.ranks[rank].deadlock.is_some();
         let this = &mut self.ranks[rank];
         this.time = time;
-        let ready = stop || this.crashed || (!deaf && !this.inbox.is_empty());
-        this.state = State::Parked { wake: if ready { time } else { deadline.max(time) }, deaf };
+        let ready = stop || this.crashed || (!ignores_frames && !this.inbox.is_empty());
+        this.state = State::Parked { wake: if ready { time } else { deadline.max(time) }, ignores_frames };
     }
 
-    /// Notes that something was done at `time`, so that whoever looks is not stuck.
+    /// Records activity at `time`, so that polling ranks are not considered deadlocked.
     pub(super) fn progressed(&mut self, time: Time) {
         self.progress = self.progress.max(time);
     }
 
-    /// Ends the wait of a rank that has only looked, as all others, for too long.
-    pub(super) fn limit_looking(&mut self, rank: usize, time: Time) {
-        if time.since(self.progress) > LOOKING_LIMIT && self.ranks[rank].deadlock.is_none() {
-            let text = format!("nobody has done anything but look since {}", seconds(self.progress));
-            self.ranks[rank].deadlock = Some(format!("{text}: {}", self.standing()));
+    /// Marks `rank` as deadlocked if all ranks have only polled for too long.
+    pub(super) fn limit_polling(&mut self, rank: usize, time: Time) {
+        if time.since(self.progress) > POLLING_LIMIT && self.ranks[rank].deadlock.is_none() {
+            let text = format!("all ranks have only been polling since {}", seconds(self.progress));
+            self.ranks[rank].deadlock = Some(format!("{text}: {}", self.describe_ranks()));
         }
     }
 
-    /// `rank` has returned at `time`; with a `failure`, the others learn of it one latency later.
+    /// Records that `rank` returned at `time`. The other ranks are notified of a `failure` one latency later.
     pub(super) fn end(&mut self, rank: usize, time: Time, failure: Option<String>) {
         self.ranks[rank].time = time;
         self.ranks[rank].state = State::Ended;
         self.report.end = self.report.end.max(time);
         if let Some(cause) = failure {
-            let loss = self.loss(rank, cause);
-            self.queue.push(time + self.wires.latency(), Event::Announce(loss));
+            let failure = self.build_failure(rank, cause);
+            self.queue.push(time + self.network.latency(), Event::Announce(failure));
         }
     }
 
-    /// Lets events happen until a rank is the earliest of all, and gives it the baton: who that is.
-    /// `None` when all ranks have ended.
+    /// Processes events until a rank is the earliest in virtual time, and returns that rank. Returns `None`
+    /// once all ranks have ended.
     pub(super) fn schedule(&mut self) -> Option<usize> {
         loop {
             let (rank, wake) = self.earliest()?;
             if self.queue.next_time().is_some_and(|time| time <= wake) {
                 if let Some((time, event)) = self.queue.pop() {
-                    self.happen(time, event);
+                    self.apply_event(time, event);
                 }
             } else if wake == Time::NEVER {
                 self.deadlock();
@@ -260,7 +260,7 @@ impl World {
         }
     }
 
-    /// The parked rank that goes on first; the seed decides between equals.
+    /// Returns the parked rank that resumes first. The seed breaks ties.
     fn earliest(&self) -> Option<(usize, Time)> {
         let mut best: Option<(usize, Time)> = None;
         let order = |rank: usize, wake| tie(self.config.seed, wake, 5 << 40 | rank as u64);
@@ -276,14 +276,15 @@ impl World {
         best
     }
 
-    /// The loss of `rank`, with what it holds.
-    fn loss(&self, rank: usize, cause: String) -> Lost {
-        Lost { rank, cause, held: self.ranks[rank].held.clone(), status: Lost::GONE }
+    /// Builds the failure report of `rank`, including its last status.
+    fn build_failure(&self, rank: usize, cause: String) -> RankFailure {
+        RankFailure { rank, cause, held: self.ranks[rank].held.clone(), status: RankFailure::GONE }
     }
 
-    /// Tells everybody who waits that nothing will come.
+    /// Wakes all waiting ranks with a deadlock error.
     fn deadlock(&mut self) {
-        let text = format!("a deadlock: everybody waits and nothing is on its way: {}", self.standing());
+        let text =
+            format!("deadlock: all ranks are waiting and no frames are in flight: {}", self.describe_ranks());
         for rank in 0..self.ranks.len() {
             let this = &mut self.ranks[rank];
             if let State::Parked { wake, .. } = &mut this.state {
@@ -293,21 +294,21 @@ impl World {
         }
     }
 
-    /// Where each rank stands, in words.
-    fn standing(&self) -> String {
-        const SHOWN: usize = 16;
+    /// Describes the state of each rank for error messages.
+    fn describe_ranks(&self) -> String {
+        const MAX_SHOWN: usize = 16;
         let line = |(number, rank): (usize, &Rank)| {
             let time = seconds(rank.time);
-            let held = if rank.held.is_empty() { String::new() } else { format!(" and holds {}", rank.held) };
+            let held = if rank.held.is_empty() { String::new() } else { format!(" ({})", rank.held) };
             match rank.state {
                 State::Ended => format!("rank {number} ended at {time}"),
-                State::Running => format!("rank {number} runs at {time}{held}"),
-                State::Parked { .. } => format!("rank {number} waits since {time}{held}"),
+                State::Running => format!("rank {number} is running at {time}{held}"),
+                State::Parked { .. } => format!("rank {number} has been waiting since {time}{held}"),
             }
         };
-        let mut lines: Vec<String> = self.ranks.iter().enumerate().take(SHOWN).map(line).collect();
-        if self.ranks.len() > SHOWN {
-            lines.push(format!("and {} more", self.ranks.len() - SHOWN));
+        let mut lines: Vec<String> = self.ranks.iter().enumerate().take(MAX_SHOWN).map(line).collect();
+        if self.ranks.len() > MAX_SHOWN {
+            lines.push(format!("and {} more", self.ranks.len() - MAX_SHOWN));
         }
         lines.join(", ")
     }

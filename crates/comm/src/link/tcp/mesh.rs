@@ -1,8 +1,10 @@
-//! The connections of a process, and what has come by them. Whoever has them moves bytes in both directions and has the rank's service answer:
-//! the rank's thread while it sends or waits, and the mover while it does neither.
+//! The connections of one process and the frames received on them.
+//!
+//! The thread that holds the mesh performs I/O in both directions and runs the rank's service. That is the
+//! rank's thread while it sends or waits, and the I/O thread otherwise.
 
-use crate::connection::{Connection, Pool, Progress, note, wait};
-use crate::control::{Shared, silence};
+use crate::connection::{Connection, Pool, Progress, control_frame, wait};
+use crate::failure_detector::{Shared, drain_waker};
 use crate::message::{Channel, Message, Outbox, Service};
 use crate::wire::{Frame, Kind};
 use crate::{Error, Result};
@@ -12,20 +14,21 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Up to this many connections are looked at by reading them; more are asked about all at once.
-const READ_TO_LOOK: usize = 2;
+/// Up to this many connections are polled by reading from each. More are checked with a single `poll` call.
+const MAX_PEERS_POLLED_BY_READ: usize = 2;
 
 /// One peer of the mesh.
 struct Peer {
     rank: usize,
     connection: Connection,
-    /// Data frames that went to it, and that came.
+    /// Number of data frames sent to this peer.
     sent: u64,
-    seen: u64,
-    /// A message of which more is to come.
-    begun: Option<Frame>,
-    /// It said goodbye: it sends nothing more, and its end may close.
-    is_gone: bool,
+    /// Number of data frames received from this peer.
+    received: u64,
+    /// A split message that is still being received.
+    partial: Option<Frame>,
+    /// The peer sent a goodbye: it sends nothing more and may close its end.
+    sent_goodbye: bool,
     is_closed: bool,
 }
 
@@ -33,199 +36,217 @@ struct Peer {
 pub(super) struct Mesh {
     rank: usize,
     peers: Vec<Peer>,
-    /// Place of each rank in `peers`; the own rank has none.
-    places: Vec<Option<usize>>,
+    /// Index of each rank in `peers`, or `None` for this rank.
+    peer_indices: Vec<Option<usize>>,
     shared: Arc<Shared>,
     pool: Pool,
-    /// What has arrived, but for what the service has had.
+    /// Received frames, excluding those that the service handled.
     pub(super) ready: VecDeque<Frame>,
     service: Option<Box<dyn Service>>,
-    /// What the service could not do.
-    fault: Option<Error>,
+    /// A pending error of the service.
+    error: Option<Error>,
     pub(super) bytes_sent: u64,
-    /// Grows whenever the rank's thread was here.
+    /// Incremented each time the rank's thread locks the mesh.
     pub(super) visits: u64,
 }
 
 impl Mesh {
     pub(super) fn new(rank: usize, connections: Vec<(usize, Connection)>, shared: Arc<Shared>) -> Mesh {
-        let mut places = vec![None; connections.len() + 1];
-        let peer = |(at, (rank, connection)): (usize, (usize, Connection))| {
-            places[rank] = Some(at);
-            Peer { rank, connection, sent: 0, seen: 0, begun: None, is_gone: false, is_closed: false }
+        let mut peer_indices = vec![None; connections.len() + 1];
+        let peer = |(index, (rank, connection)): (usize, (usize, Connection))| {
+            peer_indices[rank] = Some(index);
+            Peer {
+                rank,
+                connection,
+                sent: 0,
+                received: 0,
+                partial: None,
+                sent_goodbye: false,
+                is_closed: false,
+            }
         };
         let peers = connections.into_iter().enumerate().map(peer).collect();
         Mesh {
             rank,
             peers,
-            places,
+            peer_indices,
             shared,
             pool: Pool::default(),
             ready: VecDeque::new(),
             service: None,
-            fault: None,
+            error: None,
             bytes_sent: 0,
             visits: 0,
         }
     }
 
-    /// What a service could not do since this was asked last.
+    /// Returns and clears the pending error of the service.
     pub(super) fn check(&mut self) -> Result<()> {
-        self.fault.take().map_or(Ok(()), Err)
+        self.error.take().map_or(Ok(()), Err)
     }
 
-    /// Has the rank's thread find `error`, unless there was one before.
+    /// Stores `error` for the rank's thread, unless another error is pending.
     pub(super) fn fail(&mut self, error: Error) {
-        self.fault.get_or_insert(error);
+        self.error.get_or_insert(error);
     }
 
     pub(super) fn has_service(&self) -> bool {
         self.service.is_some()
     }
 
-    /// Puts a service here, made of the one that was, which also has what came for it before.
+    /// Installs the service that `make` builds from the previous one, and passes it the requests that arrived
+    /// earlier.
     pub(super) fn install(&mut self, make: &mut dyn FnMut(Option<Box<dyn Service>>) -> Box<dyn Service>) {
         self.service = Some(make(self.service.take()));
         let (early, rest) = std::mem::take(&mut self.ready).into_iter().partition(for_service);
         self.ready = rest;
         for frame in early {
-            self.answer(frame);
+            self.dispatch(frame);
         }
     }
 
-    /// Looks once at every connection and at what waits to be written; true if anything moved.
-    pub(super) fn look(&mut self) -> bool {
-        if self.peers.len() > READ_TO_LOOK {
+    /// Reads and writes every connection once without blocking. Returns whether anything arrived.
+    pub(super) fn poll(&mut self) -> bool {
+        if self.peers.len() > MAX_PEERS_POLLED_BY_READ {
             return self.wait(Duration::ZERO, None);
         }
-        let moved = (0..self.peers.len()).filter(|&at| self.serve(at)).count();
-        moved > 0
+        let active = (0..self.peers.len()).filter(|&index| self.serve(index)).count();
+        active > 0
     }
 
-    /// Waits until a connection is ready, the `bell` rings or `timeout` has passed, and serves what is ready; true if
-    /// anything moved.
-    pub(super) fn wait(&mut self, timeout: Duration, bell: Option<&UnixStream>) -> bool {
-        let open: Vec<usize> = (0..self.peers.len()).filter(|&at| !self.peers[at].is_closed).collect();
+    /// Waits until a connection is ready, the `waker` is signaled or `timeout` passes, then serves the ready
+    /// connections. Returns whether anything arrived.
+    pub(super) fn wait(&mut self, timeout: Duration, waker: Option<&UnixStream>) -> bool {
+        let open: Vec<usize> = (0..self.peers.len()).filter(|&index| !self.peers[index].is_closed).collect();
         let mut sources = Vec::with_capacity(open.len() + 1);
-        for &at in &open {
-            let connection = &self.peers[at].connection;
+        for &index in &open {
+            let connection = &self.peers[index].connection;
             let writing = if connection.is_writing() { PollFlags::OUT } else { PollFlags::empty() };
             sources.push(PollFd::new(connection.stream(), PollFlags::IN | writing));
         }
-        sources.extend(bell.map(|bell| PollFd::new(bell, PollFlags::IN)));
+        sources.extend(waker.map(|waker| PollFd::new(waker, PollFlags::IN)));
         wait(&mut sources, timeout);
         let is_ready = |source: &PollFd<'_>| !source.revents().is_empty();
         let ready: Vec<bool> = sources.iter().map(is_ready).collect();
-        if let (Some(bell), Some(true)) = (bell, ready.last()) {
-            silence(bell);
+        if let (Some(waker), Some(true)) = (waker, ready.last()) {
+            drain_waker(waker);
         }
-        let moved = open.into_iter().zip(ready).filter(|&(at, ready)| ready && self.serve(at)).count();
-        moved > 0
+        let active = open.into_iter().zip(ready).filter(|&(index, ready)| ready && self.serve(index)).count();
+        active > 0
     }
 
-    /// The peer in whose read a wait for `from` (or for anybody) may sleep: nothing else can happen meanwhile
-    /// that does not have the time.
+    /// Returns the peer on which a wait for `from` (or for any rank) may block in a read, if that would delay
+    /// nothing urgent.
     pub(super) fn only_peer(&self, from: Option<usize>) -> Option<usize> {
-        let at = match from {
-            Some(rank) => self.places.get(rank).copied().flatten()?,
+        let index = match from {
+            Some(rank) => self.peer_indices.get(rank).copied().flatten()?,
             None => self.peers.iter().position(|peer| !peer.is_closed)?,
         };
-        let may = |(place, peer): (usize, &Peer)| match peer.is_closed {
-            true => place != at,
-            false => !peer.connection.is_writing() && (place == at || from.is_some()),
+        let can_block = |(other, peer): (usize, &Peer)| match peer.is_closed {
+            true => other != index,
+            false => !peer.connection.is_writing() && (other == index || from.is_some()),
         };
-        self.peers.iter().enumerate().all(may).then_some(at)
+        self.peers.iter().enumerate().all(can_block).then_some(index)
     }
 
-    /// Writes and reads what can be at once; true if anything arrived. A broken connection is reported.
-    fn serve(&mut self, at: usize) -> bool {
-        let peer = &mut self.peers[at];
+    /// Writes and reads one connection without blocking, and reports it if it is broken. Returns whether
+    /// anything arrived.
+    fn serve(&mut self, index: usize) -> bool {
+        let peer = &mut self.peers[index];
         if peer.is_closed {
             return false;
         }
-        // What a peer said before it closed counts, so a failed write is left for the read to find.
+        // Data that the peer sent before closing is still valid, so leave a write error for the read to
+        // detect.
         let _ = peer.connection.flush();
         let before = self.ready.len();
         let outcome = peer.connection.fill(&mut self.pool, &mut self.ready);
-        self.take_in(at, before, outcome)
+        self.handle_read(index, before, outcome)
     }
 
-    /// Sleeps in the read of peer `at`, for [`PATIENCE`](crate::connection::PATIENCE) at most.
-    pub(super) fn sleep_at(&mut self, at: usize) {
+    /// Blocks in a read from peer `position` for at most [`READ_TIMEOUT`](crate::connection::READ_TIMEOUT).
+    pub(super) fn read_blocking(&mut self, index: usize) {
         let before = self.ready.len();
-        let outcome = self.peers[at].connection.fill_patiently(&mut self.pool, &mut self.ready);
-        self.take_in(at, before, outcome);
+        let outcome = self.peers[index].connection.fill_blocking(&mut self.pool, &mut self.ready);
+        self.handle_read(index, before, outcome);
     }
 
-    /// Looks at the `outcome` of a read from peer `at`, whose frames are in `ready` from `before` on; true if
-    /// anything arrived.
-    fn take_in(&mut self, at: usize, before: usize, outcome: Result<Progress>) -> bool {
+    /// Handles the `outcome` of a read from peer `position`, whose frames start at `ready[before]`. Returns
+    /// whether anything arrived.
+    fn handle_read(&mut self, index: usize, before: usize, outcome: Result<Progress>) -> bool {
         let cause = match outcome {
             Ok(Progress::Nothing) => return false,
-            Ok(Progress::Some) => self.check_arrived(at, before).err(),
+            Ok(Progress::Some) => self.accept_frames(index, before).err(),
             Ok(Progress::Closed) | Err(Error::Io { .. }) => Some("its connection closed".to_string()),
             Err(error) => Some(format!("it sent rank {} a {error}", self.rank)),
         };
         let Some(cause) = cause else { return true };
-        let peer = &mut self.peers[at];
+        let peer = &mut self.peers[index];
         peer.is_closed = true;
         peer.connection.discard();
-        if !peer.is_gone {
-            self.shared.accuse(peer.rank, cause);
+        if !peer.sent_goodbye {
+            self.shared.suspect(peer.rank, cause);
         }
         true
     }
 
-    /// Keeps the data among the frames of peer `at` that are in `ready` from `first` on, and has the service answer its own.
-    fn check_arrived(&mut self, at: usize, first: usize) -> std::result::Result<(), String> {
-        let mut index = first;
-        // What the service says to its own rank meanwhile comes behind them.
+    /// Validates the frames of peer `position`, which start at `ready[first]`. Keeps data frames and passes
+    /// requests to the service.
+    fn accept_frames(&mut self, index: usize, first: usize) -> std::result::Result<(), String> {
+        let mut position = first;
+        // Messages from the service to its own rank are appended after these frames.
         for _ in first..self.ready.len() {
-            let Some(frame) = self.ready.get_mut(index) else { break };
-            let (peer, rank) = (&mut self.peers[at], self.rank);
+            let Some(frame) = self.ready.get_mut(position) else { break };
+            let (peer, rank) = (&mut self.peers[index], self.rank);
             let is_data = frame.kind == Kind::Data && usize::from(frame.from) == peer.rank;
-            if is_data && frame.sequence == peer.seen + 1 {
-                peer.seen += 1;
-                frame.sequence = 0; // counted
-                if frame.rest > 0 || peer.begun.is_some() {
-                    match self.ready.remove(index).map_or(Ok(None), |frame| frame.join(&mut peer.begun)) {
-                        Ok(Some(whole)) => self.ready.insert(index, whole),
+            if is_data && frame.sequence == peer.received + 1 {
+                peer.received += 1;
+                frame.sequence = 0; // Zero marks the sequence number as checked.
+                if frame.rest > 0 || peer.partial.is_some() {
+                    match self.ready.remove(position).map_or(Ok(None), |frame| frame.join(&mut peer.partial))
+                    {
+                        Ok(Some(message)) => self.ready.insert(position, message),
                         Ok(None) => continue,
                         Err(error) => {
-                            self.ready.truncate(index);
+                            self.ready.truncate(position);
                             return Err(format!("it sent rank {rank} a {error}"));
                         }
                     }
                 }
-                match self.service.is_some() && for_service(&self.ready[index]) {
-                    true => self.ready.remove(index).into_iter().for_each(|frame| self.answer(frame)),
-                    false => index += 1,
+                match self.service.is_some() && for_service(&self.ready[position]) {
+                    true => self.ready.remove(position).into_iter().for_each(|frame| self.dispatch(frame)),
+                    false => position += 1,
                 }
             } else if frame.kind == Kind::Goodbye {
-                peer.is_gone = true;
-                self.ready.remove(index);
+                peer.sent_goodbye = true;
+                self.ready.remove(position);
             } else {
-                let (kind, from, sequence, seen) = (frame.kind, frame.from, frame.sequence, peer.seen);
-                self.ready.truncate(index);
+                let (kind, from, sequence, received) =
+                    (frame.kind, frame.from, frame.sequence, peer.received);
+                self.ready.truncate(position);
                 let what = format!("it sent rank {rank} a frame of kind {kind:?} from rank {from}");
-                return Err(if is_data { format!("{what}, number {sequence} after {seen}") } else { what });
+                return Err(if is_data {
+                    format!("{what} with sequence number {sequence} after {received}")
+                } else {
+                    what
+                });
             }
         }
         Ok(())
     }
 
-    /// Has the service handle `frame`, and what it says to itself about that.
-    fn answer(&mut self, frame: Frame) {
-        let mut own = VecDeque::from([frame]);
-        while let Some(Frame { from, head, body, .. }) = own.pop_front() {
+    /// Passes `frame` to the service, followed by any requests that the service sends to itself.
+    fn dispatch(&mut self, frame: Frame) {
+        let mut requests = VecDeque::from([frame]);
+        while let Some(Frame { from, head, body, .. }) = requests.pop_front() {
             let Some(service) = &mut self.service else { return };
             let mut out = Outbox::new();
             let outcome = service.handle(Message { from: from.into(), head, body }, &mut out);
             let outcome = outcome.and_then(|()| {
                 out.into_iter().try_for_each(|(to, channel, message)| {
-                    let frame = data(self.rank, to, channel, message);
+                    let frame = data_frame(self.rank, to, channel, message);
                     if to == self.rank && channel == Channel::SERVICE {
-                        own.push_back(frame);
+                        requests.push_back(frame);
                         return Ok(());
                     }
                     self.push(frame)
@@ -235,49 +256,54 @@ impl Mesh {
         }
     }
 
-    /// Queues a data frame; one for the own rank is there at once, and one that is gone will not miss it.
+    /// Queues a data frame. A frame for this rank is delivered immediately, and a frame for a closed peer is
+    /// dropped.
     pub(super) fn push(&mut self, mut frame: Frame) -> Result<()> {
         if usize::from(frame.to) == self.rank {
             frame.sequence = 0;
             match self.service.is_some() && for_service(&frame) {
-                true => self.answer(frame),
+                true => self.dispatch(frame),
                 false => self.ready.push_back(frame),
             }
             return Ok(());
         }
-        let Some(at) = self.places.get(usize::from(frame.to)).copied().flatten() else {
-            return Err(Error::BadFrame(format!("for rank {} of {}", frame.to, self.places.len())));
+        let Some(index) = self.peer_indices.get(usize::from(frame.to)).copied().flatten() else {
+            return Err(Error::BadFrame(format!(
+                "destination rank {} does not exist in a cluster of {} ranks",
+                frame.to,
+                self.peer_indices.len()
+            )));
         };
-        frame.cut().try_for_each(|piece| {
-            self.peers[at].sent += 1;
-            self.write(at, Frame { sequence: self.peers[at].sent, ..piece })
+        frame.split().try_for_each(|part| {
+            self.peers[index].sent += 1;
+            self.write(index, Frame { sequence: self.peers[index].sent, ..part })
         })
     }
 
-    fn write(&mut self, at: usize, frame: Frame) -> Result<()> {
-        let peer = &mut self.peers[at];
+    fn write(&mut self, index: usize, frame: Frame) -> Result<()> {
+        let peer = &mut self.peers[index];
         if peer.is_closed {
             return Ok(());
         }
         let bytes = frame.wire_bytes() as u64;
         match peer.connection.push(frame) {
-            Err(Error::Io { .. }) => {} // shows when the connection is read next
+            Err(Error::Io { .. }) => {} // The next read detects the broken connection.
             outcome => outcome?,
         }
         self.bytes_sent += bytes;
         Ok(())
     }
 
-    /// Tells all that nothing more will come from here.
-    pub(super) fn say_goodbye(&mut self) -> Result<()> {
-        (0..self.peers.len()).try_for_each(|at| {
-            self.write(at, note(Kind::Goodbye, self.rank, self.peers[at].rank, Vec::new()))
+    /// Notifies all peers that this rank will send nothing more.
+    pub(super) fn send_goodbye(&mut self) -> Result<()> {
+        (0..self.peers.len()).try_for_each(|index| {
+            self.write(index, control_frame(Kind::Goodbye, self.rank, self.peers[index].rank, Vec::new()))
         })
     }
 
-    /// True once all have said goodbye, and have had what was for them.
+    /// Returns whether every peer has sent a goodbye and all queued data is written.
     pub(super) fn is_done(&self) -> bool {
-        self.peers.iter().all(|peer| peer.is_closed || (peer.is_gone && !peer.connection.is_writing()))
+        self.peers.iter().all(|peer| peer.is_closed || (peer.sent_goodbye && !peer.connection.is_writing()))
     }
 }
 
@@ -285,6 +311,6 @@ fn for_service(frame: &Frame) -> bool {
     frame.channel == Channel::SERVICE.0
 }
 
-fn data(from: usize, to: usize, channel: Channel, message: Message) -> Frame {
-    Frame { channel: channel.0, body: message.body, ..note(Kind::Data, from, to, message.head) }
+fn data_frame(from: usize, to: usize, channel: Channel, message: Message) -> Frame {
+    Frame { channel: channel.0, body: message.body, ..control_frame(Kind::Data, from, to, message.head) }
 }

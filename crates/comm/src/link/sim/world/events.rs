@@ -1,47 +1,50 @@
-//! What an event does to the ranks and the network.
+//! The effects of events on the ranks and the network.
 
 use super::super::faults::{Fault, HEARTBEAT_SECONDS, MISSED_HEARTBEATS};
 use super::super::network::Event;
 use super::{State, World};
 use crate::wire::Frame;
-use crate::{Lost, Time};
+use crate::{RankFailure, Time};
 use std::fmt::Write;
 use std::hash::Hasher;
 use std::time::Duration;
 use twox_hash::XxHash3_64;
 
 impl World {
-    /// Lets `event` happen at `now`, which no rank and no other event is behind.
-    pub(super) fn happen(&mut self, now: Time, event: Event) {
+    /// Applies `event` at `now`. No rank or other event may be earlier.
+    pub(super) fn apply_event(&mut self, now: Time, event: Event) {
         match event {
             Event::Submit(frame) => self.submit(now, frame),
-            Event::Arrive { ends, connection } => self.wires.arrive(now, ends, connection, &mut self.queue),
+            Event::Arrive { ends, connection } => self.network.arrive(now, ends, connection, &mut self.queue),
             Event::Deliver { ends, connection } => {
-                if let Some(frame) = self.wires.deliver(ends, connection) {
+                if let Some(frame) = self.network.deliver(ends, connection) {
                     self.deliver(now, frame);
                 }
             }
             Event::Fault(index) => {
                 let fault = self.config.faults[index].clone();
-                if self.lost.is_none() && self.begin(now, &fault) {
+                if self.failure.is_none() && self.begin(now, &fault) {
                     self.fired(now, fault);
                 }
             }
             Event::CutNoticed { a, b } => {
-                let gone = |rank: usize| self.ranks[rank].state == State::Ended;
-                if !(gone(a) && gone(b)) {
-                    self.announce(now, self.loss(a.max(b), format!("cut off from rank {}", a.min(b))));
+                let has_ended = |rank: usize| self.ranks[rank].state == State::Ended;
+                if !(has_ended(a) && has_ended(b)) {
+                    self.announce(
+                        now,
+                        self.build_failure(a.max(b), format!("cut off from rank {}", a.min(b))),
+                    );
                 }
             }
-            Event::Announce(lost) => self.announce(now, lost),
+            Event::Announce(failure) => self.announce(now, failure),
         }
     }
 
-    /// Tells all ranks of the loss, unless they know of an earlier one.
-    fn announce(&mut self, now: Time, lost: Lost) {
-        if self.lost.is_none() {
-            self.lost = Some(lost);
-            (0..self.ranks.len()).for_each(|rank| self.rouse(rank, now));
+    /// Notifies all ranks of the failure, unless an earlier one was announced.
+    fn announce(&mut self, now: Time, failure: RankFailure) {
+        if self.failure.is_none() {
+            self.failure = Some(failure);
+            (0..self.ranks.len()).for_each(|rank| self.wake_rank(rank, now));
         }
     }
 
@@ -61,7 +64,7 @@ impl World {
                 }
             }
         }
-        self.wires.submit(now, frame, Duration::from_secs_f64(extra), &mut self.queue);
+        self.network.submit(now, frame, Duration::from_secs_f64(extra), &mut self.queue);
     }
 
     fn deliver(&mut self, now: Time, frame: Frame) {
@@ -73,19 +76,20 @@ impl World {
             let (bytes, sum) = (frame.wire_bytes(), hasher.finish());
             let line = &mut self.report.transcript;
             let Frame { from, to, channel, .. } = frame;
-            let _ = writeln!(line, "{} {from}>{to} {channel} {bytes} {sum:016x}", now.0); // a String takes all
+            // Writing to a String cannot fail.
+            let _ = writeln!(line, "{} {from}>{to} {channel} {bytes} {sum:016x}", now.0);
         }
         self.progressed(now);
         let to = &mut self.ranks[usize::from(frame.to)];
         to.inbox.push_back(frame);
-        if let State::Parked { wake, deaf: false } = &mut to.state
+        if let State::Parked { wake, ignores_frames: false } = &mut to.state
             && !to.silent
         {
             *wake = (*wake).min(to.time.max(now));
         }
     }
 
-    /// What `fault` does when it begins; false if it does nothing.
+    /// Starts `fault`. Returns whether it had any effect.
     fn begin(&mut self, now: Time, fault: &Fault) -> bool {
         match *fault {
             Fault::Crash { rank, .. } => self.stop(now, rank, true),
@@ -93,50 +97,51 @@ impl World {
             Fault::Cut { a, b, .. } => {
                 let connected = self.connected(a, b);
                 if connected {
-                    self.wires.cut((a, b));
-                    self.wires.cut((b, a));
-                    self.queue.push(now + missed(), Event::CutNoticed { a, b });
+                    self.network.cut((a, b));
+                    self.network.cut((b, a));
+                    self.queue.push(now + heartbeat_timeout(), Event::CutNoticed { a, b });
                 }
                 connected
             }
             Fault::Reconnect { a, b, .. } => {
                 let connected = self.connected(a, b);
                 for ends in [(a, b), (b, a)].into_iter().filter(|_| connected) {
-                    let (resent, doubled) = self.wires.reconnect(now, ends, &mut self.queue);
+                    let (resent, duplicated) = self.network.reconnect(now, ends, &mut self.queue);
                     self.report.frames_resent += resent;
-                    self.report.frames_doubled += doubled;
+                    self.report.frames_doubled += duplicated;
                 }
                 connected
             }
-            Fault::Delay { .. } => false, // has no moment: see `submit`
+            Fault::Delay { .. } => false, // Delays are applied per frame in `submit`.
         }
     }
 
-    /// `rank` crashes or falls silent; false if it has done so before, or has ended.
+    /// Makes `rank` crash or hang. Returns false if it has already done so or has ended.
     fn stop(&mut self, now: Time, rank: usize, crash: bool) -> bool {
         let this = &mut self.ranks[rank];
-        // A rank that failed by itself at a later time has run ahead of the fault, which hit it first.
+        // A rank that ended at a later virtual time ran ahead of the fault, so the fault still applies.
         let ended = this.state == State::Ended && this.time <= now;
         if ended || this.crashed || this.silent {
             return false;
         }
         if crash {
             this.crashed = true;
-            self.rouse(rank, now);
-            let loss = self.loss(rank, "it crashed".into());
-            self.queue.push(now + self.wires.latency(), Event::Announce(loss));
+            self.wake_rank(rank, now);
+            let failure = self.build_failure(rank, "it crashed".into());
+            self.queue.push(now + self.network.latency(), Event::Announce(failure));
         } else {
             this.silent = true;
             if let State::Parked { wake, .. } = &mut this.state {
                 *wake = Time::NEVER;
             }
-            let loss = self.loss(rank, format!("no sign of life for {} s", missed().as_secs_f64()));
-            self.queue.push(now + missed(), Event::Announce(loss));
+            let failure =
+                self.build_failure(rank, format!("no heartbeat for {} s", heartbeat_timeout().as_secs_f64()));
+            self.queue.push(now + heartbeat_timeout(), Event::Announce(failure));
         }
         true
     }
 
-    /// Whether both ranks still run: one that has ended has said goodbye and closed its connections.
+    /// Returns whether both ranks are still running. A rank that has ended has closed its connections.
     fn connected(&self, a: usize, b: usize) -> bool {
         [a, b].iter().all(|rank| {
             let rank = &self.ranks[*rank];
@@ -146,13 +151,13 @@ impl World {
 
     fn fired(&mut self, now: Time, fault: Fault) {
         if self.config.record {
-            let _ = writeln!(self.report.transcript, "{} {fault:?}", now.0); // a String takes all
+            let _ = writeln!(self.report.transcript, "{} {fault:?}", now.0); // Writing to a String cannot fail.
         }
         self.report.fired.push(fault);
     }
 
-    /// A rank goes on at `now` at the latest, to be told what happened.
-    fn rouse(&mut self, rank: usize, now: Time) {
+    /// Wakes `rank` no later than `now`, so that it observes the failure.
+    fn wake_rank(&mut self, rank: usize, now: Time) {
         let this = &mut self.ranks[rank];
         if let State::Parked { wake, .. } = &mut this.state {
             *wake = (*wake).min(this.time.max(now));
@@ -160,7 +165,7 @@ impl World {
     }
 }
 
-/// How long a rank may be silent.
-fn missed() -> Duration {
+/// Returns how long a rank may go without sending a heartbeat.
+fn heartbeat_timeout() -> Duration {
     Duration::from_secs_f64(HEARTBEAT_SECONDS) * MISSED_HEARTBEATS
 }

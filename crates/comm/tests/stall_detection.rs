@@ -1,6 +1,6 @@
-//! A wait lasts while the rank it is for gets on, and names it if it does not.
+//! A wait continues while the awaited rank makes progress, and names that rank if it stalls.
 
-#![expect(clippy::unwrap_used, reason = "a helper that fails fails its test")]
+#![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 use dunlin_comm::Job;
 use dunlin_comm::{Channel, Cluster, Comm, Error, Message, Processes, Result, SimConfig, child, job};
@@ -9,12 +9,12 @@ use std::time::Duration;
 
 const STALL: Duration = Duration::from_secs(3);
 
-/// Rank `waiter` waits with a stall timeout of 3 s for rank 1, which answers after 5 s. Meanwhile rank 1 says now and
-/// then what it does, or nothing at all.
+/// A job in which rank `waiter` has a stall timeout of 3 s and rank 1 replies after 5 s. If `makes_progress`
+/// is set, rank 1 updates its status in the meantime.
 #[derive(Serialize, Deserialize)]
 struct Slow {
     waiter: usize,
-    moves: bool,
+    makes_progress: bool,
 }
 
 impl Job for Slow {
@@ -24,7 +24,7 @@ impl Job for Slow {
         comm.barrier()?;
         if comm.rank() == 1 {
             for clock in 0..10 {
-                if self.moves || clock == 0 {
+                if self.makes_progress || clock == 0 {
                     comm.describe(&format!("lane 5 at clock {clock}"));
                 }
                 comm.pause(Duration::from_millis(500));
@@ -47,36 +47,39 @@ fn entry() {
 fn check(cluster: &Cluster) {
     std::thread::scope(|scope| {
         for waiter in [0, 2] {
-            scope.spawn(move || cluster.run(&Slow { waiter, moves: true }).unwrap());
+            scope.spawn(move || cluster.run(&Slow { waiter, makes_progress: true }).unwrap());
             scope.spawn(move || {
-                let error = cluster.run(&Slow { waiter, moves: false }).unwrap_err().to_string();
+                let error = cluster.run(&Slow { waiter, makes_progress: false }).unwrap_err().to_string();
                 assert!(error.contains("for rank 1 (an answer)"), "waiter {waiter}: {error}");
-                assert!(error.contains("rank 1 (lane 5 at clock 0) moved last"), "waiter {waiter}: {error}");
+                assert!(
+                    error.contains("rank 1 (lane 5 at clock 0) last made progress"),
+                    "waiter {waiter}: {error}"
+                );
             });
         }
     });
 }
 
 #[test]
-fn while_it_moves_on_threads() {
+fn progress_extends_the_timeout_on_threads() {
     check(&Cluster::Threads(3));
 }
 
 #[test]
-fn while_it_moves_in_other_processes() {
-    let arguments = ["--exact", "standings::entry", "--nocapture"].map(String::from).to_vec();
+fn progress_extends_the_timeout_across_processes() {
+    let arguments = ["--exact", "stall_detection::entry", "--nocapture"].map(String::from).to_vec();
     check(&Cluster::Processes(Processes { arguments, ..Processes::new(3) }));
 }
 
 #[test]
-fn while_it_moves_in_the_simulator() {
+fn progress_extends_the_timeout_in_the_simulator() {
     for seed in 0..50 {
         check(&Cluster::Sim(SimConfig::new(3, seed)));
     }
 }
 
 #[test]
-fn the_slowest_rank_is_named_to_who_waits_for_another() {
+fn indirect_wait_names_the_slowest_rank() {
     // Rank 0 waits for rank 1, which cannot answer before rank 2 is done.
     let body = |comm: &mut Comm| {
         comm.waits.stall_timeout = if comm.rank() == 0 { STALL } else { 100 * STALL };

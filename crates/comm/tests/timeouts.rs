@@ -1,4 +1,4 @@
-//! A wait has an end and names whom it was for; a long one is told of before.
+//! Waits time out with the name of the awaited rank, and long waits trigger a warning first.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 #[test]
-fn a_wait_that_passes_its_deadline_names_whom_it_was_for() {
+fn timeout_names_the_awaited_rank() {
     let error = Cluster::Threads(2)
         .run_closure(|comm| {
             comm.waits.stall_timeout = Duration::from_millis(50);
@@ -27,13 +27,13 @@ fn a_wait_that_passes_its_deadline_names_whom_it_was_for() {
 }
 
 #[test]
-fn a_long_wait_is_told_of_once() {
-    let (told, count) = (Arc::new(Mutex::new(String::new())), Arc::new(AtomicUsize::new(0)));
+fn long_wait_warns_once() {
+    let (warning, count) = (Arc::new(Mutex::new(String::new())), Arc::new(AtomicUsize::new(0)));
     Cluster::Threads(2)
         .run_closure(|comm| {
-            let (told, count) = (told.clone(), count.clone());
+            let (warning, count) = (warning.clone(), count.clone());
             comm.waits.warn = Some(Box::new(move |text: &str| {
-                *told.lock().unwrap() = text.to_string();
+                *warning.lock().unwrap() = text.to_string();
                 count.fetch_add(1, Ordering::Relaxed);
             }));
             if comm.rank() == 1 {
@@ -42,7 +42,7 @@ fn a_long_wait_is_told_of_once() {
             comm.barrier()
         })
         .unwrap();
-    let text = told.lock().unwrap().clone();
+    let text = warning.lock().unwrap().clone();
     assert_eq!(count.load(Ordering::Relaxed), 1);
     assert!(text.contains("rank 0 has waited 5 s for rank 1 (all_reduce)"), "{text}");
 }

@@ -1,81 +1,84 @@
-//! Ranks that a launcher has started: what the variables of Slurm, MPI, Kubernetes, torchrun and `dunlin run -n` say of them.
+//! Reads the rank, world size and leader address from the environment variables of Slurm, MPI, Kubernetes,
+//! torchrun and `dunlin run -n`.
 
-/// Or what is wrong, and what is wanted.
+/// A result whose error describes the invalid variable and the expected value.
 type Result<T> = std::result::Result<T, String>;
 
-/// This process as one of several that were started together.
+/// The position of this process among the ranks that a launcher started.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Started {
-    /// Who has told.
+pub struct LauncherEnv {
+    /// The name of the launcher.
     pub by: &'static str,
-    /// Which of them it is.
+    /// The rank of this process.
     pub rank: usize,
-    /// How many there are.
+    /// The world size.
     pub ranks: usize,
-    /// Where rank 0 can listen, `host:port`.
+    /// The `host:port` at which rank 0 listens.
     pub address: String,
 }
 
-/// What a variable holds.
+/// A function that looks up an environment variable.
 type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Variables of a launcher.
+/// The names of the variables that one launcher sets.
 struct Launcher {
     name: &'static str,
     rank: &'static str,
     ranks: &'static str,
-    /// How many ranks, or hosts, there are here, and of how many: if the same, all are on this host.
-    here: [&'static str; 2],
-    /// The same for all ranks of a run, and another for each run.
+    /// The local and total counts of ranks or hosts. If they are equal, all ranks are on this host.
+    local: [&'static str; 2],
+    /// An ID that is shared by all ranks of a run and differs between runs.
     run: &'static str,
 }
 
-/// The most explicit first: a script may set the first pair under any of the others.
+/// The supported launchers, in order of precedence. A script may set the first one's variables under any of
+/// the others.
 const LAUNCHERS: &[Launcher] = &[
     Launcher {
         name: "the environment",
         rank: "RANK",
         ranks: "WORLD_SIZE",
-        here: ["LOCAL_WORLD_SIZE", "WORLD_SIZE"],
+        local: ["LOCAL_WORLD_SIZE", "WORLD_SIZE"],
         run: "TORCHELASTIC_RUN_ID",
     },
     Launcher {
         name: "Slurm",
         rank: "SLURM_PROCID",
-        // Which srun alone sets: a batch script is one process, and has the others too.
+        // Only srun sets this variable. A batch script is a single process but has the other Slurm variables
+        // too.
         ranks: "SLURM_STEP_NUM_TASKS",
-        here: ["SLURM_STEP_NUM_NODES", ""],
+        local: ["SLURM_STEP_NUM_NODES", ""],
         run: "SLURM_JOB_ID",
     },
     Launcher {
         name: "Open MPI",
         rank: "OMPI_COMM_WORLD_RANK",
         ranks: "OMPI_COMM_WORLD_SIZE",
-        here: ["OMPI_COMM_WORLD_LOCAL_SIZE", "OMPI_COMM_WORLD_SIZE"],
+        local: ["OMPI_COMM_WORLD_LOCAL_SIZE", "OMPI_COMM_WORLD_SIZE"],
         run: "PMIX_NAMESPACE",
     },
     Launcher {
         name: "MPI",
         rank: "PMI_RANK",
         ranks: "PMI_SIZE",
-        here: ["MPI_LOCALNRANKS", "PMI_SIZE"],
+        local: ["MPI_LOCALNRANKS", "PMI_SIZE"],
         run: "PMI_JOBID",
     },
 ];
 
-/// Ports that are chosen by the name of a run begin here. Systems give those from 32768 on to connections.
+/// The first port that can be derived from a run ID. Ephemeral ports start at 32768.
 const FIRST_PORT: u64 = 20_000;
 const PORTS: u64 = 10_000;
 
-/// As whom this process was started; `None` if no launcher has told.
+/// Reads the launcher's environment variables. Returns `None` if no launcher set them.
 ///
 /// # Errors
-/// A text that names the variable that is needed and is missing, or holds something else.
-pub fn started() -> Result<Option<Started>> {
+/// Returns a message that names the missing or invalid variable.
+pub fn from_env() -> Result<Option<LauncherEnv>> {
     find(&|name| std::env::var(name).ok().filter(|text| !text.is_empty()))
 }
 
-fn find(variable: Variables) -> Result<Option<Started>> {
+fn find(variable: Variables) -> Result<Option<LauncherEnv>> {
     let is_set =
         |launcher: &&Launcher| variable(launcher.rank).is_some() && variable(launcher.ranks).is_some();
     let Some(launcher) = LAUNCHERS.iter().find(is_set) else { return Ok(None) };
@@ -84,60 +87,60 @@ fn find(variable: Variables) -> Result<Option<Started>> {
     let ranks = number(variable, launcher.ranks)?.unwrap_or(1);
     if rank >= ranks {
         let name = launcher.rank;
-        return Err(format!("{name}={rank}: there are {ranks} ranks, counted from 0"));
+        return Err(format!("invalid {name}={rank}: expected a zero-based rank below {ranks}"));
     }
-    let [here, all] = launcher.here;
-    let all = if all.is_empty() { Some(1) } else { number(variable, all)? };
-    let is_one_host = ranks == 1 || number(variable, here)?.is_some_and(|here| Some(here) == all);
+    let [local, total] = launcher.local;
+    let total = if total.is_empty() { Some(1) } else { number(variable, total)? };
+    let is_one_host = ranks == 1 || number(variable, local)?.is_some_and(|local| Some(local) == total);
     let nodes = ["SLURM_STEP_NODELIST", "SLURM_JOB_NODELIST"].iter().find_map(|name| variable(name));
     let host = match (variable("MASTER_ADDR"), nodes) {
         (Some(host), _) => host,
         (None, _) if is_one_host => "127.0.0.1".into(),
-        (None, Some(nodes)) if by == "Slurm" => first_of(&nodes),
+        (None, Some(nodes)) if by == "Slurm" => first_host(&nodes),
         (None, _) => {
-            let text = "which host rank 0 is on is not said; set MASTER_ADDR to its name for all ranks";
+            let text = "the host of rank 0 is unknown; set MASTER_ADDR to its name on all ranks";
             return Err(format!("{by}: {text}"));
         }
     };
     let port = match (number(variable, "MASTER_PORT")?, variable(launcher.run)) {
-        // torchrun itself listens there.
+        // The torchrun agent itself listens on MASTER_PORT.
         (Some(port), _) => {
             port + usize::from(variable("TORCHELASTIC_USE_AGENT_STORE").as_deref() == Some("True"))
         }
         (None, Some(run)) => (FIRST_PORT + digest(&run) % PORTS) as usize,
         (None, None) => FIRST_PORT as usize,
     };
-    Ok(Some(Started { by, rank, ranks, address: format!("{host}:{port}") }))
+    Ok(Some(LauncherEnv { by, rank, ranks, address: format!("{host}:{port}") }))
 }
 
 fn number(variable: Variables, name: &str) -> Result<Option<usize>> {
     let Some(text) = variable(name) else { return Ok(None) };
-    let wrong = |_| format!("{name}={text}: a whole number is wanted, as launchers set it");
-    text.trim().parse().map(Some).map_err(wrong)
+    let invalid = |_| format!("invalid {name}={text}: expected a non-negative integer");
+    text.trim().parse().map(Some).map_err(invalid)
 }
 
-/// The first host of a list as Slurm writes it: `n01` of `n[01-04,07],m3`.
-fn first_of(nodes: &str) -> String {
+/// Returns the first host of a Slurm node list, such as `n01` for `n[01-04,07],m3`.
+fn first_host(nodes: &str) -> String {
     let (mut host, mut rest) = (String::new(), nodes);
-    while let Some(at) = rest.find(['[', ',']) {
-        host.push_str(&rest[..at]);
-        let Some((range, behind)) = rest[at..].strip_prefix('[').and_then(|range| range.split_once(']'))
+    while let Some(index) = rest.find(['[', ',']) {
+        host.push_str(&rest[..index]);
+        let Some((range, suffix)) = rest[index..].strip_prefix('[').and_then(|range| range.split_once(']'))
         else {
             return host;
         };
         host.extend(range.chars().take_while(char::is_ascii_digit));
-        rest = behind;
+        rest = suffix;
     }
     host + rest
 }
 
-/// A number that names differ in, the same everywhere (FNV-1a).
+/// Returns the FNV-1a hash of `name`, which is the same on every host.
 fn digest(name: &str) -> u64 {
     name.bytes()
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// What this host is called; empty if the system does not say.
+/// Returns the name of this host, or an empty string if it is unavailable.
 pub fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().into()
 }
@@ -146,14 +149,14 @@ pub fn host_name() -> String {
 mod tests {
     use super::*;
 
-    fn told(text: &str) -> Result<Option<Started>> {
+    fn parse_env(text: &str) -> Result<Option<LauncherEnv>> {
         let pairs: Vec<(&str, &str)> =
             text.split_whitespace().filter_map(|pair| pair.split_once('=')).collect();
         find(&|name| pairs.iter().find(|(key, _)| *key == name).map(|(_, value)| value.to_string()))
     }
 
     #[test]
-    fn launchers_are_understood() {
+    fn parses_launcher_variables() {
         for (text, rank, ranks, address) in [
             ("RANK=1 WORLD_SIZE=4 MASTER_ADDR=host-a MASTER_PORT=29500", 1, 4, "host-a:29500"),
             (
@@ -182,36 +185,46 @@ mod tests {
                 "127.0.0.1:20000",
             ),
         ] {
-            let found = told(text).unwrap().unwrap();
+            let found = parse_env(text).unwrap().unwrap();
             assert_eq!((found.rank, found.ranks, &*found.address), (rank, ranks, address), "{text}");
         }
-        assert_eq!(told("SLURM_PROCID=0 WORLD_SIZE=3").unwrap(), None, "two halves of two launchers");
-        assert_eq!(told("SLURM_PROCID=0 SLURM_NTASKS=3").unwrap(), None, "a batch script is alone");
+        assert_eq!(
+            parse_env("SLURM_PROCID=0 WORLD_SIZE=3").unwrap(),
+            None,
+            "variables of different launchers are not combined"
+        );
+        assert_eq!(
+            parse_env("SLURM_PROCID=0 SLURM_NTASKS=3").unwrap(),
+            None,
+            "a batch script is a single process"
+        );
         let [one, other] = ["17", "18"].map(|job| {
-            told(&format!("SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=2 SLURM_JOB_NODELIST=n1 SLURM_JOB_ID={job}"))
-                .unwrap()
+            parse_env(&format!(
+                "SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=2 SLURM_JOB_NODELIST=n1 SLURM_JOB_ID={job}"
+            ))
+            .unwrap()
         });
         assert_ne!(one, other, "two jobs on one host");
     }
 
     #[test]
-    fn what_is_missing_or_wrong_is_named() {
+    fn errors_name_the_missing_or_invalid_variable() {
         for (text, expected) in [
-            ("RANK=x WORLD_SIZE=4", "RANK=x: a whole number"),
-            ("RANK=4 WORLD_SIZE=4 MASTER_ADDR=a", "RANK=4: there are 4 ranks"),
+            ("RANK=x WORLD_SIZE=4", "RANK=x: expected a non-negative integer"),
+            ("RANK=4 WORLD_SIZE=4 MASTER_ADDR=a", "RANK=4: expected a zero-based rank below 4"),
             ("PMI_RANK=0 PMI_SIZE=4", "set MASTER_ADDR"),
         ] {
-            let error = told(text).unwrap_err();
+            let error = parse_env(text).unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");
         }
     }
 
     #[test]
-    fn the_first_host_of_a_list_is_found() {
+    fn finds_the_first_host_of_a_node_list() {
         for (nodes, first) in
             [("n1", "n1"), ("n1,m2", "n1"), ("n[01-04,07],m3", "n01"), ("r[2,4]n[5-6].lan", "r2n5.lan")]
         {
-            assert_eq!(first_of(nodes), first);
+            assert_eq!(first_host(nodes), first);
         }
     }
 }

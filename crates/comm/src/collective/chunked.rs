@@ -1,0 +1,112 @@
+//! Chunked all-reduce of large arrays between processes. Each rank reduces one shard.
+//!
+//! In round k, a rank sends chunk k of every shard to its owner, reduces chunk k − [`PIPELINE_DEPTH`] of its
+//! own shard, and receives chunks that other ranks reduced earlier. Sending, reducing and receiving thus
+//! overlap, the data stays in the CPU cache, and buffers are reused. All ranks run the same rounds, so
+//! messages need no chunk numbers.
+
+use super::tree::{Node, Number, Op};
+use super::{Part, combine};
+use crate::{Buffer, Channel, Comm, Message, Result};
+use std::sync::Arc;
+
+/// Size of a chunk: small enough to stay in the cache, and large enough that a message costs little more than
+/// a copy.
+const CHUNK_BYTES: usize = 512 << 10;
+/// Number of chunks in flight before the first one is needed.
+const PIPELINE_DEPTH: usize = 2;
+
+/// A local subtree and its partial result. `None` refers to the array that is reduced in place.
+pub(super) type LocalPart = (Node, Option<Arc<Buffer>>);
+
+/// Send buffers, reused once the link has released them.
+#[derive(Default)]
+struct BufferPool(Vec<Arc<Buffer>>);
+
+impl BufferPool {
+    /// Copies `values` into an unshared buffer.
+    fn copy<T: Number>(&mut self, values: &[T]) -> Arc<Buffer> {
+        let free = self.0.iter_mut().position(|buffer| Arc::get_mut(buffer).is_some());
+        let mut buffer = free.map(|index| self.0.swap_remove(index)).unwrap_or_default();
+        if let Some(free) = Arc::get_mut(&mut buffer) {
+            free.clear();
+            free.extend(values);
+        }
+        buffer
+    }
+
+    /// Copies `values` into a buffer for sending, and keeps a reference for later reuse.
+    fn outgoing<T: Number>(&mut self, values: &[T]) -> Arc<Buffer> {
+        let buffer = self.copy(values);
+        self.0.push(buffer.clone());
+        buffer
+    }
+}
+
+impl Comm {
+    /// Replaces `values` with the reduction over all `leaves`. `own` holds this rank's partial results.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Comm::all_reduce_tree`].
+    pub(super) fn reduce_chunked<T: Number>(
+        &mut self,
+        own: &[LocalPart],
+        values: &mut [T],
+        leaves: usize,
+        op: Op,
+    ) -> Result<()> {
+        let (rank, member_index, size, length) =
+            (self.rank(), self.member_index(), self.members().len(), values.len());
+        let step = CHUNK_BYTES / size_of::<T>();
+        let rounds = length.div_ceil(size).div_ceil(step);
+        let chunk = |member_index: usize, round: usize| {
+            let end = length * (member_index + 1) / size;
+            let start = (length * member_index / size + round * step).min(end);
+            start..(start + step).min(end)
+        };
+        let others = self.indexed_others();
+        let mut pool = BufferPool::default();
+        for round in 0..rounds + 2 * PIPELINE_DEPTH {
+            for (peer_index, to) in others.iter().filter(|_| round < rounds) {
+                let range = chunk(*peer_index, round);
+                for (node, part) in own {
+                    let body = match part {
+                        None => pool.outgoing(&values[range.clone()]),
+                        Some(part) => {
+                            let start = range.start * size_of::<T>();
+                            pool.outgoing(part.slice::<T>(start, range.len()).unwrap_or_default())
+                        }
+                    };
+                    self.send(*to, Channel::COLLECTIVE, Message::shared(&(*node, own.len() as u32), body))?;
+                }
+            }
+            if let Some(round) = round.checked_sub(PIPELINE_DEPTH).filter(|round| *round < rounds) {
+                let range = chunk(member_index, round);
+                let mut all: Vec<Part> = Vec::with_capacity(size);
+                for (node, part) in own {
+                    let (body, start) = match part {
+                        None => (pool.copy(&values[range.clone()]), 0),
+                        Some(part) => (part.clone(), range.start * size_of::<T>()),
+                    };
+                    all.push((*node, Message { from: rank, head: Vec::new(), body }, start));
+                }
+                for (_, from) in &others {
+                    self.receive_parts(*from, 0, &mut all)?;
+                }
+                all.sort_by_key(|(node, _, _)| node.start);
+                let sum = Arc::new(combine::<T>(all, leaves, range.len(), op)?);
+                for (_, to) in &others {
+                    self.send(*to, Channel::COLLECTIVE, Message::shared(&(), sum.clone()))?;
+                }
+                values[range.clone()].copy_from_slice(sum.slice(0, range.len()).unwrap_or_default());
+                pool.0.push(sum);
+            }
+            for (peer_index, from) in others.iter().filter(|_| round >= 2 * PIPELINE_DEPTH) {
+                let range = chunk(*peer_index, round - 2 * PIPELINE_DEPTH);
+                let message = self.recv(Channel::COLLECTIVE, Some(*from), "all_reduce")?;
+                values[range.clone()].copy_from_slice(message.numbers(0, range.len())?);
+            }
+        }
+        Ok(())
+    }
+}

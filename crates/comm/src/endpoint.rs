@@ -1,0 +1,530 @@
+//! Messaging between named processes that join and leave at any time.
+//!
+//! A [`Comm`](crate::Comm) has fixed ranks and ends at the first failure. An [`Endpoint`] has no ranks: a
+//! process sends to a peer by name and receives an event when the peer fails. The caller decides how to
+//! recover.
+//!
+//! ```text
+//! A ── send ─▶ I/O thread of A ── connection from A to B ─▶ I/O thread of B ── next ─▶ B
+//! ```
+//!
+//! One thread owns all connections, so I/O continues while the process computes. Each connection carries
+//! messages in one direction, and messages from one sender arrive in order. A name has the form
+//! `host:port/number`. Without the number, it refers to whichever process listens at that address.
+
+use crate::connection::{Connection, Pool, Progress, control_frame, wait};
+use crate::failure_detector::{self, drain_waker, wake};
+use crate::message::{Channel, Message};
+use crate::rendezvous::handshake::{
+    Deadline, HandshakeListener, Identity, Role, UNASSIGNED_RANK, Welcome, connect,
+};
+use crate::rendezvous::hosts::{Hosts, dynamic};
+use crate::rendezvous::resolve;
+use crate::time::{Clock, unix_time};
+use crate::wire::{Frame, Kind};
+use crate::{Error, Result, Time, tls};
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use rustix::event::{PollFd, PollFlags};
+use std::collections::{BTreeMap, VecDeque};
+use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
+use std::thread::JoinHandle;
+use std::time::Duration;
+use twox_hash::XxHash3_64;
+
+/// How long to keep trying to connect to a peer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long queued messages may take to be sent at shutdown.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
+
+/// An event received by an [`Endpoint`].
+#[derive(Debug)]
+pub enum EndpointEvent {
+    /// A message arrived.
+    Message {
+        /// The sender's name.
+        from: String,
+        /// The channel of the message.
+        channel: Channel,
+        /// The message.
+        message: Message,
+    },
+    /// A peer failed or is unreachable. The same peer may be reported twice.
+    Gone {
+        /// The name by which the peer was addressed.
+        who: String,
+        /// A description of the cause.
+        why: String,
+    },
+}
+
+/// A process's endpoint for sending to and receiving from named peers. Create one with [`Hosts::endpoint`].
+pub struct Endpoint {
+    name: String,
+    commands: Sender<Command>,
+    waker: UnixStream,
+    events: Receiver<EndpointEvent>,
+    io_thread: Option<JoinHandle<()>>,
+}
+
+/// A command for the I/O thread.
+enum Command {
+    Send {
+        to: String,
+        frames: Vec<Frame>,
+    },
+    Connected {
+        peer: String,
+        stream: Result<TcpStream>,
+    },
+    Forget {
+        peer: String,
+    },
+    /// Flush queued messages and stop.
+    End,
+}
+
+impl Hosts {
+    /// Opens an [`Endpoint`] in a [dynamic](Hosts::dynamic) cluster. If `is_leader`, it listens at the
+    /// rendezvous address, and otherwise on a free port of this host.
+    ///
+    /// # Errors
+    /// Returns [`Error::Launch`] if the address cannot be bound, for example by a second leader, or if it is
+    /// not a loopback address and there is no token.
+    pub fn endpoint(&self, is_leader: bool) -> Result<Endpoint> {
+        let resolved = self.resolve(Deadline::start(self.patience), || Ok(()))?;
+        self.check_addresses(&resolved)?;
+        let is_remote = self.is_remote(&resolved);
+        let own = Some(if is_leader { 0 } else { UNASSIGNED_RANK });
+        let (_, listener, address) = dynamic::open((resolved[0], &self.addresses[0]), own, None, is_remote)?;
+        // Make the name unique, because a new process may reuse the port of a failed one.
+        let instance = format!("{address} {} {}", std::process::id(), unix_time());
+        let number = XxHash3_64::oneshot(instance.as_bytes());
+        let name = format!("{address}/{:08x}", number as u32);
+        let identity = Identity {
+            rank: number as usize,
+            size: self.size(),
+            token: self.token.clone(),
+            address: name.clone(),
+            job: name,
+            label: String::new(),
+            uses_tls: is_remote && !self.insecure,
+            is_dynamic: true,
+        };
+        Endpoint::start(identity, listener, self.lost_after)
+    }
+}
+
+impl Endpoint {
+    fn start(
+        identity: Identity,
+        listener: HandshakeListener,
+        heartbeat_timeout: Duration,
+    ) -> Result<Endpoint> {
+        let (waker, inner) = failure_detector::waker_pair()?;
+        let (commands, command_receiver) = unbounded();
+        let (event_sender, events) = unbounded();
+        let name = identity.address.clone();
+        let self_sender = (commands.clone(), waker.try_clone().map_err(Error::io("cloning a socket"))?);
+        let io_thread = IoThread {
+            identity,
+            listener,
+            commands: command_receiver,
+            waker: inner,
+            self_sender,
+            events: event_sender,
+            outgoing: BTreeMap::new(),
+            incoming: Vec::new(),
+            pool: Pool::default(),
+            clock: Clock::start(),
+            heartbeat_timeout,
+        };
+        let thread =
+            std::thread::Builder::new().name("dunlin-endpoint".into()).spawn(move || io_thread.run());
+        let io_thread = Some(thread.map_err(Error::io("starting the endpoint's I/O thread"))?);
+        Ok(Endpoint { name, commands, waker, events, io_thread })
+    }
+
+    /// Returns the name of this process.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Sends `message` to the peer named `to`. Never blocks. An unreachable peer is reported as
+    /// [`EndpointEvent::Gone`].
+    pub fn send(&self, to: &str, channel: Channel, message: &Message) {
+        let (head, body) = (message.head.clone(), message.body.clone());
+        let frame = Frame { channel: channel.0, body, ..control_frame(Kind::Data, 0, 0, head) };
+        let command = Command::Send { to: to.into(), frames: frame.split().collect() };
+        let _ = self.commands.send(command); // The I/O thread lives as long as the endpoint.
+        wake(&self.waker);
+    }
+
+    /// Closes the outgoing connection to the named peer. The next message opens a new one.
+    pub fn forget(&self, peer: &str) {
+        let _ = self.commands.send(Command::Forget { peer: peer.into() });
+        wake(&self.waker);
+    }
+
+    /// Returns the next event, or `None` if none arrives within `timeout`.
+    pub fn next(&self, timeout: Duration) -> Option<EndpointEvent> {
+        self.events.recv_timeout(timeout).ok()
+    }
+}
+
+/// Flushes queued messages.
+impl Drop for Endpoint {
+    fn drop(&mut self) {
+        let _ = self.commands.send(Command::End);
+        wake(&self.waker);
+        if let Some(io_thread) = self.io_thread.take() {
+            let _ = io_thread.join();
+        }
+        tls::flush();
+    }
+}
+
+/// An outgoing connection.
+enum Outgoing {
+    /// Still connecting, with the frames queued so far.
+    Connecting(Vec<Frame>),
+    Open {
+        connection: Box<Connection>,
+        /// When a frame was last sent.
+        last_sent: Time,
+    },
+}
+
+/// An incoming connection.
+struct Incoming {
+    peer: String,
+    connection: Connection,
+    /// When data last arrived.
+    last_received: Time,
+    /// A split message that is still being received.
+    partial: Option<Frame>,
+}
+
+/// The state of the thread that owns all connections.
+struct IoThread {
+    identity: Identity,
+    listener: HandshakeListener,
+    commands: Receiver<Command>,
+    waker: UnixStream,
+    /// The command sender and waker that connecting threads use to report back.
+    self_sender: (Sender<Command>, UnixStream),
+    events: Sender<EndpointEvent>,
+    outgoing: BTreeMap<String, Outgoing>,
+    incoming: Vec<Incoming>,
+    pool: Pool,
+    clock: Clock,
+    heartbeat_timeout: Duration,
+}
+
+impl IoThread {
+    fn run(mut self) {
+        let mut end = None;
+        while end.is_none_or(|end| self.clock.now() < end && self.is_writing()) {
+            let (readable, writable) =
+                self.wait(if end.is_some() { Duration::from_millis(10) } else { self.heartbeat_interval() });
+            self.read(&readable); // Read first, while the indices still match those of the poll.
+            while let Ok(command) = self.commands.try_recv() {
+                match command {
+                    Command::Send { to, frames } => self.send(to, frames),
+                    Command::Connected { peer, stream } => self.on_connected(peer, stream),
+                    Command::Forget { peer } => drop(self.outgoing.remove(&peer)),
+                    Command::End => end = Some(self.clock.now() + SHUTDOWN_GRACE),
+                }
+            }
+            self.write(&writable);
+            self.accept();
+        }
+    }
+
+    fn heartbeat_interval(&self) -> Duration {
+        self.heartbeat_timeout / 4
+    }
+
+    fn is_writing(&self) -> bool {
+        self.outgoing.values().any(|outgoing| match outgoing {
+            Outgoing::Connecting(_) => true,
+            Outgoing::Open { connection, .. } => connection.is_writing(),
+        })
+    }
+
+    /// Waits for I/O or a command. Returns which incoming connections are readable, and the names of the
+    /// outgoing ones that are ready.
+    fn wait(&mut self, timeout: Duration) -> (Vec<bool>, Vec<String>) {
+        drain_waker(&self.waker);
+        if !self.commands.is_empty() {
+            return (vec![true; self.incoming.len()], self.outgoing.keys().cloned().collect());
+        }
+        let mut sources = vec![PollFd::new(&self.waker, PollFlags::IN)];
+        sources.extend(
+            self.incoming.iter().map(|incoming| PollFd::new(incoming.connection.stream(), PollFlags::IN)),
+        );
+        let mut names = Vec::new();
+        for (name, outgoing) in &self.outgoing {
+            if let Outgoing::Open { connection, .. } = outgoing {
+                let out = if connection.is_writing() { PollFlags::OUT } else { PollFlags::empty() };
+                sources.push(PollFd::new(connection.stream(), PollFlags::IN | out));
+                names.push(name);
+            }
+        }
+        sources.extend(self.listener.sources());
+        wait(&mut sources, timeout);
+        let mut ready = sources[1..].iter().map(|source| !source.revents().is_empty());
+        let readable = ready.by_ref().take(self.incoming.len()).collect();
+        (
+            readable,
+            names.into_iter().zip(ready).filter(|(_, ready)| *ready).map(|(name, _)| name.clone()).collect(),
+        )
+    }
+
+    fn send(&mut self, to: String, frames: Vec<Frame>) {
+        let now = self.clock.now();
+        match self.outgoing.get_mut(&to) {
+            Some(Outgoing::Connecting(waiting)) => waiting.extend(frames),
+            Some(Outgoing::Open { connection, last_sent }) => {
+                *last_sent = now;
+                let sent = frames.into_iter().try_for_each(|frame| connection.push(frame));
+                if let Err(error) = sent {
+                    self.disconnect(to, error.to_string());
+                }
+            }
+            None => {
+                self.connect(to.clone());
+                self.outgoing.insert(to, Outgoing::Connecting(frames));
+            }
+        }
+    }
+
+    /// Connects to the named peer on a separate thread, because it can take a long time.
+    fn connect(&self, peer: String) {
+        let (commands, waker) = (self.self_sender.0.clone(), self.self_sender.1.try_clone());
+        let mut identity = self.identity.clone();
+        identity.job = if peer.contains('/') { peer.clone() } else { String::new() };
+        let name = peer.clone();
+        let work = move || {
+            let address = peer.split('/').next().unwrap_or_default();
+            let stream = resolve(address).and_then(|address| {
+                connect("the peer", address, Role::Data, &identity, Deadline::start(CONNECT_TIMEOUT), || {
+                    Ok(())
+                })
+            });
+            let _ = commands.send(Command::Connected { peer, stream }); // Fails only if the endpoint has shut down.
+            let _ = waker.map(|waker| wake(&waker));
+        };
+        let thread = std::thread::Builder::new().name("dunlin-connect".into()).spawn(work);
+        if let Err(error) = thread.map_err(Error::io("starting a thread to connect")) {
+            // This thread holds the receiver.
+            let _ = self.self_sender.0.send(Command::Connected { peer: name, stream: Err(error) });
+        }
+    }
+
+    fn on_connected(&mut self, peer: String, stream: Result<TcpStream>) {
+        // An earlier connection attempt may already have succeeded.
+        let Some(Outgoing::Connecting(waiting)) = self.outgoing.get_mut(&peer) else { return };
+        let waiting = std::mem::take(waiting);
+        match stream.and_then(Connection::new).map(Box::new) {
+            Ok(connection) => {
+                self.outgoing
+                    .insert(peer.clone(), Outgoing::Open { connection, last_sent: self.clock.now() });
+                self.send(peer, waiting);
+            }
+            Err(error) => self.disconnect(peer, error.to_string()),
+        }
+    }
+
+    /// Flushes the `ready` connections and sends heartbeats on idle ones.
+    fn write(&mut self, ready: &[String]) {
+        let (now, heartbeat_interval) = (self.clock.now(), self.heartbeat_interval());
+        let mut failed = Vec::new();
+        for (peer, outgoing) in &mut self.outgoing {
+            let Outgoing::Open { connection, last_sent } = outgoing else { continue };
+            let mut outcome = Ok(());
+            if ready.contains(peer) {
+                outcome = connection.flush().and_then(|()| check_rejection(connection, &mut self.pool));
+            }
+            if now.since(*last_sent) >= heartbeat_interval && outcome.is_ok() {
+                *last_sent = now;
+                outcome = connection.push(control_frame(Kind::Heartbeat, 0, 0, Vec::new()));
+            }
+            if let Err(error) = outcome {
+                failed.push((peer.clone(), error.to_string()));
+            }
+        }
+        failed.into_iter().for_each(|(peer, reason)| self.disconnect(peer, reason));
+    }
+
+    /// Reads from the ready connections and disconnects peers whose heartbeats have timed out.
+    fn read(&mut self, ready: &[bool]) {
+        let now = self.clock.now();
+        let mut failed = Vec::new();
+        for (index, incoming) in self.incoming.iter_mut().enumerate() {
+            let outcome = match ready.get(index) {
+                Some(true) => incoming.read(now, &mut self.pool, &self.events),
+                _ if now.since(incoming.last_received) > self.heartbeat_timeout => Err(Error::Body(format!(
+                    "no heartbeat for {:.1} s",
+                    now.since(incoming.last_received).as_secs_f64()
+                ))),
+                _ => Ok(()),
+            };
+            if let Err(error) = outcome {
+                failed.push((incoming.peer.clone(), error.to_string()));
+            }
+        }
+        failed.into_iter().for_each(|(peer, reason)| self.disconnect(peer, reason));
+    }
+
+    fn accept(&mut self) {
+        let last_received = self.clock.now();
+        for (stream, hello) in self.listener.admit(&self.identity) {
+            if let Ok(connection) = Connection::new(stream) {
+                self.incoming.push(Incoming {
+                    peer: hello.address,
+                    connection,
+                    last_received,
+                    partial: None,
+                });
+            }
+        }
+    }
+
+    /// Closes both connections to a peer, which the peer also detects, and reports the failure.
+    fn disconnect(&mut self, peer: String, reason: String) {
+        self.outgoing.remove(&peer);
+        self.incoming.retain(|incoming| incoming.peer != peer);
+        self.emit(EndpointEvent::Gone { who: peer, why: reason });
+    }
+
+    fn emit(&self, event: EndpointEvent) {
+        let _ = self.events.send(event); // Fails only while the endpoint is shutting down.
+    }
+}
+
+/// Checks an outgoing connection for a rejection or EOF. The peer sends nothing else on it.
+fn check_rejection(connection: &mut Connection, pool: &mut Pool) -> Result<()> {
+    let mut frames = VecDeque::new();
+    let progress = connection.fill(pool, &mut frames)?;
+    if let Some(frame) = frames.pop_front() {
+        let reply = postcard::from_bytes::<std::result::Result<Welcome, String>>(&frame.head);
+        let reason = reply.ok().and_then(std::result::Result::err).unwrap_or_default();
+        return Err(Error::Body(format!("it rejected this process: {reason}")));
+    }
+    match progress {
+        Progress::Closed => Err(Error::Body("its connection closed".into())),
+        _ => Ok(()),
+    }
+}
+
+impl Incoming {
+    /// Reads all available frames.
+    fn read(&mut self, now: Time, pool: &mut Pool, events: &Sender<EndpointEvent>) -> Result<()> {
+        let mut frames = VecDeque::new();
+        loop {
+            let progress = self.connection.fill(pool, &mut frames)?;
+            for frame in frames.drain(..).filter(|frame| frame.kind == Kind::Data) {
+                if let Some(Frame { channel, head, body, .. }) = frame.join(&mut self.partial)? {
+                    let (from, channel) = (self.peer.clone(), Channel(channel));
+                    let _ = events.send(EndpointEvent::Message {
+                        from,
+                        channel,
+                        message: Message { from: 0, head, body },
+                    });
+                }
+            }
+            match progress {
+                Progress::Some => self.last_received = now,
+                Progress::Nothing => return Ok(()),
+                Progress::Closed => return Err(Error::Body("its connection closed".into())),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Buffer;
+
+    fn hosts(port: u16, token: &str) -> Hosts {
+        Hosts {
+            token: token.into(),
+            lost_after: Duration::from_secs(2),
+            ..Hosts::dynamic(format!("127.0.0.1:{port}"), 9)
+        }
+    }
+
+    /// Returns a port that was free a moment ago.
+    fn port() -> u16 {
+        std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
+    }
+
+    fn next(endpoint: &Endpoint) -> EndpointEvent {
+        endpoint.next(Duration::from_secs(20)).expect("an event should arrive")
+    }
+
+    #[test]
+    fn messages_arrive_in_order_and_failures_are_reported() {
+        let port = port();
+        let leader = hosts(port, "t").endpoint(true).unwrap();
+        assert!(hosts(port, "t").endpoint(true).is_err(), "only one process can be the leader");
+        let one = hosts(port, "t").endpoint(false).unwrap();
+        let two = hosts(port, "t").endpoint(false).unwrap();
+        for number in 0..100u32 {
+            let body = vec![number; if number % 10 == 0 { 100_000 } else { 1 }];
+            one.send(
+                &format!("127.0.0.1:{port}"),
+                Channel::USER,
+                &Message::new(&number, Buffer::from(&body[..])),
+            );
+        }
+        let mut peer = String::new();
+        for number in 0..100u32 {
+            let EndpointEvent::Message { from, channel, message } = next(&leader) else {
+                panic!("expected a message")
+            };
+            assert_eq!((channel, message.head::<u32>().unwrap()), (Channel::USER, number));
+            assert_eq!(message.numbers::<u32>(0, 1).unwrap(), [number]);
+            peer = from;
+        }
+        assert_eq!(peer, one.name());
+        leader.send(&peer, Channel::USER, &Message::new(&7u32, Buffer::new()));
+        two.send(&peer, Channel::USER, &Message::new(&8u32, Buffer::new()));
+        let mut received: Vec<u32> = (0..2)
+            .map(|_| match next(&one) {
+                EndpointEvent::Message { message, .. } => message.head().unwrap(),
+                event => panic!("{event:?}"),
+            })
+            .collect();
+        received.sort_unstable();
+        assert_eq!(received, [7, 8]);
+        drop(one);
+        for endpoint in [&leader, &two] {
+            assert!(matches!(next(endpoint), EndpointEvent::Gone { who, .. } if who == peer));
+        }
+    }
+
+    #[test]
+    fn rejected_peer_receives_the_reason() {
+        let port = port();
+        let leader = hosts(port, "one").endpoint(true).unwrap();
+        let other = hosts(port, "two").endpoint(false).unwrap();
+        other.send(&format!("127.0.0.1:{port}"), Channel::USER, &Message::new(&1u32, Buffer::new()));
+        let EndpointEvent::Gone { why: reason, .. } = next(&other) else { panic!("expected a rejection") };
+        assert!(reason.contains("token"), "{reason}");
+        assert!(leader.next(Duration::from_millis(50)).is_none());
+    }
+
+    #[test]
+    fn messages_to_a_stale_name_are_not_delivered() {
+        let port = port();
+        let leader = hosts(port, "t").endpoint(true).unwrap();
+        let stale = format!("127.0.0.1:{port}/00000000");
+        let one = hosts(port, "t").endpoint(false).unwrap();
+        one.send(&stale, Channel::USER, &Message::new(&1u32, Buffer::new()));
+        assert!(matches!(next(&one), EndpointEvent::Gone { who, .. } if who == stale));
+        assert!(leader.next(Duration::from_millis(50)).is_none());
+    }
+}

@@ -1,0 +1,327 @@
+//! Failure detection between processes.
+//!
+//! Each process runs a heartbeat thread with a dedicated control connection to rank 0, and rank 0 has one to
+//! every rank. A rank therefore stays alive to its peers while it computes or loads data. Heartbeats are sent
+//! every `HEARTBEAT_INTERVAL`. A peer has failed if it misses three of them (more between hosts) or closes
+//! its connection without a goodbye.
+//!
+//! Rank 0 decides which failure came first and broadcasts it before closing any connection, so all ranks
+//! report the same one. Only a failure of rank 0 is detected by each rank independently.
+//!
+//! The rank's own thread observes a failure the next time it uses its link, and is woken if it is waiting
+//! there. If it does not do so within the timeout of its `AbortPolicy`, the heartbeat thread exits the
+//! process.
+//!
+//! Heartbeats also carry progress. Rank 0 relays the progress of all ranks to any rank that has been waiting
+//! for a long time, so that the wait can continue while its peers advance and can name the one that is
+//! stalled.
+//!
+//! This file has the interface for the rank's thread; `heartbeat` has the heartbeat thread.
+
+mod heartbeat;
+
+use crate::connection::Connection;
+use crate::progress::{Activity, RankProgress, truncate};
+use crate::time::Clock;
+use crate::{Error, RankFailure, Result, Time};
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// Maximum length of a rank's status in bytes.
+const MAX_STATUS_BYTES: usize = 1 << 10;
+
+/// Writes `dunlin: WHAT` to standard error in a single write, so that lines of concurrent processes do not
+/// interleave. Write errors are ignored.
+pub fn print_error(what: &impl std::fmt::Display) {
+    let _ = std::io::stderr().write_all(format!("dunlin: {what}\n").as_bytes());
+}
+
+/// The failure detector of this process's current run, for [`abort_cluster`].
+static CURRENT: Mutex<Weak<Shared>> = Mutex::new(Weak::new());
+
+/// Notifies the ranks in other processes that the run is ending with the exit status `status`. Intended for a
+/// thread that cannot wait for the rank's thread to finish a long computation. The caller must then exit the
+/// process.
+///
+/// # Blocking
+/// Sleeps briefly so that the notification can be sent.
+pub fn abort_cluster(reason: &str, status: u8) {
+    let Some(shared) = lock(&CURRENT).upgrade() else { return };
+    shared.fail(reason.into(), status);
+    crate::time::sleep(Duration::from_millis(200));
+}
+
+/// The time without a heartbeat after which a peer counts as failed.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct HeartbeatTimeout(pub(crate) Duration);
+
+impl HeartbeatTimeout {
+    /// The timeout between processes on one host, where only a hung process misses heartbeats.
+    pub(crate) const ONE_HOST: HeartbeatTimeout = HeartbeatTimeout(Duration::from_millis(1500));
+}
+
+/// A request from the rank's thread to the heartbeat thread.
+enum Request {
+    /// A peer appears to have failed.
+    Suspect { rank: usize, cause: String },
+    /// This rank has failed.
+    Fail { cause: String, status: u8 },
+    /// Close all connections, optionally after a goodbye, and stop.
+    Close { goodbye: bool },
+}
+
+#[derive(Default)]
+struct Status {
+    text: String,
+    version: u64,
+}
+
+/// The state shared by the rank's thread and the heartbeat thread. Every lock is held only briefly.
+pub(crate) struct Shared {
+    rank: usize,
+    clock: Clock,
+    failure: Mutex<Option<RankFailure>>,
+    has_failed: AtomicBool,
+    /// Whether the rank's thread has observed the failure.
+    is_observed: AtomicBool,
+    progress: AtomicU64,
+    /// Whether the rank's thread is waiting for other ranks.
+    is_waiting: AtomicBool,
+    /// Whether the rank has requested the progress of its peers.
+    wants_progress: AtomicBool,
+    /// The known progress of each rank. Rank 0 always maintains it, and other ranks only on request.
+    peer_progress: Mutex<Vec<Option<RankProgress>>>,
+    status: Mutex<Status>,
+    requests: Mutex<Vec<Request>>,
+    /// Wakes the heartbeat thread.
+    heartbeat_waker: UnixStream,
+    /// Wakes the rank's thread.
+    rank_waker: UnixStream,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Creates a non-blocking socket pair. Calling [`wake`] on one end wakes a thread that polls the other.
+pub(crate) fn waker_pair() -> Result<(UnixStream, UnixStream)> {
+    let (one, other) = UnixStream::pair().map_err(Error::io("creating a socket pair"))?;
+    for end in [&one, &other] {
+        end.set_nonblocking(true).map_err(Error::io("creating a socket pair"))?;
+    }
+    Ok((one, other))
+}
+
+/// Signals a waker. A full buffer is harmless, because the reader wakes up anyway.
+pub(crate) fn wake(mut waker: &UnixStream) {
+    let _ = waker.write(&[1]);
+}
+
+/// Consumes all pending signals of a waker.
+pub(crate) fn drain_waker(mut waker: &UnixStream) {
+    let mut bytes = [0; 64];
+    while waker.read(&mut bytes).is_ok_and(|count| count == bytes.len()) {}
+}
+
+impl Shared {
+    /// Checks for a failure and marks it as observed.
+    ///
+    /// # Errors
+    /// Returns [`Error::Lost`] once any rank has failed.
+    pub(crate) fn check(&self) -> Result<()> {
+        if !self.has_failed.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        self.is_observed.store(true, Ordering::Release);
+        lock(&self.failure).clone().map_or(Ok(()), |failure| Err(Error::Lost(failure)))
+    }
+
+    pub(crate) fn clock(&self) -> Clock {
+        self.clock
+    }
+
+    pub(crate) fn record_progress(&self) {
+        self.progress.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records whether the rank's thread is waiting for other ranks.
+    pub(crate) fn set_waiting(&self, is_waiting: bool) {
+        self.is_waiting.store(is_waiting, Ordering::Relaxed);
+    }
+
+    /// Turns updates of [`Shared::peer_progress`] on or off, starting with the next heartbeat.
+    pub(crate) fn watch(&self, on: bool) {
+        if on && self.rank != 0 {
+            lock(&self.peer_progress).iter_mut().for_each(|peer| *peer = None); // Discard stale entries.
+        }
+        if self.wants_progress.swap(on, Ordering::AcqRel) != on {
+            wake(&self.heartbeat_waker);
+        }
+    }
+
+    /// Returns the known progress of the other ranks.
+    pub(crate) fn peer_progress(&self) -> Vec<RankProgress> {
+        let peer_progress = lock(&self.peer_progress);
+        peer_progress.iter().flatten().filter(|peer| peer.rank != self.rank).cloned().collect()
+    }
+
+    /// Records a progress report from `rank`. The first report does not reveal when the rank last advanced.
+    fn update_progress(&self, rank: usize, progress: u64, doing: Activity, held: Option<&str>, now: Time) {
+        let mut peer_progress = lock(&self.peer_progress);
+        let Some(entry) = peer_progress.get_mut(rank) else { return };
+        let was_known = entry.is_some();
+        let peer = entry.get_or_insert_with(|| RankProgress::new(rank));
+        if was_known && peer.progress != progress {
+            peer.moved_at = now;
+        }
+        (peer.progress, peer.doing) = (progress, doing);
+        if let Some(held) = held {
+            peer.held = held.into();
+        }
+    }
+
+    /// Sets the rank's status, which the heartbeat thread sends shortly afterwards.
+    pub(crate) fn describe(&self, text: &str) {
+        let text = truncate(text, MAX_STATUS_BYTES);
+        let mut status = lock(&self.status);
+        if status.text != text {
+            status.text.clear();
+            status.text.push_str(text);
+            status.version += 1;
+        }
+    }
+
+    /// Reports that `rank` appears to have failed. The final decision is returned by [`Shared::check`].
+    pub(crate) fn suspect(&self, rank: usize, cause: String) {
+        self.request(Request::Suspect { rank, cause });
+    }
+
+    /// Reports that this rank has failed, unless another failed first. The report is sent before the control
+    /// connections close.
+    pub(crate) fn fail(&self, cause: String, status: u8) {
+        self.request(Request::Fail { cause, status });
+    }
+
+    fn request(&self, request: Request) {
+        lock(&self.requests).push(request);
+        wake(&self.heartbeat_waker);
+    }
+
+    fn status(&self) -> String {
+        lock(&self.status).text.clone()
+    }
+
+    fn publish(&self, failure: RankFailure) {
+        lock(&self.failure).get_or_insert(failure);
+        self.has_failed.store(true, Ordering::Release);
+        wake(&self.rank_waker);
+    }
+}
+
+/// A rank's handle on its heartbeat thread. Dropping it closes the control connections.
+pub(crate) struct FailureDetector {
+    pub(crate) shared: Arc<Shared>,
+    /// Becomes readable when a rank fails.
+    pub(crate) waker: UnixStream,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// How long a rank may take to observe a failure that ends the run.
+const FATAL_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The policy for exiting a process whose rank does not observe a failure in time.
+pub(crate) struct AbortPolicy {
+    /// How long the rank may take to observe a recoverable failure.
+    timeout: Duration,
+    /// Whether the run continues under a new leader when rank 0 fails.
+    pub(crate) has_failover: bool,
+    /// Runs before the process exits. Returns whether to print the failure.
+    pub(crate) before_exit: Box<dyn FnMut(&RankFailure) -> bool + Send>,
+}
+
+impl AbortPolicy {
+    /// Creates a policy that runs `before_exit` after one second. If the caller `recovers` from failures, it
+    /// gets much longer to finish its current work.
+    pub(crate) fn new(
+        recovers: bool,
+        before_exit: impl FnMut(&RankFailure) -> bool + Send + 'static,
+    ) -> AbortPolicy {
+        AbortPolicy {
+            timeout: if recovers { Duration::from_secs(600) } else { FATAL_FAILURE_TIMEOUT },
+            has_failover: false,
+            before_exit: Box::new(before_exit),
+        }
+    }
+
+    /// Returns how long the rank may take to observe this failure. An interrupt ends the run, as does a
+    /// leader failure without failover.
+    fn timeout(&self, failure: &RankFailure) -> Duration {
+        let is_fatal = (failure.rank == 0 && !self.has_failover)
+            || ![RankFailure::GONE, RankFailure::JOINING].contains(&failure.status);
+        if is_fatal { self.timeout.min(FATAL_FAILURE_TIMEOUT) } else { self.timeout }
+    }
+}
+
+impl FailureDetector {
+    /// Starts the heartbeat thread of `rank`. `connections` holds the connection to rank 0 or, on rank 0,
+    /// those to all other ranks.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if a thread or socket pair cannot be created.
+    pub(crate) fn start(
+        (rank, size): (usize, usize),
+        connections: Vec<(usize, Connection)>,
+        timeout: HeartbeatTimeout,
+        abort_policy: AbortPolicy,
+    ) -> Result<FailureDetector> {
+        let (heartbeat_waker, thread_waker) = waker_pair()?;
+        let (rank_waker, waker) = waker_pair()?;
+        let shared = Arc::new(Shared {
+            rank,
+            clock: Clock::start(),
+            failure: Mutex::default(),
+            has_failed: AtomicBool::new(false),
+            is_observed: AtomicBool::new(false),
+            progress: AtomicU64::new(0),
+            is_waiting: AtomicBool::new(false),
+            wants_progress: AtomicBool::new(false),
+            peer_progress: Mutex::new(vec![None; size]),
+            status: Mutex::default(),
+            requests: Mutex::default(),
+            heartbeat_waker,
+            rank_waker,
+        });
+        *lock(&CURRENT) = Arc::downgrade(&shared);
+        let monitor = heartbeat::HeartbeatMonitor::new(
+            shared.clone(),
+            thread_waker,
+            connections,
+            timeout,
+            abort_policy,
+        );
+        let thread = std::thread::Builder::new()
+            .name("dunlin-control".into())
+            .spawn(move || monitor.run())
+            .map_err(Error::io("starting the heartbeat thread"))?;
+        Ok(FailureDetector { shared, waker, thread: Some(thread) })
+    }
+
+    /// Closes the control connections, optionally after a goodbye, and waits up to about a second for the
+    /// thread.
+    pub(crate) fn close(&mut self, goodbye: bool) {
+        if let Some(thread) = self.thread.take() {
+            self.shared.request(Request::Close { goodbye });
+            let _ = thread.join(); // If the thread panicked, there is no way to notify the peers.
+        }
+    }
+}
+
+impl Drop for FailureDetector {
+    fn drop(&mut self) {
+        self.close(false);
+    }
+}

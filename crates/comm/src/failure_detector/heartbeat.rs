@@ -1,0 +1,403 @@
+//! The heartbeat thread.
+
+use super::{AbortPolicy, HeartbeatTimeout, Request, Shared, drain_waker, lock, print_error};
+use crate::connection::{Connection, Pool, Progress, control_frame, wait};
+use crate::progress::{Activity, RankProgress, truncate};
+use crate::wire::{Frame, Kind};
+use crate::{Error, RankFailure, Time};
+use rustix::event::{PollFd, PollFlags};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::net::Shutdown;
+use std::os::unix::net::UnixStream;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// Time between two heartbeats.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the thread checks whether the rank's status has changed.
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long rank 0 waits after one rank reports another as failed. The suspect may still send a more precise
+/// cause.
+const SUSPICION_GRACE: Duration = Duration::from_millis(200);
+/// How long a rank waits for rank 0 to decide on a failure that it reported.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the peers may take to close their ends.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum length in bytes of each status when rank 0 relays the progress of all ranks.
+const MAX_RELAYED_STATUS_BYTES: usize = 200;
+
+/// The contents of a heartbeat frame.
+#[derive(Serialize, Deserialize)]
+struct Heartbeat {
+    /// Increases when the rank sends, receives or updates its status.
+    progress: u64,
+    /// Whether the rank has been waiting for other ranks since the last heartbeat.
+    is_waiting: bool,
+    /// Whether the rank requests the progress of all ranks.
+    wants_progress: bool,
+    /// The rank's status, if it has changed.
+    status: Option<String>,
+    /// The progress of all ranks, sent by rank 0 on request.
+    others: Vec<RankProgress>,
+}
+
+/// The peer of one control connection.
+struct Peer {
+    rank: usize,
+    connection: Connection,
+    /// Time since the last heartbeat. Only time during which this thread ran counts, so that a process that
+    /// was itself suspended does not blame its peers.
+    since_heartbeat: Duration,
+    status: String,
+    /// Whether the peer requests the progress of all ranks.
+    wants_progress: bool,
+    /// Whether the peer has sent a goodbye.
+    sent_goodbye: bool,
+    is_closed: bool,
+}
+
+/// A suspected failure that awaits a more precise cause or the decision of rank 0.
+struct Suspicion {
+    failure: RankFailure,
+    deadline: Time,
+}
+
+/// The state of the heartbeat thread.
+pub(super) struct HeartbeatMonitor {
+    shared: Arc<Shared>,
+    waker: UnixStream,
+    peers: Vec<Peer>,
+    pool: Pool,
+    heartbeat_timeout: Duration,
+    abort_policy: AbortPolicy,
+    sent_version: u64,
+    /// The progress counter in the last heartbeat.
+    sent_progress: u64,
+    sent_wants_progress: bool,
+    next_heartbeat: Time,
+    suspicion: Option<Suspicion>,
+    /// The deadline for the rank's thread to observe the failure.
+    abort_deadline: Option<Time>,
+    closing_until: Option<Time>,
+}
+
+impl HeartbeatMonitor {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        waker: UnixStream,
+        connections: Vec<(usize, Connection)>,
+        HeartbeatTimeout(heartbeat_timeout): HeartbeatTimeout,
+        abort_policy: AbortPolicy,
+    ) -> HeartbeatMonitor {
+        let peer = |(rank, connection)| Peer {
+            rank,
+            connection,
+            since_heartbeat: Duration::ZERO,
+            status: String::new(),
+            wants_progress: false,
+            sent_goodbye: false,
+            is_closed: false,
+        };
+        HeartbeatMonitor {
+            shared,
+            waker,
+            peers: connections.into_iter().map(peer).collect(),
+            pool: Pool::default(),
+            heartbeat_timeout,
+            abort_policy,
+            sent_version: 0,
+            sent_progress: 0,
+            sent_wants_progress: false,
+            next_heartbeat: Time(0),
+            suspicion: None,
+            abort_deadline: None,
+            closing_until: None,
+        }
+    }
+
+    /// Runs until the rank's thread requests a shutdown.
+    pub(super) fn run(mut self) {
+        let mut before = self.shared.clock.now();
+        loop {
+            self.wait();
+            let now = self.shared.clock.now();
+            let requests = std::mem::take(&mut *lock(&self.shared.requests));
+            for request in requests {
+                self.handle_request(request, now);
+            }
+            for index in 0..self.peers.len() {
+                self.read_peer(index, now);
+            }
+            self.check_timeouts(now.since(before).min(HEARTBEAT_INTERVAL), now);
+            before = now;
+            self.send_heartbeat(now);
+            if self.has_ended(now) {
+                return;
+            }
+        }
+    }
+
+    /// Waits for a frame, a request or the next deadline.
+    fn wait(&mut self) {
+        let now = self.shared.clock.now();
+        let deadlines = [
+            self.abort_deadline,
+            self.closing_until,
+            self.suspicion.as_ref().map(|suspicion| suspicion.deadline),
+        ];
+        let next = deadlines
+            .into_iter()
+            .flatten()
+            .fold(self.next_heartbeat.min(now + STATUS_POLL_INTERVAL), Time::min);
+        let mut sources = vec![PollFd::new(&self.waker, PollFlags::IN)];
+        for peer in self.peers.iter().filter(|peer| !peer.is_closed) {
+            let writing = if peer.connection.is_writing() { PollFlags::OUT } else { PollFlags::empty() };
+            sources.push(PollFd::new(peer.connection.stream(), PollFlags::IN | writing));
+        }
+        // Wake slightly late rather than early, because OS timers are coarser than the clock.
+        wait(&mut sources, next.since(now) + Duration::from_micros(50));
+        drain_waker(&self.waker);
+    }
+
+    fn handle_request(&mut self, request: Request, now: Time) {
+        match request {
+            Request::Suspect { rank, cause } => {
+                self.suspect(unreported_failure(rank, cause), now);
+            }
+            Request::Fail { cause, status } => {
+                let failure =
+                    RankFailure { rank: self.shared.rank, cause, held: self.shared.status(), status };
+                self.shared.is_observed.store(true, Ordering::Release); // The rank's thread reported this failure itself.
+                if self.shared.rank != 0 && !self.shared.has_failed.load(Ordering::Acquire) {
+                    self.broadcast(Kind::Lost, &failure);
+                }
+                self.decide(failure, now);
+            }
+            Request::Close { goodbye } => {
+                if goodbye {
+                    self.broadcast(Kind::Goodbye, &());
+                }
+                for peer in &mut self.peers {
+                    // Unsent data is dropped: a peer that does not read must not delay the shutdown.
+                    let _ = peer.connection.stream().shutdown(Shutdown::Write);
+                }
+                self.closing_until = Some(now + CLOSE_TIMEOUT);
+            }
+        }
+    }
+
+    /// Records a suspected failure. Rank 0 waits briefly for a more precise cause, and other ranks report it
+    /// to rank 0.
+    fn suspect(&mut self, failure: RankFailure, now: Time) {
+        if self.suspicion.is_some() || self.shared.has_failed.load(Ordering::Acquire) {
+            return;
+        }
+        let timeout = if self.shared.rank == 0 { SUSPICION_GRACE } else { DECISION_TIMEOUT };
+        if self.shared.rank != 0 {
+            self.broadcast(Kind::Lost, &failure);
+        }
+        self.suspicion = Some(Suspicion { failure, deadline: now + timeout });
+    }
+
+    /// Reads and handles all available frames from peer `index`.
+    fn read_peer(&mut self, index: usize, now: Time) {
+        let mut frames = VecDeque::new();
+        while !self.peers[index].is_closed {
+            let peer = &mut self.peers[index];
+            let rank = peer.rank;
+            // Read first, because frames sent before a close are still valid. A write error also surfaces in
+            // the read.
+            let outcome = peer.connection.fill(&mut self.pool, &mut frames);
+            let _ = peer.connection.flush();
+            let closed = match outcome {
+                Ok(Progress::Some) => {
+                    peer.since_heartbeat = Duration::ZERO;
+                    None
+                }
+                Ok(Progress::Nothing) => return,
+                Ok(Progress::Closed) | Err(Error::Io { .. }) => Some("its connection closed".to_string()),
+                Err(error) => Some(format!("it sent a {error}")),
+            };
+            for frame in frames.drain(..) {
+                self.handle_frame(index, &frame, now);
+            }
+            if let Some(cause) = closed {
+                let peer = &mut self.peers[index];
+                peer.is_closed = true;
+                peer.connection.discard();
+                if !peer.sent_goodbye {
+                    self.decide(unreported_failure(rank, cause), now);
+                }
+            }
+        }
+    }
+
+    fn handle_frame(&mut self, index: usize, frame: &Frame, now: Time) {
+        let peer = &mut self.peers[index];
+        let from = peer.rank;
+        match frame.kind {
+            Kind::Heartbeat => {
+                if let Ok(heartbeat) = postcard::from_bytes::<Heartbeat>(&frame.head) {
+                    self.handle_heartbeat(index, heartbeat, now);
+                }
+            }
+            Kind::Goodbye => {
+                peer.sent_goodbye = true;
+                let progress = u64::MAX; // Any new value works; it records a final step of progress.
+                self.shared.update_progress(from, progress, Activity::Ended, None, now);
+            }
+            Kind::Lost => match postcard::from_bytes::<RankFailure>(&frame.head) {
+                Ok(failure) if self.shared.rank != 0 || failure.rank == from => self.decide(failure, now),
+                Ok(failure) => self.suspect(failure, now),
+                Err(_) => {}
+            },
+            _ => {} // No other kinds are sent here, and the handshake rejects newer peers.
+        }
+    }
+
+    fn handle_heartbeat(&mut self, index: usize, heartbeat: Heartbeat, now: Time) {
+        let peer = &mut self.peers[index];
+        let activity = if heartbeat.is_waiting { Activity::Waits } else { Activity::Works };
+        self.shared.update_progress(
+            peer.rank,
+            heartbeat.progress,
+            activity,
+            heartbeat.status.as_deref(),
+            now,
+        );
+        if heartbeat.wants_progress && !peer.wants_progress {
+            self.next_heartbeat = now; // Reply immediately.
+        }
+        peer.wants_progress = heartbeat.wants_progress;
+        if let Some(status) = heartbeat.status {
+            peer.status = status;
+        }
+        for other in heartbeat.others {
+            self.shared.update_progress(other.rank, other.progress, other.doing, Some(&other.held), now);
+        }
+    }
+
+    /// Checks for heartbeat timeouts and expired deadlines. `elapsed` is the time since the last check.
+    fn check_timeouts(&mut self, elapsed: Duration, now: Time) {
+        for index in 0..self.peers.len() {
+            let peer = &mut self.peers[index];
+            if peer.sent_goodbye || peer.is_closed || self.closing_until.is_some() {
+                continue;
+            }
+            peer.since_heartbeat += elapsed;
+            if peer.since_heartbeat >= self.heartbeat_timeout {
+                let cause = format!("no heartbeat for {:.1} s", self.heartbeat_timeout.as_secs_f64());
+                let rank = peer.rank;
+                self.decide(unreported_failure(rank, cause), now);
+            }
+        }
+        if self.suspicion.as_ref().is_some_and(|suspicion| now >= suspicion.deadline) {
+            let suspicion = self.suspicion.take();
+            suspicion.into_iter().for_each(|suspicion| self.decide(suspicion.failure, now));
+        }
+        if self.abort_deadline.is_some_and(|deadline| now >= deadline) && self.closing_until.is_none() {
+            self.abort_deadline = None;
+            if !self.shared.is_observed.load(Ordering::Acquire) {
+                self.abort_process();
+            }
+        }
+    }
+
+    /// Records the first failure. Rank 0 broadcasts it before the local rank can react.
+    fn decide(&mut self, mut failure: RankFailure, now: Time) {
+        if self.closing_until.is_some() || self.shared.has_failed.load(Ordering::Acquire) {
+            return;
+        }
+        if failure.held.is_empty() {
+            failure.held = match self.peers.iter().find(|peer| peer.rank == failure.rank) {
+                Some(peer) => peer.status.clone(),
+                None if failure.rank == self.shared.rank => self.shared.status(),
+                None => String::new(),
+            };
+        }
+        if self.shared.rank == 0 {
+            self.broadcast(Kind::Lost, &failure);
+        }
+        self.abort_deadline = Some(now + self.abort_policy.timeout(&failure));
+        self.shared.publish(failure);
+    }
+
+    fn send_heartbeat(&mut self, now: Time) {
+        let status = {
+            let status = lock(&self.shared.status);
+            (status.version != self.sent_version).then(|| (status.text.clone(), status.version))
+        };
+        let wants_progress = self.shared.wants_progress.load(Ordering::Acquire);
+        let has_changed = status.is_some() || wants_progress != self.sent_wants_progress;
+        if self.closing_until.is_some() || (now < self.next_heartbeat && !has_changed) {
+            return;
+        }
+        self.sent_wants_progress = wants_progress;
+        self.sent_version = status.as_ref().map_or(self.sent_version, |(_, version)| *version);
+        let progress = self.shared.progress.load(Ordering::Relaxed);
+        let mut heartbeat = Heartbeat {
+            progress,
+            // A rank that made progress since the last heartbeat does not count as waiting.
+            is_waiting: self.shared.is_waiting.load(Ordering::Relaxed) && progress == self.sent_progress,
+            wants_progress,
+            status: status.map(|(text, _)| text),
+            others: Vec::new(),
+        };
+        self.sent_progress = progress;
+        self.next_heartbeat = now + HEARTBEAT_INTERVAL;
+        if self.shared.rank != 0 {
+            return self.send_to(Kind::Heartbeat, &heartbeat, |_| true);
+        }
+        let activity = if heartbeat.is_waiting { Activity::Waits } else { Activity::Works };
+        self.shared.update_progress(0, progress, activity, heartbeat.status.as_deref(), now);
+        self.send_to(Kind::Heartbeat, &heartbeat, |peer| !peer.wants_progress);
+        if self.peers.iter().any(|peer| peer.wants_progress) {
+            heartbeat.others =
+                lock(&self.shared.peer_progress).iter().flatten().map(truncate_status).collect();
+            self.send_to(Kind::Heartbeat, &heartbeat, |peer| peer.wants_progress);
+        }
+    }
+
+    fn broadcast(&mut self, kind: Kind, payload: &impl Serialize) {
+        self.send_to(kind, payload, |_| true);
+    }
+
+    /// Sends `payload` to the peers that match `filter`.
+    fn send_to(&mut self, kind: Kind, payload: &impl Serialize, filter: impl Fn(&Peer) -> bool) {
+        let Ok(head) = postcard::to_stdvec(payload) else { return };
+        for peer in self.peers.iter_mut().filter(|peer| !peer.is_closed && filter(peer)) {
+            if kind == Kind::Heartbeat && peer.connection.is_writing() {
+                continue; // The peer is not reading; do not let heartbeats pile up.
+            }
+            // The next read detects a broken connection.
+            let _ = peer.connection.push(control_frame(kind, self.shared.rank, peer.rank, head.clone()));
+        }
+    }
+
+    fn has_ended(&self, now: Time) -> bool {
+        self.closing_until.is_some_and(|until| now >= until || self.peers.iter().all(|peer| peer.is_closed))
+    }
+
+    /// Reports the failure and exits, because the rank's thread is still computing and has not observed it.
+    fn abort_process(&mut self) -> ! {
+        let Some(failure) = lock(&self.shared.failure).clone() else {
+            std::process::exit(RankFailure::GONE.into())
+        };
+        if (self.abort_policy.before_exit)(&failure) {
+            print_error(&failure);
+        }
+        std::process::exit(failure.status.into())
+    }
+}
+
+/// Builds the failure of a rank that reported nothing itself. Its status is filled in later.
+fn unreported_failure(rank: usize, cause: String) -> RankFailure {
+    RankFailure { rank, cause, held: String::new(), status: RankFailure::GONE }
+}
+
+/// Truncates the status so that the progress of all ranks fits in one heartbeat.
+fn truncate_status(progress: &RankProgress) -> RankProgress {
+    RankProgress { held: truncate(&progress.held, MAX_RELAYED_STATUS_BYTES).into(), ..*progress }
+}

@@ -1,0 +1,410 @@
+//! Rendezvous: how ranks in different processes find each other, run a job and shut down.
+//!
+//! 1. Every rank listens on a port. Every rank except 0 opens a control connection to rank 0 and identifies
+//!    itself.
+//! 2. Once enough ranks have joined, rank 0 sends each the address list and the job. Failure detection starts
+//!    here.
+//! 3. Rank `i` opens a data connection to every rank `j < i`, and the job runs.
+//! 4. Rank 0 gathers the results.
+//!
+//! To recover from a failure, the surviving processes repeat the rendezvous. Rank 0 keeps listening in
+//! between, and every process that is connected when the run restarts takes part in it.
+//!
+//! This crate does not elect a leader. Rank 0 is chosen by the launcher, by which process can bind the
+//! rendezvous address, or by a [`LeaderResolver`](crate::LeaderResolver). A new leader inherits no state and
+//! restarts the run with the ranks that connect to it.
+
+mod children;
+pub mod environment;
+pub(crate) mod handshake;
+pub mod hosts;
+pub(crate) mod membership;
+mod peer_credentials;
+pub mod processes;
+
+use crate::connection::Connection;
+use crate::error::JOB_FAILED_PREFIX;
+use crate::failure_detector::{AbortPolicy, FailureDetector, HeartbeatTimeout, Shared};
+use crate::job::{Job, catch_panic};
+use crate::link::tcp::TcpLink;
+use crate::message::{Channel, Message};
+use crate::time::Clock;
+use crate::{Buffer, Comm, Error, RankFailure, Result};
+use handshake::{
+    Deadline, HandshakeListener, Identity, Role, UNASSIGNED_RANK, Welcome, acknowledge_hello, connect,
+    receive_welcome, reply_to_hello,
+};
+use membership::{JoinAcceptor, JoinPolicy, PendingJoin, SharedMembership};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The default time that ranks have to join.
+pub const DEFAULT_JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a restarting run waits for its previous members. Later arrivals join as new workers.
+const DEFAULT_SETTLE_TIME: Duration = Duration::from_secs(3);
+/// Maximum number of ranks in a TCP cluster.
+pub const MAX_RANKS: usize = 1024;
+
+/// A rank whose control connections are established but whose data mesh is not yet built.
+pub(crate) struct Rendezvous {
+    identity: Identity,
+    listener: HandshakeListener,
+    detector: FailureDetector,
+    /// The addresses of the participating ranks, in rank order. There may be fewer than in the host list.
+    addresses: Vec<String>,
+    deadline: Deadline,
+    /// Whether every rank on this host has its own CPU core.
+    pub(crate) spins: bool,
+    /// How rank 0 handles join requests during the run, if the cluster can restart.
+    pub(crate) join_policy: Option<JoinPolicy>,
+}
+
+/// The conditions under which rank 0 stops waiting and starts the run.
+#[derive(Default)]
+pub(crate) struct Quorum {
+    /// The member IDs of the previous run, or `None` before the first run.
+    pub(crate) expected: Option<BTreeSet<usize>>,
+    /// Minimum number of ranks. `None` requires all of them.
+    pub(crate) min_ranks: Option<usize>,
+    /// How long no new rank must have arrived before the run starts with fewer than all ranks.
+    pub(crate) settle_time: Option<Duration>,
+    /// The membership state, including join requests that are already pending.
+    pub(crate) membership: SharedMembership,
+}
+
+/// A check that rank 0 runs while it waits, for example to detect that a child process has exited.
+pub(crate) type WaitCheck<'a> = &'a mut dyn FnMut(&BTreeMap<usize, PendingJoin>) -> Result<()>;
+
+impl Rendezvous {
+    /// Runs the rendezvous on rank 0: waits until all or enough ranks have joined, then sends them the
+    /// address list and the job. Also returns the member IDs in rank order.
+    pub(crate) fn gather(
+        identity: Identity,
+        mut listener: HandshakeListener,
+        deadline: Deadline,
+        job: Buffer,
+        (heartbeat_timeout, abort_policy): (HeartbeatTimeout, AbortPolicy),
+        quorum: Quorum,
+        watch: WaitCheck<'_>,
+    ) -> Result<(Rendezvous, Vec<usize>)> {
+        let pending_joins = std::mem::take(&mut quorum.membership.lock().pending_joins);
+        let mut joined: BTreeMap<usize, PendingJoin> =
+            pending_joins.into_iter().map(|pending| (pending.1.rank, pending)).collect();
+        let min_ranks = quorum.min_ranks.unwrap_or(identity.size);
+        let (mut count, mut since_arrival) = (0, Clock::start());
+        loop {
+            joined.retain(|_, pending| membership::is_connected(pending));
+            if joined.len() + 1 > std::mem::replace(&mut count, joined.len() + 1) {
+                since_arrival = Clock::start();
+            }
+            let has_joined = |member_id: &usize| *member_id == 0 || joined.contains_key(member_id);
+            let all_rejoined =
+                || quorum.expected.as_ref().is_some_and(|expected| expected.iter().all(has_joined));
+            let has_settled = || {
+                since_arrival.now().seconds()
+                    >= quorum.settle_time.unwrap_or(DEFAULT_SETTLE_TIME).as_secs_f64()
+            };
+            if count >= identity.size || (count >= min_ranks && (all_rejoined() || has_settled())) {
+                break;
+            }
+            watch(&joined)?;
+            if deadline.has_passed() {
+                return Err(timeout_error(&identity, min_ranks, &joined, &listener, deadline));
+            }
+            let streams: Vec<&TcpStream> = joined.values().map(|(stream, _)| stream).collect();
+            for (stream, mut hello) in listener.poll(&identity, &streams) {
+                // A previous leader at this address may have assigned the same ID to another member.
+                let is_taken = |member_id: usize| {
+                    member_id >= identity.size
+                        && joined.get(&member_id).is_some_and(|(_, other)| other.address != hello.address)
+                };
+                while hello.rank == UNASSIGNED_RANK || is_taken(hello.rank) {
+                    hello.rank = quorum.membership.lock().new_member_id(identity.size);
+                }
+                admit(&mut listener, identity.size, &mut joined, (stream, hello));
+            }
+        }
+        while joined.len() + 1 > identity.size {
+            quorum.membership.lock().pending_joins.extend(joined.pop_last().map(|(_, surplus)| surplus));
+        }
+        let mut addresses = vec![identity.address.clone()];
+        addresses.extend(joined.values().map(|(_, hello)| hello.address.clone()));
+        let member_ids: Vec<usize> = std::iter::once(0).chain(joined.keys().copied()).collect();
+        let labels = joined.iter().map(|(member_id, (_, hello))| (*member_id, hello.label.clone()));
+        quorum.membership.lock().labels =
+            std::iter::once((0, identity.label.clone())).chain(labels).collect();
+        let joined: Vec<(usize, PendingJoin)> = (1..).zip(joined.into_values()).collect();
+        let (job, cluster) = (Arc::new(job), (&identity, &*addresses, heartbeat_timeout));
+        joined.iter().try_for_each(|(rank, pending)| welcome(*rank, pending, cluster, &job, deadline))?;
+        let connect = |(rank, (stream, _)): (usize, PendingJoin)| Ok((rank, Connection::new(stream)?));
+        let connections = joined.into_iter().map(connect).collect::<Result<_>>()?;
+        let detector =
+            FailureDetector::start((0, member_ids.len()), connections, heartbeat_timeout, abort_policy)?;
+        Ok((
+            Rendezvous { identity, listener, detector, addresses, deadline, spins: false, join_policy: None },
+            member_ids,
+        ))
+    }
+
+    /// Joins the leader at `leader`, and also returns its welcome and the job.
+    ///
+    /// `watch` is called periodically and may abort the wait. It receives whether the cluster is full, or
+    /// `None` while the leader is unreachable.
+    pub(crate) fn join(
+        identity: Identity,
+        listener: HandshakeListener,
+        deadline: Deadline,
+        leader: SocketAddr,
+        abort_policy: AbortPolicy,
+        mut watch: impl FnMut(Option<bool>) -> Result<()>,
+    ) -> Result<(Rendezvous, Welcome, Buffer)> {
+        let stream = connect("rank 0", leader, Role::Control, &identity, deadline, || watch(None))?;
+        let (welcome, job) = receive_welcome(&stream, &identity, deadline, |is_full| watch(Some(is_full)))?;
+        if identity.token.is_empty() && peer_credentials::is_other_user(&stream) {
+            return Err(Error::Launch(format!(
+                "the process listening at {leader} as rank 0 belongs to another user of this host; pass \
+                 the same --token to all ranks"
+            )));
+        }
+        let rank_and_size = (welcome.rank, welcome.addresses.len());
+        if !(1..rank_and_size.1).contains(&rank_and_size.0) || rank_and_size.1 > identity.size {
+            let (ours, theirs) = (identity.size, rank_and_size.1);
+            return Err(Error::Launch(format!(
+                "rank 0 reports {theirs} ranks, but this process expects {ours}"
+            )));
+        }
+        let identity = Identity { rank: welcome.rank, ..identity };
+        let detector = FailureDetector::start(
+            rank_and_size,
+            vec![(0, Connection::new(stream)?)],
+            HeartbeatTimeout(welcome.heartbeat_timeout),
+            abort_policy,
+        )?;
+        let addresses = welcome.addresses.clone();
+        let rendezvous =
+            Rendezvous { identity, listener, detector, addresses, deadline, spins: false, join_policy: None };
+        Ok((rendezvous, welcome, job))
+    }
+
+    /// Builds the data mesh. Every wait ends early if a rank fails.
+    fn mesh(&mut self) -> Result<Vec<(usize, Connection)>> {
+        let shared = self.detector.shared.clone();
+        let mut connections = BTreeMap::new();
+        for rank in 0..self.identity.rank {
+            let name = format!("rank {rank}");
+            let peer = resolve(&self.addresses[rank])?;
+            let stream = connect(&name, peer, Role::Data, &self.identity, self.deadline, || shared.check())?;
+            connections.insert(rank, Connection::new(stream)?);
+        }
+        while connections.len() + 1 < self.addresses.len() {
+            shared.check()?;
+            if self.deadline.has_passed() {
+                let connected: Vec<usize> = connections.keys().copied().collect();
+                return Err(Error::Launch(format!(
+                    "timed out waiting for data connections; only ranks {connected:?} connected"
+                )));
+            }
+            for (stream, hello) in self.listener.poll(&self.identity, &[]) {
+                let is_expected = hello.role == Role::Data && hello.rank > self.identity.rank;
+                if is_expected && !connections.contains_key(&hello.rank) {
+                    connections.insert(hello.rank, Connection::new(stream)?);
+                } else if let (Some(join_policy), Role::Control) = (&self.join_policy, hello.role) {
+                    join_policy.receive(&mut self.listener, self.identity.size, (stream, hello));
+                } else {
+                    self.listener.reject(&stream, "this rank is already connected");
+                }
+            }
+        }
+        Ok(connections.into_iter().collect())
+    }
+
+    /// Decodes and runs the job that rank 0 sent.
+    pub(crate) fn run_encoded<J: Job>(self, bytes: &Buffer) -> Result<Vec<J::Out>> {
+        match decode_job::<J>(bytes) {
+            Ok(job) => self.run(&job),
+            Err(error) => Err(self.fail(error)),
+        }
+    }
+
+    /// Notifies the other ranks that this rank has failed, and returns the root cause.
+    pub(crate) fn fail(self, error: Error) -> Error {
+        first_cause(error, &self.detector.shared)
+    }
+
+    /// Builds the data mesh and returns this rank's communicator.
+    pub(crate) fn open(mut self) -> Result<Comm> {
+        let (rank, size) = (self.identity.rank, self.addresses.len());
+        let shared = self.detector.shared.clone();
+        let connections = self.mesh().map_err(|error| first_cause(error, &shared))?;
+        let Rendezvous { identity, listener, detector, spins, join_policy, .. } = self;
+        // Keep the port bound during the run, so that no other process can claim this rank.
+        let listener_guard: Box<dyn Send> = match join_policy {
+            Some(join_policy) => Box::new(
+                JoinAcceptor::start(listener, identity, join_policy)
+                    .map_err(|error| first_cause(error, &shared))?,
+            ),
+            None => Box::new(listener),
+        };
+        let link =
+            TcpLink::new(rank, connections, detector, spins).map_err(|error| first_cause(error, &shared))?;
+        Ok(Comm::new(Box::new(link), rank, size).with_listener(listener_guard))
+    }
+
+    /// Runs `job` on this rank. Rank 0 returns the results of all ranks, and the others return an empty list.
+    pub(crate) fn run<J: Job>(self, job: &J) -> Result<Vec<J::Out>> {
+        let shared = self.detector.shared.clone();
+        let mut comm = self.open()?;
+        let outcome = catch_panic(|| {
+            let out = job.body(&mut comm)?;
+            let results = gather_results(&mut comm, out)?;
+            comm.finish()?;
+            Ok(results)
+        });
+        // `comm` keeps the heartbeat thread alive so that it can notify the other ranks.
+        outcome.map_err(|error| first_cause(error, &shared))
+    }
+}
+
+/// Adds a connected process to `joined`, or rejects it.
+fn admit(
+    listener: &mut HandshakeListener,
+    size: usize,
+    joined: &mut BTreeMap<usize, PendingJoin>,
+    (stream, hello): PendingJoin,
+) {
+    match joined.get(&hello.rank) {
+        Some((_, first)) => {
+            let (rank, first) = (hello.rank, &first.address);
+            listener.reject(
+                &stream,
+                &format!("rank {rank} has already joined from {first}; each process needs a different rank"),
+            );
+        }
+        None if hello.role != Role::Control => {
+            listener.reject(&stream, "received a data connection before the control connection")
+        }
+        None => {
+            acknowledge_hello(&stream, joined.len() + 1 < size);
+            joined.insert(hello.rank, (stream, hello));
+        }
+    }
+}
+
+/// Sends a joined process its `rank`, the addresses of all ranks and the job.
+fn welcome(
+    rank: usize,
+    (stream, hello): &PendingJoin,
+    (identity, addresses, heartbeat_timeout): (&Identity, &[String], HeartbeatTimeout),
+    job: &Arc<Buffer>,
+    deadline: Deadline,
+) -> Result<()> {
+    let (addresses, job_name) = (addresses.to_vec(), identity.job.clone());
+    let welcome = Welcome {
+        rank,
+        member_id: hello.rank,
+        addresses,
+        job: job_name,
+        heartbeat_timeout: heartbeat_timeout.0,
+    };
+    // If the reply cannot be sent, the peer has failed since its hello.
+    reply_to_hello(stream, &Ok(welcome), job, deadline.remaining()).map_err(|error| {
+        let cause = format!("its connection closed during the rendezvous ({error})");
+        Error::Lost(RankFailure { rank, cause, held: String::new(), status: RankFailure::GONE })
+    })
+}
+
+/// Returns an earlier failure of another rank if there is one. Otherwise reports `error` to the other ranks
+/// and returns it.
+fn first_cause(error: Error, shared: &Shared) -> Error {
+    if let Err(failure) = shared.check() {
+        return match failure {
+            Error::Lost(failure) if failure.cause.starts_with(JOB_FAILED_PREFIX) => {
+                let text = format!("rank {}: {}", failure.rank, &failure.cause[JOB_FAILED_PREFIX.len()..]);
+                Error::Failed { status: failure.status, text }
+            }
+            failure => failure,
+        };
+    }
+    shared.fail(format!("{JOB_FAILED_PREFIX}{error}"), error.status());
+    error
+}
+
+/// Gathers the result of each rank on rank 0.
+fn gather_results<Out: serde::Serialize + serde::de::DeserializeOwned>(
+    comm: &mut Comm,
+    out: Out,
+) -> Result<Vec<Out>> {
+    if comm.rank() != 0 {
+        let bytes = postcard::to_stdvec(&out)
+            .map_err(|e| Error::Body(format!("cannot serialize the result: {e}")))?;
+        comm.send(0, Channel::RESULT, Message::new(&(), Buffer::from(&bytes[..])))?;
+        return Ok(Vec::new());
+    }
+    let mut results = vec![out];
+    for rank in 1..comm.size() {
+        let message = loop {
+            // A rank may keep working long after rank 0 has finished. The failure detector ends the wait if
+            // it fails.
+            let deadline = comm.now() + Duration::from_secs(3600);
+            if let Some(message) = comm.recv_deadline(Channel::RESULT, Some(rank), deadline)? {
+                break message;
+            }
+        };
+        let out = postcard::from_bytes(message.body.bytes());
+        results.push(out.map_err(|e| message.bad(format!("cannot decode its result: {e}")))?);
+    }
+    Ok(results)
+}
+
+fn timeout_error(
+    identity: &Identity,
+    min_ranks: usize,
+    joined: &BTreeMap<usize, PendingJoin>,
+    listener: &HandshakeListener,
+    deadline: Deadline,
+) -> Error {
+    let missing: Vec<String> =
+        (1..identity.size).filter(|rank| !joined.contains_key(rank)).map(|rank| rank.to_string()).collect();
+    let (noun, verb) = if missing.len() == 1 { ("rank", "is") } else { ("ranks", "are") };
+    let notes: String = listener.rejections.iter().map(|note| format!("; {note}")).collect();
+    if identity.is_dynamic || min_ranks < identity.size {
+        return Error::Launch(format!(
+            "{} of at least {min_ranks} ranks joined within {} s{notes}",
+            joined.len() + 1,
+            deadline.seconds()
+        ));
+    }
+    Error::Launch(format!(
+        "expected {} ranks, {} joined within {} s; {noun} {} {verb} missing{notes}",
+        identity.size,
+        joined.len() + 1,
+        deadline.seconds(),
+        missing.join(", ")
+    ))
+}
+
+pub(crate) fn resolve(address: &str) -> Result<SocketAddr> {
+    let unknown = |reason: String| Error::Launch(format!("cannot resolve the address {address:?}: {reason}"));
+    let mut found = address.to_socket_addrs().map_err(|error| unknown(error.to_string()))?;
+    found.next().ok_or_else(|| unknown("no IP address found".into()))
+}
+
+fn check_size(ranks: usize) -> Result<()> {
+    match ranks {
+        1..=MAX_RANKS => Ok(()),
+        _ => Err(Error::Launch(format!("invalid number of ranks {ranks}: expected 1 to {MAX_RANKS}"))),
+    }
+}
+
+fn encode_job<J: Job>(job: &J) -> Result<Buffer> {
+    let bytes = postcard::to_stdvec(job)
+        .map_err(|e| Error::Launch(format!("cannot serialize the job {:?}: {e}", J::NAME)))?;
+    Ok(Buffer::from(&bytes[..]))
+}
+
+fn decode_job<J: Job>(bytes: &Buffer) -> Result<J> {
+    postcard::from_bytes(bytes.bytes())
+        .map_err(|e| Error::Launch(format!("cannot decode the job {:?} sent by rank 0: {e}", J::NAME)))
+}

@@ -1,0 +1,378 @@
+//! The listener and the server side of the handshake. The client side is in `client`.
+//!
+//! The side that opens a connection first sends one [`Kind::Hello`] frame. A peer that sends anything else,
+//! or nothing, is dropped and costs at most a few KiB. Rank 0 replies to a control connection with
+//! [`Kind::Welcome`], which holds either the address list and the job or the reason for a rejection.
+
+mod client;
+
+use super::{MAX_RANKS, peer_credentials};
+use crate::connection::{control_frame, wait};
+use crate::time::Clock;
+use crate::tls::{self, Side};
+use crate::wire::{Frame, HEADER_BYTES, Header, Kind, decode};
+use crate::{Buffer, Error, Result};
+pub(crate) use client::{connect, receive_welcome};
+use rustix::event::{PollFd, PollFlags};
+use serde::{Deserialize, Serialize};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Maximum size of a hello, which bounds the memory that an unauthenticated peer can use.
+const MAX_HELLO: usize = 4 << 10;
+/// Maximum number of connections that have not yet sent a hello.
+const MAX_PENDING_HANDSHAKES: usize = 64;
+/// How often a waiting process checks its other conditions.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The reply to pending workers when the run finishes successfully. Clients match on this text.
+pub(crate) const RUN_FINISHED: &str = "the run is over";
+/// The placeholder rank of a process that has not been assigned one.
+pub(crate) const UNASSIGNED_RANK: usize = usize::MAX;
+/// The version of this crate, which must be the same on all ranks.
+const CRATE_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The purpose of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Role {
+    Control,
+    Data,
+}
+
+/// The first message on a connection.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    program: String,
+    pub(crate) role: Role,
+    pub(crate) rank: usize,
+    pub(crate) size: usize,
+    token: String,
+    /// The address at which the sender listens.
+    pub(crate) address: String,
+    /// The name of the sender's job, or empty if unknown.
+    pub(crate) job: String,
+    pub(crate) label: String,
+}
+
+/// The reply of rank 0 to an admitted process. The job is in the body of the frame.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Welcome {
+    /// The recipient's rank in this run.
+    pub(crate) rank: usize,
+    /// The member ID with which the recipient rejoins after a restart.
+    pub(crate) member_id: usize,
+    /// The address of each rank.
+    pub(crate) addresses: Vec<String>,
+    pub(crate) job: String,
+    /// The heartbeat timeout for all ranks.
+    pub(crate) heartbeat_timeout: Duration,
+}
+
+/// The identity and credentials that this process uses in handshakes.
+#[derive(Clone, Debug)]
+pub(crate) struct Identity {
+    pub(crate) rank: usize,
+    pub(crate) size: usize,
+    pub(crate) token: String,
+    /// The address at which this process listens.
+    pub(crate) address: String,
+    pub(crate) job: String,
+    /// See [`Hosts::label`](crate::Hosts::label).
+    pub(crate) label: String,
+    /// Whether connections use TLS, authenticated with the token.
+    pub(crate) uses_tls: bool,
+    /// Whether membership is dynamic, without a host list.
+    pub(crate) is_dynamic: bool,
+}
+
+impl Identity {
+    fn hello(&self, role: Role) -> Hello {
+        Hello {
+            program: CRATE_VERSION.into(),
+            role,
+            rank: self.rank,
+            size: self.size,
+            token: self.token.clone(),
+            address: self.address.clone(),
+            job: self.job.clone(),
+            label: self.label.clone(),
+        }
+    }
+
+    /// Returns the reason to reject `hello`, or `None` if it belongs to this run.
+    fn rejection_reason(&self, hello: &Hello) -> Option<String> {
+        let Hello { program, rank, size, .. } = hello;
+        if program != CRATE_VERSION {
+            return Some(format!(
+                "its version {program} differs from {CRATE_VERSION}; run the same version on all hosts"
+            ));
+        }
+        if hello.token != self.token {
+            return Some("its token does not match the token of this run".into());
+        }
+        if *size != self.size {
+            return Some(format!("it expects {size} ranks, but this run has {}", self.size));
+        }
+        if (*rank >= self.size && !self.is_dynamic) || *rank == self.rank {
+            return Some(format!(
+                "it claims rank {rank}, which is invalid for a peer of rank {} in a cluster of {size}",
+                self.rank
+            ));
+        }
+        if hello.job != self.job && !hello.job.is_empty() && !self.job.is_empty() {
+            return Some(format!("it runs the job {:?}, but this run has the job {:?}", hello.job, self.job));
+        }
+        None
+    }
+}
+
+/// A deadline, together with the timeout from which it was computed.
+#[derive(Clone, Copy)]
+pub(crate) struct Deadline {
+    clock: Clock,
+    total: Duration,
+}
+
+impl Deadline {
+    pub(crate) fn start(total: Duration) -> Deadline {
+        Deadline { clock: Clock::start(), total }
+    }
+
+    pub(crate) fn remaining(&self) -> Duration {
+        self.total.saturating_sub(Duration::from_nanos(self.clock.now().0))
+    }
+
+    pub(crate) fn has_passed(&self) -> bool {
+        self.remaining().is_zero()
+    }
+
+    pub(crate) fn seconds(&self) -> f64 {
+        self.total.as_secs_f64()
+    }
+}
+
+/// A reader for exactly one frame from an untrusted peer. It never reads past the end of that frame.
+struct FrameReader {
+    bytes: Vec<u8>,
+    limit: usize,
+}
+
+impl FrameReader {
+    /// Creates a reader for a frame of at most `limit` bytes after the header.
+    fn new(limit: usize) -> FrameReader {
+        FrameReader { bytes: Vec::new(), limit }
+    }
+
+    /// Reads the available bytes and returns the frame once it is complete.
+    fn advance(&mut self, stream: &mut &TcpStream) -> Result<Option<Frame>> {
+        loop {
+            let end = match self.bytes.first_chunk::<HEADER_BYTES>() {
+                None => HEADER_BYTES,
+                Some(header) => {
+                    let header = Header::decode(header)?;
+                    let length = header.head_bytes + header.body_bytes;
+                    if length > self.limit {
+                        let limit = self.limit;
+                        return Err(Error::BadFrame(format!(
+                            "a handshake frame of {length} bytes exceeds the limit of {limit}"
+                        )));
+                    }
+                    HEADER_BYTES + length
+                }
+            };
+            let start = self.bytes.len();
+            if start == end {
+                return decode(&std::mem::take(&mut self.bytes)).map(|found| found.map(|(frame, _)| frame));
+            }
+            self.bytes.resize(end.min(start + (64 << 10)), 0); // Grow as bytes arrive instead of trusting the header.
+            let outcome = stream.read(&mut self.bytes[start..]);
+            self.bytes.truncate(start + outcome.as_ref().copied().unwrap_or(0));
+            match outcome {
+                Ok(0) => return Err(Error::BadFrame("the connection closed during the handshake".into())),
+                Ok(_) => {}
+                Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(None),
+                Err(e) if e.kind() == ErrorKind::Interrupted => {}
+                Err(source) => return Err(Error::Io { what: "reading the handshake".into(), source }),
+            }
+        }
+    }
+}
+
+/// A listening socket and the accepted connections that have not yet sent a hello.
+pub(crate) struct HandshakeListener {
+    listener: TcpListener,
+    pending: Vec<(TcpStream, SocketAddr, FrameReader)>,
+    /// The reasons for rejected connections, which are reported if the rendezvous times out.
+    pub(crate) rejections: Vec<String>,
+}
+
+impl HandshakeListener {
+    /// Binds a listener to `address`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Launch`] if the address cannot be bound.
+    pub(crate) fn open(address: SocketAddr) -> Result<HandshakeListener> {
+        let bind_error = |error: std::io::Error| {
+            let hint = match error.kind() {
+                ErrorKind::AddrInUse => "another program uses this port",
+                ErrorKind::AddrNotAvailable => "the address does not belong to this host",
+                _ => "bind failed",
+            };
+            Error::Launch(format!("cannot listen at {address}: {hint} ({error})"))
+        };
+        let listener = TcpListener::bind(address).map_err(bind_error)?;
+        listener.set_nonblocking(true).map_err(Error::io("making a listener non-blocking"))?;
+        Ok(HandshakeListener { listener, pending: Vec::new(), rejections: Vec::new() })
+    }
+
+    /// Returns the underlying listener in blocking mode.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the mode cannot be changed.
+    pub(crate) fn into_listener(self) -> Result<TcpListener> {
+        self.listener.set_nonblocking(false).map_err(Error::io("making a listener blocking"))?;
+        Ok(self.listener)
+    }
+
+    /// Returns the local address.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the OS does not report it.
+    pub(crate) fn address(&self) -> Result<SocketAddr> {
+        self.listener.local_addr().map_err(Error::io("getting the listener's address"))
+    }
+
+    /// Waits briefly for connections and returns those with a valid hello. The wait also ends when one of
+    /// `others` becomes readable.
+    pub(crate) fn poll(&mut self, identity: &Identity, others: &[&TcpStream]) -> Vec<(TcpStream, Hello)> {
+        let mut sources = self.sources();
+        sources.extend(others.iter().map(|stream| PollFd::new(*stream, PollFlags::IN)));
+        wait(&mut sources, POLL_INTERVAL);
+        self.admit(identity)
+    }
+
+    /// Returns the sockets to poll before calling [`HandshakeListener::admit`].
+    pub(crate) fn sources(&self) -> Vec<PollFd<'_>> {
+        let pending = self.pending.iter().map(|(stream, ..)| PollFd::new(stream, PollFlags::IN));
+        std::iter::once(PollFd::new(&self.listener, PollFlags::IN)).chain(pending).collect()
+    }
+
+    /// Accepts new connections and returns those whose hello is valid for `identity`. Never blocks.
+    pub(crate) fn admit(&mut self, identity: &Identity) -> Vec<(TcpStream, Hello)> {
+        while let Ok((stream, address)) = self.listener.accept() {
+            let stream = match identity.uses_tls {
+                true => tls::wrap(stream, Side::Server, &identity.token),
+                false => Ok(stream),
+            };
+            if let Ok(stream) = stream
+                && stream.set_nonblocking(true).is_ok()
+            {
+                self.pending.push((stream, address, FrameReader::new(MAX_HELLO)));
+            }
+        }
+        // With dynamic membership, many workers may connect at once.
+        let max_pending = if identity.is_dynamic { MAX_RANKS } else { MAX_PENDING_HANDSHAKES };
+        let excess = self.pending.len().saturating_sub(max_pending);
+        self.pending.drain(..excess);
+        let mut admitted = Vec::new();
+        for (stream, address, mut reader) in std::mem::take(&mut self.pending) {
+            match reader.advance(&mut &stream) {
+                Ok(None) => self.pending.push((stream, address, reader)),
+                Ok(Some(frame)) => match parse_hello(&frame, identity) {
+                    Ok(_) if identity.token.is_empty() && peer_credentials::is_other_user(&stream) => self
+                        .reject(
+                            &stream,
+                            "it belongs to another user of this host; pass the same --token to all ranks",
+                        ),
+                    Ok(hello) => admitted.push((stream, hello)),
+                    Err(reason) => self.reject(&stream, &reason),
+                },
+                // Reply even to invalid frames: a peer with another wire version can read the version from
+                // the header.
+                Err(error) => self.reject(&stream, &error.to_string()),
+            }
+        }
+        admitted
+    }
+
+    /// Rejects a connection, sends it the reason, and records the reason.
+    pub(crate) fn reject(&mut self, stream: &TcpStream, reason: &str) {
+        let address = stream.peer_addr().map_or("a peer".into(), |address| address.to_string());
+        if self.rejections.len() < 8 {
+            self.rejections.push(format!("{address} was rejected: {reason}"));
+        }
+        let answer: std::result::Result<Welcome, String> = Err(reason.into());
+        let _ = reply_to_hello(stream, &answer, &Arc::default(), Duration::from_millis(100));
+    }
+}
+
+fn parse_hello(frame: &Frame, identity: &Identity) -> std::result::Result<Hello, String> {
+    let hello: Hello = (frame.kind == Kind::Hello)
+        .then(|| postcard::from_bytes(&frame.head).ok())
+        .flatten()
+        .ok_or("its first frame is not a valid hello for this version")?;
+    identity.rejection_reason(&hello).map_or(Ok(hello), Err)
+}
+
+/// Acknowledges a hello and reports whether a slot is free. The welcome may follow much later.
+pub(crate) fn acknowledge_hello(stream: &TcpStream, has_slot: bool) {
+    let frame = control_frame(Kind::Heartbeat, 0, 0, vec![u8::from(has_slot)]);
+    // Ignore errors. A later liveness check, which must not block, detects a closed connection.
+    let _ = write_blocking(stream, &frame, Duration::from_millis(100));
+    let _ = stream.set_nonblocking(true);
+}
+
+/// Sends a welcome or a rejection on a control connection.
+///
+/// # Blocking
+/// Blocks until everything is written, for at most `timeout` per write.
+pub(crate) fn reply_to_hello(
+    stream: &TcpStream,
+    answer: &std::result::Result<Welcome, String>,
+    job: &Arc<Buffer>,
+    timeout: Duration,
+) -> Result<()> {
+    let head = postcard::to_stdvec(answer)
+        .map_err(|e| Error::Launch(format!("cannot serialize the address list: {e}")))?;
+    let mut frame = control_frame(Kind::Welcome, 0, 0, head);
+    frame.body = job.clone();
+    frame.split().try_for_each(|frame| write_blocking(stream, &frame, timeout))
+}
+
+fn write_blocking(mut stream: &TcpStream, frame: &Frame, timeout: Duration) -> Result<()> {
+    let header = frame.encode_header()?;
+    let write = || {
+        stream.set_nonblocking(false)?;
+        stream.set_write_timeout(Some(timeout.max(Duration::from_millis(1))))?;
+        stream.write_all(&header)?;
+        stream.write_all(&frame.head)?;
+        stream.write_all(frame.body.bytes())
+    };
+    let mut write = write;
+    write().map_err(Error::io("sending the handshake"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_mismatch_names_both_versions() {
+        let identity = |rank| Identity {
+            label: String::new(),
+            rank,
+            size: 2,
+            token: "t".into(),
+            address: String::new(),
+            job: String::new(),
+            uses_tls: false,
+            is_dynamic: false,
+        };
+        let hello = identity(1).hello(Role::Control);
+        assert_eq!(identity(0).rejection_reason(&hello), None);
+        let text =
+            identity(0).rejection_reason(&Hello { program: "99.0.1".into(), ..hello }).unwrap_or_default();
+        assert!(text.contains("version 99.0.1") && text.contains(CRATE_VERSION), "{text}");
+    }
+}

@@ -1,0 +1,214 @@
+//! The client side of the handshake.
+
+use super::{Deadline, FrameReader, Identity, POLL_INTERVAL, RUN_FINISHED, Role, Welcome, write_blocking};
+use crate::connection::{control_frame, wait};
+use crate::time::{Clock, sleep};
+use crate::tls::{self, Side};
+use crate::wire::{Frame, Kind, VERSION};
+use crate::{Buffer, Error, RankFailure, Result};
+use rustix::event::{PollFd, PollFlags};
+use rustix::net::sockopt;
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long rank 0 may take to acknowledge a hello. An unrelated program on its port would not reply, or
+/// would send something else.
+const ACK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Connects to `peer` and sends a hello. Retries if the connection is refused, or if the handshake times out
+/// or is reset. `name` identifies the peer in errors.
+///
+/// # Blocking
+/// Blocks until connected or until `deadline`. `watch` is called periodically and may abort the wait.
+///
+/// # Errors
+/// Returns [`Error::Launch`] if the peer cannot be reached, or the error of `watch`.
+pub(crate) fn connect(
+    name: &str,
+    peer: SocketAddr,
+    role: Role,
+    identity: &Identity,
+    deadline: Deadline,
+    mut watch: impl FnMut() -> Result<()>,
+) -> Result<TcpStream> {
+    loop {
+        watch()?;
+        let limit = deadline.remaining().clamp(Duration::from_millis(1), Duration::from_secs(1));
+        let error = match TcpStream::connect_timeout(&peer, limit) {
+            // Connecting to an unused local port can connect the socket to itself.
+            Ok(stream) if stream.local_addr().ok() != stream.peer_addr().ok() => {
+                match handshake(stream, role, identity, limit) {
+                    Ok(stream) => return Ok(stream),
+                    Err(Error::Launch(reason)) => {
+                        return Err(Error::Launch(format!("cannot connect to {name} at {peer}: {reason}")));
+                    }
+                    Err(error @ Error::Io { .. }) => error.to_string(),
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(_) => "no process is listening there".to_string(),
+            Err(error) => error.to_string(),
+        };
+        if deadline.has_passed() {
+            let seconds = deadline.seconds();
+            return Err(Error::Launch(format!("cannot reach {name} at {peer} within {seconds} s: {error}")));
+        }
+        sleep(POLL_INTERVAL.min(deadline.remaining()));
+    }
+}
+
+/// Sets up TLS if required and sends the hello. An [`Error::Io`] is transient.
+fn handshake(stream: TcpStream, role: Role, identity: &Identity, timeout: Duration) -> Result<TcpStream> {
+    if role == Role::Control && identity.is_dynamic {
+        enable_keepalive(&stream).map_err(Error::io("enabling TCP keepalive"))?;
+    }
+    let stream = match identity.uses_tls {
+        true => tls::wrap(stream, Side::Client, &identity.token)?,
+        false => stream,
+    };
+    let head = postcard::to_stdvec(&identity.hello(role))
+        .map_err(|e| Error::Launch(format!("cannot serialize the hello: {e}")))?;
+    write_blocking(&stream, &control_frame(Kind::Hello, identity.rank, 0, head), timeout)?;
+    Ok(stream)
+}
+
+/// Makes the OS close an idle connection about 30 seconds after the peer host disappears. A worker that waits
+/// for a free slot receives no heartbeats.
+fn enable_keepalive(stream: &TcpStream) -> std::io::Result<()> {
+    sockopt::set_tcp_keepidle(stream, Duration::from_secs(10))?;
+    sockopt::set_tcp_keepintvl(stream, Duration::from_secs(5))?;
+    sockopt::set_tcp_keepcnt(stream, 4)?;
+    Ok(sockopt::set_socket_keepalive(stream, true)?)
+}
+
+/// Reads the reply of rank 0 and returns the welcome and the job.
+///
+/// # Blocking
+/// Blocks until the reply arrives or until `deadline`. `watch` is called periodically with whether the
+/// cluster is full, and may abort the wait.
+///
+/// # Errors
+/// Returns [`Error::Launch`] if rank 0 rejects this process or does not reply, [`Error::Lost`] if it closes
+/// the connection, or the error of `watch`.
+pub(crate) fn receive_welcome(
+    stream: &TcpStream,
+    identity: &Identity,
+    deadline: Deadline,
+    mut watch: impl FnMut(bool) -> Result<()>,
+) -> Result<(Welcome, Buffer)> {
+    let (clock, mut has_slot) = (Clock::start(), None::<bool>);
+    stream.set_nonblocking(true).map_err(Error::io("making a connection non-blocking"))?;
+    let mut reader = FrameReader::new(crate::wire::MAX_HEAD + crate::wire::MAX_BODY);
+    let mut partial = None;
+    // An authenticated peer is the leader, however slow. Elastic workers, which have no fixed rank, wait for
+    // a paused leader too.
+    let expects_prompt_reply = !identity.uses_tls && identity.rank < identity.size;
+    loop {
+        let frame = reader.advance(&mut &*stream).map_err(|error| match stream.peek(&mut [0]) {
+            Ok(0) => {
+                let cause = "its connection closed before this process had joined".into();
+                Error::Lost(RankFailure { rank: 0, cause, held: String::new(), status: RankFailure::GONE })
+            }
+            _ => Error::Launch(format!("the handshake with rank 0 failed: {error}")),
+        })?;
+        if let Some(Frame { kind: Kind::Heartbeat, head, .. }) = &frame {
+            has_slot = Some(head.first() != Some(&0));
+            continue;
+        }
+        if expects_prompt_reply && has_slot.is_none() && clock.now().seconds() > ACK_TIMEOUT.as_secs_f64() {
+            let text = "the process at the address of rank 0 does not respond; check whether another program uses \
+             the port";
+            return Err(Error::Launch(text.into()));
+        }
+        if let Some(frame) = frame {
+            let Some(frame) = frame.join(&mut partial)? else { continue };
+            let body = Arc::into_inner(frame.body).unwrap_or_default();
+            return match postcard::from_bytes::<std::result::Result<Welcome, String>>(&frame.head) {
+                Ok(Ok(welcome)) if frame.kind == Kind::Welcome => Ok((welcome, body)),
+                Ok(Err(reason)) if reason == RUN_FINISHED => Err(Error::Failed { status: 0, text: reason }),
+                Ok(Err(reason)) => Err(Error::Launch(format!("rank 0 rejected this process: {reason}"))),
+                _ => Err(Error::Launch(format!("the reply of rank 0 is not in wire version {VERSION}"))),
+            };
+        }
+        if deadline.has_passed() {
+            let seconds = deadline.seconds();
+            return Err(Error::Launch(format!(
+                "rank 0 did not start the run within {seconds} s; it is still waiting for other ranks"
+            )));
+        }
+        watch(has_slot == Some(false))?;
+        wait(&mut [PollFd::new(stream, PollFlags::IN)], deadline.remaining().min(POLL_INTERVAL));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rendezvous::handshake::HandshakeListener;
+    use std::thread::{JoinHandle, spawn};
+
+    fn identity(rank: usize, uses_tls: bool) -> Identity {
+        let (address, job, label) = Default::default();
+        Identity {
+            rank,
+            size: 2,
+            token: "a sufficiently long token".into(),
+            address,
+            job,
+            label,
+            uses_tls,
+            is_dynamic: true,
+        }
+    }
+
+    /// Opens a listener and starts a TLS client that tries to connect for `seconds`.
+    fn start_client(seconds: u64) -> (HandshakeListener, JoinHandle<Result<TcpStream>>) {
+        let listener = HandshakeListener::open(([127, 0, 0, 1], 0).into()).unwrap();
+        let (peer, deadline) = (listener.address().unwrap(), Deadline::start(Duration::from_secs(seconds)));
+        (
+            listener,
+            spawn(move || connect("rank 0", peer, Role::Control, &identity(1, true), deadline, || Ok(()))),
+        )
+    }
+
+    fn serve(
+        mut listener: HandshakeListener,
+        client: JoinHandle<Result<TcpStream>>,
+        server: &Identity,
+    ) -> Result<TcpStream> {
+        while !client.is_finished() {
+            listener.poll(server, &[]);
+        }
+        client.join().unwrap()
+    }
+
+    #[test]
+    fn the_handshake_is_retried_after_a_reset_and_a_timeout() {
+        let (listener, client) = start_client(60);
+        let accept = || {
+            wait(&mut listener.sources(), Duration::from_secs(30));
+            listener.listener.accept().unwrap()
+        };
+        drop(accept());
+        let _unanswered = accept();
+        serve(listener, client, &identity(0, true)).unwrap();
+    }
+
+    #[test]
+    fn a_timeout_is_reported_as_a_timeout() {
+        let (_listener, client) = start_client(1);
+        let error = client.join().unwrap().unwrap_err().to_string();
+        assert!(error.contains("TLS handshake: timed out") && !error.contains("insecure"), "{error}");
+    }
+
+    #[test]
+    fn configuration_errors_are_not_retried() {
+        let other_token = Identity { token: "a different long token".into(), ..identity(0, true) };
+        for (server, expected) in [(identity(0, false), "remove --insecure"), (other_token, "token")] {
+            let (listener, client) = start_client(60);
+            let error = serve(listener, client, &server).unwrap_err().to_string();
+            assert!(error.contains("cannot connect") && error.contains(expected), "{error}");
+        }
+    }
+}

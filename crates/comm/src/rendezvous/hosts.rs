@@ -1,0 +1,510 @@
+//! Ranks on several hosts. Each process is started externally, with either a common host list or a rendezvous
+//! address.
+
+mod addresses;
+pub(crate) mod dynamic;
+
+use super::environment::{self, LauncherEnv};
+use super::handshake::{
+    Deadline, HandshakeListener, Identity, RUN_FINISHED, UNASSIGNED_RANK, reply_to_hello,
+};
+use super::membership::{JoinPolicy, SharedMembership, is_connected};
+use super::{DEFAULT_JOIN_TIMEOUT, DEFAULT_SETTLE_TIME, Quorum, Rendezvous, check_size, encode_job, resolve};
+use crate::failure_detector::{AbortPolicy, HeartbeatTimeout};
+use crate::job::Job;
+use crate::link::spin::has_core_per_rank;
+use crate::time::sleep;
+use crate::{Buffer, Comm, Error, RankFailure, Result, tls};
+use addresses::bind_address;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A cluster with one process per rank, on one or more hosts. Each rank uses a single port.
+#[derive(Clone)]
+pub struct Hosts {
+    /// The `host:port` of each rank in rank order, identical on every host. A [dynamic](Hosts::dynamic)
+    /// cluster lists only rank 0.
+    pub addresses: Vec<String>,
+    /// The maximum number of ranks of a dynamic cluster, or `None` with a host list.
+    #[doc(alias = "max_ranks")]
+    pub meets: Option<usize>,
+    /// The rank of this process. Defaults to the first rank whose address it can bind.
+    pub rank: Option<usize>,
+    /// The minimum number of ranks needed to start or recover, once no rank has joined for 3 seconds. `None`
+    /// requires all ranks at the start and one after a failure.
+    #[doc(alias = "min_ranks")]
+    pub least: Option<usize>,
+    /// Disables TLS, which is otherwise used for all non-loopback clusters.
+    pub insecure: bool,
+    /// The secret shared by all processes of the run. Connections with another token are rejected. TLS
+    /// requires at least 16 characters.
+    pub token: String,
+    /// The rendezvous timeout: how long the ranks have to join.
+    #[doc(alias = "join_timeout")]
+    pub patience: Duration,
+    /// The heartbeat timeout. All ranks use the value set on rank 0.
+    #[doc(alias = "heartbeat_timeout")]
+    pub lost_after: Duration,
+    /// How long recovery waits for surviving ranks after the most recent arrival. A rank that computes for
+    /// longer without communicating is left out.
+    pub return_within: Duration,
+    /// A callback invoked periodically during the rendezvous. Returning true aborts the wait, for example
+    /// after Ctrl-C.
+    pub waits: fn(RendezvousStatus) -> bool,
+    /// Whether the caller restarts the cluster with the surviving ranks after a failure, using
+    /// [`Cluster::without`](crate::Cluster::without). If so, this rank gets time to notice the failure.
+    #[doc(alias = "recover")]
+    pub goes_on: bool,
+    /// A callback invoked on rank 0 when a new worker asks to join during a run. The worker waits until the
+    /// caller restarts the cluster. `None` rejects new workers.
+    #[doc(alias = "on_join_request")]
+    pub knocked: Option<fn()>,
+    /// Leader discovery for a dynamic cluster whose leader can change. If set, `addresses` holds any address
+    /// that all hosts can reach.
+    #[doc(alias = "leader_resolver")]
+    pub chair: Option<LeaderResolver>,
+    /// A description of this process, of at most 2 KiB, that rank 0 reads through [`Hosts::members`].
+    pub label: String,
+    /// The membership state, preserved across restarts.
+    #[doc(alias = "membership")]
+    pub kept: SharedMembership,
+}
+
+/// An active or pending member of the cluster.
+#[derive(Clone, Debug)]
+pub struct MemberInfo {
+    /// The member ID, which is stable while both the process and the leader are alive.
+    pub number: usize,
+    /// Its [`Hosts::label`].
+    pub label: String,
+    /// Whether the process is still waiting to join.
+    pub waits: bool,
+}
+
+/// The condition that a process is waiting for during the rendezvous.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum RendezvousStatus {
+    /// Rank 0 is waiting for more ranks.
+    Others {
+        /// The number of ranks that have joined.
+        here: usize,
+        /// The minimum number of ranks.
+        least: usize,
+        /// The maximum number of ranks.
+        most: usize,
+    },
+    /// The process is waiting for rank 0 to start the run.
+    Beginning,
+    /// The cluster is full, and the process is waiting for a free slot.
+    Place,
+}
+
+/// The identity and listener of this process before the rendezvous.
+struct LocalNode {
+    /// The rank may still be unassigned.
+    identity: Identity,
+    listener: HandshakeListener,
+    /// The address of rank 0.
+    leader: SocketAddr,
+    /// The resolved [`Hosts::addresses`].
+    resolved: Vec<SocketAddr>,
+}
+
+/// A callback that receives the address of this process and returns the leader's, or `None` while there is no
+/// leader. This process is the leader if the two are equal.
+pub type LeaderResolver = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
+
+/// The default for [`Hosts::lost_after`]. Networks and hosts can both pause for several seconds.
+pub const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Omits the token.
+impl std::fmt::Debug for Hosts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Hosts {{ addresses: {:?}, rank: {:?}, .. }}", self.addresses, self.rank)
+    }
+}
+
+impl Hosts {
+    /// Creates a cluster from a host list. Without a token, only loopback addresses are allowed. The process
+    /// takes the first rank whose address it can bind.
+    pub fn new(addresses: Vec<String>) -> Hosts {
+        Hosts {
+            addresses,
+            meets: None,
+            rank: None,
+            least: None,
+            insecure: false,
+            token: String::new(),
+            patience: DEFAULT_JOIN_TIMEOUT,
+            lost_after: DEFAULT_HEARTBEAT_TIMEOUT,
+            return_within: DEFAULT_SETTLE_TIME,
+            waits: |_| false,
+            goes_on: false,
+            knocked: None,
+            chair: None,
+            label: String::new(),
+            kept: SharedMembership::default(),
+        }
+    }
+
+    /// Creates a cluster of at most `ranks` ranks without a host list. All processes connect to `address`, a
+    /// `host:port`, and the one that can bind it becomes rank 0. The others listen on the next free port of
+    /// their host.
+    pub fn dynamic(address: String, ranks: usize) -> Hosts {
+        Hosts { meets: Some(ranks), ..Hosts::new(vec![address]) }
+    }
+
+    /// Returns the maximum number of ranks.
+    pub fn size(&self) -> usize {
+        self.meets.unwrap_or(self.addresses.len())
+    }
+
+    /// Binds the address of this process, to check that it is available.
+    ///
+    /// # Errors
+    /// Returns [`Error::Launch`] if the address cannot be resolved or bound.
+    pub fn listen(&self) -> Result<TcpListener> {
+        let resolved = self.resolve(Deadline::start(Duration::ZERO), || Ok(()))?;
+        self.listen_as(&resolved)?.1.into_listener()
+    }
+
+    /// Parses a host file with one `host:port` per line, in rank order. `#` starts a comment, and blank lines
+    /// are ignored. `name` is the file name for error messages.
+    ///
+    /// # Errors
+    /// Returns [`Error::Launch`] if a line is invalid or a duplicate, or if there are no addresses.
+    ///
+    /// # Examples
+    /// ```
+    /// # use dunlin_comm::Hosts;
+    /// let list = Hosts::parse("hosts.txt", "10.0.0.1:7000  # rank 0\n\n10.0.0.2:7000\n")?;
+    /// assert_eq!(list, ["10.0.0.1:7000", "10.0.0.2:7000"]);
+    /// let error = Hosts::parse("hosts.txt", "10.0.0.1").unwrap_err().to_string();
+    /// assert!(error.contains("hosts.txt:1") && error.contains("host:port"), "{error}");
+    /// # Ok::<(), dunlin_comm::Error>(())
+    /// ```
+    pub fn parse(name: &str, text: &str) -> Result<Vec<String>> {
+        let mut found: Vec<(usize, &str)> = Vec::new();
+        for (number, line) in (1..).zip(text.lines()) {
+            let entry = line.split('#').next().unwrap_or_default().trim();
+            if entry.is_empty() {
+                continue;
+            }
+            let port = entry.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
+            if !port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port > 0)) {
+                return Err(Error::Launch(format!(
+                    "{name}:{number}: {entry:?} is not host:port with a port of 1 to 65535"
+                )));
+            }
+            if let Some((first, _)) = found.iter().find(|(_, other)| *other == entry) {
+                return Err(Error::Launch(format!(
+                    "{name}:{number}: {entry} already appears on line {first}; each rank needs its own \
+                     address"
+                )));
+            }
+            found.push((number, entry));
+        }
+        if found.is_empty() {
+            return Err(Error::Launch(format!(
+                "{name}: no addresses; list one host:port per line, starting with rank 0"
+            )));
+        }
+        Ok(found.into_iter().map(|(_, entry)| entry.to_string()).collect())
+    }
+
+    /// Returns whether a worker is waiting to join and a slot is free. Meaningful only on rank 0 while the
+    /// cluster is open.
+    pub fn has_pending_join(&self) -> bool {
+        let state = self.kept.lock();
+        !state.pending_joins.is_empty() && state.members.len() < self.size()
+    }
+
+    /// Returns the active members in rank order, followed by all pending workers, even if the cluster is
+    /// full. Meaningful on rank 0 while the cluster is open; empty on other ranks.
+    pub fn members(&self) -> Vec<MemberInfo> {
+        let state = self.kept.lock();
+        let members = state.labels.iter().map(|(member_id, label)| MemberInfo {
+            number: *member_id,
+            label: label.clone(),
+            waits: false,
+        });
+        let pending_joins = state
+            .pending_joins
+            .iter()
+            .filter(|pending| is_connected(pending) && !state.members.contains(&pending.1.rank));
+        members
+            .chain(pending_joins.map(|(_, hello)| MemberInfo {
+                number: hello.rank,
+                label: hello.label.clone(),
+                waits: true,
+            }))
+            .collect()
+    }
+
+    /// Returns the local IP address that routes to `address`, a `host:port`, combined with the same port. No
+    /// packet is sent.
+    ///
+    /// # Errors
+    /// Returns [`Error::Launch`] if the name cannot be resolved, or [`Error::Io`] if there is no route.
+    pub fn local_address_for(address: &str) -> Result<SocketAddr> {
+        let remote = resolve(address)?;
+        Ok(SocketAddr::new(dynamic::local_ip_for(remote)?, remote.port()))
+    }
+
+    pub(crate) fn run<J: Job>(&self, job: &J) -> Result<Vec<J::Out>> {
+        let outcome = match self.run_once(job) {
+            Err(Error::Failed { status: 0, .. }) => Ok(Vec::new()), // The run finished without this process.
+            outcome => outcome,
+        };
+        if outcome.is_ok() {
+            let waiting = std::mem::take(&mut self.kept.lock().pending_joins);
+            for (stream, _) in waiting {
+                let _ = reply_to_hello(
+                    &stream,
+                    &Err(RUN_FINISHED.into()),
+                    &Arc::default(),
+                    Duration::from_millis(100),
+                );
+            }
+        }
+        tls::flush();
+        outcome
+    }
+
+    /// Determines the identity of this process and opens its listener.
+    fn identify(
+        &self,
+        job: &str,
+        deadline: Deadline,
+        watch: &dyn Fn(RendezvousStatus) -> Result<()>,
+    ) -> Result<LocalNode> {
+        let resolved = self.resolve(deadline, || watch(RendezvousStatus::Beginning))?;
+        self.check_addresses(&resolved)?;
+        let (mut rank, mut leader) = (0, resolved[0]);
+        let (own, listener, address) = self.listen_as(&resolved)?;
+        match &self.chair {
+            None => rank = own,
+            Some(resolver) => {
+                leader = dynamic::find_leader(&**resolver, &address, deadline, || {
+                    watch(RendezvousStatus::Beginning)
+                })?;
+                let mut state = self.kept.lock();
+                state.set_leader(leader);
+                if resolve(&address)? != leader {
+                    rank = state.own_id.unwrap_or(UNASSIGNED_RANK);
+                }
+            }
+        }
+        if rank != UNASSIGNED_RANK {
+            self.kept.lock().own_id = Some(rank);
+        }
+        let identity = Identity {
+            rank,
+            size: self.size(),
+            token: self.token.clone(),
+            address,
+            job: job.into(),
+            label: self.label.clone(),
+            uses_tls: self.is_remote(&resolved) && !self.insecure,
+            is_dynamic: self.meets.is_some(),
+        };
+        Ok(LocalNode { identity, listener, leader, resolved })
+    }
+
+    fn run_once<J: Job>(&self, job: &J) -> Result<Vec<J::Out>> {
+        match self.rendezvous(J::NAME, &|| encode_job(job))? {
+            (rendezvous, None) => rendezvous.run(job),
+            (rendezvous, Some(bytes)) => rendezvous.run_encoded::<J>(&bytes),
+        }
+    }
+
+    /// Returns the cluster described by the environment variables of `dunlin run -n 4 -- PROGRAM`, Slurm, MPI
+    /// or torchrun, or `None` if no launcher set them.
+    ///
+    /// # Errors
+    /// Returns [`Error::Launch`], naming the missing or invalid variable.
+    pub fn from_env() -> Result<Option<Hosts>> {
+        let env = environment::from_env().map_err(Error::Launch)?;
+        Ok(env.map(|LauncherEnv { rank, ranks, address, .. }| Hosts {
+            rank: Some(rank),
+            ..Hosts::dynamic(address, ranks)
+        }))
+    }
+
+    /// Joins the cluster and returns a communicator, for programs that do not use [`Job`]. Shut it down with
+    /// [`Comm::close`].
+    ///
+    /// To recover from a failure, set [`Hosts::goes_on`], drop the communicator, and open the cluster that
+    /// [`Cluster::without`](crate::Cluster::without) returns.
+    ///
+    /// # Blocking
+    /// Blocks until all or enough ranks have joined.
+    ///
+    /// # Errors
+    /// Returns [`Error::Launch`] if too few ranks join in time, or [`Error::Lost`] if a rank fails.
+    pub fn open(&self) -> Result<Comm> {
+        self.rendezvous("", &|| Ok(Buffer::new()))?.0.open()
+    }
+
+    /// Runs the rendezvous for the job called `name`. Rank 0 encodes the job with `job`, and the other ranks
+    /// also return the encoded job.
+    fn rendezvous(
+        &self,
+        name: &str,
+        job: &dyn Fn() -> Result<Buffer>,
+    ) -> Result<(Rendezvous, Option<Buffer>)> {
+        let size = self.size();
+        check_size(size)?;
+        let deadline = Deadline::start(self.patience);
+        let watch = |status: RendezvousStatus| match (self.waits)(status) {
+            true => Err(Error::Failed {
+                status: RankFailure::INTERRUPTED,
+                text: "interrupted during the rendezvous; the run did not start".into(),
+            }),
+            false => Ok(()),
+        };
+        let LocalNode { identity, listener, leader, resolved } = self.identify(name, deadline, &watch)?;
+        let rank = identity.rank;
+        let spins = |addresses: &[String], own: &str| {
+            has_core_per_rank(self.count_local_ranks(&resolved, addresses, own))
+        };
+        let mut abort_policy = AbortPolicy::new(self.goes_on, |_| true);
+        abort_policy.has_failover = self.chair.is_some();
+        let own = identity.address.clone();
+        let mut check_leader = dynamic::watch_leader(self.chair.as_deref(), &own, leader);
+        if rank == 0 {
+            let (job_bytes, heartbeat_timeout) = (job()?, HeartbeatTimeout(self.lost_after));
+            let (expected, has_run) = {
+                let state = self.kept.lock();
+                (state.expected(), state.has_run)
+            };
+            let least = self.least.or(has_run.then_some(1));
+            let quorum = Quorum {
+                expected,
+                min_ranks: least,
+                settle_time: Some(self.return_within),
+                membership: self.kept.clone(),
+            };
+            let (rendezvous, members) = Rendezvous::gather(
+                identity,
+                listener,
+                deadline,
+                job_bytes,
+                (heartbeat_timeout, abort_policy),
+                quorum,
+                &mut |joined| {
+                    check_leader()?;
+                    watch(RendezvousStatus::Others {
+                        here: joined.len() + 1,
+                        least: least.unwrap_or(size),
+                        most: size,
+                    })
+                },
+            )?;
+            self.kept.lock().start_run(members);
+            let join_policy = Some(JoinPolicy {
+                membership: self.kept.clone(),
+                on_join_request: self.knocked,
+                accepts_during_run: true,
+            });
+            return Ok((
+                Rendezvous { spins: spins(&rendezvous.addresses, &own), join_policy, ..rendezvous },
+                None,
+            ));
+        }
+        let (rendezvous, welcome, bytes) =
+            Rendezvous::join(identity, listener, deadline, leader, abort_policy, |is_full| {
+                check_leader()?;
+                watch(if is_full == Some(true) {
+                    RendezvousStatus::Place
+                } else {
+                    RendezvousStatus::Beginning
+                })
+            })?;
+        self.kept.lock().join_run(welcome.member_id);
+        if let Some(text) = self.host_list_conflict(&welcome.addresses, rank) {
+            return Err(rendezvous.fail(Error::Launch(text)));
+        }
+        Ok((Rendezvous { spins: spins(&rendezvous.addresses, &own), ..rendezvous }, Some(bytes)))
+    }
+
+    /// Describes a conflict between the local host list and the addresses `theirs` that rank 0 sent, if there
+    /// is one.
+    fn host_list_conflict(&self, theirs: &[String], rank: usize) -> Option<String> {
+        // After a recovery some ranks may be missing, but the remaining addresses must be in the list.
+        let all = theirs.len() == self.addresses.len();
+        let is_elsewhere = |r: &usize| match all {
+            true => theirs[*r] != self.addresses[*r],
+            false => !self.addresses.contains(&theirs[*r]),
+        };
+        let other = (0..theirs.len()).find(|rank| self.meets.is_none() && is_elsewhere(rank))?;
+        Some(format!(
+            "the host lists differ: rank {other} is at {} according to rank 0, but at {} according to \
+             rank {rank}",
+            theirs[other], self.addresses[other]
+        ))
+    }
+
+    /// Returns the cluster without `failed_rank`, or `None` if rank 0 failed and there is no leader
+    /// discovery.
+    pub(crate) fn without(&self, failed_rank: usize) -> Option<Hosts> {
+        self.kept.forget(failed_rank);
+        (failed_rank != 0 || self.chair.is_some()).then(|| self.clone())
+    }
+
+    /// Binds the address of the configured rank, or the first one available. Returns the rank, the listener
+    /// and the address to advertise.
+    fn listen_as(&self, resolved: &[SocketAddr]) -> Result<(usize, HandshakeListener, String)> {
+        let (own, listener) = {
+            let mut state = self.kept.lock();
+            (state.own_id.or(self.rank), state.listener.take())
+        };
+        let is_remote = self.is_remote(resolved);
+        if self.meets.is_some() {
+            let own = if self.chair.is_some() { Some(UNASSIGNED_RANK) } else { own };
+            return dynamic::open((resolved[0], &self.addresses[0]), own, listener, is_remote);
+        }
+        if let (Some(own), Some(listener)) = (own, listener) {
+            return Ok((own, listener, self.addresses[own].clone()));
+        }
+        if let Some(rank) = own {
+            let address = resolved.get(rank).ok_or_else(|| {
+                Error::Launch(format!(
+                    "rank {rank} is out of range for a host list with {} addresses",
+                    resolved.len()
+                ))
+            })?;
+            return Ok((
+                rank,
+                HandshakeListener::open(bind_address(*address, is_remote))?,
+                self.addresses[rank].clone(),
+            ));
+        }
+        let mut errors = String::new();
+        for (rank, address) in resolved.iter().enumerate() {
+            match HandshakeListener::open(bind_address(*address, is_remote)) {
+                Ok(listener) => return Ok((rank, listener, self.addresses[rank].clone())),
+                Err(error) => errors += &format!("; {error}"),
+            }
+        }
+        Err(Error::Launch(format!("cannot listen at any address in the host list{errors}")))
+    }
+
+    /// Resolves the addresses. Retries in a dynamic cluster, whose DNS name may appear only while the ranks
+    /// are starting.
+    pub(crate) fn resolve(
+        &self,
+        deadline: Deadline,
+        mut watch: impl FnMut() -> Result<()>,
+    ) -> Result<Vec<SocketAddr>> {
+        loop {
+            let found: Result<Vec<_>> = self.addresses.iter().map(|address| resolve(address)).collect();
+            if found.is_ok() || self.meets.is_none() || deadline.has_passed() {
+                return found;
+            }
+            watch()?;
+            sleep(Duration::from_millis(500).min(deadline.remaining()));
+        }
+    }
+}

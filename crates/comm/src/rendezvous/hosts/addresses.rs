@@ -1,0 +1,104 @@
+//! Loopback and reachability checks for the addresses of ranks.
+
+use super::Hosts;
+use crate::tls;
+use crate::{Error, Result};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+impl Hosts {
+    /// Checks that the addresses are mutually reachable and that remote connections are protected.
+    ///
+    /// # Errors
+    /// Returns [`Error::Launch`] if there are remote addresses but no sufficiently long token, or if remote
+    /// and loopback addresses are mixed.
+    pub(crate) fn check_addresses(&self, resolved: &[SocketAddr]) -> Result<()> {
+        let own = self.addresses.iter().position(|address| is_loopback_literal(address));
+        if let (Some(rank), true) = (own, self.is_remote(resolved)) {
+            return Err(Error::Launch(format!(
+                "the loopback address {} of rank {rank} cannot be combined with remote hosts; use an \
+                 address that the other hosts can reach",
+                self.addresses[rank]
+            )));
+        }
+        if !self.is_remote(resolved) || self.insecure || self.token.len() >= tls::MIN_TOKEN_LENGTH {
+            return Ok(());
+        }
+        let rank = resolved.iter().position(|address| !address.ip().is_loopback()).unwrap_or(0);
+        Err(Error::Launch(format!(
+            "{} of rank {rank} is not a loopback address, so connections require TLS with a shared \
+             secret; pass --token-file FILE with at least {} characters, or --insecure to disable \
+             encryption",
+            self.addresses[rank],
+            tls::MIN_TOKEN_LENGTH
+        )))
+    }
+
+    /// Returns whether some ranks may be on other hosts.
+    pub(crate) fn is_remote(&self, resolved: &[SocketAddr]) -> bool {
+        match self.meets {
+            // Check the literal address, because a host's own name may resolve to loopback on that host.
+            Some(_) => !is_loopback_literal(&self.addresses[0]),
+            None => resolved.iter().any(|address| !address.ip().is_loopback()),
+        }
+    }
+
+    /// Counts the ranks among `addresses` that are on the same host as `own`.
+    pub(super) fn count_local_ranks(
+        &self,
+        resolved: &[SocketAddr],
+        addresses: &[String],
+        own: &str,
+    ) -> usize {
+        let host =
+            |address: &str| address.rsplit_once(':').map_or(String::new(), |(host, _)| host.to_string());
+        let ip = |address: &str| {
+            let index = self.addresses.iter().position(|other| other == address);
+            index.and_then(|index| resolved.get(index)).map(SocketAddr::ip)
+        };
+        addresses
+            .iter()
+            .filter(|other| host(other) == host(own) || (ip(other).is_some() && ip(other) == ip(own)))
+            .count()
+    }
+}
+
+/// Returns whether `address` is `localhost` or a loopback IP address.
+fn is_loopback_literal(address: &str) -> bool {
+    address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
+        || address.starts_with("localhost:")
+}
+
+/// Returns the address to bind so that peers can reach `address`. Many systems resolve their own name to a
+/// loopback address (127.0.1.1 on Debian), which other hosts cannot reach. With remote peers, that case binds
+/// all interfaces.
+pub(super) fn bind_address(address: SocketAddr, is_remote: bool) -> SocketAddr {
+    let unspecified: IpAddr = match address {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    match address.ip().is_loopback() && is_remote {
+        true => SocketAddr::new(unspecified, address.port()),
+        false => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_name_resolving_to_loopback_binds_all_interfaces() {
+        let at = |text: &str| text.parse::<SocketAddr>().unwrap();
+        let (own, remote) = (at("127.0.1.1:7000"), at("10.0.0.2:7000"));
+        assert_eq!(bind_address(own, true), at("0.0.0.0:7000"));
+        assert_eq!(bind_address(remote, true), remote);
+        assert_eq!(bind_address(own, false), own, "a local cluster binds only loopback");
+        let hosts =
+            Hosts { insecure: true, ..Hosts::new(vec!["127.0.0.1:7000".into(), "10.0.0.2:7000".into()]) };
+        let error = hosts.check_addresses(&[at("127.0.0.1:7000"), remote]).unwrap_err().to_string();
+        assert!(
+            error.contains("127.0.0.1:7000 of rank 0") && error.contains("other hosts can reach"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,129 @@
+//! Rendezvous without a host list. Only the address of rank 0 is known, and the other ranks listen on free
+//! ports.
+
+use super::addresses::bind_address;
+use crate::rendezvous::handshake::{Deadline, HandshakeListener, UNASSIGNED_RANK};
+use crate::rendezvous::resolve;
+use crate::time::sleep;
+use crate::{Error, RankFailure, Result};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::time::Duration;
+
+/// Number of ports after the leader's port that workers try. A firewall must allow this range.
+const PORTS: u16 = 100;
+/// Interval between checks for a new leader during rendezvous.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Opens a listener and returns the rank, the listener and the address to advertise.
+///
+/// The rank is `own` if given, 0 if this process can bind the rendezvous address, and unassigned otherwise.
+/// `leader` and `name` are the resolved and literal rendezvous address. `listener` is reused from an earlier
+/// run as rank 0.
+pub(crate) fn open(
+    (leader, name): (SocketAddr, &str),
+    own: Option<usize>,
+    mut listener: Option<HandshakeListener>,
+    is_remote: bool,
+) -> Result<(usize, HandshakeListener, String)> {
+    // A name that resolves to loopback here resolves to this host on the other hosts.
+    let named_address = |port: u16| match (leader.ip().is_loopback() && is_remote, name.rsplit_once(':')) {
+        (true, Some((host, _))) => Some(format!("{host}:{port}")),
+        _ => None,
+    };
+    if own.unwrap_or(0) == 0 {
+        let listener =
+            listener.take().map_or_else(|| HandshakeListener::open(bind_address(leader, is_remote)), Ok);
+        match (listener, own) {
+            (Ok(listener), _) => {
+                return Ok((0, listener, named_address(leader.port()).unwrap_or(leader.to_string())));
+            }
+            (Err(error), Some(_)) => return Err(error),
+            (Err(_), None) => {} // The address belongs to another host or process.
+        }
+    }
+    let local = SocketAddr::new(local_ip_for(leader)?, leader.port());
+    let advertised = |port: u16| named_address(port).unwrap_or(SocketAddr::new(local.ip(), port).to_string());
+    if let Some(listener) = listener {
+        let port = listener.address()?.port();
+        return Ok((UNASSIGNED_RANK, listener, advertised(port)));
+    }
+    // Skip the leader's port, because rank 0 may start later on this host.
+    let ports = leader.port().saturating_add(1)..=leader.port().saturating_add(PORTS);
+    let mut listeners = ports.map(|port| {
+        HandshakeListener::open(bind_address(
+            SocketAddr::new(local.ip(), port),
+            named_address(port).is_some(),
+        ))
+    });
+    let listener = match listeners.find_map(Result::ok) {
+        Some(listener) => listener,
+        None => HandshakeListener::open(SocketAddr::new(local.ip(), 0))?,
+    };
+    let port = listener.address()?.port();
+    Ok((own.unwrap_or(UNASSIGNED_RANK), listener, advertised(port)))
+}
+
+/// Waits until `resolver` names a reachable leader and returns its address. `own` is the address of this
+/// process.
+///
+/// # Errors
+/// Returns [`Error::Launch`] if there is no leader by `deadline`, or the error of `watch`.
+pub(super) fn find_leader(
+    resolver: &(dyn Fn(&str) -> Option<String> + Send + Sync),
+    own: &str,
+    deadline: Deadline,
+    mut watch: impl FnMut() -> Result<()>,
+) -> Result<SocketAddr> {
+    loop {
+        if let Some(address) = resolver(own) {
+            let found = resolve(&address);
+            // A failed leader keeps its lease for a few seconds.
+            let is_reachable = |candidate: &SocketAddr| {
+                TcpStream::connect_timeout(candidate, Duration::from_secs(1)).is_ok()
+            };
+            if let Some(candidate) = found.ok().filter(|candidate| address == own || is_reachable(candidate))
+            {
+                return Ok(candidate);
+            }
+        }
+        watch()?;
+        if deadline.has_passed() {
+            let seconds = deadline.seconds();
+            return Err(Error::Launch(format!("no leader was elected within {seconds} s")));
+        }
+        sleep(Duration::from_millis(200));
+    }
+}
+
+/// Returns a check that fails with [`Error::Lost`] once `resolver` names another leader than `leader`. It
+/// ends the rendezvous of a deposed leader and of the workers that wait for it.
+pub(super) fn watch_leader(
+    resolver: Option<impl Fn(&str) -> Option<String>>,
+    own: &str,
+    leader: SocketAddr,
+) -> impl FnMut() -> Result<()> {
+    let mut next_poll = Deadline::start(LEADER_POLL_INTERVAL);
+    move || {
+        let Some(resolver) = resolver.as_ref().filter(|_| next_poll.has_passed()) else { return Ok(()) };
+        let current = resolver(own).and_then(|address| resolve(&address).ok());
+        next_poll = Deadline::start(LEADER_POLL_INTERVAL);
+        if current.is_none_or(|current| current == leader) {
+            return Ok(());
+        }
+        let cause = "another leader was elected during the rendezvous".into();
+        Err(Error::Lost(RankFailure { rank: 0, cause, held: String::new(), status: RankFailure::GONE }))
+    }
+}
+
+/// Returns the local IP address that routes to `peer`. No packet is sent.
+pub(super) fn local_ip_for(peer: SocketAddr) -> Result<IpAddr> {
+    let any: IpAddr = match peer {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let own = UdpSocket::bind((any, 0)).and_then(|socket| {
+        socket.connect(peer)?;
+        socket.local_addr()
+    });
+    Ok(own.map_err(Error::io(format!("finding a route to {peer}")))?.ip())
+}

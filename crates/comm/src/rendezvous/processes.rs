@@ -1,0 +1,220 @@
+//! Ranks as local processes. The program re-executes itself once for each additional rank.
+//!
+//! The launching process is rank 0. This saves a process, and its exit is detected like that of any other
+//! rank.
+
+use super::children::{ChildSpec, Children, SHUTDOWN_GRACE};
+use super::handshake::{Deadline, HandshakeListener, Identity, Welcome};
+use super::{DEFAULT_JOIN_TIMEOUT, Quorum, Rendezvous, check_size, encode_job};
+use crate::failure_detector::{AbortPolicy, HeartbeatTimeout, print_error};
+use crate::job::Job;
+use crate::link::spin::has_core_per_rank;
+use crate::time::Clock;
+use crate::{Buffer, Error, RankFailure, Result};
+use std::io::Read;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::process::parent_id;
+use std::time::Duration;
+
+/// The environment variable that passes a child its rank and launcher. It is internal, and only a launcher
+/// may set it.
+pub const VARIABLE: &str = "DUNLIN_RANK";
+
+/// Ranks as processes of this host. The calling process is rank 0.
+///
+/// A child's standard output is discarded and its standard error is the caller's.
+#[derive(Clone, Debug)]
+pub struct Processes {
+    /// Number of ranks, the caller included.
+    pub ranks: usize,
+    /// Arguments for the children. They need none if the first line of `main` calls [`child`].
+    pub arguments: Vec<String>,
+    /// How long the children have to start and join.
+    #[doc(alias = "join_timeout")]
+    pub patience: Duration,
+    /// Whether the caller restarts the cluster after a failure with
+    /// [`Cluster::without`](crate::Cluster::without). If so, the surviving processes get time to notice the
+    /// failure and take part in the next run.
+    #[doc(alias = "recover")]
+    pub goes_on: bool,
+    /// The child processes, retained across restarts.
+    pub children: Children,
+}
+
+impl Processes {
+    /// Creates a cluster of `ranks` processes whose children get no arguments.
+    pub fn new(ranks: usize) -> Processes {
+        Processes {
+            ranks,
+            arguments: Vec::new(),
+            patience: DEFAULT_JOIN_TIMEOUT,
+            goes_on: false,
+            children: Children::default(),
+        }
+    }
+
+    /// Returns the cluster in which a new process replaces `failed_rank`.
+    pub(crate) fn without(&self, failed_rank: usize) -> Processes {
+        self.children.forget(failed_rank);
+        self.clone()
+    }
+
+    pub(crate) fn run<J: Job>(&self, job: &J) -> Result<Vec<J::Out>> {
+        check_size(self.ranks)?;
+        if std::env::var_os(VARIABLE).is_some() {
+            return Err(Error::Launch(format!(
+                "this process was started as a rank ({VARIABLE} is set) and may not start others; \
+                 call dunlin_comm::child as the first line of main"
+            )));
+        }
+        let deadline = Deadline::start(self.patience);
+        let children = if self.goes_on { self.children.clone() } else { Children::default() };
+        let (listener, token) = match children.take_listener() {
+            Some(previous) => previous,
+            None => (HandshakeListener::open(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?, random_token()?),
+        };
+        let identity = Identity {
+            rank: 0,
+            size: self.ranks,
+            token,
+            address: listener.address()?.to_string(),
+            job: J::NAME.into(),
+            label: String::new(),
+            uses_tls: false,
+            is_dynamic: false,
+        };
+        children.start_missing(self, &identity)?;
+        let on_abort = children.clone();
+        let abort_policy = AbortPolicy::new(self.goes_on, move |_| {
+            on_abort.end(SHUTDOWN_GRACE / 3);
+            true
+        });
+        let detection = (HeartbeatTimeout::ONE_HOST, abort_policy);
+        let job_bytes = encode_job(job)?;
+        let quorum = Quorum { membership: children.membership.clone(), ..Quorum::default() };
+        let (own, clock) = (identity.clone(), Clock::start());
+        let (rendezvous, _) =
+            Rendezvous::gather(identity, listener, deadline, job_bytes, detection, quorum, &mut |joined| {
+                children.supervise(self, &own, clock, |rank| joined.contains_key(&rank))
+            })?;
+        let join_policy = self.goes_on.then(|| children.join_policy(self.ranks));
+        let outcome = Rendezvous { spins: has_core_per_rank(self.ranks), join_policy, ..rendezvous }.run(job);
+        if outcome.is_ok() || !self.goes_on {
+            children.end(SHUTDOWN_GRACE);
+        }
+        outcome
+    }
+}
+
+/// Generates a random 32-character secret, suitable for [`Hosts::token`](crate::Hosts::token).
+///
+/// # Errors
+/// Returns [`Error::Io`] if `/dev/urandom` cannot be read.
+pub fn random_token() -> Result<String> {
+    let mut bytes = [0; 16];
+    std::fs::File::open("/dev/urandom")
+        .and_then(|mut file| file.read_exact(&mut bytes))
+        .map_err(Error::io("reading /dev/urandom"))?;
+    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// A job that a child can be asked to run.
+#[derive(Clone, Copy, Debug)]
+pub struct JobEntry {
+    name: &'static str,
+    run: fn(Rendezvous, &Buffer) -> Result<()>,
+}
+
+/// Returns the entry that registers job `J` with [`child`].
+pub const fn job<J: Job>() -> JobEntry {
+    JobEntry { name: J::NAME, run: |rendezvous, bytes| rendezvous.run_encoded::<J>(bytes).map(drop) }
+}
+
+/// Runs a rank and exits if this process was started as a child, and otherwise returns immediately. A program
+/// that uses [`Processes`] must call it at the start of `main`.
+///
+/// The exit code is 0 or the [`Error::status`] of the first error, which is 4 if a rank died. Rank 0 prints
+/// the cause to standard error on behalf of all ranks. If rank 0 itself failed, every other rank prints it.
+pub fn child(jobs: &[JobEntry]) {
+    let Ok(text) = std::env::var(VARIABLE) else { return };
+    let code = match serve(&text, jobs) {
+        Ok(()) => 0,
+        Err(error) => {
+            // Rank 0 reports job errors and rank failures, except for its own failure.
+            let is_reported = match &error {
+                Error::Body(_) | Error::Failed { .. } => true,
+                Error::Lost(failure) => !must_report(failure),
+                _ => false,
+            };
+            if !is_reported {
+                print_error(&error);
+            }
+            error.status().into()
+        }
+    };
+    std::process::exit(code)
+}
+
+/// Returns whether a child must print the failure because the launcher has failed. An interrupted launcher
+/// prints its own message.
+fn must_report(failure: &RankFailure) -> bool {
+    failure.rank == 0 && failure.status != RankFailure::INTERRUPTED
+}
+
+fn serve(text: &str, jobs: &[JobEntry]) -> Result<()> {
+    let spec = ChildSpec::parse(text)?;
+    // A stopped child cannot notice that its launcher died, so have the kernel send it SIGCONT.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::CONT));
+    let mut outcome = run_job(join(&spec)?, jobs);
+    while let Err(Error::Lost(failure)) = &outcome
+        && spec.recovers
+        && (failure.status, failure.rank == 0) == (RankFailure::GONE, false)
+    {
+        // Retry, because rank 0 may be busy and not have noticed yet. If it does not restart, report the
+        // original failure.
+        outcome = match join(&spec) {
+            Ok(joined) => run_job(joined, jobs),
+            Err(Error::Launch(_)) if parent_id() == spec.launcher => continue,
+            Err(_) => return outcome,
+        };
+    }
+    outcome
+}
+
+/// Joins the launcher and receives the job.
+fn join(spec: &ChildSpec) -> Result<(Rendezvous, Welcome, Buffer)> {
+    let listener = HandshakeListener::open(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
+    let identity = Identity { address: listener.address()?.to_string(), ..spec.identity.clone() };
+    // If the launcher dies before this process connects, no connection closes. It may even die before this
+    // process can query its parent, which is why the launcher passes its process ID.
+    let watch = |_| match parent_id() == spec.launcher {
+        true => Ok(()),
+        false => Err(Error::Launch("the process that started this rank has exited".into())),
+    };
+    let abort_policy = AbortPolicy::new(spec.recovers, must_report);
+    Rendezvous::join(
+        identity,
+        listener,
+        Deadline::start(DEFAULT_JOIN_TIMEOUT),
+        spec.leader,
+        abort_policy,
+        watch,
+    )
+}
+
+fn run_job((rendezvous, welcome, bytes): (Rendezvous, Welcome, Buffer), jobs: &[JobEntry]) -> Result<()> {
+    match jobs.iter().find(|entry| entry.name == welcome.job) {
+        Some(entry) => (entry.run)(
+            Rendezvous { spins: has_core_per_rank(welcome.addresses.len()), ..rendezvous },
+            &bytes,
+        ),
+        None => {
+            let known: Vec<_> = jobs.iter().map(|entry| entry.name).collect();
+            let job = welcome.job;
+            Err(rendezvous.fail(Error::Launch(format!(
+                "the job {job:?} is not registered with child(); the registered jobs are {known:?}"
+            ))))
+        }
+    }
+}
