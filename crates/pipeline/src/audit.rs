@@ -1,149 +1,156 @@
-//! What a run did, told by its ledger alone: nothing here opens a file or asks a machine.
+//! Analysis of a run from its ledger alone, without any I/O.
 //!
-//! [`Audit::of`] reads the lines. It proves that samples were trained on once ([`Proof`]), and says what every machine did all the
-//! time it was there ([`Machine`]). [`Audit::bill`] adds prices, [`Audit::instead`] what others would have trained on the same machines.
+//! [`Audit::of`] verifies that every sample was trained on once per epoch ([`Proof`]) and accounts for the
+//! time of every [`Machine`]. [`Audit::bill`] adds costs, and [`Audit::baselines`] estimates other policies
+//! on the same machines.
 //!
-//! All times are seconds since the first line. They never go back, whatever the clocks of those did that wrote the ledger.
+//! All times are seconds since the first line. They never decrease, even if the clocks of the ledger's
+//! writers disagreed.
 
-mod instead;
+mod baselines;
+mod cost;
+mod exactly_once;
 mod machines;
-mod money;
-mod proof;
 #[cfg(test)]
 mod tests;
-mod uses;
+mod utilization;
 
 use crate::ledger::{Event, Line};
-use crate::network::Course;
-pub use instead::Instead;
+use crate::model::TrainingSpec;
+pub use baselines::Baseline;
+pub use cost::Bill;
+pub use exactly_once::{Fault, Proof};
 pub use machines::{End, Machine, Part};
-pub use money::Bill;
-pub use proof::{Fault, Proof};
 use serde::Serialize;
-pub use uses::{Seconds, Span, Use};
+pub use utilization::{Seconds, Span, Use};
 
-/// What a run did.
+// The released name of this type.
+#[doc(hidden)]
+pub use self::Baseline as Instead;
+
+/// The analysis of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Audit {
-    /// When the first line was written, seconds since 1970; 0 without any.
+    /// The Unix time of the first line, or 0 for an empty ledger.
     pub began: f64,
-    /// What is trained. None before training begins, and for commands that keep books of their own, as `dunlin train` does.
+    /// The training settings. `None` before training starts, and for commands such as `dunlin train` that
+    /// record their steps elsewhere.
     pub plan: Option<Plan>,
-    /// Whether every sample was trained on once an epoch.
+    /// Whether every sample was trained on once per epoch.
     pub proof: Proof,
-    /// Steps that count, as they stand in the ledger.
+    /// The committed steps.
     pub steps: Vec<Step>,
-    /// Every machine that ever came, in that order.
+    /// All machines, in the order in which they joined.
     pub machines: Vec<Machine>,
-    /// When the run went on; there are several if it was stopped in between.
+    /// The periods in which the run was active. There are several if it was stopped and resumed.
     pub parts: Vec<Part>,
-    /// Who had which role.
+    /// The layouts, in order.
     pub layouts: Vec<Layout>,
-    /// What the planner decided.
+    /// The planner's decisions.
     pub decisions: Vec<Decision>,
-    /// Why nothing more is done; none while the run goes on, or if it was killed.
+    /// Why the run ended, or `None` if it is still running or was killed.
     pub ended: Option<String>,
-    /// Length of an interval of the planner, seconds.
+    /// The planning interval in seconds.
     pub interval_seconds: f64,
 }
 
-/// What is trained, as the last line says that began it.
+/// The training settings from the last [`Event::Begun`].
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Plan {
-    /// Samples of the data set.
+    /// Number of samples in the dataset.
     pub samples: u32,
-    /// Samples of a step; the last of an epoch has what is left.
+    /// Number of samples per step. The last step of an epoch takes the remainder.
     pub batch: u32,
-    /// Steps to be done in all.
+    /// Total number of steps.
     pub steps: u64,
-    /// Of the order of samples; none if it is that of the data set.
+    /// The shuffle seed, or `None` for the dataset order.
     pub seed: Option<u64>,
-    /// Layers of the network.
+    /// Number of layers in the model.
     pub layers: u32,
-    /// Version of the program.
+    /// The Dunlin version.
     pub version: String,
 }
 
 impl Plan {
-    /// Steps of an epoch; 0 if there is nothing to train on.
-    pub fn steps_an_epoch(&self) -> u64 {
-        self.course().map_or(0, |course| course.steps_per_epoch())
+    /// Returns the number of steps per epoch, or 0 if the dataset or batch size is zero.
+    pub fn steps_per_epoch(&self) -> u64 {
+        self.course().map_or(0, |spec| spec.steps_per_epoch())
     }
 
-    /// The same as those that train know it; none if there is nothing to train on.
-    pub fn course(&self) -> Option<Course> {
+    /// Converts the plan to a [`TrainingSpec`], or returns `None` if the dataset or batch size is zero.
+    pub fn course(&self) -> Option<TrainingSpec> {
         let Plan { samples, batch, steps, seed, layers, .. } = *self;
-        let course = Course { samples, batch, lanes: 1, steps, seed, layers, data: 0 };
-        (samples > 0 && batch > 0).then_some(course)
+        let spec = TrainingSpec { samples, batch, lanes: 1, steps, seed, layers, data: 0 };
+        (samples > 0 && batch > 0).then_some(spec)
     }
 }
 
-/// A step that counts.
+/// A committed step.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Step {
-    /// When it was done.
+    /// The time of the commit.
     pub at: f64,
-    /// Which, from 0.
+    /// The zero-based step.
     pub step: u64,
-    /// How many samples it had.
+    /// Number of samples in the step.
     pub samples: u32,
-    /// Mean loss over them; NaN if it was no number.
+    /// The mean loss, or NaN if it was not finite.
     pub loss: f64,
 }
 
-/// Roles of machines, from `at` on.
+/// A layout and the cost of switching to it.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Layout {
-    /// Since when.
+    /// The time at which it took effect.
     pub at: f64,
-    /// The first step that is done in it.
+    /// The first step computed in this layout.
     pub step: u64,
-    /// As `2x3`: two pipelines of three stages; or `idle`.
+    /// The layout, such as `2x3` (two pipelines of three stages) or `idle`.
     pub layout: String,
-    /// Why this one.
+    /// The reason for this layout.
     pub why: String,
-    /// Seconds of training that were lost with the one before.
+    /// Seconds of training lost with the previous layout.
     pub repeated_seconds: f64,
-    /// Seconds in which nobody trained.
+    /// Seconds without training.
     pub paused_seconds: f64,
-    /// Bytes that went from machine to machine.
+    /// Bytes of layer state transferred between machines.
     pub moved_bytes: u64,
 }
 
-/// What the planner decided.
+/// A decision of the planner.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Decision {
-    /// When.
+    /// The time of the decision.
     pub at: f64,
-    /// Machines that there were.
+    /// Number of available machines.
     pub machines: u32,
-    /// The layout then.
+    /// The layout at the time of the query.
     pub from: String,
-    /// The layout wanted.
+    /// The chosen layout.
     pub to: String,
-    /// In words.
+    /// The reason for the decision.
     pub why: String,
 }
 
-/// A line of the ledger at its time.
+/// A ledger event with its relative time.
 #[derive(Clone, Copy, Debug)]
-struct Moment<'l> {
-    /// Seconds since the first line; never less than the one before has, though whoever leads may change, and clocks differ.
+struct TimedEvent<'l> {
+    /// Seconds since the first line. Never decreases, even across leaders with different clocks.
     at: f64,
     event: &'l Event,
 }
 
 impl Audit {
-    /// Reads the lines of a ledger, of a run that has ended or goes on.
+    /// Analyzes the ledger of a finished or running run.
     ///
     /// # Examples
     /// ```
-    /// use dunlin_pipeline::{audit::{Audit, Proof}, ledger::{Event, Line}, order};
+    /// use dunlin_pipeline::{audit::{Audit, Proof}, ledger::{Event, Line}, sampler};
     /// let begun = Event::Begun {
     ///     version: "1".into(), samples: 5, batch: 3, lanes: 1, steps: 2, seed: None, layers: 4, step: 0, run: 0,
     /// };
     /// let step = |step, samples: &[u32]| Event::Step {
-    ///     step, samples: samples.len() as u32, digest: format!("{:016x}", order::digest(samples)), loss: 1.0, seconds: 1.0,
+    ///     step, samples: samples.len() as u32, digest: format!("{:016x}", sampler::digest(samples)), loss: 1.0, seconds: 1.0,
     /// };
     /// let events = [begun, step(0, &[0, 1, 2]), step(1, &[3, 4])];
     /// let lines: Vec<Line> = events.into_iter().zip(0..).map(|(event, at)| Line { at: at.into(), event }).collect();
@@ -153,45 +160,46 @@ impl Audit {
     pub fn of(lines: &[Line]) -> Audit {
         let began = lines.first().map_or(0.0, |first| first.at);
         let mut latest = 0.0f64;
-        let mut moments = Vec::with_capacity(lines.len());
+        let mut entries = Vec::with_capacity(lines.len());
         for line in lines {
             latest = latest.max(line.at - began);
-            moments.push(Moment { at: latest, event: &line.event });
+            entries.push(TimedEvent { at: latest, event: &line.event });
         }
-        let plan = moments.iter().rev().find_map(|moment| plan(moment.event));
-        let counting = proof::counting(&moments);
-        let (mut machines, parts) = machines::lives(&moments);
-        let mut lines = counting.clone();
+        let plan = entries.iter().rev().find_map(|entry| plan(entry.event));
+        let committed = exactly_once::committed(&entries);
+        let (mut machines, parts) = machines::lifetimes(&entries);
+        let mut lines = committed.clone();
         lines.sort_unstable();
-        let phases = uses::phases(&moments, &lines);
+        let phases = utilization::phases(&entries, &lines);
         for machine in &mut machines {
-            machine.uses = uses::of(machine, &phases);
+            machine.uses = utilization::spans_of(machine, &phases);
         }
         Audit {
             began,
-            proof: proof::prove(plan.as_ref(), &moments, &counting),
+            proof: exactly_once::verify(plan.as_ref(), &entries, &committed),
             plan,
-            steps: counting.iter().filter_map(|at| step(&moments[*at])).collect(),
+            steps: committed.iter().filter_map(|at| step(&entries[*at])).collect(),
             machines,
             parts,
-            layouts: moments.iter().filter_map(layout).collect(),
-            decisions: moments.iter().filter_map(decision).collect(),
-            ended: ended(&moments),
-            interval_seconds: instead::interval(&moments),
+            layouts: entries.iter().filter_map(layout).collect(),
+            decisions: entries.iter().filter_map(decision).collect(),
+            ended: ended(&entries),
+            interval_seconds: baselines::interval(&entries),
         }
     }
 
-    /// Machine-seconds of all machines, by what they were used for.
+    /// Returns the machine-seconds of all machines by activity.
     pub fn seconds(&self) -> Seconds {
         Seconds::of(self.machines.iter().flat_map(|machine| &machine.uses))
     }
 
-    /// Samples of the steps that count.
+    /// Returns the number of samples in committed steps.
     pub fn samples(&self) -> u64 {
         self.steps.iter().map(|step| u64::from(step.samples)).sum()
     }
 
-    /// For how many seconds the run had gone on at `at`: without the time in which it was stopped.
+    /// Returns how many seconds the run had been active at time `at`, excluding the time during which it was
+    /// stopped.
     pub fn running_seconds(&self, at: f64) -> f64 {
         self.parts.iter().map(|part| (at.min(part.to) - part.from).max(0.0)).sum()
     }
@@ -209,19 +217,19 @@ fn plan(event: &Event) -> Option<Plan> {
     })
 }
 
-fn step(moment: &Moment<'_>) -> Option<Step> {
-    let Event::Step { step, samples, loss, .. } = moment.event else { return None };
-    Some(Step { at: moment.at, step: *step, samples: *samples, loss: *loss })
+fn step(entry: &TimedEvent<'_>) -> Option<Step> {
+    let Event::Step { step, samples, loss, .. } = entry.event else { return None };
+    Some(Step { at: entry.at, step: *step, samples: *samples, loss: *loss })
 }
 
-fn layout(moment: &Moment<'_>) -> Option<Layout> {
+fn layout(entry: &TimedEvent<'_>) -> Option<Layout> {
     let Event::Layout { step, pipelines, stages, why, repeated_seconds, paused_seconds, moved_bytes, .. } =
-        moment.event
+        entry.event
     else {
         return None;
     };
     Some(Layout {
-        at: moment.at,
+        at: entry.at,
         step: *step,
         layout: dunlin_spot::Layout::new(*pipelines, *stages).to_string(),
         why: why.clone(),
@@ -231,25 +239,19 @@ fn layout(moment: &Moment<'_>) -> Option<Layout> {
     })
 }
 
-fn decision(moment: &Moment<'_>) -> Option<Decision> {
-    let Event::Decided { machines, from, to, why } = moment.event else { return None };
-    Some(Decision {
-        at: moment.at,
-        machines: *machines,
-        from: from.clone(),
-        to: to.clone(),
-        why: why.clone(),
-    })
+fn decision(entry: &TimedEvent<'_>) -> Option<Decision> {
+    let Event::Decided { machines, from, to, why } = entry.event else { return None };
+    Some(Decision { at: entry.at, machines: *machines, from: from.clone(), to: to.clone(), why: why.clone() })
 }
 
-/// The reason of the last end, unless something came or began after it.
-fn ended(moments: &[Moment<'_>]) -> Option<String> {
-    let telling = moments.iter().rev().find(|moment| {
+/// Returns why the run last ended, unless there was activity afterwards.
+fn ended(entries: &[TimedEvent<'_>]) -> Option<String> {
+    let last = entries.iter().rev().find(|entry| {
         matches!(
-            moment.event,
+            entry.event,
             Event::Ended { .. } | Event::Begun { .. } | Event::Came { .. } | Event::Step { .. }
         )
     })?;
-    let Event::Ended { reason, .. } = telling.event else { return None };
+    let Event::Ended { reason, .. } = last.event else { return None };
     Some(reason.clone())
 }

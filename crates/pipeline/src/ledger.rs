@@ -1,252 +1,256 @@
-//! The ledger of a run on machines that come and go: `ledger.jsonl` in its folder, a line for each thing that happened.
+//! The ledger: the event log of an elastic run, stored as `ledger.jsonl` in the run directory.
 //!
-//! It is enough to prove that every sample was trained on once in an epoch, and to say what each machine did all the time. Whoever reads it
-//! needs nothing else.
+//! The ledger alone suffices to verify that every sample was trained on once per epoch, and to account for
+//! every machine's time.
 
-mod words;
+mod display;
 
-use crate::survey::{Survey, Wire};
+use crate::profile::{LinkProfile, ModelProfile};
+pub(crate) use display::format_duration;
 use dunlin_comm::time::unix_time;
 use dunlin_comm::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
-pub(crate) use words::span;
 
-/// The file in a run folder.
+/// The file name of the ledger in the run directory.
 pub const FILE: &str = "ledger.jsonl";
 
-/// Why a part of a run has [ended](Event::Ended) that another is to lead on.
+/// The stored [`Event::Ended`] reason when the leader stepped down and another will continue the run.
 pub const HANDED_OVER: &str = "the lead is handed over";
-/// The same where whoever led could not say so.
+/// The stored [`Event::Ended`] reason when the leader failed and another will continue the run.
 pub const LEAD_LOST: &str = "whoever led was lost";
 
 /// A line of the ledger.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Line {
-    /// When: seconds since 1970.
+    /// The Unix time of the event.
     pub at: f64,
-    /// What.
+    /// The event.
     #[serde(flatten)]
     pub event: Event,
 }
 
-/// What can happen.
+/// An event of the run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
-    /// Training begins, or goes on after whoever leads it was lost. Steps from `step` on that stand above do not count: they are done again.
+    /// Training starts, or resumes under a new leader. Earlier lines for `step` and later steps are rolled
+    /// back.
     Begun {
-        /// Version of the program.
+        /// The Dunlin version.
         version: String,
-        /// Samples of the data set.
+        /// Number of samples in the dataset.
         samples: u32,
-        /// Samples of a step; the last of an epoch has what is left.
+        /// Number of samples per step. The last step of an epoch takes the remainder.
         batch: u32,
-        /// Parts that a step is cut into, each of which goes through a pipeline by itself.
+        /// Number of lanes (micro-batches) per step.
         lanes: u32,
-        /// How many steps are to be done in all.
+        /// Total number of steps.
         steps: u64,
-        /// Of the order of samples; none if it is that of the data set.
+        /// The shuffle seed, or `None` for the dataset order.
         seed: Option<u64>,
-        /// Layers of the network.
+        /// Number of layers in the model.
         layers: u32,
-        /// The first step that is done now.
+        /// The first step to be computed.
         step: u64,
-        /// Tells the run from others: the same whoever leads it.
+        /// The run ID, which is the same under every leader.
         #[serde(default)]
         run: u64,
     },
-    /// A machine is there.
+    /// A worker joined.
     Came {
-        /// Its number in this run, from 1. No other one has had it.
+        /// The worker ID, starting at 1 and never reused within the run.
         worker: u64,
-        /// What it is called.
+        /// The host name.
         host: String,
-        /// Where it is rented, if that was said.
+        /// The availability zone, if known.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         zone: Option<String>,
-        /// True if it is not taken away, and has the price of such machines.
+        /// Whether the machine is on-demand and priced accordingly.
         #[serde(default)]
         stays: bool,
     },
-    /// A machine will be taken away.
+    /// A worker received a preemption notice.
     Noticed {
-        /// Which.
+        /// The worker ID.
         worker: u64,
-        /// In how many seconds, if that was said.
+        /// Seconds until the preemption, if known.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         within: Option<f64>,
     },
-    /// A machine is gone.
+    /// A worker failed or exited.
     Gone {
-        /// Which.
+        /// The worker ID.
         worker: u64,
-        /// True if it has handed over all that it had before.
+        /// Whether it was drained first.
         handed_over: bool,
-        /// In words.
+        /// A description of the cause.
         why: String,
     },
-    /// From now on the machines have other roles. Steps from `step` on that stand above do not count.
+    /// A new layout takes effect. Earlier lines for `step` and later steps are rolled back.
     Layout {
-        /// Counts layouts.
+        /// The sequence number of the layout.
         view: u64,
-        /// The first step that is done in it.
+        /// The first step computed in this layout.
         step: u64,
-        /// How many pipelines there are; 0 while there are too few machines.
+        /// Number of pipelines, or 0 while there are too few machines.
         pipelines: u32,
-        /// How many stages each has.
+        /// Number of stages per pipeline.
         stages: u32,
-        /// The machines that have a role; the others wait.
+        /// The workers that have a role. The others are idle.
         workers: Vec<u64>,
-        /// Why this one.
+        /// The reason for this layout.
         why: String,
-        /// Lanes of a step that was broken off which need not be done again.
+        /// Number of lanes salvaged from an aborted step.
         #[serde(default)]
         kept_lanes: u32,
-        /// The seconds that this step had gone on, times the share of its workers that have such lanes.
+        /// The duration of the aborted step, multiplied by the fraction of its workers that hold salvaged
+        /// lanes.
         #[serde(default)]
         kept_seconds: f64,
-        /// The rest of those seconds.
+        /// The rest of the aborted step's duration, which is repeated.
         repeated_seconds: f64,
-        /// Seconds after those, up to this line, in which nobody trained.
+        /// Seconds without training between the previous layout and this line.
         paused_seconds: f64,
-        /// Bytes that went from machine to machine for it.
+        /// Bytes of layer state transferred between machines.
         moved_bytes: u64,
     },
-    /// A step is done: its samples count.
+    /// A step was committed.
     Step {
-        /// Which, from 0.
+        /// The zero-based step.
         step: u64,
-        /// How many samples it had.
+        /// Number of samples in the step.
         samples: u32,
-        /// Which they were, as those say that have read them: [`crate::order::digest`], in hexadecimal.
+        /// The hexadecimal [`crate::sampler::digest`] of the samples, as reported by the workers that read
+        /// them.
         digest: String,
-        /// Mean loss over them; what is no number has none in the file either.
+        /// The mean loss. A non-finite loss is stored as `null` and read as NaN.
         #[serde(deserialize_with = "or_nan")]
         loss: f64,
-        /// How long it took.
+        /// The duration of the step.
         seconds: f64,
     },
-    /// A planner begins, and knows nothing but this.
+    /// A new planner started from this profile alone.
     Surveyed {
-        /// The network as it was measured.
-        survey: Survey,
+        /// The measured model.
+        survey: ModelProfile,
     },
-    /// The way from whoever leads to a machine was measured.
+    /// The link from the leader to a worker was measured.
     Wired {
-        /// To which.
+        /// The worker ID.
         worker: u64,
-        /// How fast it is.
-        wire: Wire,
+        /// The latency and bandwidth.
+        wire: LinkProfile,
     },
-    /// What machines cost at the start, in dollars an hour.
+    /// The prices at the start, in dollars per hour.
     Priced {
-        /// One that may be taken away, in the dearest zone.
+        /// The spot price in the most expensive zone.
         spot: f64,
-        /// One that stays.
+        /// The on-demand price.
         on_demand: f64,
     },
-    /// What the planner was told.
+    /// The planner observed the availability of one interval.
     Seen {
-        /// Machines at the start of an interval.
+        /// Number of machines at the start of the interval.
         before: u32,
-        /// How many came in it.
+        /// Number of machines added during the interval.
         added: u32,
-        /// How many were lost.
+        /// Number of machines removed during the interval.
         removed: u32,
     },
-    /// How fast a layout was, so that the planner need not reckon.
+    /// The measured throughput of a layout, which replaces the planner's estimate.
     Measured {
-        /// As `2x3`.
+        /// The layout, such as `2x3`.
         layout: String,
-        /// While it trained.
+        /// The throughput while training.
         samples_per_second: f64,
-        /// How long changes of layout take, as far as it was seen.
+        /// The current estimate of the duration of a layout change.
         pause_seconds: f64,
     },
-    /// The planner is asked, knowing what stands above. It answers while training goes on.
+    /// The planner was queried, with knowledge of all earlier lines. It answers while training continues.
     Asked {
-        /// Machines that there are.
+        /// Number of available machines.
         machines: u32,
-        /// The layout now, as `2x3`.
+        /// The current layout, such as `2x3`.
         from: String,
-        /// If it is to be done in time for the least money.
+        /// The goal, if the run must meet a deadline at minimum cost.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         goal: Option<Goal>,
     },
-    /// What it has decided.
+    /// The planner made a decision.
     Decided {
-        /// Machines that there were.
+        /// Number of machines available at the time of the query.
         machines: u32,
-        /// The layout then.
+        /// The layout at the time of the query.
         from: String,
-        /// The layout that is wanted.
+        /// The chosen layout.
         to: String,
-        /// In words.
+        /// The reason for the decision.
         why: String,
     },
-    /// How the run stands to its deadline.
+    /// An estimate of whether the run will meet its deadline.
     Due {
-        /// Seconds that are left.
+        /// Seconds until the deadline.
         seconds: f64,
-        /// The chance to be done by then.
+        /// The probability of finishing in time.
         chance: f64,
-        /// How many more machines that are not taken away would make it likely; none if no number of them would.
+        /// Number of additional on-demand machines that would make it likely, or `None` if no number would.
         more: Option<u32>,
     },
-    /// A machine is not worth its price, and has nothing that is needed: it can be switched off.
+    /// A machine is not worth its price and holds no needed state, so it can be shut down.
     Released {
-        /// Which.
+        /// The worker ID.
         worker: u64,
-        /// What it is called.
+        /// The host name.
         host: String,
-        /// True if all other workers of that name are released too, and the run is not led there.
+        /// Whether all workers on the host are released and the leader is elsewhere.
         whole_host: bool,
-        /// What that saves.
+        /// The savings.
         dollars_per_hour: f64,
     },
-    /// One more machine should be started.
+    /// The run requests one more machine.
     Wanted {
-        /// True for one that is not taken away.
+        /// Whether it should be an on-demand machine.
         stays: bool,
-        /// Where, if it is one that was released there.
+        /// The zone, if the request replaces a machine that was released there.
         zone: Option<String>,
-        /// What that costs.
+        /// The price.
         dollars_per_hour: f64,
     },
-    /// All that has been learned is on disk.
+    /// A checkpoint was written.
     Saved {
-        /// Steps that are in it.
+        /// Number of steps in the checkpoint.
         step: u64,
-        /// How long it took.
+        /// The duration of the write.
         seconds: f64,
     },
-    /// Something that users should know.
+    /// A message for the user.
     Remark {
-        /// In words.
+        /// The message.
         text: String,
     },
-    /// Nothing more is done.
+    /// The run, or this leader's part of it, ended.
     Ended {
-        /// Steps that count.
+        /// Number of committed steps.
         step: u64,
-        /// Why: "steps" if all are done, "interrupted", "failed: ...".
+        /// The reason: "steps" if all are done, "interrupted", "failed: ...", [`HANDED_OVER`] or
+        /// [`LEAD_LOST`].
         reason: String,
     },
 }
 
-/// What is to be done by when, and what that may be done with.
+/// The remaining work, the time until the deadline, and the available machines.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Goal {
-    /// Samples that are left.
+    /// Number of remaining samples.
     pub samples: f64,
-    /// Seconds that are left.
+    /// Seconds until the deadline.
     pub seconds: f64,
-    /// How many of the machines are not taken away.
+    /// Number of on-demand machines.
     pub stay: u32,
-    /// Dollars an hour of each machine; empty if they are not known.
+    /// The price of each machine in dollars per hour, or empty if unknown.
     pub prices: Vec<f64>,
 }
 
@@ -261,74 +265,78 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Opens the ledger of the run in `folder`, and makes it if there is none.
+    /// Opens and locks the ledger in `run_dir`, creating it if necessary.
     ///
     /// # Errors
-    /// [`Error::Io`]; another process has it open.
-    pub fn open(folder: &Path) -> Result<Ledger> {
-        let path = folder.join(FILE);
-        let wrong = |what: &str| Error::io(format!("{what} {}", path.display()));
-        std::fs::create_dir_all(folder).map_err(wrong("making the folder of"))?;
-        let mut file = OpenOptions::new().create(true).append(true).open(&path).map_err(wrong("opening"))?;
+    /// Returns [`Error::Io`], or [`Error::Failed`] if another process holds the lock.
+    pub fn open(run_dir: &Path) -> Result<Ledger> {
+        let path = run_dir.join(FILE);
+        let io_error = |what: &str| Error::io(format!("{what} {}", path.display()));
+        std::fs::create_dir_all(run_dir).map_err(io_error("creating the directory of"))?;
+        let mut file =
+            OpenOptions::new().create(true).append(true).open(&path).map_err(io_error("opening"))?;
         if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-            let text = format!("{}: another process leads the run in this folder", folder.display());
+            let text = format!(
+                "{}: another process is already the leader of the run in this directory",
+                run_dir.display()
+            );
             return Err(Error::Failed { status: 2, text });
         }
-        // Whoever wrote here before may have been killed in the middle of a line.
-        let text = std::fs::read(&path).map_err(wrong("reading"))?;
+        // The previous writer may have been killed in the middle of a line.
+        let text = std::fs::read(&path).map_err(io_error("reading"))?;
         if text.last().is_some_and(|last| *last != b'\n') {
-            file.write_all(b"\n").map_err(wrong("writing"))?;
+            file.write_all(b"\n").map_err(io_error("writing"))?;
         }
         Ok(Ledger { path, file })
     }
 
-    /// Writes down what happens now.
+    /// Appends `event` with the current time.
     ///
     /// # Errors
-    /// [`Error::Io`].
+    /// Returns [`Error::Io`] if the write fails.
     pub fn write(&mut self, event: Event) -> Result<()> {
         self.append(&Line { at: unix_time(), event })
     }
 
-    /// Writes down what has happened since the last line.
+    /// Appends a line with its own timestamp.
     ///
     /// # Errors
-    /// [`Error::Io`].
+    /// Returns [`Error::Io`] if the write fails.
     pub fn append(&mut self, line: &Line) -> Result<()> {
         let mut line = serde_json::to_vec(line)
-            .map_err(|error| Error::Body(format!("a line of the ledger: {error}")))?;
+            .map_err(|error| Error::Body(format!("cannot serialize a ledger line: {error}")))?;
         line.push(b'\n');
         self.file.write_all(&line).map_err(Error::io(format!("writing {}", self.path.display())))
     }
 }
 
-/// The `lines` since the run has ended last, other than for a change of its lead.
+/// Returns the `lines` since the run last ended for a reason other than a leader change.
 pub(crate) fn ongoing(lines: &[Line]) -> &[Line] {
     let is_end = |line: &Line| matches!(&line.event, Event::Ended { reason, .. } if ![HANDED_OVER, LEAD_LOST].contains(&&**reason));
     lines.rsplit(is_end).next().unwrap_or_default()
 }
 
-/// The highest number that a machine has in `lines`; 0 if none has come.
+/// Returns the highest worker ID in `lines`, or 0 if no worker has joined.
 pub fn last_worker(lines: &[Line]) -> u64 {
     let number = |line: &Line| if let Event::Came { worker, .. } = line.event { worker } else { 0 };
     lines.iter().map(number).max().unwrap_or(0)
 }
 
-/// What a ledger says.
+/// The parsed contents of a ledger.
 #[derive(Clone, Debug, Default)]
 pub struct Read {
-    /// Its lines.
+    /// The valid lines.
     pub lines: Vec<Line>,
-    /// Numbers of those that are none, from 1: such as the last of a process that was killed.
+    /// The one-based numbers of invalid lines, such as the last line of a killed process.
     pub damaged: Vec<usize>,
 }
 
-/// Reads the ledger in `folder`; none if there is none.
+/// Reads the ledger in `run_dir`, or returns `None` if there is none.
 ///
 /// # Errors
-/// [`Error::Io`].
-pub fn read(folder: &Path) -> Result<Option<Read>> {
-    let path = folder.join(FILE);
+/// Returns [`Error::Io`] if the file cannot be read.
+pub fn read(run_dir: &Path) -> Result<Option<Read>> {
+    let path = run_dir.join(FILE);
     let bytes = match std::fs::read(&path) {
         Ok(bytes) => bytes,
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -352,7 +360,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loss_that_is_no_number_is_read_as_such() {
+    fn nan_loss_survives_a_round_trip() {
         let event = Event::Step { step: 3, samples: 2, digest: "ab".into(), loss: f64::NAN, seconds: 1.0 };
         let text = serde_json::to_vec(&Line { at: 1.5, event }).unwrap();
         let Ok(Line { at, event: Event::Step { step, loss, .. } }) = serde_json::from_slice(&text) else {
@@ -363,19 +371,22 @@ mod tests {
     }
 
     #[test]
-    fn one_process_writes_and_a_torn_line_harms_no_other() {
-        let folder = std::env::temp_dir().join(format!("dunlin-ledger-{}", std::process::id()));
-        let mut ledger = Ledger::open(&folder).unwrap();
-        let error = Ledger::open(&folder).err().unwrap().to_string();
-        assert!(error.contains("another process leads"), "{error}");
+    fn ledger_has_one_writer_and_survives_a_torn_line() {
+        let run_dir = std::env::temp_dir().join(format!("dunlin-ledger-{}", std::process::id()));
+        let mut ledger = Ledger::open(&run_dir).unwrap();
+        let error = Ledger::open(&run_dir).err().unwrap().to_string();
+        assert!(error.contains("already the leader"), "{error}");
         ledger.write(Event::Remark { text: "one".into() }).unwrap();
         ledger.file.write_all(b"{\"at\": 1, \"\xff").unwrap();
         drop(ledger);
         let step = Event::Step { step: 0, samples: 1, digest: "0".into(), loss: f64::NAN, seconds: 1.0 };
-        Ledger::open(&folder).unwrap().write(step).unwrap();
-        let Read { lines, damaged } = read(&folder).unwrap().unwrap();
+        Ledger::open(&run_dir).unwrap().write(step).unwrap();
+        let Read { lines, damaged } = read(&run_dir).unwrap().unwrap();
         assert_eq!((lines.len(), damaged), (2, vec![2]), "{lines:?}");
-        assert!(matches!(lines[1].event, Event::Step { loss, .. } if loss.is_nan()), "no number stays none");
-        std::fs::remove_dir_all(&folder).unwrap();
+        assert!(
+            matches!(lines[1].event, Event::Step { loss, .. } if loss.is_nan()),
+            "NaN should survive a round trip"
+        );
+        std::fs::remove_dir_all(&run_dir).unwrap();
     }
 }

@@ -1,34 +1,44 @@
-//! Networks that are cut into pipelines and train on machines which come and go.
+//! Pipeline-parallel training on elastic clusters of spot instances.
 //!
-//! A step is cut into lanes. D pipelines of P stages share them; a stage is a range of layers, and a machine has one. Whoever leads says who has
-//! which, and counts a step once its whole gradient is there. One more keeps the whole network, so that nothing is lost with any machine.
+//! Each step is split into lanes (micro-batches), which D pipelines of P stages share. A stage is a range of
+//! layers, and each worker runs one stage. The leader assigns the stages and commits a step once its complete
+//! gradient is available. It also holds a full-model replica, so that it can restore a stage whose only
+//! worker fails.
 //!
-//! Reading order: [`network`] (what is trained), [`order`] (which samples come when), `word` (what is said), `worker`, `lead`, [`places`] (who gets
-//! which role), `choose`, [`survey`] and [`planner`] (which layout), `home`, [`terms`] and `run` (with sockets and files),
-//! [`ledger`] (what happened), [`audit`] (what can be told from it).
+//! Workers have names instead of ranks and communicate through a [`dunlin_comm::Endpoint`]. When membership
+//! changes every minute, rebuilding a communicator after each failure would take longer than moving the
+//! layers.
+//!
+//! - Model and data: [`model`] (the trait to implement) and [`sampler`] (sample order).
+//! - State machines: `protocol`, `worker`, `leader` and `leader_node`.
+//! - Layout selection: `layout_policy`, [`profile`], [`planner`] and [`matching`].
+//! - I/O: `driver`, `checkpoint` and [`options`].
+//! - Records: [`ledger`] (the event log) and [`audit`] (its analysis).
 
-mod aside;
 pub mod audit;
-mod choose;
-mod home;
-mod lead;
+mod background;
+mod checkpoint;
+mod compat;
+mod driver;
+mod layout_policy;
+mod leader;
+mod leader_node;
 pub mod ledger;
-pub mod network;
-pub mod order;
-pub mod places;
+pub mod matching;
+pub mod model;
+pub mod options;
 pub mod planner;
-mod run;
-mod saved;
-pub mod survey;
-pub mod terms;
+pub mod profile;
+mod protocol;
+pub mod sampler;
 #[cfg(test)]
 mod tests;
-mod word;
 mod worker;
 
-pub use choose::{Choose, Present, Situation, Stage};
-pub use network::{Course, Gradient, Network, Pass, Passed, Review};
-pub use planner::{Adviser, Planner};
-pub use run::{Setup, Watch, Wish, lead, work};
-pub use saved::replace;
-pub use word::Machine;
+pub use checkpoint::write_atomic;
+pub use compat::*;
+pub use driver::{ControlRequest, RunHooks, Setup, run_leader, run_worker};
+pub use layout_policy::{AvailableWorker, ClusterState, LayoutPolicy, Stage};
+pub use model::{ForwardOutput, Gradient, LayeredModel, Pass, Review, TrainingSpec};
+pub use planner::{BackgroundPlanner, Planner};
+pub use protocol::Machine;

@@ -1,17 +1,18 @@
-//! Decides on layouts by what a run has seen: how fast its layouts were, when machines came and went, how long a change took.
+//! Chooses layouts from a run's observations: throughput, machine availability and the duration of layout
+//! changes.
 //!
-//! It is fed and asked; the same in the same order gives the same answers, so that a ledger shows whether a decision was the planner's. The
-//! [`Adviser`] has it think in a thread of its own, while training goes on.
+//! The planner is deterministic and learns only from ledger events, so [`replay`] can reproduce its
+//! decisions. [`BackgroundPlanner`] runs it on a separate thread while training continues.
 
-mod adviser;
+mod background;
 mod budget;
 mod deadline;
 #[cfg(test)]
 mod tests;
 
 use crate::ledger::{Event, Goal, Line};
-use crate::survey::{Survey, Wire};
-pub use adviser::Adviser;
+use crate::profile::{LinkProfile, ModelProfile};
+pub use background::BackgroundPlanner;
 pub use budget::{Budget, Prices};
 use dunlin_comm::{Error, Result};
 use dunlin_spot::account::Standing;
@@ -24,120 +25,136 @@ use dunlin_spot::{Interval, Layout};
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// Intervals that forecasts are made and judged by.
-const MEMORY: usize = 240;
-/// From so many intervals on forecasters are compared.
-const JUDGE_FROM: usize = 30;
-/// Within so many intervals a layout for the time being has to make up for its pause.
-const PAYS_WITHIN: f64 = 6.0;
-/// What a change of layout takes until one was seen, milliseconds.
-const FIRST_PAUSE_MS: f64 = 300.0;
+// The released name of this type.
+#[doc(hidden)]
+pub use self::BackgroundPlanner as Adviser;
 
-/// What it knows.
+/// Number of recent intervals used to fit and score forecasts.
+const HISTORY_INTERVALS: usize = 240;
+/// Minimum number of intervals before forecasters are compared.
+const MIN_SCORING_INTERVALS: usize = 30;
+/// A temporary layout must recoup its pause within this many intervals.
+const PAYBACK_INTERVALS: f64 = 6.0;
+/// The assumed duration of a layout change until one has been measured, in milliseconds.
+const DEFAULT_PAUSE_MS: f64 = 300.0;
+
+/// A layout planner and its observations.
 #[derive(Clone, Debug)]
 pub struct Planner {
-    survey: Survey,
-    /// The slowest that was measured.
-    wire: Option<Wire>,
+    model_profile: ModelProfile,
+    /// The slowest link measured so far.
+    link: Option<LinkProfile>,
     table: LayerTable,
     dollars: Dollars,
-    /// Samples a second of layouts: reckoned by the table, and measured.
-    reckoned: BTreeMap<Layout, f64>,
+    /// The throughput of each layout in samples per second, as estimated from the table.
+    estimated: BTreeMap<Layout, f64>,
+    /// The measured throughput of the layouts that have run.
     measured: BTreeMap<Layout, f64>,
-    /// The most machines of a layout that is to be reckoned.
-    reach: u32,
-    /// The wire and the reach that `reckoned` is of. It takes long, so it lags until somebody has time.
-    basis: (Option<Wire>, u32),
+    /// The largest machine count for which layouts are estimated.
+    max_machines: u32,
+    /// The link and machine count from which `estimated` was computed. Estimation is slow, so it is updated
+    /// lazily.
+    basis: (Option<LinkProfile>, u32),
     pause_ms: f64,
     intervals: Vec<Interval>,
 }
 
-/// An error of planning is one of the run.
-pub(crate) fn told(error: dunlin_spot::Error) -> Error {
+/// Converts a planning error into an error of the run.
+pub(crate) fn planning_error(error: dunlin_spot::Error) -> Error {
     Error::Failed { status: 2, text: error.to_string() }
 }
 
 impl Planner {
-    /// One that knows how long each layer takes.
+    /// Creates a planner from the measured cost of each layer.
     ///
     /// # Errors
-    /// A layer that no machine can hold; a number of stages that cannot be.
-    pub fn new(survey: Survey) -> Result<Planner> {
-        let refuse = |text: String| Err(Error::Failed { status: 2, text });
-        let (layers, gib) = (survey.layers.len() as u32, survey.memory_gib);
-        if let Some(stages) = survey.stages.filter(|stages| !(1..=layers).contains(stages)) {
-            return refuse(format!("stages={stages}: from 1 to the {layers} layers"));
+    /// Returns an error if a layer does not fit on any machine, or if the stage count or interval is invalid.
+    pub fn new(model_profile: ModelProfile) -> Result<Planner> {
+        let invalid = |text: String| Err(Error::Failed { status: 2, text });
+        let (layers, gib) = (model_profile.layers.len() as u32, model_profile.memory_gib);
+        if let Some(stages) = model_profile.stages.filter(|stages| !(1..=layers).contains(stages)) {
+            return invalid(format!("invalid stages={stages}: expected 1 to {layers}, the number of layers"));
         }
-        if !(0.1..=86_400.0).contains(&survey.interval_s) {
-            return refuse(format!("interval={}: from 0.1 to 86400 seconds", survey.interval_s));
+        if !(0.1..=86_400.0).contains(&model_profile.interval_s) {
+            return invalid(format!(
+                "invalid interval={}: expected 0.1 to 86400 seconds",
+                model_profile.interval_s
+            ));
         }
         let mut planner = Planner {
-            wire: None,
-            table: survey.table(Wire::ASSUMED).map_err(told)?,
+            link: None,
+            table: model_profile.table(LinkProfile::ASSUMED).map_err(planning_error)?,
             dollars: Dollars::default(),
-            reckoned: BTreeMap::new(),
+            estimated: BTreeMap::new(),
             measured: BTreeMap::new(),
-            reach: layers.clamp(8, 64).max(survey.stages.unwrap_or(0)),
+            max_machines: layers.clamp(8, 64).max(model_profile.stages.unwrap_or(0)),
             basis: (None, 0),
-            pause_ms: FIRST_PAUSE_MS,
+            pause_ms: DEFAULT_PAUSE_MS,
             intervals: Vec::new(),
-            survey,
+            model_profile,
         };
-        planner.reckon()?;
-        if !planner.reckoned.is_empty() {
+        planner.estimate()?;
+        if !planner.estimated.is_empty() {
             return Ok(planner);
         }
         let layer = planner.table.layers.iter().max_by(|a, b| a.parameters.total_cmp(&b.parameters));
         let name = layer.map_or("", |layer| &layer.name);
-        refuse(match planner.survey.stages {
+        invalid(match planner.model_profile.stages {
             Some(stages) => format!(
-                "stages={stages}: one of them needs more than {gib:.1} GiB; give more, or leave it out"
+                "with stages={stages}, a stage needs more than {gib:.1} GiB; increase stages or omit it"
             ),
             None => format!(
-                "the network does not fit: its largest layer, {name}, needs a machine with more than {gib:.1} GiB; cut it into several"
+                "the model does not fit: its largest layer, {name}, needs a machine with more than \
+                 {gib:.1} GiB; split it into several layers"
             ),
         })
     }
 
-    /// Layouts of that many machines are to be known.
-    fn reach_to(&mut self, machines: u32) {
-        if machines.min(MOST_MACHINES) > self.reach {
-            self.reach = machines.min(MOST_MACHINES).next_power_of_two();
+    /// Extends the estimates to layouts of up to `machines` machines.
+    fn extend_to(&mut self, machines: u32) {
+        if machines.min(MOST_MACHINES) > self.max_machines {
+            self.max_machines = machines.min(MOST_MACHINES).next_power_of_two();
         }
     }
 
-    /// Takes over what a `copy` of it has reckoned, if that still holds.
+    /// Adopts the estimates of a `copy` of this planner, if they are still current.
     pub(crate) fn adopt(&mut self, copy: Planner) {
-        if copy.basis == (self.wire, self.reach) {
-            (self.table, self.reckoned, self.basis) = (copy.table, copy.reckoned, copy.basis);
+        if copy.basis == (self.link, self.max_machines) {
+            (self.table, self.estimated, self.basis) = (copy.table, copy.estimated, copy.basis);
         }
     }
 
-    /// Works out how fast layouts should be: an iteration of the table, and then the whole gradient goes to whoever keeps the network.
+    /// Estimates the throughput of each layout. A step takes one iteration from the table plus the transfer
+    /// of the gradient to the full-model replica.
     ///
     /// # Errors
-    /// A wire that cannot be reckoned with.
-    pub(crate) fn reckon(&mut self) -> Result<()> {
-        if self.basis == (self.wire, self.reach) {
+    /// Returns an error if the link profile is invalid.
+    pub(crate) fn estimate(&mut self) -> Result<()> {
+        if self.basis == (self.link, self.max_machines) {
             return Ok(());
         }
-        let (survey, wire) = (&self.survey, self.wire.unwrap_or(Wire::ASSUMED));
-        self.table = survey.table(wire).map_err(told)?;
-        let kept_ms = wire.ms(4.0 * survey.parameters());
-        let entries = profile(&self.table, &Settings::default(), self.reach).map_err(told)?;
+        let (model_profile, link) = (&self.model_profile, self.link.unwrap_or(LinkProfile::ASSUMED));
+        self.table = model_profile.table(link).map_err(planning_error)?;
+        let replica_transfer_ms = link.ms(4.0 * model_profile.parameters());
+        let entries =
+            profile(&self.table, &Settings::default(), self.max_machines).map_err(planning_error)?;
         let allowed = entries.into_iter().filter(|Entry { layout, .. }| {
-            layout.pipelines <= survey.lanes && survey.stages.is_none_or(|stages| stages == layout.stages)
+            layout.pipelines <= model_profile.lanes
+                && model_profile.stages.is_none_or(|stages| stages == layout.stages)
         });
         let rate = |entry: Entry| {
-            Some((entry.layout, 1e3 * f64::from(survey.batch) / (entry.iteration_ms? + kept_ms)))
+            Some((
+                entry.layout,
+                1e3 * f64::from(model_profile.batch) / (entry.iteration_ms? + replica_transfer_ms),
+            ))
         };
-        self.reckoned = allowed.filter_map(rate).collect();
-        self.basis = (self.wire, self.reach);
+        self.estimated = allowed.filter_map(rate).collect();
+        self.basis = (self.link, self.max_machines);
         Ok(())
     }
 
-    /// Learns from what has happened. It learns from nothing else. Never takes long.
-    pub fn hear(&mut self, event: &Event) {
+    /// Updates the planner with an event, which is its only source of information. Returns quickly.
+    pub fn observe(&mut self, event: &Event) {
         match *event {
             Event::Seen { before, added, removed } => {
                 self.intervals.push(Interval { before, added, removed })
@@ -146,31 +163,32 @@ impl Planner {
                 self.measured.extend(Layout::parse(layout).map(|layout| (layout, samples_per_second)));
                 self.pause_ms = 1e3 * pause_seconds;
             }
-            Event::Asked { machines, .. } => self.reach_to(machines),
+            Event::Asked { machines, .. } => self.extend_to(machines),
             Event::Priced { spot, on_demand } => self.dollars = Dollars { spot, on_demand },
-            Event::Wired { wire, .. }
-                if self.wire.is_none_or(|known| wire.bytes_per_second < known.bytes_per_second) =>
+            Event::Wired { wire: link, .. }
+                if self.link.is_none_or(|known| link.bytes_per_second < known.bytes_per_second) =>
             {
-                self.wire = Some(wire);
+                self.link = Some(link);
             }
             _ => {}
         }
     }
 
-    /// Samples a second of every layout: as measured, or else as reckoned and then corrected by how far that was from what was measured.
+    /// Returns the throughput of every layout in samples per second. Unmeasured layouts use their estimate,
+    /// scaled by the geometric mean of the ratios of measurement to estimate.
     fn rates(&self) -> BTreeMap<Layout, f64> {
         let ratio = |(layout, rate): (&Layout, &f64)| {
-            self.reckoned.get(layout).map(|reckoned| (rate / reckoned).ln())
+            self.estimated.get(layout).map(|estimated| (rate / estimated).ln())
         };
         let ratios: Vec<f64> = self.measured.iter().filter_map(ratio).collect();
         let factor = (ratios.iter().sum::<f64>() / ratios.len().max(1) as f64).exp();
         let rate = |(layout, rate): (&Layout, &f64)| {
             (*layout, self.measured.get(layout).copied().unwrap_or(rate * factor))
         };
-        self.reckoned.iter().map(rate).collect()
+        self.estimated.iter().map(rate).collect()
     }
 
-    /// The profile of the network as it is known now, as `dunlin spot replay --profile` reads it.
+    /// Returns the current model profile in the format of `dunlin spot replay --profile`.
     pub fn profile(&self) -> String {
         let layers: Vec<_> = self
             .table
@@ -190,7 +208,7 @@ impl Planner {
         });
         let network = [0.0, 1e9].map(|bytes| (bytes, 1e3 * self.table.network.time_ms(bytes)));
         let profile = json!({
-            "name": self.table.model, "source": "measured by the run itself", "global_batch": self.survey.batch,
+            "name": self.table.model, "source": "measured by the run itself", "global_batch": self.model_profile.batch,
             "micro_batch": self.table.micro_batch, "layers": layers, "throughput": throughput, "costs": costs,
             "bytes_per_parameter": self.table.bytes_per_parameter, "network": network,
             "dollars_per_hour": {"spot": self.dollars.spot, "on_demand": self.dollars.on_demand},
@@ -198,95 +216,113 @@ impl Planner {
         serde_json::to_string_pretty(&profile).unwrap_or_default()
     }
 
-    /// The fastest layout on `machines` machines, idle if none fits.
+    /// Returns the fastest layout on `machines` machines, or the idle layout if none fits.
     pub fn best(&self, machines: u32) -> Layout {
         let fits = self.rates().into_iter().filter(|(layout, _)| layout.machines() <= machines);
         fits.max_by(|a, b| a.1.total_cmp(&b.1)).map_or(Layout::IDLE, |(layout, _)| layout)
     }
 
-    /// Why nothing fits on so many machines.
+    /// Explains why no layout fits on `machines` machines.
     fn too_few(&self, machines: u32) -> String {
-        match (self.reckoned.keys().map(|layout| layout.machines()).min(), self.survey.stages) {
-            (None | Some(1), _) => "there is none".into(),
-            (Some(fewest), Some(_)) => format!("{machines} of the {fewest} that stages={fewest} needs"),
-            (Some(fewest), None) => format!("{machines} of the {fewest} whose memory the network needs"),
+        match (self.estimated.keys().map(|layout| layout.machines()).min(), self.model_profile.stages) {
+            (None | Some(1), _) => "no machines are available".into(),
+            (Some(fewest), Some(_)) => {
+                format!("stages={fewest} needs {fewest} machines, but only {machines} joined")
+            }
+            (Some(fewest), None) => {
+                format!("the model needs the memory of {fewest} machines, but only {machines} joined")
+            }
         }
     }
 
-    /// What becomes of `layout` at once when only `machines` are there: as many pipelines as can go on, or else the fastest that fits.
+    /// Returns the immediate replacement for `layout` on `machines` machines: as many of its pipelines as
+    /// fit, or else the fastest layout that fits.
     fn shrunk(&self, layout: Layout, machines: u32) -> Layout {
-        let less = Layout::new(machines.checked_div(layout.stages).unwrap_or(0), layout.stages);
-        if less.machines() > 0 && self.reckoned.contains_key(&less) { less } else { self.best(machines) }
+        let smaller = Layout::new(machines.checked_div(layout.stages).unwrap_or(0), layout.stages);
+        if smaller.machines() > 0 && self.estimated.contains_key(&smaller) {
+            smaller
+        } else {
+            self.best(machines)
+        }
     }
 
-    /// The layout for the time to come on `machines` machines, after `from`, and why: the one that trains most or, with a `goal`, the
-    /// cheapest that is likely to reach it.
+    /// Returns the layout that should follow `from` on `machines` machines, and the reason. It maximizes the
+    /// expected samples or, with a `goal`, is the cheapest that is likely to reach it.
     ///
     /// # Errors
-    /// Those of a table that cannot be reckoned with.
+    /// Returns an error if the throughput cannot be estimated.
     pub fn decide(&mut self, machines: u32, from: Layout, goal: Option<&Goal>) -> Result<(Layout, String)> {
-        self.reach_to(machines);
-        self.reckon()?;
-        let profile = Profile::parse(&self.profile(), "of this run").map_err(told)?;
+        self.extend_to(machines);
+        self.estimate()?;
+        let profile = Profile::parse(&self.profile(), "of this run").map_err(planning_error)?;
         if profile.fewest_machines() > machines {
             return Ok((Layout::IDLE, self.too_few(machines)));
         }
         let costs = CostModel::new(&profile);
-        let seen = &self.intervals[self.intervals.len().saturating_sub(MEMORY)..];
+        let history = &self.intervals[self.intervals.len().saturating_sub(HISTORY_INTERVALS)..];
         let settings =
             Forecast { lowest: profile.fewest_machines(), history: Some(12), ..Forecast::default() };
-        let forecaster = best_forecaster(seen, &settings).map_err(told)?;
+        let forecaster = best_forecaster(history, &settings).map_err(planning_error)?;
         let (standing, sight) = (Standing { layout: from, owed_ms: 0.0 }, Sight { machines, certain: &[] });
         let decision = match goal {
-            Some(goal) => self.thrifty(forecaster, &costs.releasing(), (standing, sight), goal),
+            Some(goal) => self.decide_for_deadline(forecaster, &costs.releasing(), (standing, sight), goal),
             None => {
-                let mut decider = Chances::new(forecaster, &costs, self.survey.interval_s, Notice::None);
-                seen.iter().for_each(|interval| decider.observe(*interval));
+                let mut decider =
+                    Chances::new(forecaster, &costs, self.model_profile.interval_s, Notice::None);
+                history.iter().for_each(|interval| decider.observe(*interval));
                 decider.decide(standing, sight)
             }
         };
         if decision.layout.machines() <= machines {
             return Ok((decision.layout, decision.why));
         }
-        // Without a notice a plan may want machines that are still to come. It is asked again when they do.
+        // Without preemption notices, a plan may count on machines that have not joined yet. The planner is
+        // queried again when they do.
         let (best, rate) = (self.best(machines), |layout| profile.samples_per_second(layout));
-        let gained_s = (rate(best) - rate(from)) / rate(best) * PAYS_WITHIN * self.survey.interval_s;
-        let then = format!("{} once more machines are there", decision.layout);
+        let gained_s =
+            (rate(best) - rate(from)) / rate(best) * PAYBACK_INTERVALS * self.model_profile.interval_s;
+        let then = format!("{} once more machines join", decision.layout);
         Ok(match from.machines() > machines || gained_s > self.pause_ms / 1e3 {
-            true => (best, format!("the fastest on the {machines} at hand; {then}")),
-            false => (from, format!("no change pays on the {machines} at hand; {then}")),
+            true => (best, format!("the fastest layout on the {machines} available machines; {then}")),
+            false => (from, format!("no change is worthwhile on the {machines} available machines; {then}")),
         })
     }
 }
 
-/// Makes each decision of a ledger again, by what stands above it. Gives the lines of the decisions, each with the layout that comes out now.
+/// Recomputes each decision in a ledger from the lines before it. Returns each decision's line with the
+/// recomputed layout.
 ///
 /// # Errors
-/// As [`Planner::new`] and [`Planner::decide`].
+/// Returns the errors of [`Planner::new`] and [`Planner::decide`].
 pub fn replay(lines: &[Line]) -> Result<Vec<(&Line, Layout)>> {
-    let (mut pairs, mut planner, mut own) = (Vec::new(), None, None);
+    let (mut pairs, mut planner, mut replayed) = (Vec::new(), None, None);
     for line in lines {
         match (&line.event, &mut planner) {
-            (Event::Surveyed { survey }, _) => planner = Some(Planner::new(survey.clone())?),
+            (Event::Surveyed { survey: model_profile }, _) => {
+                planner = Some(Planner::new(model_profile.clone())?)
+            }
             (Event::Asked { machines, from, goal }, Some(planner)) => {
                 let from = Layout::parse(from).unwrap_or(Layout::IDLE);
-                own = Some(planner.decide(*machines, from, goal.as_ref()));
+                replayed = Some(planner.decide(*machines, from, goal.as_ref()));
             }
-            (Event::Decided { .. }, _) => pairs.extend(own.take().transpose()?.map(|(own, _)| (line, own))),
-            (event, Some(planner)) => planner.hear(event),
+            (Event::Decided { .. }, _) => {
+                pairs.extend(replayed.take().transpose()?.map(|(replayed, _)| (line, replayed)))
+            }
+            (event, Some(planner)) => planner.observe(event),
             (_, None) => {}
         }
     }
     Ok(pairs)
 }
 
-/// The forecaster that has done best on what was seen; the one that learns chances until enough was.
-fn best_forecaster(seen: &[Interval], settings: &Forecast) -> dunlin_spot::Result<Box<dyn Forecaster>> {
+/// Returns the forecaster with the best score on `history`, or the hazard forecaster while the history is too
+/// short.
+fn best_forecaster(history: &[Interval], settings: &Forecast) -> dunlin_spot::Result<Box<dyn Forecaster>> {
     let mut best = (Kind::named("hazard")?, f64::INFINITY);
-    if seen.len() >= JUDGE_FROM && seen.iter().any(|interval| !interval.is_quiet()) {
-        let scoring = Scoring { first: JUDGE_FROM / 3, horizon: 6, stride: 3 };
+    if history.len() >= MIN_SCORING_INTERVALS && history.iter().any(|interval| !interval.is_quiet()) {
+        let scoring = Scoring { first: MIN_SCORING_INTERVALS / 3, horizon: 6, stride: 3 };
         for kind in FORECASTERS {
-            let crps = score(&mut *kind.make(settings)?, seen, &scoring).mean_crps();
+            let crps = score(&mut *kind.make(settings)?, history, &scoring).mean_crps();
             if crps < best.1 {
                 best = (kind, crps);
             }

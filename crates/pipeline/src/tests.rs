@@ -1,15 +1,15 @@
-//! Whole runs in one thread, where letters, work, losses and newcomers come in any order that a seed makes.
+//! Single-threaded simulations of entire runs, in which a seed orders messages, passes, failures and joins.
 
 mod toy;
 mod validation;
 
-use crate::choose::{Choose, Situation, Stage};
-use crate::home::Home;
-use crate::lead::Lead;
+use crate::layout_policy::{ClusterState, LayoutPolicy, Stage};
+use crate::leader::Leader;
+use crate::leader_node::LeaderNode;
 use crate::ledger::Event;
-use crate::network::{Course, Network, part};
-use crate::order;
-use crate::word::{Letter, Machine, Word};
+use crate::model::{LayeredModel, TrainingSpec, part};
+use crate::protocol::{Envelope, Machine, PipelineMessage};
+use crate::sampler;
 use crate::worker::{End, Worker};
 use dunlin_comm::Buffer;
 use dunlin_rng::{Stream, cases, stream};
@@ -18,27 +18,27 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use toy::{LAYERS, Toy};
 
-const HOME: &str = "home";
-/// The [`Course::data`] of runs in which the model repeats every other step.
+const LEADER: &str = "home";
+/// The [`TrainingSpec::data`] of runs in which the model repeats every other step.
 const REPEATING: u64 = 1;
 
-/// The most machines in the deepest pipelines that fit, or what a seed says; and a machine that is shunned.
-struct Any(Stream, Option<u64>);
+/// A policy that picks random layouts, and the worker that it currently deprioritizes.
+struct RandomPolicy(Stream, Option<u64>);
 
-impl Choose for Any {
-    fn choose(&mut self, situation: &Situation) -> (Layout, String) {
-        let (machines, current) = (situation.there.len() as u32, situation.layout);
-        self.1 = situation.there.keys().copied().nth(self.0.below(16));
+impl LayoutPolicy for RandomPolicy {
+    fn choose(&mut self, cluster: &ClusterState) -> (Layout, String) {
+        let (machines, current) = (cluster.there.len() as u32, cluster.layout);
+        self.1 = cluster.there.keys().copied().nth(self.0.below(16));
         if self.0.below(40) == 0 {
-            return (Layout::IDLE, "they are too dear".into());
+            return (Layout::IDLE, "machines are too expensive".into());
         }
         let stays = current.machines() <= machines && !current.is_idle();
         if stays && self.0.below(8) > 0 {
-            return (current, "it stays".into());
+            return (current, "unchanged".into());
         }
         let stages = 1 + self.0.below(machines.clamp(1, LAYERS) as usize) as u32;
         let layout = if machines == 0 { Layout::IDLE } else { Layout::new(machines / stages, stages) };
-        (layout, "a seed says so".into())
+        (layout, "chosen at random".into())
     }
 
     fn cut(&self, stages: u32) -> Vec<Stage> {
@@ -61,16 +61,16 @@ impl Choose for Any {
     }
 }
 
-/// As many pipelines of so many stages as fit.
-struct Deep(u32);
+/// A policy that uses as many pipelines of a fixed depth as fit.
+struct FixedDepth(u32);
 
-impl Choose for Deep {
-    fn choose(&mut self, situation: &Situation) -> (Layout, String) {
-        (Layout::new(situation.there.len() as u32 / self.0, self.0), String::new())
+impl LayoutPolicy for FixedDepth {
+    fn choose(&mut self, cluster: &ClusterState) -> (Layout, String) {
+        (Layout::new(cluster.there.len() as u32 / self.0, self.0), String::new())
     }
 
     fn cut(&self, stages: u32) -> Vec<Stage> {
-        Any(stream(0, "unused", &[]), None).cut(stages)
+        RandomPolicy(stream(0, "unused", &[]), None).cut(stages)
     }
 
     fn bytes(&self, _: u32) -> f64 {
@@ -78,63 +78,67 @@ impl Choose for Deep {
     }
 }
 
-/// What is on disk: steps, what was settled before the last, and each layer's state.
+/// A checkpoint: the step count, the last `settled` values and each layer's state.
 type Saved = (u64, Arc<Buffer>, Vec<Buffer>);
 
-/// What is on its way from one to another.
-type Wire = VecDeque<(Word, Arc<Buffer>)>;
+/// The messages in flight from one process to another.
+type Queue = VecDeque<(PipelineMessage, Arc<Buffer>)>;
 
 struct World {
-    course: Course,
+    spec: TrainingSpec,
     seed: u64,
-    home: Home,
-    keeper: Toy,
+    node: LeaderNode,
+    full_replica: Toy,
     workers: BTreeMap<String, (Worker, Toy)>,
-    wires: BTreeMap<(String, String), Wire>,
+    links: BTreeMap<(String, String), Queue>,
     events: Vec<Event>,
     saved: Saved,
     now: f64,
-    born: u64,
+    last_id: u64,
 }
 
 fn begin(
-    course: &Course,
+    spec: &TrainingSpec,
     (seed, stages): (u64, Option<u32>),
-    wanted: Option<usize>,
+    expected_workers: Option<usize>,
     saved: &Saved,
-    born: u64,
-) -> (Home, Toy) {
-    let mut keeper = Toy::new();
-    keeper.repeats = course.data == REPEATING;
+    last_id: u64,
+) -> (LeaderNode, Toy) {
+    let mut full_replica = Toy::new();
+    full_replica.repeats = spec.data == REPEATING;
     for (layer, state) in saved.2.iter().enumerate() {
-        keeper.restore(layer as u32, state).unwrap();
+        full_replica.restore(layer as u32, state).unwrap();
     }
-    let choose: Box<dyn Choose> = match stages {
-        Some(stages) => Box::new(Deep(stages)),
-        None => Box::new(Any(stream(seed, "layouts", &[born]), None)),
+    let policy: Box<dyn LayoutPolicy> = match stages {
+        Some(stages) => Box::new(FixedDepth(stages)),
+        None => Box::new(RandomPolicy(stream(seed, "layouts", &[last_id]), None)),
     };
-    let lead = Lead::new((course.clone(), 7), choose, wanted, (born, saved.0), 0.0);
-    let worker =
-        Worker::new((HOME.into(), HOME.into()), Machine::default(), 0..LAYERS, (saved.0, saved.1.clone()));
-    let home = Home::new(HOME.into(), lead, worker, &mut keeper, 0.0).unwrap();
-    (home, keeper)
+    let leader = Leader::new((spec.clone(), 7), policy, expected_workers, (last_id, saved.0), 0.0);
+    let worker = Worker::new(
+        (LEADER.into(), LEADER.into()),
+        Machine::default(),
+        0..LAYERS,
+        (saved.0, saved.1.clone()),
+    );
+    let node = LeaderNode::new(LEADER.into(), leader, worker, &mut full_replica, 0.0).unwrap();
+    (node, full_replica)
 }
 
 impl World {
-    fn new(course: Course, seed: u64, wanted: Option<usize>) -> World {
+    fn new(spec: TrainingSpec, seed: u64, expected_workers: Option<usize>) -> World {
         let saved = (0, Arc::default(), Vec::new());
-        let (home, keeper) = begin(&course, (seed, None), wanted, &saved, 0);
+        let (node, full_replica) = begin(&spec, (seed, None), expected_workers, &saved, 0);
         World {
-            course,
+            spec,
             seed,
-            home,
-            keeper,
+            node,
+            full_replica,
             workers: BTreeMap::new(),
-            wires: BTreeMap::new(),
+            links: BTreeMap::new(),
             events: Vec::new(),
             saved,
             now: 0.0,
-            born: 0,
+            last_id: 0,
         }
     }
 
@@ -143,125 +147,126 @@ impl World {
     }
 
     fn join_with(&mut self, fingerprint: Buffer) {
-        self.born += 1;
-        let name = format!("w{}", self.born);
+        self.last_id += 1;
+        let name = format!("w{}", self.last_id);
         let mut worker =
-            Worker::new((name.clone(), HOME.into()), Machine::default(), 0..0, (0, Arc::default()));
+            Worker::new((name.clone(), LEADER.into()), Machine::default(), 0..0, (0, Arc::default()));
         worker.fingerprint = fingerprint;
-        worker.call();
+        worker.join();
         self.workers.insert(name.clone(), (worker, Toy::new()));
         self.post(&name);
     }
 
-    /// Puts what `name` has written on its way.
+    /// Moves the outbox of `name` onto its links.
     fn post(&mut self, name: &str) {
-        let letters = match self.workers.get_mut(name) {
-            Some((worker, _)) => std::mem::take(&mut worker.letters),
-            None => std::mem::take(&mut self.home.letters),
+        let outbox = match self.workers.get_mut(name) {
+            Some((worker, _)) => std::mem::take(&mut worker.outbox),
+            None => std::mem::take(&mut self.node.outbox),
         };
-        for Letter { to, word, body } in letters {
-            if to == HOME || self.workers.contains_key(&to) {
-                self.wires.entry((name.into(), to)).or_default().push_back((word, body));
+        for Envelope { to, head, body } in outbox {
+            if to == LEADER || self.workers.contains_key(&to) {
+                self.links.entry((name.into(), to)).or_default().push_back((head, body));
             }
         }
-        self.events.append(&mut self.home.lead.events);
+        self.events.append(&mut self.node.leader.events);
     }
 
     fn kill(&mut self, name: &str) {
         self.workers.remove(name);
-        self.wires.retain(|(from, to), _| from != name && to != name);
-        let lost = self.home.lose(&mut self.keeper, name, "killed", self.now);
-        self.post(HOME);
-        self.mend(lost);
+        self.links.retain(|(from, to), _| from != name && to != name);
+        let outcome = self.node.handle_failure(&mut self.full_replica, name, "killed", self.now);
+        self.post(LEADER);
+        self.recover(outcome);
     }
 
-    /// A keeper that is new may lose the last that knows more than it does: then whoever has started it does so again.
-    fn mend(&mut self, outcome: dunlin_comm::Result<()>) {
+    /// Restarts the leader, as its launcher would, if the last worker with newer state failed before the new
+    /// replica had caught up.
+    fn recover(&mut self, outcome: dunlin_comm::Result<()>) {
         if let Err(error) = outcome {
-            assert!(error.to_string().contains("was lost with the last machine"), "{error}");
-            self.lose_home();
+            assert!(error.to_string().contains("no surviving worker holds layer"), "{error}");
+            self.fail_leader();
         }
     }
 
-    /// A connection between two workers breaks, with all that was on its way.
-    fn part(&mut self, stream: &mut Stream) {
+    /// Breaks a random connection between two workers and drops its messages.
+    fn break_random_link(&mut self, stream: &mut Stream) {
         let names: Vec<String> = self.workers.keys().cloned().collect();
         let [one, other] = [(); 2].map(|()| names[stream.below(names.len())].clone());
         self.sever((one, other));
     }
 
     fn sever(&mut self, (one, other): (String, String)) {
-        if one != other && self.wires.remove(&(one.clone(), other.clone())).is_some() {
-            self.workers.get_mut(&other).unwrap().0.misses(one);
+        if one != other && self.links.remove(&(one.clone(), other.clone())).is_some() {
+            self.workers.get_mut(&other).unwrap().0.report_unreachable(one);
             self.post(&other);
         }
     }
 
-    /// Whoever leads is gone, and another begins with what was saved.
-    fn lose_home(&mut self) {
-        self.wires.retain(|(from, to), _| from != HOME && to != HOME);
+    /// Fails the leader and starts a new one from the checkpoint.
+    fn fail_leader(&mut self) {
+        self.links.retain(|(from, to), _| from != LEADER && to != LEADER);
         let known = self.events.iter().filter(|event| matches!(event, Event::Came { .. })).count() as u64;
-        (self.home, self.keeper) = begin(&self.course, (self.seed, None), Some(2), &self.saved, known);
-        // Each notices when it does.
+        (self.node, self.full_replica) = begin(&self.spec, (self.seed, None), Some(2), &self.saved, known);
+        // The workers rejoin in any order.
         for name in self.workers.keys().cloned().collect::<Vec<_>>() {
-            self.workers.get_mut(&name).unwrap().0.call();
+            self.workers.get_mut(&name).unwrap().0.join();
             self.post(&name);
         }
     }
 
-    fn tell(&self) -> String {
-        let wires: Vec<_> = self.wires.iter().filter(|(_, letters)| !letters.is_empty()).collect();
+    fn describe(&self) -> String {
+        let links: Vec<_> = self.links.iter().filter(|(_, outbox)| !outbox.is_empty()).collect();
         let workers: Vec<String> = self.workers.values().map(|(worker, _)| format!("{worker:?}")).collect();
         let last = &self.events[self.events.len().saturating_sub(5)..];
-        format!("{:?}\n{workers:#?}\n{wires:?}\n{last:?}\n{:?}", self.home.keeper, self.home.lead)
+        format!("{:?}\n{workers:#?}\n{links:?}\n{last:?}\n{:?}", self.node.full_replica, self.node.leader)
     }
 
-    /// One thing happens.
+    /// Delivers one message or runs one pass.
     fn turn(&mut self, stream: &mut Stream) {
         self.now += 0.001;
         let busy: Vec<(String, String)> = self
-            .wires
+            .links
             .iter()
-            .filter(|(_, letters)| !letters.is_empty())
-            .map(|(wire, _)| wire.clone())
+            .filter(|(_, outbox)| !outbox.is_empty())
+            .map(|(link, _)| link.clone())
             .collect();
         if !busy.is_empty() && stream.below(3) > 0 {
-            let wire = &busy[stream.below(busy.len())];
-            let (word, body) = self.wires.get_mut(wire).unwrap().pop_front().unwrap();
-            // What is said is what can be sent.
-            let word: Word = postcard::from_bytes(&postcard::to_stdvec(&word).unwrap()).unwrap();
-            match self.workers.get_mut(&wire.1) {
-                Some((worker, toy)) => worker.hear(toy, &wire.0, word, body).unwrap(),
+            let link = &busy[stream.below(busy.len())];
+            let (head, body) = self.links.get_mut(link).unwrap().pop_front().unwrap();
+            // Check that every message survives serialization.
+            let head: PipelineMessage = postcard::from_bytes(&postcard::to_stdvec(&head).unwrap()).unwrap();
+            match self.workers.get_mut(&link.1) {
+                Some((worker, toy)) => worker.handle(toy, &link.0, head, body).unwrap(),
                 None => {
-                    let heard = self.home.hear(&mut self.keeper, (&wire.0, word, body), self.now);
-                    self.post(HOME);
-                    self.mend(heard);
+                    let outcome = self.node.handle(&mut self.full_replica, (&link.0, head, body), self.now);
+                    self.post(LEADER);
+                    self.recover(outcome);
                 }
             }
-            self.post(&wire.1.clone());
+            self.post(&link.1.clone());
             if self
                 .workers
-                .get(&wire.1)
+                .get(&link.1)
                 .is_some_and(|(worker, _)| matches!(worker.end, Some(End::Left | End::Rejected(_))))
             {
-                self.kill(&wire.1.clone());
+                self.kill(&link.1.clone());
             }
             return;
         }
-        let names: Vec<String> = self.workers.keys().cloned().chain([HOME.to_string()]).collect();
+        let names: Vec<String> = self.workers.keys().cloned().chain([LEADER.to_string()]).collect();
         let name = &names[stream.below(names.len())];
         match self.workers.get_mut(name) {
             Some((worker, toy)) => worker.work(toy).map(|_| ()).unwrap(),
             None => {
-                let worked = self.home.work(&mut self.keeper, self.now);
-                self.post(HOME);
-                self.mend(worked.map(|_| ()));
+                let worked = self.node.work(&mut self.full_replica, self.now);
+                self.post(LEADER);
+                self.recover(worked.map(|_| ()));
             }
         }
         self.post(name);
     }
 
-    /// The loss of each step, as it was told last.
+    /// Returns the last reported loss of each step.
     fn losses(&self) -> Vec<f64> {
         let losses = self.events.iter().filter_map(|event| match event {
             Event::Step { step, loss, .. } => Some((*step, *loss)),
@@ -270,43 +275,42 @@ impl World {
         BTreeMap::from_iter(losses).into_values().collect()
     }
 
-    /// Every sample once an epoch, as the workers say that they have read them.
+    /// Checks that the reported digests cover every sample once per epoch.
     fn check(&self) {
-        // A step that was done again is there more than once: the last counts.
+        // A repeated step appears more than once, and the last entry applies.
         let mut digests = BTreeMap::new();
         for event in &self.events {
             if let Event::Step { step, digest, .. } = event {
                 digests.insert(*step, digest.clone());
             }
         }
-        assert_eq!(digests.len() as u64, self.course.steps);
+        assert_eq!(digests.len() as u64, self.spec.steps);
         for (step, digest) in digests {
-            let places = self.course.places(step);
-            let order =
-                order::epoch(self.course.seed, step / self.course.steps_per_epoch(), self.course.samples);
-            let samples = &order[places.start as usize..places.end as usize];
-            assert_eq!(digest, format!("{:016x}", order::digest(samples)), "step {step}");
+            let positions = self.spec.positions(step);
+            let order = sampler::epoch(self.spec.seed, step / self.spec.steps_per_epoch(), self.spec.samples);
+            let samples = &order[positions.start as usize..positions.end as usize];
+            assert_eq!(digest, format!("{:016x}", sampler::digest(samples)), "step {step}");
         }
     }
 }
 
-fn course() -> Course {
+fn spec() -> TrainingSpec {
     // The last step of an epoch has fewer samples than there are lanes.
-    Course { samples: 43, batch: 20, lanes: 5, steps: 11, seed: Some(3), layers: LAYERS, data: 0 }
+    TrainingSpec { samples: 43, batch: 20, lanes: 5, steps: 11, seed: Some(3), layers: LAYERS, data: 0 }
 }
 
-/// What a machine learns alone.
+/// Trains on a single machine and returns the reference result.
 fn alone() -> (Vec<u32>, World) {
-    alone_on(course())
+    alone_on(spec())
 }
 
-fn alone_on(course: Course) -> (Vec<u32>, World) {
-    let mut world = World::new(course, 0, None);
-    while !world.home.is_over() {
+fn alone_on(spec: TrainingSpec) -> (Vec<u32>, World) {
+    let mut world = World::new(spec, 0, None);
+    while !world.node.is_finished() {
         world.turn(&mut stream(0, "alone", &[]));
     }
     world.check();
-    (world.keeper.bits(), world)
+    (world.full_replica.bits(), world)
 }
 
 #[test]
@@ -316,29 +320,29 @@ fn one_machine_trains_alone_and_learns() {
 }
 
 #[test]
-fn whatever_happens_to_the_machines_the_bits_are_those_of_one() {
-    check_random_faults(&course());
+fn random_faults_give_the_single_machine_result_bitwise() {
+    check_random_faults(&spec());
 }
 
 #[test]
 fn repeated_steps_survive_random_faults() {
-    let repeating = Course { data: REPEATING, ..course() };
+    let repeating = TrainingSpec { data: REPEATING, ..spec() };
     assert!(alone_on(repeating.clone()).0 != alone().0, "corrections change the result");
     check_random_faults(&repeating);
 }
 
-fn check_random_faults(course: &Course) {
-    let (expected, one) = alone_on(course.clone());
+fn check_random_faults(spec: &TrainingSpec) {
+    let (expected, one) = alone_on(spec.clone());
     for seed in 0..cases(300, 20_000) as u64 {
         let mut stream = stream(seed, "faults", &[]);
-        let mut world = World::new(course.clone(), seed, Some(3));
+        let mut world = World::new(spec.clone(), seed, Some(3));
         (0..3).for_each(|_| world.join());
         let (mut turns, mut faults) = (0, 0);
-        // When notices are taken back, which may be too late.
+        // The turns at which notices are withdrawn, possibly too late.
         let mut withdrawn: Vec<(usize, String)> = Vec::new();
-        while !world.home.is_over() {
+        while !world.node.is_finished() {
             turns += 1;
-            assert!(turns < 200_000, "seed {seed} comes to no end: {}", world.tell());
+            assert!(turns < 200_000, "seed {seed} does not finish: {}", world.describe());
             world.turn(&mut stream);
             if stream.below(150) == 0 && faults < 12 {
                 faults += 1;
@@ -347,26 +351,26 @@ fn check_random_faults(course: &Course) {
                 match (stream.below(11), victim) {
                     (0..3, Some(victim)) => world.kill(&victim),
                     (3..5, Some(victim)) => {
-                        world.workers.get_mut(&victim).unwrap().0.leaves(Some(5.0));
+                        world.workers.get_mut(&victim).unwrap().0.drain(Some(5.0));
                         withdrawn.extend(
                             (stream.below(2) == 0).then(|| (turns + stream.below(200), victim.clone())),
                         );
                         world.post(&victim);
                     }
                     (5, _) => {
-                        if let Some((steps, settled)) = world.home.keeper.whole(LAYERS) {
-                            let states = (0..LAYERS).map(|layer| world.keeper.state(layer).unwrap());
+                        if let Some((steps, settled)) = world.node.full_replica.full_model_progress(LAYERS) {
+                            let states = (0..LAYERS).map(|layer| world.full_replica.state(layer).unwrap());
                             world.saved = (steps, settled, states.collect());
                         }
                     }
-                    (6, _) => world.lose_home(),
-                    (7..9, Some(_)) => world.part(&mut stream),
+                    (6, _) => world.fail_leader(),
+                    (7..9, Some(_)) => world.break_random_link(&mut stream),
                     _ => world.join(),
                 }
             }
             for (_, name) in withdrawn.extract_if(.., |(at, _)| *at <= turns) {
                 if let Some((worker, _)) = world.workers.get_mut(&name) {
-                    worker.stays();
+                    worker.cancel_drain();
                     world.post(&name);
                 }
             }
@@ -376,23 +380,23 @@ fn check_random_faults(course: &Course) {
         }
         world.check();
         assert_eq!(validation::rejections(&world), 0, "seed {seed}");
-        assert!(world.keeper.bits() == expected, "seed {seed}: other bits");
+        assert!(world.full_replica.bits() == expected, "seed {seed}: the result is not bitwise identical");
         assert_eq!(world.losses(), one.losses(), "seed {seed}");
     }
 }
 
 #[test]
-fn a_machine_that_is_told_in_time_leaves_without_a_step_done_again() {
+fn drained_worker_leaves_without_repeating_a_step() {
     let expected = alone().0;
     for seed in 0..50 {
         let mut stream = stream(seed, "notices", &[]);
-        let mut world = World::new(course(), seed, Some(4));
+        let mut world = World::new(spec(), seed, Some(4));
         (0..4).for_each(|_| world.join());
-        while !world.home.is_over() {
-            if world.home.lead.steps() == 5 && world.workers.contains_key("w2") {
-                world.workers.get_mut("w2").unwrap().0.leaves(None);
+        while !world.node.is_finished() {
+            if world.node.leader.steps() == 5 && world.workers.contains_key("w2") {
+                world.workers.get_mut("w2").unwrap().0.drain(None);
                 world.post("w2");
-                while world.workers.contains_key("w2") && !world.home.is_over() {
+                while world.workers.contains_key("w2") && !world.node.is_finished() {
                     world.turn(&mut stream);
                 }
             }
@@ -404,37 +408,43 @@ fn a_machine_that_is_told_in_time_leaves_without_a_step_done_again() {
             .any(|event| matches!(event, Event::Layout { repeated_seconds, .. } if *repeated_seconds > 0.0));
         assert!(!repeated, "seed {seed}");
         assert!(world.events.iter().any(|event| matches!(event, Event::Gone { handed_over: true, .. })));
-        assert!(world.keeper.bits() == expected);
+        assert!(world.full_replica.bits() == expected);
     }
 }
 
 #[test]
-fn only_the_lanes_of_machines_that_are_lost_are_done_again() {
+fn only_lanes_of_failed_workers_are_recomputed() {
     let (expected, one) = alone();
     let mut kept = [0; 3];
     for seed in 0..cases(300, 20_000) as u64 {
         let (mut stream, stages) = (stream(seed, "kept", &[]), 1 + seed as u32 % 3);
-        let (mut world, machines) = (World::new(course(), seed, None), 2 * stages as usize + 1);
-        (world.home, world.keeper) = begin(&course(), (seed, Some(stages)), Some(machines), &world.saved, 0);
+        let (mut world, machines) = (World::new(spec(), seed, None), 2 * stages as usize + 1);
+        (world.node, world.full_replica) =
+            begin(&spec(), (seed, Some(stages)), Some(machines), &world.saved, 0);
         (0..machines).for_each(|_| world.join());
-        // What each had done when the step at hand began, and what the dead have done in steps that count.
-        let (mut before, mut steps, mut of_dead) = (BTreeMap::new(), 0, 0);
-        while !world.home.is_over() {
+        // Backward passes per worker at the start of the current step, and those of failed workers in
+        // committed steps.
+        let (mut before, mut steps, mut by_failed) = (BTreeMap::new(), 0, 0);
+        while !world.node.is_finished() {
             world.turn(&mut stream);
-            if std::mem::replace(&mut steps, world.home.lead.steps()) != steps {
+            if std::mem::replace(&mut steps, world.node.leader.steps()) != steps {
                 before = world.workers.iter().map(|(name, (_, toy))| (name.clone(), toy.done)).collect();
             }
             if steps > 0 && stream.below(60 * stages as usize) == 0 {
                 let victim = world.workers.keys().nth(stream.below(machines)).unwrap().clone();
-                of_dead += before.remove(&victim).unwrap_or(0);
+                by_failed += before.remove(&victim).unwrap_or(0);
                 world.kill(&victim);
                 world.join();
             }
         }
         world.check();
-        assert!(world.keeper.bits() == expected && world.losses() == one.losses(), "seed {seed}");
-        let done = of_dead + world.workers.values().map(|(_, toy)| toy.done).sum::<usize>();
-        assert!(stages > 1 || done == one.keeper.done, "seed {seed}: {done} lanes for {}", one.keeper.done);
+        assert!(world.full_replica.bits() == expected && world.losses() == one.losses(), "seed {seed}");
+        let done = by_failed + world.workers.values().map(|(_, toy)| toy.done).sum::<usize>();
+        assert!(
+            stages > 1 || done == one.full_replica.done,
+            "seed {seed}: {done} lanes for {}",
+            one.full_replica.done
+        );
         let keeps = |event: &&Event| matches!(event, Event::Layout { kept_lanes: 1.., .. });
         kept[stages as usize - 1] += world.events.iter().filter(keeps).count();
     }
@@ -442,28 +452,31 @@ fn only_the_lanes_of_machines_that_are_lost_are_done_again() {
 }
 
 #[test]
-fn a_letter_that_is_lost_before_its_receiver_knows_the_layout_is_missed() {
+fn message_lost_before_its_receiver_has_the_layout_triggers_recovery() {
     let expected = alone().0;
     let mut lost = 0;
     for seed in 0..200 {
-        let (mut world, mut stream) = (World::new(course(), seed, Some(4)), stream(seed, "early", &[]));
+        let (mut world, mut stream) = (World::new(spec(), seed, Some(4)), stream(seed, "early", &[]));
         (0..4).for_each(|_| world.join());
         let before = lost;
-        while !world.home.is_over() {
-            assert!(world.now < 200.0, "seed {seed} comes to no end: {}", world.tell());
+        while !world.node.is_finished() {
+            assert!(world.now < 200.0, "seed {seed} does not finish: {}", world.describe());
             world.turn(&mut stream);
-            let words =
-                || world.wires.iter().flat_map(|(ends, wire)| wire.iter().map(move |(word, _)| (ends, word)));
+            let messages =
+                || world.links.iter().flat_map(|(ends, link)| link.iter().map(move |(head, _)| (ends, head)));
             let is_behind = |who: &String| {
-                words().any(|(ends, word)| ends.1 == *who && matches!(word, Word::Layout { .. }))
+                messages()
+                    .any(|(ends, head)| ends.1 == *who && matches!(head, PipelineMessage::Layout { .. }))
             };
-            let early = words().find(|(ends, word)| matches!(word, Word::Want { .. }) && is_behind(&ends.1));
+            let early = messages().find(|(ends, head)| {
+                matches!(head, PipelineMessage::FetchLayer { .. }) && is_behind(&ends.1)
+            });
             if let (Some(ends), true) = (early.map(|(ends, _)| ends.clone()), lost == before) {
                 world.sever(ends);
                 lost += 1;
             }
         }
-        assert!(world.keeper.bits() == expected, "seed {seed}");
+        assert!(world.full_replica.bits() == expected, "seed {seed}");
     }
     assert!(lost > 10, "{lost}");
 }

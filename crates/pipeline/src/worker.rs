@@ -1,80 +1,82 @@
-//! A machine that trains a stage, or keeps the whole network: a state machine. Letters come in by [`Worker::hear`] and go out by
-//! [`Worker::letters`]; between them [`Worker::work`] does one piece of work at a time. It knows no sockets and no clock.
+//! The worker state machine, which runs one stage or holds the full-model replica.
+//!
+//! Messages enter through [`Worker::handle`] and leave through [`Worker::outbox`]. In between,
+//! [`Worker::work`] runs one pass at a time. The worker uses no sockets or clocks.
 
+mod accumulator;
 mod review;
 mod step;
-mod tally;
 
-use crate::network::{Network, Passes};
-use crate::word::{At, Letter, Machine, Role, Standing, Word};
-use dunlin_comm::{Buffer, Error, Lost, Result};
+use crate::model::{LayeredModel, Passes};
+use crate::protocol::{Envelope, Machine, PipelineMessage, Role, StepTag, WorkerState};
+use accumulator::Accumulator;
+use dunlin_comm::{Buffer, Error, RankFailure, Result};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
-use step::Busy;
-use tally::Tally;
+use step::StepState;
 
-/// One of the machines of a run.
+/// The state of one worker.
 pub(crate) struct Worker {
     name: String,
-    /// Where whoever leads is written to.
-    pub(crate) lead: String,
+    /// The leader's name.
+    pub(crate) leader: String,
     machine: Machine,
-    /// See [`Network::fingerprint`].
+    /// See [`LayeredModel::fingerprint`].
     pub(crate) fingerprint: Buffer,
     passes: Option<Passes>,
-    /// Tells runs apart.
+    /// The run ID.
     run: u64,
     view: u64,
-    /// Steps that its layers have learned from.
+    /// Number of steps applied to its layers.
     steps: u64,
     layers: BTreeSet<u32>,
     role: Option<Role>,
-    /// Layers that are still to come, and bytes that came.
+    /// Layers that have been requested but not yet received.
     fetching: BTreeSet<u32>,
     fetched: u64,
     is_ready: bool,
-    /// The gradient of its layers over all lanes of the step after `steps`.
+    /// The gradient of its layers for the next step, summed over all lanes but not yet applied.
     next: Option<Arc<Buffer>>,
     settled: Arc<Buffer>,
-    /// It will be taken away, within so many seconds if that is known.
-    leaving: Option<Option<f64>>,
-    busy: Option<Busy>,
-    tally: Tally,
-    /// See [`Standing::discarded`].
+    /// The pending preemption notice, with the seconds remaining if known.
+    notice: Option<Option<f64>>,
+    active: Option<StepState>,
+    accumulator: Accumulator,
+    /// See [`WorkerState::discarded`].
     discarded: u64,
     /// The correction for the next attempt at the current step.
     correction: Arc<Buffer>,
-    /// Words of a later layout than it knows.
-    early: Vec<(String, Word, Arc<Buffer>)>,
-    pub(crate) letters: Vec<Letter>,
+    /// Messages for a future view or step.
+    deferred: Vec<(String, PipelineMessage, Arc<Buffer>)>,
+    pub(crate) outbox: Vec<Envelope>,
     pub(crate) end: Option<End>,
 }
 
-/// Why nothing more is to be done.
+/// The reason why a worker has stopped.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum End {
     /// All steps are done.
-    Over,
-    /// The others go on without this one.
+    Finished,
+    /// The run continues without this worker.
     Left,
-    /// Something went wrong elsewhere, which was told there: the exit status.
+    /// Another process failed and reported the error. Holds the exit status.
     Failed(u8),
     /// The leader rejected this worker for the given reason.
     Rejected(String),
 }
 
 impl Worker {
-    /// One that has `layers` as they are after so many steps, before the last of which it was told this.
+    /// Creates a worker that holds `layers` after `steps` steps, and the `settled` values of the last step.
     pub(crate) fn new(
-        (name, lead): (String, String),
+        (name, leader): (String, String),
         machine: Machine,
         layers: Range<u32>,
         (steps, settled): (u64, Arc<Buffer>),
     ) -> Worker {
         Worker {
             name,
-            lead,
+            leader,
             machine,
             fingerprint: Buffer::new(),
             passes: None,
@@ -88,40 +90,40 @@ impl Worker {
             is_ready: false,
             next: None,
             settled,
-            leaving: None,
-            busy: None,
-            tally: Tally::default(),
+            notice: None,
+            active: None,
+            accumulator: Accumulator::default(),
             discarded: 0,
             correction: Arc::default(),
-            early: Vec::new(),
-            letters: Vec::new(),
+            deferred: Vec::new(),
+            outbox: Vec::new(),
             end: None,
         }
     }
 
-    /// How many steps its layers have learned from, and what it was told before the last, if it has all of `layers`.
-    pub(crate) fn whole(&self, layers: u32) -> Option<(u64, Arc<Buffer>)> {
-        let is_whole = self.layers.len() == layers as usize && self.fetching.is_empty();
-        is_whole.then(|| (self.steps, self.settled.clone()))
+    /// Returns the step count and the last `settled` values, if this worker holds all `layers` layers.
+    pub(crate) fn full_model_progress(&self, layers: u32) -> Option<(u64, Arc<Buffer>)> {
+        let has_all = self.layers.len() == layers as usize && self.fetching.is_empty();
+        has_all.then(|| (self.steps, self.settled.clone()))
     }
 
-    /// True if it will be taken away.
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.leaving.is_some()
+    /// Returns whether a preemption notice is pending.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.notice.is_some()
     }
 
-    /// True if it is in a layout.
+    /// Returns whether the worker is part of a layout.
     pub(crate) fn has_role(&self) -> bool {
         self.role.is_some()
     }
 
-    /// Says to whoever leads that it is there. What it was in the middle of is given up.
-    pub(crate) fn call(&mut self) {
-        self.busy = None;
+    /// Abandons any work in progress and sends a join request to the leader.
+    pub(crate) fn join(&mut self) {
+        self.active = None;
         self.role = None;
-        self.tally = Tally::default();
+        self.accumulator = Accumulator::default();
         self.correction = Arc::default();
-        let standing = Standing {
+        let worker_state = WorkerState {
             run: self.run,
             view: self.view,
             steps: self.steps,
@@ -129,201 +131,230 @@ impl Worker {
             has_next: self.next.is_some(),
             discarded: self.discarded,
         };
-        let word =
-            Word::Here { machine: self.machine.clone(), standing, fingerprint_bytes: self.fingerprint.len() };
+        let head = PipelineMessage::Join {
+            machine: self.machine.clone(),
+            worker_state,
+            fingerprint_bytes: self.fingerprint.len(),
+        };
         let body = [self.fingerprint.bytes(), self.settled.bytes()].concat();
-        self.tell_lead(word, Arc::new(Buffer::from(&body[..])));
-        if let Some(within) = self.leaving {
-            self.leaves(within); // whoever leads now may not know
+        self.send_to_leader(head, Arc::new(Buffer::from(&body[..])));
+        if let Some(within) = self.notice {
+            self.drain(within); // A new leader may not know about the notice.
         }
     }
 
-    /// Says that it will be taken away within so many seconds, if that is known.
-    pub(crate) fn leaves(&mut self, within: Option<f64>) {
-        self.leaving = Some(within);
-        self.tell_lead(Word::Leaving { within }, Arc::default());
+    /// Reports a preemption notice, with the seconds remaining if known.
+    pub(crate) fn drain(&mut self, within: Option<f64>) {
+        self.notice = Some(within);
+        self.send_to_leader(PipelineMessage::Draining { within }, Arc::default());
     }
 
-    /// Says that it will not be taken away after all.
-    pub(crate) fn stays(&mut self) {
-        self.leaving = None;
-        self.tell_lead(Word::Staying, Arc::default());
+    /// Withdraws the preemption notice.
+    pub(crate) fn cancel_drain(&mut self) {
+        self.notice = None;
+        self.send_to_leader(PipelineMessage::CancelDrain, Arc::default());
     }
 
-    /// Says that it cannot write to `who`, or hears it no more, which both may need for a step.
-    pub(crate) fn misses(&mut self, who: String) {
-        self.tell_lead(Word::Missed { who }, Arc::default());
+    /// Reports a broken connection to `peer`, which may have lost messages of the current step.
+    pub(crate) fn report_unreachable(&mut self, peer: String) {
+        self.send_to_leader(PipelineMessage::PeerUnreachable { peer }, Arc::default());
     }
 
-    fn tell_lead(&mut self, word: Word, body: Arc<Buffer>) {
-        self.letters.push(Letter { to: self.lead.clone(), word, body });
+    fn send_to_leader(&mut self, head: PipelineMessage, body: Arc<Buffer>) {
+        self.outbox.push(Envelope { to: self.leader.clone(), head, body });
     }
 
-    /// To another worker, which may be this one.
-    fn tell(&mut self, network: &mut dyn Network, to: &str, word: Word, body: Arc<Buffer>) -> Result<()> {
+    /// Sends a message to a worker, or handles it directly if it is for this one.
+    fn send(
+        &mut self,
+        model: &mut dyn LayeredModel,
+        to: &str,
+        head: PipelineMessage,
+        body: Arc<Buffer>,
+    ) -> Result<()> {
         if to == self.name {
-            return self.hear(network, &self.name.clone(), word, body);
+            return self.handle(model, &self.name.clone(), head, body);
         }
-        self.letters.push(Letter { to: to.into(), word, body });
+        self.outbox.push(Envelope { to: to.into(), head, body });
         Ok(())
     }
 
-    /// Takes in what `from` says.
+    /// Handles a message from `from`.
     ///
     /// # Errors
-    /// Those of the network; what ended the run elsewhere.
-    pub(crate) fn hear(
+    /// Returns the errors of the model.
+    pub(crate) fn handle(
         &mut self,
-        network: &mut dyn Network,
+        model: &mut dyn LayeredModel,
         from: &str,
-        word: Word,
+        head: PipelineMessage,
         body: Arc<Buffer>,
     ) -> Result<()> {
-        let (now, at) = (self.at(), at(&word));
-        match at {
-            Some(at) if at < now => return Ok(()), // of a layout or step that is no more
-            Some(at) if at > now => {
-                self.early.push((from.into(), word, body));
+        let (current, tag) = (self.tag(), tag_of(&head));
+        match tag {
+            Some(tag) if tag < current => return Ok(()), // The view or step is obsolete.
+            Some(tag) if tag > current => {
+                self.deferred.push((from.into(), head, body));
                 return Ok(());
             }
             _ => {}
         }
-        match word {
-            Word::Welcome { course, run } => (self.passes, self.run) = (Some(Passes::new(course)), run),
-            Word::Sound => self.tell_lead(Word::Echo, Arc::default()),
-            Word::Layout { view, steps, role, fetch } if view > self.view => {
-                self.lay_out(network, (view, steps), role, fetch, body)?;
+        match head {
+            PipelineMessage::Welcome { spec, run } => {
+                (self.passes, self.run) = (Some(Passes::new(spec)), run)
             }
-            // One that has not got it yet was not to be asked: the next layout will know.
-            Word::Want { view, layer } if self.layers.contains(&layer) => {
-                let state = Arc::new(network.state(layer)?);
-                self.tell(network, from, Word::State { view, layer }, state)?;
+            PipelineMessage::Probe => self.send_to_leader(PipelineMessage::ProbeReply, Arc::default()),
+            PipelineMessage::Layout { view, steps, role, fetch } if view > self.view => {
+                self.start_layout(model, (view, steps), role, fetch, body)?;
             }
-            Word::State { layer, .. } if self.fetching.remove(&layer) => {
-                network.restore(layer, &body)?;
+            // A request for a missing layer is ignored; the next layout corrects the source.
+            PipelineMessage::FetchLayer { view, layer } if self.layers.contains(&layer) => {
+                let state = Arc::new(model.state(layer)?);
+                self.send(model, from, PipelineMessage::LayerState { view, layer }, state)?;
+            }
+            PipelineMessage::LayerState { layer, .. } if self.fetching.remove(&layer) => {
+                model.restore(layer, &body)?;
                 self.layers.insert(layer);
                 self.fetched += body.len() as u64;
-                self.tell_if_ready();
+                self.notify_if_ready();
             }
-            Word::Go { view, step, kept } if view == self.view => self.begin(network, (step, kept), &body)?,
-            Word::Forth { lane, .. } => self.with(|busy| busy.inputs.insert(lane, body)),
-            Word::Back { lane, .. } => self.with(|busy| busy.slopes.insert(lane, body)),
-            Word::Part { pipeline, nodes, .. } => {
-                self.with(|busy| busy.parts.insert(pipeline, (nodes, body)));
-                self.add_up(network)?;
+            PipelineMessage::StartStep { view, step, salvaged } if view == self.view => {
+                self.start_step(model, (step, salvaged), &body)?
             }
-            Word::Total { stage, of, .. } => {
-                self.with(|busy| busy.totals.insert((stage, of), body));
-                self.finish(network)?;
+            PipelineMessage::Activation { lane, .. } => {
+                self.with_step(|active| active.inputs.insert(lane, body))
             }
-            Word::Report { .. } => {
-                self.with(|busy| busy.reports.insert(from.into(), body));
-                self.finish(network)?;
+            PipelineMessage::ActivationGradient { lane, .. } => {
+                self.with_step(|active| active.output_gradients.insert(lane, body))
             }
-            Word::Discard { view } if view > self.view => {
+            PipelineMessage::PartialSum { pipeline, nodes, .. } => {
+                self.with_step(|active| active.parts.insert(pipeline, (nodes, body)));
+                self.reduce_shard(model)?;
+            }
+            PipelineMessage::ReducedShard { stage, shard, .. } => {
+                self.with_step(|active| active.totals.insert((stage, shard), body));
+                self.finish_step(model)?;
+            }
+            PipelineMessage::Report { .. } => {
+                self.with_step(|active| active.reports.insert(from.into(), body));
+                self.finish_step(model)?;
+            }
+            PipelineMessage::Discard { view } if view > self.view => {
                 (self.view, self.discarded, self.correction) = (view, view, body);
-                (self.busy, self.next, self.tally) = (None, None, Tally::default());
+                (self.active, self.next, self.accumulator) = (None, None, Accumulator::default());
             }
-            Word::Rejected { reason } => self.end = Some(End::Rejected(reason)),
-            Word::Leave => self.end = Some(End::Left),
-            Word::Over { steps } => {
-                self.settle(network, steps, &body)?;
-                self.end = Some(End::Over);
+            PipelineMessage::Rejected { reason } => self.end = Some(End::Rejected(reason)),
+            PipelineMessage::Exit => self.end = Some(End::Left),
+            PipelineMessage::Finished { steps } => {
+                self.advance_to(model, steps, &body)?;
+                self.end = Some(End::Finished);
             }
-            Word::Failed { status: Lost::GONE, .. } => {} // whoever leads next goes on from what was saved
-            Word::Failed { status, .. } => self.end = Some(End::Failed(status)),
+            PipelineMessage::Failed { status: RankFailure::GONE, .. } => {} // The next leader resumes from the checkpoint.
+            PipelineMessage::Failed { status, .. } => self.end = Some(End::Failed(status)),
             _ => {}
         }
         Ok(())
     }
 
-    /// The step at hand; between layouts none.
-    fn at(&self) -> At {
-        At { view: self.view, step: self.busy.as_ref().map_or(0, |busy| busy.step + 1) }
+    /// Returns the tag of the current step. Its step field is 0 between layouts and the step plus one
+    /// otherwise.
+    fn tag(&self) -> StepTag {
+        StepTag { view: self.view, step: self.active.as_ref().map_or(0, |active| active.step + 1) }
     }
 
-    /// Does something with the step at hand.
-    fn with<T>(&mut self, work: impl FnOnce(&mut Busy) -> T) {
-        if let Some(busy) = &mut self.busy {
-            work(busy);
+    /// Updates the step in progress, if there is one.
+    fn with_step<T>(&mut self, work: impl FnOnce(&mut StepState) -> T) {
+        if let Some(active) = &mut self.active {
+            work(active);
         }
     }
 
-    /// So many `steps` count: learns from the last if it has not, and has nothing of use if that cannot be.
-    fn settle(&mut self, network: &mut dyn Network, steps: u64, settled: &Arc<Buffer>) -> Result<()> {
-        self.tally.turn_to(steps, self.role.as_ref().map_or(0..0, |role| role.layers.clone()));
+    /// Advances to `steps` committed steps. Applies the pending gradient if the layers are one step behind,
+    /// and drops them if they cannot catch up.
+    fn advance_to(&mut self, model: &mut dyn LayeredModel, steps: u64, settled: &Arc<Buffer>) -> Result<()> {
+        self.accumulator.reset_for(steps, self.role.as_ref().map_or(0..0, |role| role.layers.clone()));
         let next = self.next.take();
         if steps == self.steps + 1
             && let (Some(gradient), Some(first), Some(last)) = (next, self.layers.first(), self.layers.last())
         {
-            network.apply(self.steps, *first..last + 1, numbers(&gradient), settled)?;
+            model.apply(self.steps, *first..last + 1, as_floats(&gradient), settled)?;
         } else if steps != self.steps {
             self.layers.clear();
         }
-        // Whoever leads next may have to ask for it.
+        // A new leader may need these values.
         (self.steps, self.settled) = (steps, settled.clone());
         Ok(())
     }
 
-    fn lay_out(
+    fn start_layout(
         &mut self,
-        network: &mut dyn Network,
+        model: &mut dyn LayeredModel,
         (view, steps): (u64, u64),
         role: Option<Role>,
         fetch: Vec<(u32, String)>,
         settled: Arc<Buffer>,
     ) -> Result<()> {
-        self.busy = None;
+        self.active = None;
         (self.view, self.role, self.is_ready, self.fetched) = (view, role, false, 0);
-        self.settle(network, steps, &settled)?;
+        self.advance_to(model, steps, &settled)?;
         self.fetching = fetch.iter().map(|(layer, _)| *layer).collect();
         for (layer, from) in fetch {
-            self.tell(network, &from, Word::Want { view, layer }, Arc::default())?;
+            self.send(model, &from, PipelineMessage::FetchLayer { view, layer }, Arc::default())?;
         }
-        self.tell_if_ready();
-        self.hear_early(network)
+        self.notify_if_ready();
+        self.handle_deferred(model)
     }
 
-    /// Hears again what came too early.
-    fn hear_early(&mut self, network: &mut dyn Network) -> Result<()> {
-        for (from, word, body) in std::mem::take(&mut self.early) {
-            self.hear(network, &from, word, body)?;
+    /// Retries the deferred messages.
+    fn handle_deferred(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+        for (from, head, body) in std::mem::take(&mut self.deferred) {
+            self.handle(model, &from, head, body)?;
         }
         Ok(())
     }
 
-    fn tell_if_ready(&mut self) {
+    fn notify_if_ready(&mut self) {
         if self.fetching.is_empty() && !std::mem::replace(&mut self.is_ready, true) {
-            let word = Word::Ready { view: self.view, bytes: self.fetched, lanes: self.tally.lanes() };
-            self.tell_lead(word, Arc::default());
+            let head = PipelineMessage::Ready {
+                view: self.view,
+                bytes: self.fetched,
+                lanes: self.accumulator.lanes(),
+            };
+            self.send_to_leader(head, Arc::default());
         }
     }
 }
 
-/// All of a buffer of numbers.
-fn numbers(buffer: &Buffer) -> &[f32] {
+/// Views a buffer as `f32` values.
+fn as_floats(buffer: &Buffer) -> &[f32] {
     buffer.slice(0, buffer.len() / size_of::<f32>()).unwrap_or_default()
 }
 
-/// When a word counts: asking for layers comes before all steps of a layout.
-fn at(word: &Word) -> Option<At> {
-    match word {
-        Word::Want { view, .. } | Word::State { view, .. } => Some(At { view: *view, step: 0 }),
-        Word::Forth { at, .. } | Word::Back { at, .. } => Some(*at),
-        Word::Part { at, .. } | Word::Total { at, .. } | Word::Report { at } => Some(*at),
+/// Returns the tag of a message, if it has one. Layer transfers precede all steps of their view.
+fn tag_of(head: &PipelineMessage) -> Option<StepTag> {
+    match head {
+        PipelineMessage::FetchLayer { view, .. } | PipelineMessage::LayerState { view, .. } => {
+            Some(StepTag { view: *view, step: 0 })
+        }
+        PipelineMessage::Activation { tag, .. } | PipelineMessage::ActivationGradient { tag, .. } => {
+            Some(*tag)
+        }
+        PipelineMessage::PartialSum { tag, .. }
+        | PipelineMessage::ReducedShard { tag, .. }
+        | PipelineMessage::Report { tag } => Some(*tag),
         _ => None,
     }
 }
 
-/// Where it stands, without the numbers.
+/// Omits gradients and parameters.
 impl std::fmt::Debug for Worker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} in view {} after {} steps with {:?}, ", self.name, self.view, self.steps, self.layers)?;
-        write!(f, "fetching {:?}, at {:?}, role {:?}", self.fetching, self.busy, self.role)
+        write!(f, "fetching {:?}, at {:?}, role {:?}", self.fetching, self.active, self.role)
     }
 }
 
-/// What a run ends with that was lost for good.
-pub(crate) fn gone(text: String) -> Error {
-    Error::Failed { status: Lost::GONE, text }
+/// Returns the error for a failure from which the run cannot recover in memory.
+pub(crate) fn unrecoverable(text: String) -> Error {
+    Error::Failed { status: RankFailure::GONE, text }
 }

@@ -1,109 +1,109 @@
-//! When each machine was there, and when the run went on.
+//! The lifetime of each machine and the periods in which the run was active.
 
-use super::{Moment, Span};
+use super::{Span, TimedEvent};
 use crate::ledger::Event;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// A machine, from its coming to its end.
+/// The history of one machine in the run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Machine {
-    /// Its number in the run.
+    /// The worker ID.
     pub worker: u64,
-    /// What it is called.
+    /// The host name.
     pub host: String,
-    /// Where it is rented, if that was said.
+    /// The availability zone, if known.
     pub zone: Option<String>,
-    /// True if it is not taken away, and has the price of such machines.
+    /// Whether the machine is on-demand and priced accordingly.
     pub stays: bool,
-    /// When it came.
+    /// The time at which it joined.
     pub from: f64,
-    /// Until when it was there; so far, if it still is.
+    /// The time at which it left, or that of the last line if it is still running.
     pub to: f64,
-    /// When it was first said that it would be taken away.
+    /// The time of its first preemption notice.
     pub noticed: Option<f64>,
-    /// How its time ended.
+    /// How it left the run.
     pub end: End,
-    /// What it did: all of its time, without gaps.
+    /// Its activities, which cover its lifetime without gaps.
     pub uses: Vec<Span>,
 }
 
-/// How a machine's time in a run ends.
+/// How a machine left a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "how", rename_all = "snake_case")]
 pub enum End {
-    /// It is still there.
+    /// It is still running.
     There,
-    /// The run stopped, not the machine.
+    /// It stopped because the run did.
     Stopped,
-    /// It went while the run went on.
+    /// It failed or exited while the run continued.
     Gone {
-        /// True if it had handed over all that it had.
+        /// Whether it was drained first.
         handed_over: bool,
-        /// In words.
+        /// A description of the cause.
         why: String,
     },
 }
 
-/// A time in which the run went on.
+/// A period in which the run was active.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Part {
-    /// Since when.
+    /// The start time.
     pub from: f64,
-    /// Until when.
+    /// The end time.
     pub to: f64,
 }
 
 impl Part {
-    /// How long it was, seconds.
+    /// Returns the duration in seconds.
     pub fn seconds(&self) -> f64 {
         self.to - self.from
     }
 }
 
-/// What is known while lines are read one by one.
+/// The state of a scan over the ledger.
 #[derive(Default)]
-struct Walk {
+struct Scan {
     machines: Vec<Machine>,
-    /// Who is there, by number: a place in `machines`.
-    there: BTreeMap<u64, usize>,
+    /// The index in `machines` of each running worker, by worker ID.
+    running: BTreeMap<u64, usize>,
     parts: Vec<Part>,
-    is_going: bool,
-    /// Last sign of training in this part.
+    is_active: bool,
+    /// The time of the last step or layout in this part.
     trained: Option<f64>,
 }
 
-/// All machines, without their uses, and the parts of the run.
-pub(super) fn lives(moments: &[Moment<'_>]) -> (Vec<Machine>, Vec<Part>) {
-    let last_named = last_named(moments);
-    let mut walk = Walk::default();
-    for (number, Moment { at, event }) in moments.iter().enumerate() {
-        walk.is_at(*at, event);
+/// Returns all machines, without their activities, and the active periods of the run.
+pub(super) fn lifetimes(entries: &[TimedEvent<'_>]) -> (Vec<Machine>, Vec<Part>) {
+    let last_mention = last_mention(entries);
+    let mut scan = Scan::default();
+    for (number, TimedEvent { at, event }) in entries.iter().enumerate() {
+        scan.advance_to(*at, event);
         match event {
-            Event::Came { .. } => walk.come(*at, event),
+            Event::Came { .. } => scan.join(*at, event),
             Event::Noticed { worker, .. } => {
-                if let Some(place) = walk.there.get(worker) {
-                    walk.machines[*place].noticed.get_or_insert(*at);
+                if let Some(index) = scan.running.get(worker) {
+                    scan.machines[*index].noticed.get_or_insert(*at);
                 }
             }
             Event::Gone { worker, handed_over, why } => {
                 let end = End::Gone { handed_over: *handed_over, why: why.clone() };
-                walk.leave(*worker, *at, end);
+                scan.leave(*worker, *at, end);
             }
-            Event::Step { .. } | Event::Layout { .. } => walk.trained = Some(*at),
-            Event::Begun { .. } => walk.begin_again(*at, |worker| last_named[&worker] > number),
-            Event::Ended { .. } => walk.stop(*at),
+            Event::Step { .. } | Event::Layout { .. } => scan.trained = Some(*at),
+            Event::Begun { .. } => scan.restart(*at, |worker| last_mention[&worker] > number),
+            Event::Ended { .. } => scan.stop(*at),
             _ => {}
         }
     }
-    (walk.machines, walk.parts)
+    (scan.machines, scan.parts)
 }
 
-/// By machine, the last line that names it.
-fn last_named(moments: &[Moment<'_>]) -> BTreeMap<u64, usize> {
+/// Returns the index of the last line that mentions each worker.
+fn last_mention(entries: &[TimedEvent<'_>]) -> BTreeMap<u64, usize> {
     let mut last = BTreeMap::new();
-    for (number, moment) in moments.iter().enumerate() {
-        match moment.event {
+    for (number, entry) in entries.iter().enumerate() {
+        match entry.event {
             Event::Came { worker, .. } | Event::Noticed { worker, .. } | Event::Gone { worker, .. } => {
                 last.insert(*worker, number);
             }
@@ -114,25 +114,25 @@ fn last_named(moments: &[Moment<'_>]) -> BTreeMap<u64, usize> {
     last
 }
 
-impl Walk {
-    /// Time goes on, for the run and whoever is there.
-    fn is_at(&mut self, at: f64, event: &Event) {
-        if !self.is_going && matches!(event, Event::Came { .. } | Event::Begun { .. }) {
+impl Scan {
+    /// Extends the current part and all running machines to time `at`.
+    fn advance_to(&mut self, at: f64, event: &Event) {
+        if !self.is_active && matches!(event, Event::Came { .. } | Event::Begun { .. }) {
             self.parts.push(Part { from: at, to: at });
-            self.is_going = true;
+            self.is_active = true;
         }
-        if let Some(part) = self.parts.last_mut().filter(|_| self.is_going) {
+        if let Some(part) = self.parts.last_mut().filter(|_| self.is_active) {
             part.to = at;
         }
-        for place in self.there.values() {
-            self.machines[*place].to = at;
+        for index in self.running.values() {
+            self.machines[*index].to = at;
         }
     }
 
-    fn come(&mut self, at: f64, event: &Event) {
+    fn join(&mut self, at: f64, event: &Event) {
         let Event::Came { worker, host, zone, stays } = event else { return };
-        // A new leader may name those again that are there.
-        self.there.entry(*worker).or_insert_with(|| {
+        // A new leader may record running workers again.
+        self.running.entry(*worker).or_insert_with(|| {
             self.machines.push(Machine {
                 worker: *worker,
                 host: host.clone(),
@@ -149,28 +149,29 @@ impl Walk {
     }
 
     fn leave(&mut self, worker: u64, at: f64, end: End) {
-        let Some(place) = self.there.remove(&worker) else { return };
-        (self.machines[place].to, self.machines[place].end) = (at, end);
+        let Some(index) = self.running.remove(&worker) else { return };
+        (self.machines[index].to, self.machines[index].end) = (at, end);
     }
 
     fn stop(&mut self, at: f64) {
-        for worker in self.there.keys().copied().collect::<Vec<_>>() {
+        for worker in self.running.keys().copied().collect::<Vec<_>>() {
             self.leave(worker, at, End::Stopped);
         }
-        (self.is_going, self.trained) = (false, None);
+        (self.is_active, self.trained) = (false, None);
     }
 
-    /// Training goes on after its leader was lost. Either the machines are still there, and some of them are named again; or all
-    /// went with the leader, nobody wrote that down, and the run was begun anew, perhaps much later.
-    fn begin_again(&mut self, at: f64, is_named_again: impl Fn(u64) -> bool) {
+    /// Handles a restart after a leader failure. If any machine is mentioned again, the machines survived.
+    /// Otherwise they all failed with the leader without being recorded, and the run was restarted, possibly
+    /// much later.
+    fn restart(&mut self, at: f64, is_mentioned_again: impl Fn(u64) -> bool) {
         let Some(trained) = self.trained else { return };
         let before: Vec<u64> = self
-            .there
+            .running
             .iter()
-            .filter(|(_, place)| self.machines[**place].from <= trained)
+            .filter(|(_, index)| self.machines[**index].from <= trained)
             .map(|(worker, _)| *worker)
             .collect();
-        if before.is_empty() || before.iter().any(|worker| is_named_again(*worker)) {
+        if before.is_empty() || before.iter().any(|worker| is_mentioned_again(*worker)) {
             return;
         }
         for worker in before {
@@ -179,7 +180,7 @@ impl Walk {
         if let Some(part) = self.parts.last_mut() {
             part.to = trained;
         }
-        let first = self.there.values().map(|place| self.machines[*place].from).fold(at, f64::min);
+        let first = self.running.values().map(|index| self.machines[*index].from).fold(at, f64::min);
         self.parts.push(Part { from: first, to: at });
     }
 }

@@ -1,180 +1,199 @@
-//! Which machines are worth their price. A run rents none itself: it says which are [released](Event::Released) and
-//! [wanted](Event::Wanted), and counts on those that it has let go as a replay does, until one that is wanted does not come.
+//! Decides which machines are worth their price.
+//!
+//! A run rents no machines itself, so accounts, images and quotas stay in the user's own command. It reports
+//! which machines are [released](Event::Released) and [requested](Event::Wanted). Like a replay, it assumes
+//! that a released machine can be requested again, until a request goes unanswered.
 
-use crate::choose::{Present, Situation};
+use crate::layout_policy::{AvailableWorker, ClusterState};
 use crate::ledger::{Event, Line, ongoing};
-use crate::word::Machine;
+use crate::protocol::Machine;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// A machine is kept for so many intervals after a plan has wanted it last: unlike one of a replay, it takes time to start again.
-const KEPT: f64 = 5.0;
-/// How long a machine that is wanted may take to come, seconds.
-const COMING_S: f64 = 600.0;
-/// One that is there or on its way makes room only for one that costs less than this share of it.
-const CHEAPER: f64 = 0.9;
+/// Number of intervals for which a machine is kept after a plan last needed it. Unlike in a replay, a real
+/// machine takes time to restart.
+const RETENTION_INTERVALS: f64 = 5.0;
+/// Seconds that a requested machine may take to join.
+const REQUEST_TIMEOUT_S: f64 = 600.0;
+/// A running or requested machine is replaced only by one that costs less than this fraction of its price.
+const REPLACEMENT_THRESHOLD: f64 = 0.9;
 
-/// What machines cost.
+/// A source of machine prices.
 pub trait Prices: Send {
-    /// Dollars an hour for `machine`, `now` seconds after whoever leads began to.
+    /// Returns the price of `machine` in dollars per hour, `now` seconds after the current leader started.
     fn of(&self, machine: &Machine, now: f64) -> f64;
 
-    /// Begins to look for new prices.
+    /// Starts looking for new prices. Must return quickly.
     fn renew(&mut self) {}
 
-    /// Takes in those that were found, if any; says what is wrong with them. Neither takes long.
+    /// Applies any new prices, and returns a message if they are invalid. Must return quickly.
     fn news(&mut self) -> Option<String> {
         None
     }
 }
 
-/// The machines that are there or can be had, and which of them are to be paid for.
+/// The machines that are running or can be requested, and which of them to pay for.
 pub struct Budget {
     pub(super) prices: Box<dyn Prices>,
-    /// What was told last of spot machines.
-    told: f64,
-    /// What the host is called that leads.
-    home: String,
-    there: BTreeMap<u64, Present>,
-    /// Machines that can be had, and since when each is wanted.
+    /// The last reported spot price.
+    reported_price: f64,
+    /// The leader's host name.
+    leader_host: String,
+    running: BTreeMap<u64, AvailableWorker>,
+    /// The machines that can be requested, each with the time of its pending request, if any.
     absent: Vec<(Machine, Option<f64>)>,
-    /// When plans were made, and for how many machines.
+    /// The time and machine count of each recent plan.
     plans: VecDeque<(f64, u32)>,
-    /// Those that are there and not among the cheapest that the plans need.
-    shunned: BTreeSet<u64>,
+    /// The running workers that are not among the cheapest machines that the plans need.
+    deprioritized: BTreeSet<u64>,
     released: BTreeSet<u64>,
-    /// Those that ever were: one that is needed again may be on its way out already.
-    dismissed: BTreeSet<u64>,
-    /// Of how many machines the last plan has known.
+    /// The workers that were ever released. One that is needed again may already be shutting down.
+    ever_released: BTreeSet<u64>,
+    /// Number of machines that were available to the last plan.
     offered: usize,
 }
 
-/// Of [`Budget::there`] or [`Budget::absent`].
-enum Which {
-    There(u64),
+/// A key into [`Budget::running`] or [`Budget::absent`].
+enum Candidate {
+    Running(u64),
     Absent(usize),
 }
 
 impl Budget {
-    /// Of a run that is led on the host `home`, and may ask for machines that stay until it has `on_demand` of them.
-    pub fn new(prices: Box<dyn Prices>, on_demand: u32, home: String) -> Budget {
+    /// Creates the budget of a run that is led on `leader_host` and may have up to `on_demand` on-demand
+    /// machines.
+    pub fn new(prices: Box<dyn Prices>, on_demand: u32, leader_host: String) -> Budget {
         Budget {
-            told: prices.of(&Machine::default(), 0.0),
+            reported_price: prices.of(&Machine::default(), 0.0),
             prices,
-            home,
-            there: BTreeMap::new(),
+            leader_host,
+            running: BTreeMap::new(),
             absent: vec![(Machine { stays: true, ..Machine::default() }, None); on_demand as usize],
             plans: VecDeque::new(),
-            shunned: BTreeSet::new(),
+            deprioritized: BTreeSet::new(),
             released: BTreeSet::new(),
-            dismissed: BTreeSet::new(),
+            ever_released: BTreeSet::new(),
             offered: 0,
         }
     }
 
-    /// The same for one who takes over the run of these `lines`: it counts on the machines that whoever led before had, or had let go.
-    pub fn after(mut self, lines: &[Line]) -> Budget {
-        let mut there = BTreeMap::new();
+    /// Restores the budget of a new leader from the ledger `lines`. Machines that the previous leader had or
+    /// released count as available.
+    pub fn resume(mut self, lines: &[Line]) -> Budget {
+        let mut running = BTreeMap::new();
         for Line { event, .. } in ongoing(lines) {
             match event.clone() {
                 Event::Came { worker, host, zone, stays } => {
-                    self.come(there.entry(worker).or_insert(Machine { host, zone, stays }));
+                    self.on_join(running.entry(worker).or_insert(Machine { host, zone, stays }));
                 }
-                Event::Released { worker, .. } => self.dismissed.extend([worker]),
+                Event::Released { worker, .. } => self.ever_released.extend([worker]),
                 Event::Gone { worker, .. } => {
-                    there.remove(&worker).iter().for_each(|gone| self.go(worker, gone))
+                    running.remove(&worker).iter().for_each(|departed| self.on_leave(worker, departed))
                 }
-                // They come again under other numbers.
+                // These workers rejoin with new IDs.
                 Event::Begun { .. } | Event::Ended { .. } => {
-                    self.absent.extend(std::mem::take(&mut there).into_values().map(|one| (one, None)))
+                    self.absent.extend(std::mem::take(&mut running).into_values().map(|entry| (entry, None)))
                 }
                 _ => {}
             }
         }
-        self.absent.extend(there.into_values().map(|machine| (machine, None)));
+        self.absent.extend(running.into_values().map(|machine| (machine, None)));
         self
     }
 
-    /// Dollars an hour as plans count them. The host that leads is paid for anyway, so its workers are never too dear.
+    /// Returns the price for planning, in dollars per hour. The leader's host is paid for anyway, so its
+    /// workers are never too expensive.
     pub(super) fn price(&self, machine: &Machine, now: f64) -> f64 {
         let price = self.prices.of(machine, now);
-        if machine.host == self.home { price.min(self.prices.of(&Machine::default(), 0.0)) } else { price }
+        if machine.host == self.leader_host {
+            price.min(self.prices.of(&Machine::default(), 0.0))
+        } else {
+            price
+        }
     }
 
-    /// Takes in new prices; says what is wrong with them, or that they have changed by a tenth or more.
-    pub(super) fn news(&mut self, now: f64) -> Option<String> {
+    /// Applies new prices. Returns a message if they are invalid or have changed by at least 10%.
+    pub(super) fn refresh_prices(&mut self, now: f64) -> Option<String> {
         self.prices.news().or_else(|| {
-            let (price, told) = (self.prices.of(&Machine::default(), now), self.told);
-            (price.min(told) < CHEAPER * price.max(told)).then(|| {
-                self.told = price;
-                format!("a spot machine now costs up to ${price:.3} an hour, after ${told:.3}")
+            let (price, reported_price) = (self.prices.of(&Machine::default(), now), self.reported_price);
+            (price.min(reported_price) < REPLACEMENT_THRESHOLD * price.max(reported_price)).then(|| {
+                self.reported_price = price;
+                format!(
+                    "a spot machine now costs up to ${price:.3} per hour, previously ${reported_price:.3}"
+                )
             })
         })
     }
 
-    fn come(&mut self, machine: &Machine) {
-        let alike = self.absent.iter().enumerate().filter(|(_, (other, _))| other.stays == machine.stays);
-        let nearest = alike.max_by_key(|(_, (other, wanted))| (wanted.is_some(), other.zone == machine.zone));
+    fn on_join(&mut self, machine: &Machine) {
+        let same_kind = self.absent.iter().enumerate().filter(|(_, (other, _))| other.stays == machine.stays);
+        let nearest = same_kind
+            .max_by_key(|(_, (other, requested_at))| (requested_at.is_some(), other.zone == machine.zone));
         if let Some((at, _)) = nearest {
             self.absent.remove(at);
         }
     }
 
-    fn go(&mut self, worker: u64, machine: &Machine) {
+    fn on_leave(&mut self, worker: u64, machine: &Machine) {
         self.released.remove(&worker);
-        // Any other was taken away.
-        if self.dismissed.remove(&worker) || machine.stays {
+        // Any other machine was preempted and cannot be requested.
+        if self.ever_released.remove(&worker) || machine.stays {
             self.absent.push((machine.clone(), None));
         }
     }
 
-    /// Those that are not there and can be had.
+    /// Returns the machines that are not running but can be requested.
     pub(super) fn absent(&self) -> impl Iterator<Item = &Machine> {
         self.absent.iter().map(|(machine, _)| machine)
     }
 
     pub(super) fn shuns(&self, worker: u64) -> bool {
-        self.shunned.contains(&worker)
+        self.deprioritized.contains(&worker)
     }
 
-    /// A plan is for so many `machines` of those that were `offered`.
+    /// Records a plan that uses `machines` of the `offered` machines.
     pub(super) fn plan(&mut self, (machines, offered): (u32, u32), now: f64, interval_s: f64) {
         self.offered = offered as usize;
-        self.plans.retain(|(at, _)| now - at < KEPT * interval_s);
+        self.plans.retain(|(at, _)| now - at < RETENTION_INTERVALS * interval_s);
         self.plans.push_back((now, machines));
     }
 
-    /// How many machines are to be paid for; none before the first plan.
-    pub(super) fn kept(&self) -> Option<u32> {
+    /// Returns the number of machines to pay for, or `None` before the first plan.
+    pub(super) fn paid_machines(&self) -> Option<u32> {
         self.plans.iter().map(|(_, machines)| *machines).max()
     }
 
-    /// Sees who has come and gone, and who has not come.
-    pub(super) fn count(&mut self, situation: &Situation) -> Option<Event> {
-        let before = std::mem::replace(&mut self.there, situation.there.clone());
-        let gone = before.iter().filter(|(id, _)| !situation.there.contains_key(id));
-        gone.for_each(|(id, one)| self.go(*id, &one.machine));
-        let new = situation.there.iter().filter(|(id, _)| !before.contains_key(id));
-        new.for_each(|(_, one)| self.come(&one.machine));
-        let is_late =
-            |(_, wanted): &(Machine, Option<f64>)| wanted.is_some_and(|at| situation.now - at > COMING_S);
+    /// Updates the set of running machines, and gives up on a request that has timed out.
+    pub(super) fn update(&mut self, cluster: &ClusterState) -> Option<Event> {
+        let before = std::mem::replace(&mut self.running, cluster.there.clone());
+        let departed = before.iter().filter(|(id, _)| !cluster.there.contains_key(id));
+        departed.for_each(|(id, entry)| self.on_leave(*id, &entry.machine));
+        let new = cluster.there.iter().filter(|(id, _)| !before.contains_key(id));
+        new.for_each(|(_, entry)| self.on_join(&entry.machine));
+        let is_late = |(_, requested_at): &(Machine, Option<f64>)| {
+            requested_at.is_some_and(|at| cluster.now - at > REQUEST_TIMEOUT_S)
+        };
         self.absent.remove(self.absent.iter().position(is_late)?);
-        let text = format!("a machine that was wanted has not come within {COMING_S} s; planning without it");
+        let text =
+            format!("a requested machine did not join within {REQUEST_TIMEOUT_S} s; planning without it");
         Some(Event::Remark { text })
     }
 
-    /// Finds the cheapest machines for the plans, asks for those of them that are absent, and lets go of the others that `used` machines leave over.
-    pub(super) fn settle(&mut self, used: u32, now: f64) -> Vec<Event> {
-        // A newcomer is not sent away by a plan that has not known of it.
-        let is_known = self.offered == self.there.len() + self.absent.len();
-        let Some(kept) = self.kept().filter(|_| is_known) else { return Vec::new() };
+    /// Selects the cheapest machines for the plans and requests those that are not running. Releases the
+    /// rest, except as needed to keep `used` machines in the layout.
+    pub(super) fn rebalance(&mut self, used: u32, now: f64) -> Vec<Event> {
+        // A plan that predates a worker must not release it.
+        let is_known = self.offered == self.running.len() + self.absent.len();
+        let Some(budgeted) = self.paid_machines().filter(|_| is_known) else { return Vec::new() };
         let mut events = Vec::new();
         let (mut present, mut spare) = (0, Vec::new());
-        self.shunned.clear();
-        for (place, (which, dollars_per_hour)) in (0..).zip(self.cheapest_first(now)) {
-            match which {
-                Which::Absent(at) => {
-                    if let ((machine, wanted @ None), true) = (&mut self.absent[at], place < kept) {
-                        *wanted = Some(now);
+        self.deprioritized.clear();
+        for (position, (candidate, dollars_per_hour)) in (0..).zip(self.cheapest_first(now)) {
+            match candidate {
+                Candidate::Absent(at) => {
+                    if let ((machine, requested_at @ None), true) =
+                        (&mut self.absent[at], position < budgeted)
+                    {
+                        *requested_at = Some(now);
                         events.push(Event::Wanted {
                             stays: machine.stays,
                             zone: machine.zone.clone(),
@@ -182,53 +201,55 @@ impl Budget {
                         });
                     }
                 }
-                // It stands in for a cheaper one until that is there.
-                Which::There(id) if place < kept || present < used => {
+                // Keep this worker until its cheaper replacement has joined.
+                Candidate::Running(id) if position < budgeted || present < used => {
                     present += 1;
                     self.released.remove(&id);
                 }
-                Which::There(id) => {
-                    self.shunned.insert(id);
+                Candidate::Running(id) => {
+                    self.deprioritized.insert(id);
                     spare.push((id, dollars_per_hour));
                 }
             }
         }
         for (worker, dollars_per_hour) in spare {
-            let Present { machine: Machine { host, .. }, is_busy } = &self.there[&worker];
+            let AvailableWorker { machine: Machine { host, .. }, is_busy } = &self.running[&worker];
             if !is_busy && self.released.insert(worker) {
-                self.dismissed.insert(worker);
-                let whole_host = *host != self.home
+                self.ever_released.insert(worker);
+                let whole_host = *host != self.leader_host
                     && self
-                        .there
+                        .running
                         .iter()
-                        .all(|(id, one)| one.machine.host != *host || self.released.contains(id));
+                        .all(|(id, entry)| entry.machine.host != *host || self.released.contains(id));
                 events.push(Event::Released { worker, host: host.clone(), whole_host, dollars_per_hour });
             }
         }
         events
     }
 
-    /// All machines with their prices. Of equal ones, those first that would be missed most.
-    fn cheapest_first(&self, now: f64) -> Vec<(Which, f64)> {
-        let there = self.there.iter().map(|(id, one)| {
+    /// Returns all machines with their prices, cheapest first. Ties favor machines that are already paid for
+    /// or busy.
+    fn cheapest_first(&self, now: f64) -> Vec<(Candidate, f64)> {
+        let running = self.running.iter().map(|(id, entry)| {
             let is_released = self.released.contains(id);
-            (Which::There(*id), &one.machine, !is_released, one.is_busy)
+            (Candidate::Running(*id), &entry.machine, !is_released, entry.is_busy)
         });
         let absent = self.absent.iter().enumerate();
-        let absent =
-            absent.map(|(at, (machine, wanted))| (Which::Absent(at), machine, wanted.is_some(), false));
-        let mut all: Vec<_> = there
+        let absent = absent.map(|(at, (machine, requested_at))| {
+            (Candidate::Absent(at), machine, requested_at.is_some(), false)
+        });
+        let mut all: Vec<_> = running
             .chain(absent)
-            .map(|(which, machine, is_paid, is_busy)| {
+            .map(|(candidate, machine, is_paid, is_busy)| {
                 let price = self.prices.of(machine, now);
-                let weight = if machine.host == self.home {
+                let weight = if machine.host == self.leader_host {
                     0.0
                 } else if is_paid {
-                    CHEAPER
+                    REPLACEMENT_THRESHOLD
                 } else {
                     1.0
                 };
-                (weight * price, !is_busy, (which, price))
+                (weight * price, !is_busy, (candidate, price))
             })
             .collect();
         all.sort_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));

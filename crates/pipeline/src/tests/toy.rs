@@ -1,20 +1,21 @@
-//! The smallest network that shows in its bits who did what in which order: every layer multiplies by its numbers.
+//! A minimal model whose exact result depends on the order of operations. Each layer multiplies elementwise
+//! by its weights.
 
-use crate::network::{Gradient, Network, Pass, Passed, Review};
+use crate::model::{ForwardOutput, Gradient, LayeredModel, Pass, Review};
 use dunlin_comm::{Buffer, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 pub(super) const LAYERS: u32 = 7;
-const WIDE: usize = 5;
+const WIDTH: usize = 5;
 
 pub(super) struct Toy {
-    /// Numbers and momentum of each layer.
-    layers: Vec<[f32; 2 * WIDE]>,
+    /// The weights and momentum of each layer.
+    layers: Vec<[f32; 2 * WIDTH]>,
     /// Inputs of all layers of a stage, by lane.
     passes: BTreeMap<u32, Vec<Vec<f32>>>,
-    /// How many lanes it has sent back.
+    /// Number of backward passes run.
     pub(super) done: usize,
     /// Whether odd steps are repeated with a correction, which scales the gradient.
     pub(super) repeats: bool,
@@ -26,10 +27,10 @@ pub(super) struct Toy {
 }
 
 impl Toy {
-    /// Each begins elsewhere: what it has to know it must be told.
+    /// Creates the initial model. Later state reaches a worker only through the protocol.
     pub(super) fn new() -> Toy {
-        let layer = |at: u32| {
-            std::array::from_fn(|i| if i < WIDE { 0.7 + 0.01 * (at as f32 + i as f32) } else { 0.0 })
+        let layer = |index: u32| {
+            std::array::from_fn(|i| if i < WIDTH { 0.7 + 0.01 * (index as f32 + i as f32) } else { 0.0 })
         };
         Toy {
             layers: (0..LAYERS).map(layer).collect(),
@@ -47,34 +48,35 @@ impl Toy {
     }
 }
 
-fn numbers(buffer: &Buffer) -> Vec<f32> {
+fn floats(buffer: &Buffer) -> Vec<f32> {
     buffer.slice::<f32>(0, buffer.len() / 4).unwrap().to_vec()
 }
 
-impl Network for Toy {
+impl LayeredModel for Toy {
     fn forward(
         &mut self,
         pass: &Pass,
         layers: Range<u32>,
         input: Option<Arc<Buffer>>,
         _: bool,
-    ) -> Result<Passed> {
+    ) -> Result<ForwardOutput> {
         let start = |sample: u32, i: usize| 0.3 + ((sample * 7 + i as u32 * 3) % 11) as f32 * 0.1;
-        let begin = || pass.samples.iter().flat_map(|sample| (0..WIDE).map(|i| start(*sample, i))).collect();
-        let mut now: Vec<f32> = input.map_or_else(begin, |input| numbers(&input));
+        let begin = || pass.samples.iter().flat_map(|sample| (0..WIDTH).map(|i| start(*sample, i))).collect();
+        let mut values: Vec<f32> = input.map_or_else(begin, |input| floats(&input));
         let mut inputs = Vec::new();
         for layer in layers.clone() {
             let weights = &self.layers[layer as usize];
-            let next = now.iter().enumerate().map(|(at, value)| value * weights[at % WIDE]).collect();
-            inputs.push(std::mem::replace(&mut now, next));
+            let next =
+                values.iter().enumerate().map(|(index, value)| value * weights[index % WIDTH]).collect();
+            inputs.push(std::mem::replace(&mut values, next));
         }
-        inputs.push(now.clone());
+        inputs.push(values.clone());
         self.passes.insert(pass.lane, inputs);
         if layers.end < LAYERS {
-            return Ok(Passed::On(Buffer::from(&now[..])));
+            return Ok(ForwardOutput::On(Buffer::from(&values[..])));
         }
-        let loss: f64 = now.iter().map(|value| f64::from((value - 1.0) * (value - 1.0))).sum();
-        Ok(Passed::Loss(loss / pass.samples.len() as f64))
+        let loss: f64 = values.iter().map(|value| f64::from((value - 1.0) * (value - 1.0))).sum();
+        Ok(ForwardOutput::Loss(loss / pass.samples.len() as f64))
     }
 
     fn backward(
@@ -82,41 +84,41 @@ impl Network for Toy {
         pass: &Pass,
         layers: Range<u32>,
         gradient: Option<Arc<Buffer>>,
-        taken: &mut Gradient,
+        accumulator: &mut Gradient,
     ) -> Result<Option<Buffer>> {
         let mut inputs = self.passes.remove(&pass.lane).unwrap();
         self.done += 1;
         self.report = [pass.step as u8, pass.lane as u8];
         let output = inputs.pop().unwrap();
         let scale = self.correction.unwrap_or(2.0) * pass.share as f32 / pass.samples.len() as f32;
-        let mut now: Vec<f32> = gradient
-            .map_or_else(|| output.iter().map(|value| scale * (value - 1.0)).collect(), |one| numbers(&one));
-        let mut own = Vec::new();
+        let mut values: Vec<f32> = gradient
+            .map_or_else(|| output.iter().map(|value| scale * (value - 1.0)).collect(), |one| floats(&one));
+        let mut gradients = Vec::new();
         for (layer, input) in layers.clone().zip(inputs).rev() {
-            let mut slopes = [0.0; WIDE];
-            for (at, (slope, value)) in now.iter_mut().zip(input).enumerate() {
-                slopes[at % WIDE] += *slope * value;
-                *slope *= self.layers[layer as usize][at % WIDE];
+            let mut layer_gradient = [0.0; WIDTH];
+            for (index, (grad, value)) in values.iter_mut().zip(input).enumerate() {
+                layer_gradient[index % WIDTH] += *grad * value;
+                *grad *= self.layers[layer as usize][index % WIDTH];
             }
-            own.splice(0..0, slopes);
+            gradients.splice(0..0, layer_gradient);
         }
-        own.chunks(3).for_each(|piece| taken.put(piece));
-        Ok((layers.start > 0).then(|| Buffer::from(&now[..])))
+        gradients.chunks(3).for_each(|chunk| accumulator.put(chunk));
+        Ok((layers.start > 0).then(|| Buffer::from(&values[..])))
     }
 
     fn settle(&mut self, _: u64, gradient: &[f32]) -> Result<Buffer> {
-        assert_eq!(gradient.len(), LAYERS as usize * WIDE);
+        assert_eq!(gradient.len(), LAYERS as usize * WIDTH);
         let norm = gradient.iter().map(|value| value * value).sum::<f32>().sqrt();
         Ok(Buffer::from(&[1.0 / norm.max(1.0)][..]))
     }
 
     fn apply(&mut self, step: u64, layers: Range<u32>, gradient: &[f32], settled: &Buffer) -> Result<()> {
-        let scale = if self.diverges_at == Some(step) { 9.0 } else { numbers(settled)[0] };
-        for (layer, slopes) in layers.zip(gradient.chunks_exact(WIDE)) {
-            let (weights, speeds) = self.layers[layer as usize].split_at_mut(WIDE);
-            for ((weight, speed), slope) in weights.iter_mut().zip(speeds).zip(slopes) {
-                *speed = 0.5 * *speed + scale * slope;
-                *weight -= 0.1 * *speed;
+        let scale = if self.diverges_at == Some(step) { 9.0 } else { floats(settled)[0] };
+        for (layer, layer_gradient) in layers.zip(gradient.chunks_exact(WIDTH)) {
+            let (weights, momenta) = self.layers[layer as usize].split_at_mut(WIDTH);
+            for ((weight, momentum), grad) in weights.iter_mut().zip(momenta).zip(layer_gradient) {
+                *momentum = 0.5 * *momentum + scale * grad;
+                *weight -= 0.1 * *momentum;
             }
         }
         Ok(())
@@ -127,7 +129,7 @@ impl Network for Toy {
     }
 
     fn restore(&mut self, layer: u32, state: &Buffer) -> Result<()> {
-        self.layers[layer as usize].copy_from_slice(&numbers(state));
+        self.layers[layer as usize].copy_from_slice(&floats(state));
         Ok(())
     }
 
@@ -164,7 +166,7 @@ impl Network for Toy {
     fn keep(&mut self, layers: Range<u32>) {
         self.passes.clear();
         for layer in (0..LAYERS).filter(|layer| !layers.contains(layer)) {
-            self.layers[layer as usize] = [f32::NAN; 2 * WIDE];
+            self.layers[layer as usize] = [f32::NAN; 2 * WIDTH];
         }
     }
 }

@@ -1,34 +1,42 @@
 //! Validation of a step before it is committed.
 //!
-//! Each worker sends a checksum of its layers and its lane reports to the leader's full-model replica, which decides whether the step is valid.
+//! Each worker sends a checksum of its layers and its lane reports to the leader's full-model replica, which
+//! decides whether the step is valid.
 
-use super::{Worker, numbers};
-use crate::network::{Network, Review};
-use crate::word::{Verdict, Word};
+use super::{Worker, as_floats};
+use crate::model::{LayeredModel, Review};
+use crate::protocol::{PipelineMessage, Verdict};
 use dunlin_comm::{Buffer, Error, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The body of [`Word::Report`]: a [`Network::checksum`], and one [`Network::lane_report`] for each lane.
+/// The body of [`PipelineMessage::Report`]: a [`LayeredModel::checksum`], and one
+/// [`LayeredModel::lane_report`] for each lane.
 type Report<'a> = (&'a [u8], Vec<&'a [u8]>);
 
 impl Worker {
     /// Sends this worker's report for the current step to the full-model replica.
-    pub(super) fn send_report(&mut self, network: &mut dyn Network) -> Result<()> {
+    pub(super) fn send_report(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
         let Some(role) = &self.role else { return Ok(()) };
-        let keeper = role.keeper.clone();
+        let full_replica = role.full_replica.clone();
         let checksum =
-            if keeper == self.name { Buffer::new() } else { network.checksum(role.layers.clone())? };
-        let report: Report = (checksum.bytes(), self.tally.reports.iter().map(Buffer::bytes).collect());
+            if full_replica == self.name { Buffer::new() } else { model.checksum(role.layers.clone())? };
+        let report: Report = (checksum.bytes(), self.accumulator.reports.iter().map(Buffer::bytes).collect());
         let body = postcard::to_stdvec(&report)
             .map_err(|error| Error::Body(format!("encoding a step report: {error}")))?;
-        self.tell(network, &keeper, Word::Report { at: self.at() }, Arc::new(Buffer::from(&body[..])))
+        self.send(
+            model,
+            &full_replica,
+            PipelineMessage::Report { tag: self.tag() },
+            Arc::new(Buffer::from(&body[..])),
+        )
     }
 }
 
-/// Returns the verdict on a step and the body of [`Word::Done`], given the `reports` by worker name.
+/// Returns the verdict on a step and the body of [`PipelineMessage::StepDone`], given the `reports` by worker
+/// name.
 pub(super) fn review(
-    network: &mut dyn Network,
+    model: &mut dyn LayeredModel,
     step: u64,
     gradient: &Buffer,
     reports: &BTreeMap<String, Arc<Buffer>>,
@@ -38,7 +46,7 @@ pub(super) fn review(
         let mismatch = match postcard::from_bytes::<Report>(body.bytes()) {
             Ok((checksum, own)) => {
                 lanes.extend(own);
-                if checksum.is_empty() { None } else { network.compare_checksum(checksum)? }
+                if checksum.is_empty() { None } else { model.compare_checksum(checksum)? }
             }
             Err(error) => Some(format!("its step report is malformed: {error}")),
         };
@@ -46,9 +54,9 @@ pub(super) fn review(
             return Ok((Verdict::Diverged { worker: worker.clone(), reason }, Buffer::new()));
         }
     }
-    Ok(match network.review(&lanes)? {
+    Ok(match model.review(&lanes)? {
         Review::Accept(loss_scale) => {
-            (Verdict::Accept { loss_scale }, network.settle(step, numbers(gradient))?)
+            (Verdict::Accept { loss_scale }, model.settle(step, as_floats(gradient))?)
         }
         Review::Repeat(correction) => (Verdict::Repeat, correction),
     })

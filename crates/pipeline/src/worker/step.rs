@@ -1,213 +1,253 @@
-//! A step as a worker does it: lanes forth and back, then the sum over all pipelines, of which each replica adds up a part.
+//! A worker's part of a step: the forward and backward passes of its lanes, followed by an all-reduce across
+//! pipelines in which each replica sums one shard.
 
+use super::accumulator::{Sums, fold};
 use super::review::review;
-use super::tally::{Sums, fold};
-use super::{Worker, numbers};
-use crate::network::{Gradient, Network, Passed, part};
-use crate::word::{Kept, Word};
+use super::{Worker, as_floats};
+use crate::model::{ForwardOutput, Gradient, LayeredModel, part};
+use crate::protocol::{PipelineMessage, SalvagedLanes};
 use dunlin_comm::collective::Node;
 use dunlin_comm::{Buffer, Error, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A step that goes on.
+/// The state of the step in progress.
 #[derive(Debug, Default)]
-pub(super) struct Busy {
+pub(super) struct StepState {
     pub(super) step: u64,
-    /// Those of this pipeline, and how many of them have gone forth and back.
+    /// The lanes of this pipeline.
     lanes: Vec<u32>,
-    forth: usize,
-    back: usize,
-    /// See [`Kept::here`].
-    counted: Vec<u32>,
+    /// Number of lanes whose forward pass has run.
+    forward_count: usize,
+    /// Number of lanes whose backward pass has run.
+    backward_count: usize,
+    /// See [`SalvagedLanes::here`].
+    already_accumulated: Vec<u32>,
     pub(super) inputs: BTreeMap<u32, Arc<Buffer>>,
-    pub(super) slopes: BTreeMap<u32, Arc<Buffer>>,
-    /// Sums of this one's part of the gradient, by pipeline.
+    pub(super) output_gradients: BTreeMap<u32, Arc<Buffer>>,
+    /// Partial sums of this worker's gradient shard, by pipeline.
     pub(super) parts: BTreeMap<u32, (Vec<Node>, Arc<Buffer>)>,
-    /// Parts of the gradient over all lanes, by stage and number.
+    /// Gradient shards summed over all lanes, by stage and shard.
     pub(super) totals: BTreeMap<(u32, u32), Arc<Buffer>>,
     /// On the full-model replica, the step reports by worker name.
     pub(super) reports: BTreeMap<String, Arc<Buffer>>,
 }
 
 impl Worker {
-    /// Begins `step`, or what is left of it; the ones before count.
-    pub(super) fn begin(
+    /// Starts `step` or its remaining lanes. All earlier steps are committed.
+    pub(super) fn start_step(
         &mut self,
-        network: &mut dyn Network,
-        (step, kept): (u64, Kept),
+        model: &mut dyn LayeredModel,
+        (step, salvaged): (u64, SalvagedLanes),
         settled: &Arc<Buffer>,
     ) -> Result<()> {
-        self.settle(network, step, settled)?;
+        self.advance_to(model, step, settled)?;
         let (Some(role), Some(passes)) = (&self.role, &self.passes) else { return Ok(()) };
         if !role.layers.clone().all(|layer| self.layers.contains(&layer)) {
-            let text =
-                format!("layers {:?} are wanted here for step {step}, and some are not there", role.layers);
+            let text = format!(
+                "step {step} requires layers {:?}, but this worker is missing some of them",
+                role.layers
+            );
             return Err(Error::Body(text));
         }
-        if self.busy.is_none() {
-            // The first step of a layout: the others have the same layers.
+        if self.active.is_none() {
+            // First step of a layout: release the layers outside this role. They stay the same in later
+            // steps.
             self.layers = role.layers.clone().collect();
-            network.keep(role.layers.clone());
+            model.keep(role.layers.clone());
         }
         let correction = std::mem::take(&mut self.correction);
-        self.tally.is_corrected = !correction.is_empty();
-        network.begin_step(&correction)?;
-        let open: Vec<u32> = (0..passes.course.lanes_of(step))
-            .filter(|lane| kept.everywhere.binary_search(lane).is_err())
+        self.accumulator.is_corrected = !correction.is_empty();
+        model.begin_step(&correction)?;
+        let remaining: Vec<u32> = (0..passes.spec.lanes_of(step))
+            .filter(|lane| salvaged.everywhere.binary_search(lane).is_err())
             .collect();
-        let own = role.pipeline.map(|pipeline| part(open.len(), pipeline as usize, role.pipelines as usize));
-        let lanes = open[own.unwrap_or_default()].to_vec();
-        self.busy = Some(Busy { step, lanes, counted: kept.here, ..Busy::default() });
-        self.share_if_through(network)?;
-        self.hear_early(network)
+        let assigned =
+            role.pipeline.map(|pipeline| part(remaining.len(), pipeline as usize, role.pipelines as usize));
+        let lanes = remaining[assigned.unwrap_or_default()].to_vec();
+        self.active =
+            Some(StepState { step, lanes, already_accumulated: salvaged.here, ..StepState::default() });
+        self.scatter_if_finished(model)?;
+        self.handle_deferred(model)
     }
 
-    /// Does the next piece of work; false if there is none until something is heard.
+    /// Runs the next forward or backward pass. Returns false if none is possible until a message arrives.
     ///
-    /// One lane forth, one back, once a stage has as many under way as its role allows.
+    /// Once the stage has its maximum number of lanes in flight, forward and backward passes alternate
+    /// (1F1B).
     ///
     /// # Errors
-    /// Those of the network.
-    pub(crate) fn work(&mut self, network: &mut dyn Network) -> Result<bool> {
-        let (Some(busy), Some(role)) = (&self.busy, &self.role) else { return Ok(false) };
-        let forth = busy.lanes.get(busy.forth).filter(|_| busy.forth - busy.back < role.ahead as usize);
-        if forth.is_some_and(|lane| role.stage == 0 || busy.inputs.contains_key(lane)) {
-            self.go_forth(network)?;
-        } else if busy.back < busy.forth && busy.slopes.contains_key(&busy.lanes[busy.back]) {
-            self.go_back(network, None)?;
+    /// Returns the errors of the model.
+    pub(crate) fn work(&mut self, model: &mut dyn LayeredModel) -> Result<bool> {
+        let (Some(active), Some(role)) = (&self.active, &self.role) else { return Ok(false) };
+        let next_lane = active
+            .lanes
+            .get(active.forward_count)
+            .filter(|_| active.forward_count - active.backward_count < role.max_in_flight as usize);
+        if next_lane.is_some_and(|lane| role.stage == 0 || active.inputs.contains_key(lane)) {
+            self.run_forward(model)?;
+        } else if active.backward_count < active.forward_count
+            && active.output_gradients.contains_key(&active.lanes[active.backward_count])
+        {
+            self.run_backward(model, None)?;
         } else {
             return Ok(false);
         }
         Ok(true)
     }
 
-    fn go_forth(&mut self, network: &mut dyn Network) -> Result<()> {
-        let (Some(busy), Some(role), Some(passes)) = (&mut self.busy, &self.role, &mut self.passes) else {
+    fn run_forward(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+        let (Some(active), Some(role), Some(passes)) = (&mut self.active, &self.role, &mut self.passes)
+        else {
             return Ok(());
         };
-        let lane = busy.lanes[busy.forth];
-        busy.forth += 1;
-        let (pass, input) = (passes.of(busy.step, lane), busy.inputs.remove(&lane));
-        match network.forward(&pass, role.layers.clone(), input, role.lean)? {
-            // Before any letter is read: half a lane would be lost to a new layout.
-            Passed::Loss(loss) => self.go_back(network, Some(loss)),
-            Passed::On(output) => {
-                let after = role.after.clone().unwrap_or_default();
-                self.tell(network, &after, Word::Forth { at: self.at(), lane }, Arc::new(output))
+        let lane = active.lanes[active.forward_count];
+        active.forward_count += 1;
+        let (pass, input) = (passes.get(active.step, lane), active.inputs.remove(&lane));
+        match model.forward(&pass, role.layers.clone(), input, role.recompute)? {
+            // Run the backward pass before handling any message, since a layout change would discard a
+            // half-finished lane.
+            ForwardOutput::Loss(loss) => self.run_backward(model, Some(loss)),
+            ForwardOutput::On(output) => {
+                let next_stage = role.next.clone().unwrap_or_default();
+                self.send(
+                    model,
+                    &next_stage,
+                    PipelineMessage::Activation { tag: self.tag(), lane },
+                    Arc::new(output),
+                )
             }
         }
     }
 
-    fn go_back(&mut self, network: &mut dyn Network, loss: Option<f64>) -> Result<()> {
-        let (Some(busy), Some(role), Some(passes)) = (&mut self.busy, &self.role, &mut self.passes) else {
+    fn run_backward(&mut self, model: &mut dyn LayeredModel, loss: Option<f64>) -> Result<()> {
+        let (Some(active), Some(role), Some(passes)) = (&mut self.active, &self.role, &mut self.passes)
+        else {
             return Ok(());
         };
-        let lane = busy.lanes[busy.back];
-        busy.back += 1;
-        let (pass, slope) = (passes.of(busy.step, lane), busy.slopes.remove(&lane));
-        let backward = |own: &mut Gradient| network.backward(&pass, role.layers.clone(), slope, own);
-        let back = match busy.counted.binary_search(&lane) {
+        let lane = active.lanes[active.backward_count];
+        active.backward_count += 1;
+        let (pass, output_gradient) = (passes.get(active.step, lane), active.output_gradients.remove(&lane));
+        let backward = |accumulator: &mut Gradient| {
+            model.backward(&pass, role.layers.clone(), output_gradient, accumulator)
+        };
+        let input_gradient = match active.already_accumulated.binary_search(&lane) {
             Ok(_) => backward(&mut Gradient::default())?,
             Err(_) => {
-                let back = self.tally.add((&pass, passes.course.lanes_of(busy.step)), loss, backward)?;
-                self.tally.reports.push(network.lane_report()?);
-                back
+                let input_gradient =
+                    self.accumulator.add((&pass, passes.spec.lanes_of(active.step)), loss, backward)?;
+                self.accumulator.reports.push(model.lane_report()?);
+                input_gradient
             }
         };
-        if let (Some(back), Some(before)) = (back, role.before.clone()) {
-            self.tell(network, &before, Word::Back { at: self.at(), lane }, Arc::new(back))?;
+        if let (Some(input_gradient), Some(previous)) = (input_gradient, role.previous.clone()) {
+            self.send(
+                model,
+                &previous,
+                PipelineMessage::ActivationGradient { tag: self.tag(), lane },
+                Arc::new(input_gradient),
+            )?;
         }
-        self.share_if_through(network)
+        self.scatter_if_finished(model)
     }
 
-    /// All lanes of this pipeline are through: gives the other replicas of the stage their parts of the sums.
-    fn share_if_through(&mut self, network: &mut dyn Network) -> Result<()> {
-        let (Some(busy), Some(role)) = (&self.busy, &self.role) else { return Ok(()) };
-        let Some(pipeline) = role.pipeline.filter(|_| busy.back == busy.lanes.len()) else { return Ok(()) };
-        if let (1, [(_, sum)]) = (role.pipelines, &self.tally.sums[..]) {
-            return self.tell_total(network, 0, joined([&sum[..]].into_iter()));
+    /// Sends each replica of the stage its shard of the sums, once all lanes of this pipeline have finished.
+    fn scatter_if_finished(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+        let (Some(active), Some(role)) = (&self.active, &self.role) else { return Ok(()) };
+        let Some(pipeline) = role.pipeline.filter(|_| active.backward_count == active.lanes.len()) else {
+            return Ok(());
+        };
+        if let (1, [(_, sum)]) = (role.pipelines, &self.accumulator.sums[..]) {
+            return self.broadcast_shard(model, 0, concatenate([&sum[..]].into_iter()));
         }
-        let (at, replicas) = (self.at(), role.replicas.clone());
-        for (of, replica) in replicas.iter().enumerate() {
-            let sums = &self.tally.sums;
-            let body = joined(sums.iter().map(|(_, sum)| &sum[part(sum.len(), of, replicas.len())]));
+        let (tag, replicas) = (self.tag(), role.replicas.clone());
+        for (shard, replica) in replicas.iter().enumerate() {
+            let sums = &self.accumulator.sums;
+            let body = concatenate(sums.iter().map(|(_, sum)| &sum[part(sum.len(), shard, replicas.len())]));
             let nodes = sums.iter().map(|(node, _)| *node).collect();
-            self.tell(network, replica, Word::Part { at, pipeline, nodes }, body)?;
+            self.send(model, replica, PipelineMessage::PartialSum { tag, pipeline, nodes }, body)?;
         }
         Ok(())
     }
 
-    /// Adds up this one's part of the gradient once it has that of all pipelines, in the order of the tree over lanes.
-    pub(super) fn add_up(&mut self, network: &mut dyn Network) -> Result<()> {
-        let (Some(busy), Some(role), Some(passes)) = (&mut self.busy, &self.role, &self.passes) else {
+    /// Sums this worker's shard in lane-tree order, once the parts of all pipelines have arrived.
+    pub(super) fn reduce_shard(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+        let (Some(active), Some(role), Some(passes)) = (&mut self.active, &self.role, &self.passes) else {
             return Ok(());
         };
-        let Some(of) = role.pipeline.filter(|_| busy.parts.len() == role.pipelines as usize) else {
+        let Some(shard) = role.pipeline.filter(|_| active.parts.len() == role.pipelines as usize) else {
             return Ok(());
         };
-        let (all, mut sums) = (passes.course.lanes_of(busy.step), Sums::new());
-        for (nodes, body) in std::mem::take(&mut busy.parts).into_values() {
-            let own = numbers(&body);
+        let (lane_count, mut sums) = (passes.spec.lanes_of(active.step), Sums::new());
+        for (nodes, body) in std::mem::take(&mut active.parts).into_values() {
+            let values = as_floats(&body);
             sums.extend(
                 nodes
                     .iter()
                     .enumerate()
-                    .map(|(at, node)| (*node, own[part(own.len(), at, nodes.len())].to_vec())),
+                    .map(|(index, node)| (*node, values[part(values.len(), index, nodes.len())].to_vec())),
             );
-            sums = fold(sums, all);
+            sums = fold(sums, lane_count);
         }
         match &sums[..] {
-            [(Node { start: 0, end }, sum)] if *end == all => {
-                self.tell_total(network, of, joined([&sum[..]].into_iter()))
+            [(Node { start: 0, end }, sum)] if *end == lane_count => {
+                self.broadcast_shard(model, shard, concatenate([&sum[..]].into_iter()))
             }
-            _ => Err(Error::Body(format!("the lanes of step {} do not add up", busy.step))),
+            _ => Err(Error::Body(format!(
+                "the partial sums of step {} do not cover every lane exactly once",
+                active.step
+            ))),
         }
     }
 
-    /// Gives all that need it part `of` of the gradient over all lanes.
-    fn tell_total(&mut self, network: &mut dyn Network, of: u32, total: Arc<Buffer>) -> Result<()> {
+    /// Sends a fully reduced `shard` to all replicas of the stage and to the full-model replica.
+    fn broadcast_shard(
+        &mut self,
+        model: &mut dyn LayeredModel,
+        shard: u32,
+        total: Arc<Buffer>,
+    ) -> Result<()> {
         let Some(role) = &self.role else { return Ok(()) };
-        let word = Word::Total { at: self.at(), stage: role.stage, of };
-        let mut others = role.replicas.clone();
-        others.push(role.keeper.clone());
-        others.dedup(); // who is alone keeps the network itself
-        for other in others {
-            self.tell(network, &other, word.clone(), total.clone())?;
+        let head = PipelineMessage::ReducedShard { tag: self.tag(), stage: role.stage, shard };
+        let mut recipients = role.replicas.clone();
+        recipients.push(role.full_replica.clone());
+        recipients.dedup(); // When training alone, this worker is also the full-model replica.
+        for recipient in recipients {
+            self.send(model, &recipient, head.clone(), total.clone())?;
         }
-        self.send_report(network)
+        self.send_report(model)
     }
 
-    /// Has the gradient over all lanes once all parts of it are there, and says so.
-    pub(super) fn finish(&mut self, network: &mut dyn Network) -> Result<()> {
-        let (Some(busy), Some(role)) = (&mut self.busy, &self.role) else { return Ok(()) };
+    /// Assembles the gradient once all shards have arrived, and notifies the leader.
+    pub(super) fn finish_step(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+        let (Some(active), Some(role)) = (&mut self.active, &self.role) else { return Ok(()) };
         let stages = if role.pipeline.is_some() { 1 } else { role.stages };
-        let (senders, is_keeper) = ((stages * role.pipelines) as usize, role.keeper == self.name);
-        if busy.totals.len() < senders || (is_keeper && busy.reports.len() < senders) {
+        let (senders, is_full_replica) = ((stages * role.pipelines) as usize, role.full_replica == self.name);
+        if active.totals.len() < senders || (is_full_replica && active.reports.len() < senders) {
             return Ok(());
         }
-        let mut totals: Vec<Arc<Buffer>> = std::mem::take(&mut busy.totals).into_values().collect();
+        let mut totals: Vec<Arc<Buffer>> = std::mem::take(&mut active.totals).into_values().collect();
         let gradient = match totals.len() {
             1 => totals.remove(0),
-            _ => joined(totals.iter().map(|total| numbers(total))),
+            _ => concatenate(totals.iter().map(|total| as_floats(total))),
         };
-        let reviewed = is_keeper.then(|| review(network, busy.step, &gradient, &busy.reports));
+        let reviewed = is_full_replica.then(|| review(model, active.step, &gradient, &active.reports));
         let (verdict, body) = reviewed.transpose()?.unzip();
-        let (losses, digest) = (self.tally.losses.clone(), self.tally.digest);
-        let word = Word::Done { view: self.view, step: busy.step, losses, digest, verdict };
+        let (losses, digest) = (self.accumulator.losses.clone(), self.accumulator.digest);
+        let head = PipelineMessage::StepDone { view: self.view, step: active.step, losses, digest, verdict };
         self.next = Some(gradient);
-        self.tell_lead(word, Arc::new(body.unwrap_or_default()));
+        self.send_to_leader(head, Arc::new(body.unwrap_or_default()));
         Ok(())
     }
 }
 
-/// Pieces one after the other, copied once.
-fn joined<'a>(pieces: impl Iterator<Item = &'a [f32]> + Clone) -> Arc<Buffer> {
-    let mut buffer = Buffer::zeroed(pieces.clone().map(size_of_val).sum());
-    let mut at = 0;
-    for piece in pieces {
-        buffer.slice_mut(at, piece.len()).unwrap_or_default().copy_from_slice(piece);
-        at += size_of_val(piece);
+/// Concatenates `chunks` with a single copy.
+fn concatenate<'a>(chunks: impl Iterator<Item = &'a [f32]> + Clone) -> Arc<Buffer> {
+    let mut buffer = Buffer::zeroed(chunks.clone().map(size_of_val).sum());
+    let mut offset = 0;
+    for chunk in chunks {
+        buffer.slice_mut(offset, chunk.len()).unwrap_or_default().copy_from_slice(chunk);
+        offset += size_of_val(chunk);
     }
     Arc::new(buffer)
 }

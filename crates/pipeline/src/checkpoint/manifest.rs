@@ -2,7 +2,7 @@
 //!
 //! Format 0 has only the settings. Format 1 adds `format` and `checksums`.
 
-use crate::network::Course;
+use crate::model::TrainingSpec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use twox_hash::XxHash3_64;
@@ -16,7 +16,7 @@ pub(super) struct Manifest {
     #[serde(default)]
     format: u64,
     #[serde(flatten)]
-    pub(super) course: Course,
+    pub(super) spec: TrainingSpec,
     /// XXH3 hashes by file name. The entry for this file covers the settings and the step count.
     #[serde(default)]
     checksums: BTreeMap<String, String>,
@@ -24,8 +24,8 @@ pub(super) struct Manifest {
 
 impl Manifest {
     /// Creates the manifest of a checkpoint taken after `steps` steps.
-    pub(super) fn new(course: &Course, steps: u64) -> Manifest {
-        let mut manifest = Manifest { format: FORMAT, course: course.clone(), checksums: BTreeMap::new() };
+    pub(super) fn new(spec: &TrainingSpec, steps: u64) -> Manifest {
+        let mut manifest = Manifest { format: FORMAT, spec: spec.clone(), checksums: BTreeMap::new() };
         manifest.add(FILE, &manifest.settings(steps));
         manifest
     }
@@ -58,7 +58,7 @@ impl Manifest {
     }
 
     fn settings(&self, steps: u64) -> Vec<u8> {
-        postcard::to_stdvec(&(&self.course, steps)).unwrap_or_default()
+        postcard::to_stdvec(&(&self.spec, steps)).unwrap_or_default()
     }
 }
 

@@ -1,4 +1,4 @@
-//! What the machines of a run cost.
+//! The cost of a run's machines.
 
 use super::{Audit, Machine};
 use dunlin_spot::market::PriceSeries;
@@ -6,28 +6,28 @@ use dunlin_spot::profile::Dollars;
 use dunlin_spot::{Error, Result};
 use serde::Serialize;
 
-/// Dollars for machines, from their coming to their end.
+/// The cost of the machines over their lifetimes, in dollars.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Bill {
-    /// For those that may be taken away.
+    /// The cost of spot machines.
     pub spot: f64,
-    /// For those that stay.
+    /// The cost of on-demand machines.
     pub on_demand: f64,
 }
 
 impl Bill {
-    /// Dollars in all.
+    /// Returns the total in dollars.
     pub fn sum(&self) -> f64 {
         self.spot + self.on_demand
     }
 }
 
 impl Audit {
-    /// The bill by `dollars` a machine and hour. Where there is a `series`, it has the prices of machines that may be taken away; its
-    /// seconds count from the first line of the ledger.
+    /// Computes the cost at the hourly prices `dollars`. A `series` overrides the spot price; its times are
+    /// relative to the first line of the ledger.
     ///
     /// # Errors
-    /// [`Error::Usage`] if it is not clear which price of the series a machine has.
+    /// Returns [`Error::Usage`] if the series has no unambiguous price for a machine.
     pub fn bill(&self, dollars: Dollars, series: Option<&PriceSeries>) -> Result<Bill> {
         let mut bill = Bill::default();
         for machine in &self.machines {
@@ -35,7 +35,7 @@ impl Audit {
             match series {
                 _ if machine.stays => bill.on_demand += dollars.on_demand * hours,
                 None => bill.spot += dollars.spot * hours,
-                Some(_) if hours <= 0.0 => {} // no time to take a mean over
+                Some(_) if hours <= 0.0 => {} // There is no interval to average over.
                 Some(series) => bill.spot += mean(series, machine)? * hours,
             }
         }
@@ -43,14 +43,20 @@ impl Audit {
     }
 }
 
-/// Dollars an hour for `machine`, averaged over its time.
+/// Returns the mean price of `machine` over its lifetime, in dollars per hour.
 fn mean(series: &PriceSeries, machine: &Machine) -> Result<f64> {
     let Machine { worker, host, zone, from, to, .. } = machine;
     series.zone_of(zone.as_deref()).and_then(|zone| series.mean(zone, *from, *to)).ok_or_else(|| {
         let names = series.zones().collect::<Vec<_>>().join(", ");
         Error::usage(match zone {
-            Some(zone) => format!("machine {worker} ({host}) was in zone {zone}, which has no price; there are prices of {names}"),
-            None => format!("there are prices of zones {names}, but the ledger does not say in which machine {worker} ({host}) was"),
+            Some(zone) => format!(
+                "machine {worker} ({host}) was in zone {zone}, which has no price; the price file covers \
+             {names}"
+            ),
+            None => format!(
+                "the price file covers the zones {names}, but the ledger records no zone for machine \
+             {worker} ({host})"
+            ),
         })
     })
 }

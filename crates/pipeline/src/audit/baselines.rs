@@ -1,0 +1,105 @@
+//! Baselines: replays of other policies on the same availability trace, using the run's own profile.
+//!
+//! A run that was stopped and resumed is replayed one part at a time, so that a stop does not count as a
+//! preemption.
+
+use super::{Audit, Bill, End, Part, TimedEvent};
+use crate::ledger::Event;
+use dunlin_spot::Result;
+use dunlin_spot::cost::CostModel;
+use dunlin_spot::policy::Notice;
+use dunlin_spot::profile::Profile;
+use dunlin_spot::replay::replay;
+use dunlin_spot::trace::{self, Availability, Change, Trace};
+use serde::Serialize;
+
+/// The planning interval in seconds, if the ledger does not reveal it.
+const INTERVAL_SECONDS: f64 = 60.0;
+
+/// The name and description of each baseline policy.
+///
+/// The checkpoint-only baseline is `reactive` rather than `varuna`, because its restart costs come from the
+/// profile while `varuna` uses constants from other hardware. It loses no work since the last checkpoint, so
+/// it is an upper bound for checkpointing.
+const BASELINES: [(&str, &str); 4] = [
+    (ON_DEMAND, "on-demand machines"),
+    ("reactive", "checkpoints only"),
+    ("persistence", "no forecast"),
+    ("ideal", "free layout changes"),
+];
+const ON_DEMAND: &str = "on-demand";
+
+/// The estimated result of another policy.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Baseline {
+    /// The policy's name in `dunlin spot replay`.
+    pub policy: &'static str,
+    /// A short description for display.
+    pub about: &'static str,
+    /// Number of samples in committed steps.
+    pub samples: f64,
+    /// The cost of the machines in dollars.
+    pub dollars: f64,
+}
+
+impl Audit {
+    /// Returns the number of machines in each interval of `part`. The last interval may extend past its end.
+    ///
+    /// # Errors
+    /// Returns an error if the trace would have too many intervals or machines.
+    pub fn availability(&self, part: Part, interval_ms: u64) -> Result<Availability> {
+        let ms = |at: f64| ((at - part.from) * 1000.0) as u64;
+        let mut events = Vec::new();
+        let within = |from: f64, to: f64| from >= part.from && to <= part.to;
+        for (number, machine) in self.machines.iter().enumerate().filter(|(_, m)| within(m.from, m.to)) {
+            let event = |at, change| trace::Event {
+                ms: ms(at),
+                change,
+                machine: number.to_string(),
+                zone: machine.zone.clone(),
+            };
+            events.push(event(machine.from, Change::Add));
+            if matches!(machine.end, End::Gone { .. }) {
+                events.push(event(machine.to, Change::Remove));
+            }
+        }
+        events.sort_by_key(|event| event.ms); // The sort is stable, so a join precedes a simultaneous exit.
+        Trace::new(events, ms(part.to))?.availability(interval_ms)
+    }
+
+    /// Estimates the results with on-demand machines, with checkpoints only, without a forecast, and with
+    /// free layout changes. The spot baselines cost the run's own `bill`, because running machines are paid
+    /// for under any policy.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Audit::availability`] and [`replay`].
+    pub fn baselines(&self, profile: &Profile, bill: &Bill) -> Result<Vec<Baseline>> {
+        let costs = CostModel::new(profile);
+        let interval_ms = (self.interval_seconds * 1000.0).max(1.0) as u64;
+        let parts = self.parts.iter().filter(|part| part.seconds() > 0.0);
+        let traces: Vec<(f64, Availability)> = parts
+            .map(|part| Ok((part.seconds(), self.availability(*part, interval_ms)?)))
+            .collect::<Result<_>>()?;
+        let estimate = |(policy, about)| {
+            let (mut samples, mut on_demand_cost) = (0.0, 0.0);
+            for (seconds, trace) in &traces {
+                samples += seconds * replay(policy, trace, &costs, Notice::AtEvent)?.samples_per_second;
+                on_demand_cost +=
+                    f64::from(trace.highest()) * seconds / 3600.0 * profile.dollars_per_hour.on_demand;
+            }
+            let dollars = if policy == ON_DEMAND { on_demand_cost } else { bill.sum() };
+            Ok(Baseline { policy, about, samples, dollars })
+        };
+        BASELINES.into_iter().map(estimate).collect()
+    }
+}
+
+/// Returns the planning interval in seconds: the median time between [`Event::Seen`] lines.
+pub(super) fn interval(entries: &[TimedEvent<'_>]) -> f64 {
+    let times = entries.iter().filter(|entry| matches!(entry.event, Event::Seen { .. }));
+    let times: Vec<f64> = times.map(|entry| entry.at).collect();
+    let mut gaps: Vec<f64> = times.windows(2).map(|pair| pair[1] - pair[0]).collect();
+    gaps.sort_by(f64::total_cmp);
+    let median = gaps.get(gaps.len() / 2).copied();
+    median.filter(|seconds| *seconds > 0.0).unwrap_or(INTERVAL_SECONDS)
+}

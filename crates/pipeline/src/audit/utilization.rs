@@ -1,0 +1,168 @@
+//! The breakdown of each machine's time.
+//!
+//! The run is first split into phases, each with the machines that had a role in it. Each machine then takes
+//! the phases that overlap its lifetime, so every second is counted exactly once.
+
+use super::{Machine, TimedEvent};
+use crate::ledger::Event;
+use serde::Serialize;
+
+/// The activity of a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Use {
+    /// Training in a step that was committed.
+    Useful,
+    /// Training that had to be repeated.
+    Repeated,
+    /// Holding or receiving a role while training is paused for a layout change, a transfer or the end of the
+    /// run.
+    Migrating,
+    /// Idle, without a role.
+    Waiting,
+}
+
+impl Use {
+    /// All activities.
+    pub const ALL: [Use; 4] = [Use::Useful, Use::Repeated, Use::Migrating, Use::Waiting];
+}
+
+/// A time interval with one activity.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+pub struct Span {
+    /// The start time.
+    pub from: f64,
+    /// The end time.
+    pub to: f64,
+    /// The activity.
+    pub on: Use,
+}
+
+/// Machine-seconds by activity.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct Seconds {
+    /// See [`Use::Useful`].
+    pub useful: f64,
+    /// See [`Use::Repeated`].
+    pub repeated: f64,
+    /// See [`Use::Migrating`].
+    pub migrating: f64,
+    /// See [`Use::Waiting`].
+    pub waiting: f64,
+}
+
+impl Seconds {
+    pub(super) fn of<'s>(spans: impl Iterator<Item = &'s Span>) -> Seconds {
+        let mut seconds = Seconds::default();
+        for span in spans {
+            let sum = match span.on {
+                Use::Useful => &mut seconds.useful,
+                Use::Repeated => &mut seconds.repeated,
+                Use::Migrating => &mut seconds.migrating,
+                Use::Waiting => &mut seconds.waiting,
+            };
+            *sum += span.to - span.from;
+        }
+        seconds
+    }
+
+    /// Returns the values in the order of [`Use::ALL`].
+    pub fn each(&self) -> [f64; 4] {
+        [self.useful, self.repeated, self.migrating, self.waiting]
+    }
+
+    /// Returns the total machine-seconds.
+    pub fn sum(&self) -> f64 {
+        self.each().iter().sum()
+    }
+}
+
+/// An interval in which all machines with a role had the same activity.
+#[derive(Debug)]
+pub(super) struct Phase {
+    span: Span,
+    /// The workers that had a role, sorted.
+    workers: Vec<u64>,
+}
+
+struct PhaseBuilder {
+    phases: Vec<Phase>,
+    /// The end of the last phase.
+    since: f64,
+    /// The workers that currently have a role, sorted.
+    workers: Vec<u64>,
+}
+
+impl PhaseBuilder {
+    /// Attributes the time up to `to` to the activity `on`.
+    fn spend(&mut self, to: f64, on: Use, workers: Vec<u64>) {
+        let from = self.since;
+        if to <= from {
+            return;
+        }
+        self.since = to;
+        // Merge equal phases, since a run may have millions of steps.
+        match self.phases.last_mut() {
+            Some(last) if last.span.on == on && last.workers == workers => last.span.to = to,
+            _ => self.phases.push(Phase { span: Span { from, to, on }, workers }),
+        }
+    }
+}
+
+/// Returns contiguous phases from the first line to the last. `committed` holds the line indices of the
+/// committed steps in ascending order.
+///
+/// Time is attributed to the step that ends it. The time before a new layout is split as its line reports:
+/// salvaged work, repeated work, and then the pause.
+pub(super) fn phases(entries: &[TimedEvent<'_>], committed: &[usize]) -> Vec<Phase> {
+    let mut builder = PhaseBuilder { phases: Vec::new(), since: 0.0, workers: Vec::new() };
+    for (index, TimedEvent { at, event }) in entries.iter().enumerate() {
+        let previous = builder.workers.clone();
+        match event {
+            Event::Step { .. } => {
+                let is_committed = committed.binary_search(&index).is_ok();
+                builder.spend(*at, if is_committed { Use::Useful } else { Use::Repeated }, previous);
+            }
+            // With too few machines, migration cannot start until the last required one has joined.
+            Event::Came { .. } if previous.is_empty() => builder.spend(*at, Use::Waiting, previous),
+            Event::Layout { workers, kept_seconds, repeated_seconds, paused_seconds, .. } => {
+                let paused = at - paused_seconds;
+                builder.spend(paused - repeated_seconds - kept_seconds, Use::Migrating, previous.clone());
+                builder.spend(paused - repeated_seconds, Use::Useful, previous.clone());
+                builder.spend(paused, Use::Repeated, previous.clone());
+                let mut current = workers.clone();
+                current.sort_unstable();
+                let mut either = [previous, current.clone()].concat();
+                either.sort_unstable();
+                either.dedup();
+                builder.spend(*at, Use::Migrating, either);
+                builder.workers = current;
+            }
+            Event::Ended { .. } => {
+                builder.spend(*at, Use::Migrating, previous);
+                builder.workers.clear();
+            }
+            _ => {}
+        }
+    }
+    // Assume that a step in progress will be committed.
+    let (end, current) = (entries.last().map_or(0.0, |last| last.at), builder.workers.clone());
+    builder.spend(end, Use::Useful, current);
+    builder.phases
+}
+
+/// Returns the activities of `machine` during `phases`.
+pub(super) fn spans_of(machine: &Machine, phases: &[Phase]) -> Vec<Span> {
+    let first = phases.partition_point(|phase| phase.span.to <= machine.from);
+    let mut spans: Vec<Span> = Vec::new();
+    for phase in phases[first..].iter().take_while(|phase| phase.span.from < machine.to) {
+        let has_role = phase.workers.binary_search(&machine.worker).is_ok();
+        let on = if has_role { phase.span.on } else { Use::Waiting };
+        let (from, to) = (phase.span.from.max(machine.from), phase.span.to.min(machine.to));
+        match spans.last_mut() {
+            Some(last) if last.on == on => last.to = to,
+            _ => spans.push(Span { from, to, on }),
+        }
+    }
+    spans
+}

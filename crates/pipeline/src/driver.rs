@@ -1,0 +1,230 @@
+//! The drivers that connect the state machines [`LeaderNode`] and [`Worker`] to sockets, clocks and files.
+
+mod recorder;
+mod worker;
+
+use crate::checkpoint::{self, CheckpointWriter};
+use crate::leader::Leader;
+use crate::leader_node::LeaderNode;
+use crate::ledger::Event;
+use crate::model::{LayeredModel, TrainingSpec};
+use crate::options::{SpotOptions, deadline_summary};
+use crate::planner::Planner;
+use crate::protocol::{CHANNEL, Envelope, Machine, PipelineMessage};
+use crate::worker::Worker;
+use dunlin_comm::time::Clock;
+use dunlin_comm::{Endpoint, EndpointEvent, Hosts, Message, Result};
+use recorder::Recorder;
+use std::path::PathBuf;
+use std::time::Duration;
+pub use worker::run_worker;
+
+/// How long an idle process waits for a message.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// A request from the user or the system to a running process.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum ControlRequest {
+    /// End the run. A worker exits immediately instead.
+    Stop,
+    /// Drain and exit. Holds the seconds until preemption, if known.
+    Leave(Option<f64>),
+    /// Cancel a drain.
+    Stay,
+}
+
+/// Callbacks through which a running process reports events and receives control requests.
+pub trait RunHooks {
+    /// Receives an event of the run.
+    fn tell(&mut self, event: &Event);
+
+    /// Returns the pending control request, if any.
+    ///
+    /// # Errors
+    /// Returns an error to end the run.
+    fn wish(&mut self) -> Result<Option<ControlRequest>>;
+}
+
+/// The leader's configuration.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    /// The cluster to lead, or `None` to train in this process alone.
+    pub hosts: Option<Hosts>,
+    /// The name of this host, as its workers report it.
+    pub host: String,
+    /// Number of workers to wait for, for a few seconds, at the start.
+    pub wanted: usize,
+    /// The training settings.
+    pub course: TrainingSpec,
+    /// The run directory, which holds the ledger, the profile and checkpoints.
+    pub out: Option<PathBuf>,
+    /// Seconds between checkpoints.
+    pub save_every: f64,
+    /// The deadline and prices.
+    pub terms: SpotOptions,
+}
+
+/// Leads a run until it ends, resuming from the run directory if it has a checkpoint. `model` holds the
+/// trained parameters afterwards.
+///
+/// Returns the number of committed steps, or `None` if another leader finished the run while this one was
+/// starting.
+///
+/// # Errors
+/// Returns an error if this process or a worker fails, if another process is the leader, or if the directory
+/// holds a different run.
+pub fn run_leader(
+    setup: &Setup,
+    planner: Planner,
+    model: &mut dyn LayeredModel,
+    hooks: &mut dyn RunHooks,
+) -> Result<Option<u64>> {
+    let spec = &setup.course;
+    let (mut recorder, lines) = Recorder::open(setup, &planner, hooks)?;
+    if recorder.is_finished {
+        return Ok(None);
+    }
+    let (progress, skipped) = match &setup.out {
+        Some(out) => checkpoint::restore(out, spec, model)?,
+        None => Default::default(),
+    };
+    let endpoint = setup.hosts.as_ref().map(|hosts| hosts.endpoint(true)).transpose()?;
+    let name = endpoint.as_ref().map_or("alone".into(), |endpoint| endpoint.name().to_string());
+    let clock = Clock::start();
+    let now = || clock.now().seconds();
+    let policy =
+        Box::new(setup.terms.background_planner(planner, &setup.host, setup.out.as_deref(), &lines)?);
+    drop(lines); // The ledger has a line for every step, so free it.
+    let expected_workers = endpoint.as_ref().map(|_| setup.wanted);
+    let leader = Leader::new((spec.clone(), recorder.run), policy, expected_workers, recorder.prior, now());
+    recorder.write(
+        hooks,
+        Event::Begun {
+            version: env!("CARGO_PKG_VERSION").into(),
+            samples: spec.samples,
+            batch: spec.batch,
+            lanes: spec.lanes,
+            steps: spec.steps,
+            seed: spec.seed,
+            layers: spec.layers,
+            step: progress.0,
+            run: recorder.run,
+        },
+    )?;
+    for damage in skipped {
+        let text = format!("skipped damaged checkpoint {damage}; resuming after step {}", progress.0);
+        recorder.write(hooks, Event::Remark { text })?;
+    }
+    let full_replica =
+        Worker::new((name.clone(), name.clone()), Machine::default(), 0..spec.layers, progress);
+    let mut node = LeaderNode::new(name, leader, full_replica, model, now())?;
+    let mut writer = setup.out.as_ref().map(|out| CheckpointWriter::new(out, setup.save_every, now()));
+    let outcome = loop {
+        let done = poll_once(&mut node, endpoint.as_ref(), model, hooks, &now);
+        // Record a commit in the ledger before any worker learns of it.
+        let events = std::mem::take(&mut node.leader.events);
+        let written = events.into_iter().try_for_each(|event| recorder.write(hooks, event));
+        if let Err(error) = done.and(written) {
+            node.leader.fail(&error.to_string(), error.status());
+            send_all(endpoint.as_ref(), &mut node.leader.outbox);
+            for event in std::mem::take(&mut node.leader.events) {
+                let _ = recorder.write(hooks, event); // Writing the ledger may be what failed.
+            }
+            break Err(error);
+        }
+        send_all(endpoint.as_ref(), &mut node.outbox);
+        if node.is_finished() {
+            break Ok(Some(node.leader.steps()));
+        }
+        if let Some(writer) = &mut writer {
+            let saved = checkpoint_if_due(&node, writer, spec, model, now())?;
+            saved.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
+        }
+    };
+    if let (Ok(_), Some(writer)) = (&outcome, &mut writer) {
+        let _ = writer.take_result(true); // The final checkpoint supersedes a failed one.
+        if let Some(progress) = node.full_replica.full_model_progress(spec.layers) {
+            writer.save(spec, progress, model, now())?;
+        }
+        let event = match writer.take_result(true) {
+            Ok(done) => done.map(|(step, seconds)| Event::Saved { step, seconds }),
+            // Not fatal: the caller still has the trained model.
+            // The Python package matches on the start of this text.
+            Err(error) => Some(Event::Remark { text: format!("what was learned is not saved: {error}") }),
+        };
+        event.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
+    }
+    if let Some(deadline) = recorder.deadline.filter(|_| outcome.is_ok() && node.leader.steps() >= spec.steps)
+    {
+        recorder.write(hooks, deadline_summary(deadline))?;
+    }
+    outcome
+}
+
+/// Runs one iteration of the leader's loop: control requests, timers, one pass, and incoming messages.
+fn poll_once(
+    node: &mut LeaderNode,
+    endpoint: Option<&Endpoint>,
+    model: &mut dyn LayeredModel,
+    hooks: &mut dyn RunHooks,
+    now: &dyn Fn() -> f64,
+) -> Result<()> {
+    match hooks.wish()? {
+        Some(ControlRequest::Stop) => node.leader.stop(),
+        Some(ControlRequest::Leave(_)) => node.leader.resign(),
+        Some(ControlRequest::Stay) | None => {}
+    }
+    let mut timeout = if node.work(model, now())? { Duration::ZERO } else { IDLE_TIMEOUT };
+    let Some(endpoint) = endpoint else { return Ok(()) };
+    // Workers may be waiting for the outbox, so send it before blocking on the next message.
+    if !node.outbox.is_empty() || !node.leader.events.is_empty() {
+        return Ok(());
+    }
+    while let Some(event) = endpoint.next(timeout) {
+        timeout = Duration::ZERO;
+        match event {
+            EndpointEvent::Gone { who, why } => node.handle_failure(model, &who, &why, now())?,
+            EndpointEvent::Message { from, message, .. } => match message.head::<PipelineMessage>() {
+                Ok(head) => node.handle(model, (&from, head, message.body), now())?,
+                Err(error) => node.handle_failure(model, &from, &error.to_string(), now())?,
+            },
+        }
+        if !node.outbox.is_empty() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Starts a checkpoint if one is due, and returns the event for a finished one. A failed write is retried
+/// later.
+fn checkpoint_if_due(
+    node: &LeaderNode,
+    writer: &mut CheckpointWriter,
+    spec: &TrainingSpec,
+    model: &mut dyn LayeredModel,
+    now: f64,
+) -> Result<Option<Event>> {
+    let done = match writer.take_result(false) {
+        Ok(done) => done.map(|(step, seconds)| Event::Saved { step, seconds }),
+        Err(error) => {
+            let text = format!("what was learned is not saved, and the checkpoint will be retried: {error}");
+            Some(Event::Remark { text })
+        }
+    };
+    if writer.is_due(now)
+        && let Some(progress) = node.full_replica.full_model_progress(spec.layers)
+        && writer.is_unsaved(progress.0)
+    {
+        writer.save(spec, progress, model, now)?;
+    }
+    Ok(done)
+}
+
+fn send_all(endpoint: Option<&Endpoint>, outbox: &mut Vec<Envelope>) {
+    for Envelope { to, head, body } in outbox.drain(..) {
+        if let Some(endpoint) = endpoint {
+            endpoint.send(&to, CHANNEL, &Message::shared(&head, body));
+        }
+    }
+}

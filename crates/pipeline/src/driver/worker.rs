@@ -1,0 +1,186 @@
+//! The event loop of a worker process.
+
+use super::{ControlRequest, IDLE_TIMEOUT, RunHooks, send_all};
+use crate::ledger::Event;
+use crate::model::LayeredModel;
+use crate::protocol::{Envelope, Machine, PipelineMessage};
+use crate::worker::{End, Worker};
+use dunlin_comm::time::{Clock, sleep};
+use dunlin_comm::{Endpoint, EndpointEvent, Error, Hosts, RankFailure, Result};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a draining worker waits for a leader before it exits.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a worker waits before it reconnects to a failed leader.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// How long a worker waits for a leader before it logs a message.
+const LOG_AFTER: Duration = Duration::from_secs(20);
+
+/// Runs a worker in the cluster `hosts` until the run ends or the worker may exit. `data` is the fingerprint
+/// of its dataset ([`crate::TrainingSpec::data`]).
+///
+/// Returns the exit status for this process, which is nonzero if another process failed and reported the
+/// error.
+///
+/// # Blocking
+/// If the leader fails, waits for a new one for up to [`Hosts::patience`], using [`Hosts::chair`] to discover
+/// it if set.
+///
+/// # Errors
+/// Returns an error if this worker fails, is rejected or finds no leader.
+pub fn run_worker(
+    hosts: &Hosts,
+    (machine, data): (Machine, u64),
+    model: &mut dyn LayeredModel,
+    hooks: &mut dyn RunHooks,
+) -> Result<u8> {
+    let endpoint = hosts.endpoint(false)?;
+    let names = (endpoint.name().into(), hosts.addresses[0].clone());
+    let mut worker = Worker::new(names, machine, 0..0, (0, Arc::default()));
+    worker.fingerprint = model.fingerprint()?;
+    let mut driver = WorkerDriver {
+        endpoint,
+        worker,
+        data,
+        has_logged: false,
+        leader: LeaderStatus::Disconnected(Clock::start(), String::new()),
+    };
+    driver.worker.join();
+    while driver.worker.end.is_none() && driver.should_continue(hosts, hooks)? {
+        driver.poll_once(model)?;
+    }
+    send_all(Some(&driver.endpoint), &mut driver.worker.outbox);
+    match driver.worker.end {
+        Some(End::Rejected(reason)) => {
+            Err(Error::Failed { status: 2, text: format!("the leader rejected this worker: {reason}") })
+        }
+        Some(End::Failed(status)) => Ok(status),
+        Some(End::Finished | End::Left) | None => Ok(0),
+    }
+}
+
+/// A worker and its endpoint.
+struct WorkerDriver {
+    endpoint: Endpoint,
+    worker: Worker,
+    data: u64,
+    leader: LeaderStatus,
+    /// Whether the missing leader has been logged.
+    has_logged: bool,
+}
+
+enum LeaderStatus {
+    /// Connected to the leader with this name.
+    Connected(String),
+    /// Disconnected, with a clock since the disconnect and the last error.
+    Disconnected(Clock, String),
+}
+
+impl WorkerDriver {
+    /// Searches for a leader if there is none, and handles control requests. Returns false if the process
+    /// should exit.
+    fn should_continue(&mut self, hosts: &Hosts, hooks: &mut dyn RunHooks) -> Result<bool> {
+        let WorkerDriver { endpoint, worker, .. } = self;
+        if let LeaderStatus::Disconnected(clock, last_error) = &self.leader {
+            let disconnected_for = Duration::from_secs_f64(clock.now().seconds());
+            if disconnected_for > DRAIN_TIMEOUT && worker.is_draining() {
+                return Ok(false); // There is no leader to drain to.
+            }
+            let own_address = endpoint.name().split('/').next().unwrap_or_default();
+            if disconnected_for > LOG_AFTER && !std::mem::replace(&mut self.has_logged, true) {
+                let text = format!(
+                    "waiting up to {} s for the leader at {}{last_error}",
+                    hosts.patience.as_secs(),
+                    worker.leader
+                );
+                hooks.tell(&Event::Remark { text });
+            }
+            if disconnected_for > hosts.patience {
+                let (address, seconds) = (&worker.leader, hosts.patience.as_secs());
+                let text = format!(
+                    "no leader at {address} admitted this worker within {seconds} s; the worker listens \
+                     at {own_address}{last_error}"
+                );
+                return Err(Error::Failed { status: RankFailure::GONE, text });
+            }
+            if let Some(next) = hosts
+                .chair
+                .as_ref()
+                .and_then(|chair| chair(own_address))
+                .filter(|next| *next != worker.leader)
+            {
+                endpoint.forget(&std::mem::replace(&mut worker.leader, next));
+                worker.outbox.clear();
+                worker.join();
+            }
+        }
+        match hooks.wish()? {
+            Some(ControlRequest::Stop) => return Ok(false),
+            // The worker holds no state that others need.
+            Some(ControlRequest::Leave(_))
+                if !worker.has_role() && matches!(self.leader, LeaderStatus::Disconnected(..)) =>
+            {
+                return Ok(false);
+            }
+            Some(ControlRequest::Leave(within)) => worker.drain(within),
+            Some(ControlRequest::Stay) => worker.cancel_drain(),
+            None => {}
+        }
+        Ok(true)
+    }
+
+    /// Handles one message or, if there is none, runs one pass. Messages come first because they may cancel
+    /// work or unblock other workers.
+    fn poll_once(&mut self, model: &mut dyn LayeredModel) -> Result<()> {
+        send_all(Some(&self.endpoint), &mut self.worker.outbox);
+        let event = self.endpoint.next(Duration::ZERO);
+        if event.is_none() && self.worker.work(model).inspect_err(|error| self.fail(error))? {
+            return Ok(());
+        }
+        match event.or_else(|| self.endpoint.next(IDLE_TIMEOUT)) {
+            None => {}
+            Some(EndpointEvent::Message { from, message, .. }) => {
+                let head = message.head::<PipelineMessage>()?;
+                if let PipelineMessage::Welcome { spec, .. } = &head {
+                    (self.leader, self.has_logged) = (LeaderStatus::Connected(from.clone()), false);
+                    if spec.data != self.data {
+                        let text = "this worker's dataset differs from the leader's; use a fixed seed when \
+                         splitting or shuffling";
+                        return Err(Error::Failed { status: 2, text: text.into() });
+                    }
+                }
+                self.worker.handle(model, &from, head, message.body).inspect_err(|error| self.fail(error))?;
+            }
+            Some(EndpointEvent::Gone { who: peer, why }) => self.handle_disconnect(peer, &why),
+        }
+        Ok(())
+    }
+
+    fn handle_disconnect(&mut self, peer: String, why: &str) {
+        let last_error = format!("; last error: {why}");
+        match &mut self.leader {
+            LeaderStatus::Connected(name) if peer == *name || peer == self.worker.leader => {
+                self.leader = LeaderStatus::Disconnected(Clock::start(), last_error)
+            }
+            LeaderStatus::Disconnected(_, stored_error) if peer == self.worker.leader => {
+                *stored_error = last_error
+            }
+            _ => return self.worker.report_unreachable(peer), // The leader decides how to recover.
+        }
+        sleep(RECONNECT_DELAY);
+        // Queued events belong to an obsolete layout or report the same failure for the other direction.
+        while self.endpoint.next(Duration::ZERO).is_some() {}
+        self.endpoint.forget(&self.worker.leader);
+        self.worker.join();
+    }
+
+    /// Reports an error that ends the entire run.
+    fn fail(&self, error: &Error) {
+        let head = PipelineMessage::Failed { text: error.to_string(), status: error.status() };
+        send_all(
+            Some(&self.endpoint),
+            &mut vec![Envelope { to: self.worker.leader.clone(), head, body: Arc::default() }],
+        );
+    }
+}

@@ -1,0 +1,620 @@
+//! The leader state machine, which tracks the workers, the layers that they hold, and the committed steps.
+//!
+//! Messages enter through [`Leader::handle`] and leave through [`Leader::outbox`], and ledger events collect
+//! in [`Leader::events`]. The leader uses no sockets or clocks.
+//!
+//! ```text
+//! gathering ─▶ migrating ─▶ training ─ all have the gradient: commit ─▶ training ─▶ ... ─▶ finished
+//!                  ▲           │ an active worker failed, or a better layout exists
+//!                  └───────────┘
+//! ```
+//!
+//! A step is committed by a single assignment, `self.steps += 1`. If a worker fails before it, other workers
+//! recompute its lanes. After it, every surviving worker can apply the update, because each holds the
+//! complete gradient of its layers.
+
+mod admission;
+mod assignment;
+mod link_probe;
+mod recovery;
+mod verdict;
+
+use crate::layout_policy::{AvailableWorker, ClusterState, LayoutPolicy};
+use crate::ledger::{Event, HANDED_OVER};
+use crate::model::TrainingSpec;
+use crate::protocol::{Envelope, Machine, PipelineMessage, Role, Verdict, WorkerState};
+use dunlin_comm::{Buffer, Error, Result};
+use dunlin_spot::Layout;
+use link_probe::LinkProber;
+use recovery::Salvage;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The worker ID of the full-model replica.
+const FULL_REPLICA: u64 = 0;
+
+/// Seconds to wait, after a worker reports an unreachable peer, for that peer's failure to be detected.
+const FAILURE_GRACE_S: f64 = 0.5;
+
+/// Number of unreachable-peer reports without a committed step after which the peer is removed.
+const MAX_UNREACHABLE_REPORTS: usize = 3;
+
+/// Seconds that a new leader waits for workers whose state may be newer than its own.
+const GATHER_TIMEOUT_S: f64 = 10.0;
+
+/// Seconds between policy queries during a step, so that the decision reflects the current workers when the
+/// step ends.
+const POLICY_INTERVAL_S: f64 = 0.1;
+
+/// A connected worker.
+struct Member {
+    name: String,
+    machine: Machine,
+    /// The state that it reported when it joined.
+    worker_state: WorkerState,
+    settled: Arc<Buffer>,
+    /// The layers that it holds as of the committed steps.
+    layers: BTreeSet<u32>,
+    role: Option<Role>,
+    is_draining: bool,
+    /// Whether it has been told to exit.
+    is_released: bool,
+}
+
+#[derive(Debug)]
+enum Phase {
+    /// Waiting for the initial workers.
+    Gathering {
+        since: f64,
+    },
+    /// Idle, because there are too few machines or they are too expensive.
+    Waiting,
+    /// Waiting for layers to be transferred between workers.
+    Migrating {
+        pending: BTreeSet<u64>,
+        bytes: u64,
+        salvage: Salvage,
+    },
+    /// Waiting for the gradient of a step.
+    Training {
+        since: f64,
+        /// Whether no lanes were salvaged, so that the step's duration reflects the layout's speed.
+        is_full_step: bool,
+        pending: BTreeSet<u64>,
+        losses: Vec<(u32, f64)>,
+        digest: u64,
+        verdict: Option<Verdict>,
+        settled: Arc<Buffer>,
+    },
+    Finished,
+}
+
+/// A period without training.
+#[derive(Clone, Copy)]
+struct Pause {
+    since: f64,
+    /// How long the aborted step had run, in seconds.
+    aborted_s: f64,
+    /// Number of workers that took part in the aborted step.
+    workers: u32,
+}
+
+impl Pause {
+    /// Starts a pause between two steps.
+    fn since(since: f64) -> Pause {
+        Pause { since, aborted_s: 0.0, workers: 1 }
+    }
+}
+
+/// The state of the leader.
+pub(crate) struct Leader {
+    spec: TrainingSpec,
+    /// The run ID.
+    run: u64,
+    /// Number of unreachable-peer reports since the last committed step.
+    unreachable_count: usize,
+    /// Pending unreachable-peer reports, as (time to act, view, (reporter, peer)).
+    unreachable_reports: Vec<(f64, u64, (u64, String))>,
+    policy: Box<dyn LayoutPolicy>,
+    /// Whether the full-model replica trains without workers.
+    is_alone: bool,
+    /// Number of workers to wait for at the start.
+    expected_workers: usize,
+    members: BTreeMap<u64, Member>,
+    prober: LinkProber,
+    last_worker: u64,
+    /// Number of steps committed before this leader started.
+    prior_steps: u64,
+    view: u64,
+    /// The highest view known to any worker. An earlier leader may have gone past this leader's view.
+    highest_view: u64,
+    /// Number of committed steps.
+    steps: u64,
+    settled: Arc<Buffer>,
+    phase: Phase,
+    layout: Layout,
+    why: String,
+    pause: Option<Pause>,
+    /// When the policy was last queried.
+    last_query: f64,
+    /// Whether the previous layout was training rather than idle.
+    has_trained: bool,
+    /// The reason to stop after the current step, if any.
+    stop_reason: Option<&'static str>,
+    pub(crate) outbox: Vec<Envelope>,
+    pub(crate) events: Vec<Event>,
+}
+
+impl Leader {
+    /// Creates a leader at time `now`, in seconds. It waits briefly for `expected_workers` workers, or trains
+    /// alone if that is `None`. `last_worker` and `prior_steps` are the highest worker ID and the committed
+    /// steps of earlier leaders.
+    pub(crate) fn new(
+        (spec, run): (TrainingSpec, u64),
+        policy: Box<dyn LayoutPolicy>,
+        expected_workers: Option<usize>,
+        (last_worker, prior_steps): (u64, u64),
+        now: f64,
+    ) -> Leader {
+        Leader {
+            spec,
+            run,
+            unreachable_count: 0,
+            unreachable_reports: Vec::new(),
+            policy,
+            is_alone: expected_workers.is_none(),
+            expected_workers: expected_workers.unwrap_or(0),
+            members: BTreeMap::new(),
+            prober: LinkProber::default(),
+            last_worker,
+            prior_steps,
+            view: 0,
+            highest_view: 0,
+            steps: 0,
+            settled: Arc::default(),
+            phase: Phase::Gathering { since: now },
+            layout: Layout::IDLE,
+            why: String::new(),
+            pause: Some(Pause::since(now)),
+            last_query: now,
+            has_trained: false,
+            stop_reason: None,
+            outbox: Vec::new(),
+            events: Vec::new(),
+        }
+    }
+
+    /// Returns whether the leader has finished.
+    pub(crate) fn is_finished(&self) -> bool {
+        matches!(self.phase, Phase::Finished)
+    }
+
+    /// Returns the number of committed steps.
+    pub(crate) fn steps(&self) -> u64 {
+        self.steps
+    }
+
+    /// Ends the run after the current step.
+    pub(crate) fn stop(&mut self) {
+        self.end_after_step("interrupted");
+    }
+
+    /// Steps down after the current step. The workers then wait for a new leader.
+    pub(crate) fn resign(&mut self) {
+        self.end_after_step(HANDED_OVER);
+    }
+
+    fn end_after_step(&mut self, reason: &'static str) {
+        let reason = *self.stop_reason.get_or_insert(reason);
+        if !matches!(self.phase, Phase::Training { .. } | Phase::Finished) {
+            self.end(reason);
+        }
+    }
+
+    /// Returns the workers that can take a role.
+    fn eligible(&self) -> impl Iterator<Item = (&u64, &Member)> {
+        self.members.iter().filter(|(id, member)| {
+            (**id == FULL_REPLICA) == self.is_alone
+                && !member.is_draining
+                && !self.prober.is_pending(&member.name)
+        })
+    }
+
+    fn send(&mut self, to: u64, head: PipelineMessage, body: &Arc<Buffer>) {
+        if let Some(member) = self.members.get(&to) {
+            self.outbox.push(Envelope { to: member.name.clone(), head, body: body.clone() });
+        }
+    }
+
+    fn worker_id(&self, name: &str) -> Option<u64> {
+        self.members.iter().find(|(_, member)| member.name == name).map(|(id, _)| *id)
+    }
+
+    /// Handles a message from `from` at time `now`. The full-model replica must be the first to join.
+    ///
+    /// # Errors
+    /// Returns an error if a worker reports one, or if no worker holds a required layer.
+    pub(crate) fn handle(
+        &mut self,
+        from: &str,
+        head: PipelineMessage,
+        body: Arc<Buffer>,
+        now: f64,
+    ) -> Result<()> {
+        if self.is_finished() {
+            return Ok(());
+        }
+        if let PipelineMessage::Join { machine, worker_state, .. } = head {
+            return self.admit(from, machine, worker_state, body, now);
+        }
+        let Some(id) = self.worker_id(from) else { return Ok(()) };
+        match (head, &mut self.phase) {
+            (
+                PipelineMessage::Ready { view, bytes, lanes },
+                Phase::Migrating { pending, bytes: all, salvage },
+            ) if view == self.view => {
+                if let Some(Member { layers, role: Some(role), .. }) = self.members.get_mut(&id) {
+                    layers.extend(role.layers.clone());
+                    salvage.add(role.stage, lanes);
+                }
+                *all += bytes;
+                pending.remove(&id);
+                if pending.is_empty() {
+                    self.finish_migration(now);
+                }
+            }
+            (
+                PipelineMessage::StepDone {
+                    view,
+                    losses: worker_losses,
+                    digest: worker_digest,
+                    verdict: decided,
+                    ..
+                },
+                Phase::Training { pending, losses, digest, settled, verdict, .. },
+            ) if view == self.view => {
+                losses.extend(worker_losses);
+                *digest = digest.wrapping_add(worker_digest);
+                if id == FULL_REPLICA {
+                    (*settled, *verdict) = (body, decided);
+                }
+                pending.remove(&id);
+                if pending.is_empty() {
+                    self.conclude(now)?;
+                }
+            }
+            (PipelineMessage::ProbeReply, _) => {
+                if let Some(wire) = self.prober.on_reply(id, now) {
+                    self.policy.wired(id, wire);
+                    self.events.extend(self.policy.events());
+                }
+                self.tick(now)?;
+            }
+            // If the peer has failed, that is detected soon. The lost messages may belong to this view even
+            // if the reporter has not entered it yet.
+            (PipelineMessage::PeerUnreachable { peer }, Phase::Migrating { .. } | Phase::Training { .. }) => {
+                self.unreachable_reports.push((now + FAILURE_GRACE_S, self.view, (id, peer)));
+            }
+            (PipelineMessage::Draining { within }, _) => {
+                if let Some(member) = self.members.get_mut(&id).filter(|member| !member.is_draining) {
+                    member.is_draining = true;
+                    self.events.push(Event::Noticed { worker: id, within });
+                }
+                if matches!(self.phase, Phase::Waiting) {
+                    self.release_drained();
+                }
+            }
+            (PipelineMessage::CancelDrain, _) => {
+                self.members.entry(id).and_modify(|member| member.is_draining = false);
+                self.events
+                    .push(Event::Remark { text: format!("machine {id} withdrew its preemption notice") });
+            }
+            (PipelineMessage::Failed { text, status }, _) => {
+                let text = match id {
+                    FULL_REPLICA => text,
+                    _ => format!("machine {id}: {text}"),
+                };
+                return Err(Error::Failed { status, text });
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Handles a broken connection between worker `id` and `peer` while both are alive. Messages between them
+    /// are lost, so the layout is rebuilt.
+    fn handle_unreachable(&mut self, id: u64, peer: &str, now: f64) -> Result<()> {
+        let other = self.worker_id(peer).filter(|other| *other != FULL_REPLICA);
+        let (Some(other), true) = (other, self.members.contains_key(&id)) else { return Ok(()) };
+        self.unreachable_count += 1;
+        let text = format!("the connection between machine {id} and machine {other} failed");
+        self.events.push(Event::Remark { text });
+        if self.unreachable_count > MAX_UNREACHABLE_REPORTS {
+            self.send(other, PipelineMessage::Exit, &Arc::default());
+            return self.handle_failure(peer, "other workers cannot reach it", now);
+        }
+        self.abort_step(now)
+    }
+
+    /// Aborts the current step and starts a new layout.
+    fn abort_step(&mut self, now: f64) -> Result<()> {
+        if let Phase::Training { since, .. } = self.phase {
+            self.pause = Some(Pause { since: now, aborted_s: now - since, workers: self.layout.machines() });
+        }
+        self.start_layout(now)
+    }
+
+    /// Handles the failure or exit of the named worker.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Leader::handle`].
+    pub(crate) fn handle_failure(&mut self, name: &str, why: &str, now: f64) -> Result<()> {
+        let Some(id) = self.worker_id(name).filter(|id| *id != FULL_REPLICA && !self.is_finished()) else {
+            return Ok(());
+        };
+        let Some(member) = self.members.remove(&id) else { return Ok(()) };
+        self.prober.forget(id);
+        let why = if member.is_released { "it exited" } else { why }.to_string();
+        self.events.push(Event::Gone { worker: id, handed_over: member.is_released, why });
+        match &self.phase {
+            Phase::Training { .. } if member.role.is_some() => self.abort_step(now),
+            Phase::Migrating { .. } => self.start_layout(now),
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs the timers and starts a layout if one is due.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Leader::handle`].
+    pub(crate) fn tick(&mut self, now: f64) -> Result<()> {
+        while let Some((_, view, (id, peer))) = self.unreachable_reports.pop_if(|(at, ..)| *at <= now) {
+            if view == self.view && !self.is_finished() {
+                self.handle_unreachable(id, &peer, now)?;
+            }
+        }
+        if let Some((id, bytes)) = self.prober.next_probe(now) {
+            self.send(id, PipelineMessage::Probe, &Arc::new(Buffer::zeroed(bytes)));
+        }
+        if matches!(self.phase, Phase::Waiting) && !self.query_policy(now).0.is_idle() {
+            return self.start_layout(now);
+        }
+        if matches!(self.phase, Phase::Training { .. })
+            && !self.is_alone
+            && now - self.last_query >= POLICY_INTERVAL_S
+        {
+            self.query_policy(now);
+        }
+        let Phase::Gathering { since } = self.phase else { return Ok(()) };
+        let (available, is_late) = (self.eligible().count(), now - since > GATHER_TIMEOUT_S);
+        if self.members.contains_key(&FULL_REPLICA) && (available >= self.expected_workers.max(1) || is_late)
+        {
+            self.reconcile_steps();
+            // Otherwise keep waiting, since a worker with the missing steps may still join.
+            if self.steps >= self.prior_steps || is_late || self.is_alone {
+                return self.start_layout(now);
+            }
+        }
+        Ok(())
+    }
+
+    fn query_policy(&mut self, now: f64) -> (Layout, String) {
+        self.last_query = now;
+        let is_migrating = matches!(self.phase, Phase::Migrating { .. });
+        let present = |member: &Member| AvailableWorker {
+            machine: member.machine.clone(),
+            is_busy: member.role.is_some() || is_migrating,
+        };
+        let available = self.eligible().map(|(id, member)| (*id, present(member))).collect();
+        let samples = self.spec.steps.saturating_sub(self.steps) as f64 * self.full_batch();
+        let choice =
+            self.policy.choose(&ClusterState { there: available, layout: self.layout, samples, now });
+        self.events.extend(self.policy.events());
+        choice
+    }
+
+    /// Returns the number of samples in a full batch.
+    fn full_batch(&self) -> f64 {
+        self.spec.positions(0).len() as f64
+    }
+
+    /// Chooses a layout, assigns its roles and starts the layer transfers.
+    fn start_layout(&mut self, now: f64) -> Result<()> {
+        let replica_layers = self.members.get(&FULL_REPLICA).map_or(0, |replica| replica.layers.len());
+        if self.steps >= self.spec.steps && replica_layers == self.spec.layers as usize {
+            self.end("steps"); // A finished run was started again.
+            return Ok(());
+        }
+        self.pause.get_or_insert(Pause::since(now));
+        let eligible: Vec<u64> = self.eligible().map(|(id, _)| *id).collect();
+        let machines = eligible.len() as u32;
+        let (layout, why) = match self.is_alone {
+            true => (Layout::new(1, 1), "training on a single machine".to_string()),
+            false => self.query_policy(now),
+        };
+        (self.layout, self.why) = (layout, why);
+        if layout.machines() > machines || layout.is_idle() {
+            self.layout = Layout::IDLE;
+            self.phase = Phase::Waiting;
+            self.members.values_mut().for_each(|member| member.role = None);
+            self.record_layout(now, 0, &Salvage::default());
+            self.release_drained();
+            return Ok(());
+        }
+        self.view = self.view.max(self.highest_view) + 1;
+        let mut roles = self.roles(&eligible, layout);
+        let mut sources = self.sources(&roles)?;
+        self.phase = Phase::Migrating {
+            pending: roles.keys().copied().collect(),
+            bytes: 0,
+            salvage: Salvage::default(),
+        };
+        let (view, steps, settled) = (self.view, self.steps, self.settled.clone());
+        for id in self.members.keys().copied().collect::<Vec<_>>() {
+            let (role, fetch) = (roles.remove(&id), sources.remove(&id).unwrap_or_default());
+            self.members.entry(id).and_modify(|member| member.role = role.clone());
+            self.send(id, PipelineMessage::Layout { view, steps, role, fetch }, &settled);
+        }
+        Ok(())
+    }
+
+    /// Starts the first step of a layout once all transfers are done, and releases drained workers.
+    fn finish_migration(&mut self, now: f64) {
+        let Phase::Migrating { bytes, ref mut salvage, .. } = self.phase else { return };
+        let salvage = std::mem::take(salvage);
+        self.record_layout(now, bytes, &salvage);
+        for member in self.members.values_mut() {
+            member.layers = member.role.iter().flat_map(|role| role.layers.clone()).collect();
+        }
+        if self.steps >= self.spec.steps {
+            return self.end("steps"); // The full-model replica has fetched the final layers.
+        }
+        self.release_drained();
+        self.start_step(now, &salvage);
+    }
+
+    fn record_layout(&mut self, now: f64, moved_bytes: u64, salvage: &Salvage) {
+        let pause = self.pause.take().unwrap_or(Pause::since(now));
+        let since = if self.layout.is_idle() { now } else { pause.since };
+        let salvaged = f64::from(salvage.holders(self.layout.stages)) / f64::from(pause.workers);
+        let kept_seconds = pause.aborted_s * salvaged.min(1.0);
+        if std::mem::replace(&mut self.has_trained, !self.layout.is_idle()) && !self.layout.is_idle() {
+            self.policy.paused(now - since);
+        }
+        let workers = self
+            .members
+            .iter()
+            .filter(|(id, member)| (**id != FULL_REPLICA || self.is_alone) && member.role.is_some());
+        self.events.push(Event::Layout {
+            view: self.view,
+            step: self.steps,
+            pipelines: self.layout.pipelines,
+            stages: self.layout.stages,
+            workers: workers.map(|(id, _)| *id).collect(),
+            why: self.why.clone(),
+            kept_lanes: salvage.lanes(self.layout.stages).len() as u32,
+            kept_seconds,
+            repeated_seconds: pause.aborted_s - kept_seconds,
+            paused_seconds: now - since,
+            moved_bytes,
+        });
+        if self.layout.is_idle() {
+            self.pause = Some(Pause::since(now));
+        }
+    }
+
+    /// Tells draining workers that have no role to exit.
+    fn release_drained(&mut self) {
+        let idle = |member: &Member| member.is_draining && !member.is_released && member.role.is_none();
+        let idle: Vec<u64> =
+            self.members.iter().filter(|(_, member)| idle(member)).map(|(id, _)| *id).collect();
+        idle.into_iter().for_each(|id| self.release(id));
+    }
+
+    fn release(&mut self, id: u64) {
+        self.send(id, PipelineMessage::Exit, &Arc::default());
+        self.members.entry(id).and_modify(|member| member.is_released = true);
+    }
+
+    /// Starts the next step, or its remaining lanes.
+    fn start_step(&mut self, now: f64, salvage: &Salvage) {
+        let (salvaged, mut pending) = (salvage.by_stage(self.layout.stages), BTreeSet::new());
+        for (id, member) in &self.members {
+            let Some(role) = &member.role else { continue };
+            let head = PipelineMessage::StartStep {
+                view: self.view,
+                step: self.steps,
+                salvaged: salvaged[role.stage as usize].clone(),
+            };
+            self.outbox.push(Envelope { to: member.name.clone(), head, body: self.settled.clone() });
+            pending.insert(*id);
+        }
+        let is_full_step = salvaged.iter().all(|salvaged| salvaged.everywhere.is_empty());
+        self.phase = Phase::Training {
+            since: now,
+            is_full_step,
+            pending,
+            losses: Vec::new(),
+            digest: 0,
+            verdict: None,
+            settled: Arc::default(),
+        };
+    }
+
+    /// Commits the current step, once all workers hold its gradient.
+    fn commit(&mut self, loss_scale: f64, now: f64) -> Result<()> {
+        let Phase::Training { since, is_full_step, losses, digest, settled, .. } = &mut self.phase else {
+            return Ok(());
+        };
+        losses.sort_by_key(|(lane, _)| *lane);
+        let loss = loss_scale * losses.iter().map(|(_, loss)| loss).sum::<f64>();
+        let (samples, seconds) = (self.spec.positions(self.steps).len() as u32, now - *since);
+        let event =
+            Event::Step { step: self.steps, samples, digest: format!("{digest:016x}"), loss, seconds };
+        self.settled = std::mem::take(settled);
+        if *is_full_step && f64::from(samples) >= self.full_batch() {
+            self.policy.measure(self.layout, samples.into(), seconds);
+        }
+        self.steps += 1;
+        self.unreachable_count = 0;
+        // The layers of workers without a role are now stale.
+        self.members
+            .values_mut()
+            .filter(|member| member.role.is_none())
+            .for_each(|member| member.layers.clear());
+        self.events.push(event);
+        if !loss.is_finite() {
+            let text = format!("the loss of step {} is {loss}; try a smaller learning rate", self.steps - 1);
+            return Err(Error::Failed { status: 5, text });
+        }
+        if self.steps >= self.spec.steps {
+            self.end("steps");
+            return Ok(());
+        }
+        if let Some(reason) = self.stop_reason {
+            self.end(reason);
+            return Ok(());
+        }
+        if !self.is_alone && (self.query_policy(now).0 != self.layout || self.needs_reassignment()) {
+            return self.start_layout(now);
+        }
+        self.release_drained();
+        self.start_step(now, &Salvage::default());
+        Ok(())
+    }
+
+    /// Ends the run on all workers with an error.
+    pub(crate) fn fail(&mut self, text: &str, status: u8) {
+        for id in self.members.keys().copied().filter(|id| *id != FULL_REPLICA).collect::<Vec<_>>() {
+            self.send(id, PipelineMessage::Failed { text: text.into(), status }, &Arc::default());
+        }
+        self.events.push(Event::Ended { step: self.steps, reason: format!("failed: {text}") });
+        self.phase = Phase::Finished;
+    }
+
+    fn end(&mut self, reason: &str) {
+        let (steps, settled) = (self.steps, self.settled.clone());
+        let recipients =
+            self.members.keys().copied().filter(|id| *id == FULL_REPLICA || reason != HANDED_OVER);
+        for id in recipients.collect::<Vec<_>>() {
+            self.send(id, PipelineMessage::Finished { steps }, &settled);
+        }
+        self.events.push(Event::Ended { step: steps, reason: reason.into() });
+        self.phase = Phase::Finished;
+    }
+}
+
+/// Shows a summary of the state.
+impl std::fmt::Debug for Leader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "view {} after {} steps, {} on {:?}, ",
+            self.view,
+            self.steps,
+            self.layout,
+            self.members.keys()
+        )?;
+        write!(f, "{:?}", self.phase)
+    }
+}

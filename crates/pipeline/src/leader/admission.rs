@@ -1,0 +1,96 @@
+//! Admits joining workers and reconciles their state with the leader's.
+
+use super::{FULL_REPLICA, Leader, Member, Phase};
+use crate::ledger::Event;
+use crate::protocol::{Envelope, Machine, PipelineMessage, WorkerState};
+use dunlin_comm::{Buffer, Result};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+impl Leader {
+    /// Handles a join request.
+    pub(super) fn admit(
+        &mut self,
+        from: &str,
+        machine: Machine,
+        worker_state: WorkerState,
+        settled: Arc<Buffer>,
+        now: f64,
+    ) -> Result<()> {
+        self.handle_failure(from, "it rejoined", now)?;
+        if ![0, self.run].contains(&worker_state.run) && !self.members.is_empty() {
+            // Its state belongs to another run, and its program may too.
+            self.outbox.push(Envelope { to: from.into(), head: PipelineMessage::Exit, body: Arc::default() });
+            return Ok(());
+        }
+        let id = if self.members.is_empty() { FULL_REPLICA } else { self.last_worker + 1 };
+        if id != FULL_REPLICA {
+            self.last_worker = id;
+            let Machine { host, zone, stays } = machine.clone();
+            self.prober.add_worker(id, from);
+            self.events.push(Event::Came { worker: id, host, zone, stays });
+        }
+        self.highest_view = self.highest_view.max(worker_state.view);
+        self.prior_steps = self.prior_steps.max(worker_state.steps);
+        let is_current = worker_state.steps == self.steps && !matches!(self.phase, Phase::Gathering { .. });
+        let layers = if is_current { worker_state.layers.iter().copied().collect() } else { BTreeSet::new() };
+        let name = from.to_string();
+        let member = Member {
+            name,
+            machine,
+            worker_state,
+            settled,
+            layers,
+            role: None,
+            is_draining: false,
+            is_released: false,
+        };
+        self.members.insert(id, member);
+        self.send(id, PipelineMessage::Welcome { spec: self.spec.clone(), run: self.run }, &Arc::default());
+        if matches!(self.phase, Phase::Training { .. }) {
+            self.query_policy(now); // Start planning now, so that the decision is ready at the end of this step.
+        }
+        self.tick(now)
+    }
+
+    /// Makes the worker `name` on `host` exit with an error, and logs the reason.
+    pub(crate) fn reject(&mut self, name: &str, host: &str, reason: &str) {
+        self.events.push(Event::Remark { text: format!("rejected a worker on {host}: {reason}") });
+        let head = PipelineMessage::Rejected { reason: reason.into() };
+        self.outbox.push(Envelope { to: name.into(), head, body: Arc::default() });
+    }
+
+    /// Sets the committed step count to the highest one for which all layers are available. A failed leader
+    /// may have committed more steps than this leader's replica holds, in which case the workers still have
+    /// them.
+    pub(super) fn reconcile_steps(&mut self) {
+        let all: BTreeSet<u32> = (0..self.spec.layers).collect();
+        let mut counts: Vec<u64> = self.members.values().map(|member| member.worker_state.steps).collect();
+        counts.sort_unstable();
+        for steps in counts.into_iter().rev() {
+            let current = self.members.values().filter(|member| member.worker_state.steps == steps);
+            let discarded = current.map(|member| member.worker_state.discarded).max().unwrap_or(0);
+            let is_up_to_date = |member: &Member| {
+                let WorkerState { steps: applied, has_next, view, .. } = member.worker_state;
+                applied == steps || (applied + 1 == steps && has_next && view >= discarded)
+            };
+            let layers =
+                |member: &Member| -> BTreeSet<u32> { member.worker_state.layers.iter().copied().collect() };
+            let available: BTreeSet<u32> =
+                self.members.values().filter(|member| is_up_to_date(member)).flat_map(&layers).collect();
+            if available == all {
+                let is_at_step = |member: &&Member| member.worker_state.steps == steps;
+                self.settled = self
+                    .members
+                    .values()
+                    .find(is_at_step)
+                    .map_or_else(Arc::default, |member| member.settled.clone());
+                self.steps = steps;
+                for member in self.members.values_mut() {
+                    member.layers = if is_up_to_date(member) { layers(member) } else { BTreeSet::new() };
+                }
+                return;
+            }
+        }
+    }
+}

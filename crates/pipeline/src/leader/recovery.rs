@@ -1,0 +1,48 @@
+//! Reuses the lanes of a step that finished before a worker failed.
+
+use crate::protocol::SalvagedLanes;
+use std::collections::BTreeSet;
+
+/// The lanes whose gradients survive, as one (stage, lanes) pair per worker.
+#[derive(Debug, Default)]
+pub(super) struct Salvage(Vec<(u32, Vec<u32>)>);
+
+impl Salvage {
+    pub(super) fn add(&mut self, stage: u32, lanes: Vec<u32>) {
+        self.0.push((stage, lanes));
+    }
+
+    fn lanes_of_stage(&self, stage: u32) -> BTreeSet<u32> {
+        self.0
+            .iter()
+            .filter(|(held_stage, _)| *held_stage == stage)
+            .flat_map(|(_, lanes)| lanes)
+            .copied()
+            .collect()
+    }
+
+    /// Returns the lanes that have finished in all `stages` stages.
+    pub(super) fn lanes(&self, stages: u32) -> BTreeSet<u32> {
+        (0..stages)
+            .map(|stage| self.lanes_of_stage(stage))
+            .reduce(|all, more| &all & &more)
+            .unwrap_or_default()
+    }
+
+    /// Returns the number of workers that hold at least one of those lanes.
+    pub(super) fn holders(&self, stages: u32) -> u32 {
+        let salvaged = self.lanes(stages);
+        self.0.iter().filter(|(_, lanes)| lanes.iter().any(|lane| salvaged.contains(lane))).count() as u32
+    }
+
+    /// Returns the salvaged lanes to send to each of the `stages` stages.
+    pub(super) fn by_stage(&self, stages: u32) -> Vec<SalvagedLanes> {
+        let everywhere = Vec::from_iter(self.lanes(stages));
+        (0..stages)
+            .map(|stage| SalvagedLanes {
+                everywhere: everywhere.clone(),
+                here: Vec::from_iter(self.lanes_of_stage(stage)),
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,305 @@
+//! The model interface: a sequence of layers that can be split into pipeline stages.
+//!
+//! Results do not depend on the layout, because lane gradients are summed along the same tree no matter which
+//! worker computes them. An implementation must preserve this, for example by keying random numbers by step,
+//! lane and layer, and by updating running statistics with the mean over lanes.
+
+use dunlin_comm::{Buffer, Result};
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// One micro-batch (lane) of a step.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Pass {
+    /// The zero-based step.
+    pub step: u64,
+    /// The zero-based lane within the step.
+    pub lane: u32,
+    /// The dataset indices of its samples.
+    pub samples: Vec<u32>,
+    /// The fraction of the step's samples that this lane holds.
+    pub share: f64,
+}
+
+/// The output of a stage's forward pass.
+#[derive(Clone, Debug)]
+pub enum ForwardOutput {
+    /// The activations for the next stage.
+    On(Buffer),
+    /// The output of the last stage: the mean loss over the lane's samples.
+    Loss(f64),
+}
+
+/// An accumulator for a stage's parameter gradients. The first lane is copied in, and later lanes are added
+/// in place.
+#[derive(Clone, Debug, Default)]
+pub struct Gradient {
+    pub(crate) values: Vec<f32>,
+    /// The number of values received from the current lane, or `None` for the first lane.
+    offset: Option<usize>,
+}
+
+impl Gradient {
+    /// Adds the next values of the lane's gradient, in layer order.
+    pub fn put(&mut self, chunk: &[f32]) {
+        let Some(offset) = &mut self.offset else { return self.values.extend_from_slice(chunk) };
+        self.values.iter_mut().skip(*offset).zip(chunk).for_each(|(sum, value)| *sum += value);
+        *offset += chunk.len();
+    }
+
+    /// Creates an accumulator that adds a lane to `values`.
+    pub(crate) fn adding_to(values: Vec<f32>) -> Gradient {
+        Gradient { values, offset: Some(0) }
+    }
+
+    /// Returns whether the current lane supplied as many values as the first.
+    pub(crate) fn has_consistent_length(&self) -> bool {
+        self.offset.is_none_or(|offset| offset == self.values.len())
+    }
+}
+
+/// The result of [`LayeredModel::review`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Review {
+    /// Commit the step, and multiply its reported loss by this factor.
+    Accept(f64),
+    /// Compute the step again, passing this non-empty correction to [`LayeredModel::begin_step`] on every
+    /// worker.
+    Repeat(Buffer),
+}
+
+/// A model whose layers are numbered from 0. The same layers, state and pass must give bitwise identical
+/// results on every machine.
+pub trait LayeredModel {
+    /// Runs the forward pass of `layers`. `input` is the output of the preceding layer, or `None` for the
+    /// first stage, which reads the samples. With `recompute`, only the input is stored and the backward pass
+    /// recomputes the activations.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn forward(
+        &mut self,
+        pass: &Pass,
+        layers: Range<u32>,
+        input: Option<Arc<Buffer>>,
+        recompute: bool,
+    ) -> Result<ForwardOutput>;
+
+    /// Runs the backward pass of `layers` after their forward pass. `gradient` is the gradient of their
+    /// output, or `None` for the last stage.
+    ///
+    /// Writes the parameter gradients of the lane's mean loss, multiplied by [`Pass::share`], to
+    /// `accumulator`. Every lane must write the same number of values. Returns the gradient of the input, or
+    /// `None` for the first stage.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn backward(
+        &mut self,
+        pass: &Pass,
+        layers: Range<u32>,
+        gradient: Option<Arc<Buffer>>,
+        accumulator: &mut Gradient,
+    ) -> Result<Option<Buffer>>;
+
+    /// Computes the global values that every stage needs before it can [`apply`](LayeredModel::apply) its
+    /// update, such as the gradient norm or the gradients of shared parameters. `gradient` covers the entire
+    /// model and all lanes. The result is passed on as `settled`.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn settle(&mut self, step: u64, gradient: &[f32]) -> Result<Buffer>;
+
+    /// Applies the optimizer update to `layers`, given their gradient and the result of
+    /// [`LayeredModel::settle`].
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn apply(&mut self, step: u64, layers: Range<u32>, gradient: &[f32], settled: &Buffer) -> Result<()>;
+
+    /// Serializes a layer's parameters and optimizer state.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn state(&mut self, layer: u32) -> Result<Buffer>;
+
+    /// Loads a layer from the result of [`LayeredModel::state`].
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn restore(&mut self, layer: u32, state: &Buffer) -> Result<()>;
+
+    /// Releases all layers outside `layers`, and all passes in progress.
+    fn keep(&mut self, layers: Range<u32>);
+
+    /// Starts an attempt at a step. The correction is empty unless the attempt follows a [`Review::Repeat`].
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn begin_step(&mut self, _correction: &Buffer) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns the results of the last backward pass that cannot be summed over lanes, such as loss
+    /// denominators.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn lane_report(&mut self) -> Result<Buffer> {
+        Ok(Buffer::new())
+    }
+
+    /// Decides on the leader, before [`LayeredModel::settle`], whether to commit a step. Receives one report
+    /// per lane and stage, in any order.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn review(&mut self, _reports: &[&[u8]]) -> Result<Review> {
+        Ok(Review::Accept(1.0))
+    }
+
+    /// Describes this process's program and data. A worker sends the description when it joins.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn fingerprint(&mut self) -> Result<Buffer> {
+        Ok(Buffer::new())
+    }
+
+    /// Returns the reason to reject a worker with this fingerprint, if any.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn compare_fingerprint(&mut self, _fingerprint: &[u8]) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// Summarizes the parameters of some layers. Workers send the summary with every step; an empty one is
+    /// not compared.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn checksum(&mut self, _layers: Range<u32>) -> Result<Buffer> {
+        Ok(Buffer::new())
+    }
+
+    /// Describes how a worker with this checksum has diverged from this replica, if it has.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn compare_checksum(&mut self, _checksum: &[u8]) -> Result<Option<String>> {
+        Ok(None)
+    }
+
+    /// Describes any damage to a [`LayeredModel::state`] read from a checkpoint that has no checksums.
+    ///
+    /// # Errors
+    /// Returns any error of the model, which ends the run.
+    fn find_damage(&mut self, _state: &[u8]) -> Result<Option<String>> {
+        Ok(None)
+    }
+}
+
+/// The training settings, which are the same on all machines.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrainingSpec {
+    /// Number of samples in the dataset.
+    pub samples: u32,
+    /// Number of samples per step. The last step of an epoch takes the remainder.
+    pub batch: u32,
+    /// Number of lanes per step. Unlike the number of machines, it affects rounding and thus the exact
+    /// result.
+    pub lanes: u32,
+    /// Total number of steps.
+    pub steps: u64,
+    /// The shuffle seed, or `None` to keep the dataset order.
+    pub seed: Option<u64>,
+    /// Number of layers in the model.
+    pub layers: u32,
+    /// A fingerprint of the dataset.
+    #[serde(default)]
+    pub data: u64,
+}
+
+impl TrainingSpec {
+    /// Returns the number of steps per epoch. A single leftover sample joins the previous batch, because
+    /// batch statistics need at least two.
+    pub fn steps_per_epoch(&self) -> u64 {
+        let has_single_leftover =
+            self.batch > 1 && self.samples > self.batch && self.samples % self.batch == 1;
+        u64::from(self.samples.div_ceil(self.batch.max(1)) - u32::from(has_single_leftover))
+    }
+
+    /// Returns the positions of the samples of `step` within the order of its epoch.
+    pub fn positions(&self, step: u64) -> Range<u32> {
+        let step_in_epoch = step % self.steps_per_epoch();
+        let start = step_in_epoch as u32 * self.batch;
+        let is_last = step_in_epoch + 1 == self.steps_per_epoch();
+        start..if is_last { self.samples } else { start + self.batch }
+    }
+
+    /// Returns the number of lanes in `step`. Each has at least one sample, or at least two if the lanes of a
+    /// full batch do.
+    pub fn lanes_of(&self, step: u64) -> u32 {
+        let min_samples = if self.batch >= 2 * self.lanes { 2 } else { 1 };
+        self.lanes.min((self.positions(step).len() as u32 / min_samples).max(1))
+    }
+}
+
+/// Returns the range of part `index` when `length` items are split evenly into `parts`.
+pub fn part(length: usize, index: usize, parts: usize) -> Range<usize> {
+    length * index / parts..length * (index + 1) / parts
+}
+
+/// A generator of passes that caches the sample order of the current epoch.
+pub(crate) struct Passes {
+    pub(crate) spec: TrainingSpec,
+    order: Option<(u64, Vec<u32>)>,
+}
+
+impl Passes {
+    pub(crate) fn new(spec: TrainingSpec) -> Passes {
+        Passes { spec, order: None }
+    }
+
+    pub(crate) fn get(&mut self, step: u64, lane: u32) -> Pass {
+        let spec = &self.spec;
+        let epoch = step / spec.steps_per_epoch();
+        if self.order.as_ref().is_none_or(|(cached, _)| *cached != epoch) {
+            self.order = Some((epoch, crate::sampler::epoch(spec.seed, epoch, spec.samples)));
+        }
+        let positions = spec.positions(step);
+        let lane_range = part(positions.len(), lane as usize, spec.lanes_of(step) as usize);
+        let order = self.order.as_ref().map_or(&[][..], |(_, order)| order);
+        let samples = order[positions.start as usize..positions.end as usize][lane_range].to_vec();
+        let share = samples.len() as f64 / positions.len() as f64;
+        Pass { step, lane, samples, share }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn epoch_covers_every_sample_once_and_avoids_single_sample_lanes() {
+        for (samples, batch, lanes) in
+            [(10, 4, 2), (9, 4, 2), (13, 4, 2), (1, 4, 2), (5, 8, 4), (7, 1, 1), (70, 16, 4)]
+        {
+            let spec = TrainingSpec { samples, batch, lanes, steps: 9, seed: Some(1), layers: 1, data: 0 };
+            let mut passes = Passes::new(spec.clone());
+            let mut seen = Vec::new();
+            for step in 0..spec.steps_per_epoch() {
+                let shares: Vec<Pass> = (0..spec.lanes_of(step)).map(|lane| passes.get(step, lane)).collect();
+                assert!((shares.iter().map(|pass| pass.share).sum::<f64>() - 1.0).abs() < 1e-12);
+                let min_samples = if batch >= 2 * lanes && samples > 1 { 2 } else { 1 };
+                assert!(shares.iter().all(|pass| pass.samples.len() >= min_samples), "{spec:?}: {shares:?}");
+                seen.extend(shares.into_iter().flat_map(|pass| pass.samples));
+            }
+            seen.sort_unstable();
+            assert_eq!(seen, (0..samples).collect::<Vec<u32>>(), "{spec:?}");
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! The messages between the leader and the workers. The documentation of each message describes its body.
+
+use dunlin_comm::collective::Node;
+use dunlin_comm::{Buffer, Channel};
+use serde::{Deserialize, Serialize};
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::model::TrainingSpec;
+
+/// The channel of all pipeline messages.
+pub(crate) const CHANNEL: Channel = Channel::USER;
+
+/// A worker's description of its machine.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Machine {
+    /// The host name.
+    pub host: String,
+    /// The availability zone, if known.
+    pub zone: Option<String>,
+    /// Whether the machine is on-demand and thus never preempted.
+    pub stays: bool,
+}
+
+/// The model state that a worker reports when it joins.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct WorkerState {
+    /// The ID of its previous run, or 0 if there was none.
+    pub(crate) run: u64,
+    /// The latest view (layout number) that it knows.
+    pub(crate) view: u64,
+    /// Number of steps applied to its layers.
+    pub(crate) steps: u64,
+    /// The layers that it holds.
+    pub(crate) layers: Vec<u32>,
+    /// Whether it holds the gradient of the next step.
+    pub(crate) has_next: bool,
+    /// The view of the last [`PipelineMessage::Discard`] it received. Gradients from earlier views may be
+    /// invalid.
+    pub(crate) discarded: u64,
+}
+
+/// A worker's assignment in a layout.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Role {
+    /// The worker's pipeline, or `None` for a full-model replica that runs no stage.
+    pub(crate) pipeline: Option<u32>,
+    pub(crate) stage: u32,
+    pub(crate) pipelines: u32,
+    pub(crate) stages: u32,
+    pub(crate) layers: Range<u32>,
+    /// Whether to recompute activations in the backward pass.
+    pub(crate) recompute: bool,
+    /// Maximum number of lanes in flight.
+    pub(crate) max_in_flight: u32,
+    /// The name of the previous stage's worker.
+    pub(crate) previous: Option<String>,
+    /// The name of the next stage's worker.
+    pub(crate) next: Option<String>,
+    /// The workers that run this stage, including this one, indexed by pipeline.
+    pub(crate) replicas: Vec<String>,
+    /// The name of the full-model replica.
+    pub(crate) full_replica: String,
+}
+
+/// The view and step to which a message belongs. A repeated step has a new view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct StepTag {
+    pub(crate) view: u64,
+    pub(crate) step: u64,
+}
+
+/// The lanes of a step that finished before a failure, in ascending order.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SalvagedLanes {
+    /// Lanes whose gradients survive in every stage. The pipelines share the remaining lanes.
+    pub(crate) everywhere: Vec<u32>,
+    /// Lanes whose gradients survive in the receiver's stage. If one is recomputed for another stage, this
+    /// stage does not accumulate it again.
+    pub(crate) here: Vec<u32>,
+}
+
+/// The full-model replica's decision on a finished step.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Verdict {
+    Accept { loss_scale: f64 },
+    Repeat,
+    Diverged { worker: String, reason: String },
+}
+
+/// The head of a protocol message.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum PipelineMessage {
+    /// Worker to leader: a request to join. Body: its fingerprint, followed by the last `settled` values that
+    /// it received.
+    Join {
+        machine: Machine,
+        worker_state: WorkerState,
+        fingerprint_bytes: usize,
+    },
+    /// Leader to worker: the training settings and the run ID.
+    Welcome {
+        spec: TrainingSpec,
+        run: u64,
+    },
+    /// Leader to worker: a link probe, answered immediately with [`PipelineMessage::ProbeReply`]. Body:
+    /// padding.
+    Probe,
+    ProbeReply,
+    /// Leader to all: `steps` steps are committed; take this role and fetch these layers from the named
+    /// workers. Body: the last `settled` values.
+    Layout {
+        view: u64,
+        steps: u64,
+        role: Option<Role>,
+        fetch: Vec<(u32, String)>,
+    },
+    /// Worker to worker: a request for a layer. The body of the [`PipelineMessage::LayerState`] reply is the
+    /// layer's state.
+    FetchLayer {
+        view: u64,
+        layer: u32,
+    },
+    LayerState {
+        view: u64,
+        layer: u32,
+    },
+    /// Worker to leader: all layers are loaded. It fetched `bytes` bytes and already holds the gradients of
+    /// `lanes` for the next step.
+    Ready {
+        view: u64,
+        bytes: u64,
+        lanes: Vec<u32>,
+    },
+    /// Leader to active workers: `step` steps are committed; compute the next one. Body: the last `settled`
+    /// values.
+    StartStep {
+        view: u64,
+        step: u64,
+        salvaged: SalvagedLanes,
+    },
+    /// Stage to next stage. Body: the activations. [`PipelineMessage::ActivationGradient`] returns their
+    /// gradient.
+    Activation {
+        tag: StepTag,
+        lane: u32,
+    },
+    ActivationGradient {
+        tag: StepTag,
+        lane: u32,
+    },
+    /// Between replicas of a stage: sums over some lanes. Body: the receiver's shard of the gradient for each
+    /// of the nodes.
+    PartialSum {
+        tag: StepTag,
+        pipeline: u32,
+        nodes: Vec<Node>,
+    },
+    /// To all replicas of the stage and the full-model replica. Body: one shard of the stage's gradient,
+    /// summed over all lanes.
+    ReducedShard {
+        tag: StepTag,
+        stage: u32,
+        shard: u32,
+    },
+    /// Worker to leader: the gradient over all lanes is complete. The last stage reports the losses, and the
+    /// first stage the digest of its samples. Body, from the full-model replica only: the `settled` values,
+    /// or the correction for a repeated step.
+    StepDone {
+        view: u64,
+        step: u64,
+        losses: Vec<(u32, f64)>,
+        digest: u64,
+        verdict: Option<Verdict>,
+    },
+    /// Worker to leader: the connection to a peer has failed.
+    PeerUnreachable {
+        peer: String,
+    },
+    /// Worker to leader: a preemption notice, with the seconds remaining. [`PipelineMessage::CancelDrain`]
+    /// withdraws it.
+    Draining {
+        within: Option<f64>,
+    },
+    CancelDrain,
+    /// Leader to worker: exit, because the worker is no longer needed.
+    Exit,
+    /// Leader to all: training has ended. Body: the last `settled` values.
+    Finished {
+        steps: u64,
+    },
+    /// In either direction: an error that ends the run.
+    Failed {
+        text: String,
+        status: u8,
+    },
+    /// Worker to full-model replica, once per step. Body: its checksum and lane reports.
+    Report {
+        tag: StepTag,
+    },
+    /// Leader to active workers: drop all results of the current step and enter `view`. Body: the correction
+    /// for the next attempt, if any.
+    Discard {
+        view: u64,
+    },
+    /// Leader to worker: exit with an error. The run continues.
+    Rejected {
+        reason: String,
+    },
+}
+
+impl PipelineMessage {
+    /// Returns whether the leader handles this message. Workers handle all others.
+    pub(crate) fn is_for_leader(&self) -> bool {
+        matches!(
+            self,
+            PipelineMessage::Join { .. }
+                | PipelineMessage::ProbeReply
+                | PipelineMessage::Ready { .. }
+                | PipelineMessage::StepDone { .. }
+                | PipelineMessage::Draining { .. }
+                | PipelineMessage::CancelDrain
+                | PipelineMessage::PeerUnreachable { .. }
+                | PipelineMessage::Failed { .. }
+        )
+    }
+}
+
+/// An outgoing message with its destination.
+#[derive(Clone, Debug)]
+pub(crate) struct Envelope {
+    pub(crate) to: String,
+    pub(crate) head: PipelineMessage,
+    pub(crate) body: Arc<Buffer>,
+}

@@ -1,0 +1,85 @@
+//! Gradient accumulation over the lanes that a stage has finished. The sums survive a layout change, because
+//! a lane's result does not depend on which worker computed it.
+
+use crate::model::{Gradient, Pass};
+use dunlin_comm::collective::{Node, TreeReducer};
+use dunlin_comm::{Buffer, Error, Result};
+use std::ops::Range;
+
+/// Gradient sums over subtrees of the lane tree, ordered by first lane.
+pub(super) type Sums = Vec<(Node, Vec<f32>)>;
+
+#[derive(Default)]
+pub(super) struct Accumulator {
+    step: u64,
+    layers: Range<u32>,
+    pub(super) sums: Sums,
+    /// The weighted losses of the finished lanes, in the last stage only. The first stage records their
+    /// sample `digest` instead.
+    pub(super) losses: Vec<(u32, f64)>,
+    pub(super) digest: u64,
+    /// One [`crate::LayeredModel::lane_report`] for each finished lane.
+    pub(super) reports: Vec<Buffer>,
+    /// The lanes belong to a repeated attempt. A new layout restarts from the first attempt, so it cannot
+    /// reuse them.
+    pub(super) is_corrected: bool,
+}
+
+impl Accumulator {
+    /// Clears the accumulator, unless it holds reusable results for this `step` and these `layers`.
+    pub(super) fn reset_for(&mut self, step: u64, layers: Range<u32>) {
+        if self.is_corrected || (self.step, &self.layers) != (step, &layers) {
+            *self = Accumulator { step, layers, ..Accumulator::default() };
+        }
+    }
+
+    pub(super) fn lanes(&self) -> Vec<u32> {
+        self.sums.iter().flat_map(|(node, _)| node.start..node.end).collect()
+    }
+
+    /// Runs `backward` for `pass`, one of `lane_count` lanes, and accumulates its gradient and mean `loss`.
+    ///
+    /// # Errors
+    /// Returns the error of `backward`, or an error if the gradient's length differs from that of the
+    /// previous lane.
+    pub(super) fn add<T>(
+        &mut self,
+        (pass, lane_count): (&Pass, u32),
+        loss: Option<f64>,
+        backward: impl FnOnce(&mut Gradient) -> Result<T>,
+    ) -> Result<T> {
+        // Accumulate directly into the sibling subtree, if there is one, to avoid a copy.
+        let leaf = Node::leaf(pass.lane as usize);
+        let mut parents = self.sums.iter().map(|(left, _)| left.join(leaf, lane_count as usize)).enumerate();
+        let (node, mut gradient) = match parents.find_map(|(index, parent)| Some((index, parent?))) {
+            Some((index, parent)) => (parent, Gradient::adding_to(self.sums.remove(index).1)),
+            None => (leaf, Gradient::default()),
+        };
+        let input_gradient = backward(&mut gradient)?;
+        if !gradient.has_consistent_length() {
+            return Err(Error::Body(format!(
+                "the gradient of layers {:?} has a different length in lane {} than in earlier lanes",
+                self.layers, pass.lane
+            )));
+        }
+        self.sums.push((node, gradient.values));
+        self.sums = fold(std::mem::take(&mut self.sums), lane_count);
+        self.losses.extend(loss.map(|loss| (pass.lane, loss * pass.share)));
+        if self.layers.start == 0 {
+            self.digest = self.digest.wrapping_add(crate::sampler::digest(&pass.samples));
+        }
+        Ok(input_gradient)
+    }
+}
+
+/// Combines `sums`, given in any order, as far as the tree over `lane_count` lanes allows.
+pub(super) fn fold(mut sums: Sums, lane_count: u32) -> Sums {
+    sums.sort_by_key(|(node, _)| *node);
+    let mut reducer = TreeReducer::new(lane_count as usize);
+    for (node, sum) in sums {
+        reducer.push(node, sum, |left, right| {
+            left.iter_mut().zip(&right).for_each(|(left, right)| *left += right)
+        });
+    }
+    reducer.into_parts()
+}
