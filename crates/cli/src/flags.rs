@@ -7,11 +7,14 @@
 //! ```
 
 mod kinds;
+mod remote;
 
-use crate::cluster::ClusterSpec;
+pub(crate) use remote::RemoteArgs;
+
 use crate::run_file;
 use dunlin::data::{Kind, ReadOptions};
 use dunlin::{Error, Result};
+use dunlin_runtime::cluster::ClusterSpec;
 use kinds::{Flag, Scope, Value};
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -41,8 +44,8 @@ macro_rules! flags {
             pub(crate) fn merge(self, overrides: &$name) -> $name {
                 let overrides = overrides.clone();
                 $name {
-                    $($positional: overrides.$positional.over(self.$positional),)*
-                    $($($field: overrides.$field.over(self.$field),)*)*
+                    $($positional: overrides.$positional.or_fallback(self.$positional),)*
+                    $($($field: overrides.$field.or_fallback(self.$field),)*)*
                 }
             }
 

@@ -4,26 +4,16 @@
 //! Each error determines its exit code ([`Error::status`]): 0 for success, 1 for a general error, 2 for
 //! invalid arguments or data, 3 for a resumable interruption, 4 for a failed rank and 5 for divergence.
 
-mod cluster;
 mod commands;
-mod console;
-mod coordinator;
 mod flags;
-mod folder;
-mod job;
-mod losses;
-mod notice;
-mod output_paths;
 mod resume;
 mod run_file;
 mod seen_items;
-mod signals;
-mod source;
-mod usher;
 
 use clap::Parser;
+use dunlin::Error;
 use dunlin::data::Fix;
-use dunlin::{Error, comm};
+use dunlin_runtime::{console, train};
 use std::process::ExitCode;
 
 /// Fault-tolerant distributed machine learning. Choose a model, a synchronization strategy and a cluster
@@ -36,8 +26,7 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    signals::install_in_child();
-    comm::child(&[comm::job::<job::TrainJob>()]);
+    train::run_if_child();
     let outcome = match Arguments::try_parse() {
         Ok(arguments) => arguments.command.run(),
         Err(error) if is_help(&error) => error.exit(),

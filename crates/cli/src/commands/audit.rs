@@ -1,16 +1,15 @@
 //! `dunlin audit`: verifies a spot run from its ledger and reports machine usage and cost.
 
-mod text;
-
-use crate::commands::show::run_ledger::RunLedger;
-use crate::commands::spot::{read_prices, read_profile, spot_error};
-use crate::console::{log_line, plural, print_line};
 use dunlin::{Error, Result};
-use dunlin_pipeline::audit::{Bill, Instead, Proof};
+use dunlin_pipeline::audit::Proof;
 use dunlin_pipeline::ledger::Event;
 use dunlin_pipeline::{planner, terms};
+use dunlin_report::RunLedger;
+use dunlin_report::audit::{self, CostAnalysis};
+use dunlin_report::format::plural;
+use dunlin_runtime::console::{log_line, print_line};
+use dunlin_runtime::spot_inputs::{read_prices, read_profile, spot_error};
 use dunlin_spot::profile::{Dollars, Profile};
-use serde_json::{Value, json};
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
@@ -35,15 +34,6 @@ pub(crate) struct Audit {
     json: bool,
 }
 
-/// The cost of a run and of alternative policies, as far as prices and a profile are available.
-#[derive(Default)]
-struct CostAnalysis {
-    bill: Option<Bill>,
-    instead: Vec<Instead>,
-    /// Explanations of any missing results.
-    notes: Vec<String>,
-}
-
 impl Audit {
     pub(crate) fn run(self) -> Result<()> {
         let ledger = RunLedger::read(&self.run)?.ok_or_else(|| {
@@ -56,9 +46,9 @@ impl Audit {
         let costs = self.compare(&ledger)?;
         if self.json {
             costs.notes.iter().for_each(|line| log_line(line));
-            print_line(&object(&ledger, &costs))?;
+            print_line(&audit::to_json(&ledger, &costs))?;
         } else {
-            print_line(&text::table(&ledger, &costs).trim_end())?;
+            print_line(&audit::to_text(&ledger, &costs).trim_end())?;
         }
         match &ledger.audit.proof {
             Proof::Broken(fault) => Err(Error::Damaged(format!(
@@ -146,11 +136,4 @@ impl Audit {
         }
         read_profile(None, file.to_str()).map_err(|error| format!("comparison unavailable: {error}"))
     }
-}
-
-fn object(ledger: &RunLedger, costs: &CostAnalysis) -> Value {
-    let mut object = ledger.to_json();
-    object["dollars"] = json!(costs.bill);
-    object["instead"] = json!(costs.instead);
-    object
 }

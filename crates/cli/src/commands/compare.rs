@@ -1,22 +1,18 @@
 //! `dunlin compare`: trains the same run with several strategies and compares the results.
 
-mod page;
-mod table;
-
-use crate::commands::show::run_state::RunState;
 use crate::commands::show::save;
 use crate::commands::train::ValidatedRun;
-use crate::console::{log_line, print_line};
 use crate::flags::TrainFlags;
-use crate::output_paths;
-use crate::source::file_list;
 use dunlin::algorithm::StrategyKind;
 use dunlin::details::{MetricNote, validation_name};
 use dunlin::event::Outcome;
 use dunlin::words::did_you_mean;
 use dunlin::{Error, Result};
+use dunlin_report::RunState;
+use dunlin_report::comparison::{Comparison, Row, Target};
+use dunlin_runtime::console::{log_line, print_line};
+use dunlin_runtime::output_paths;
 use std::path::{Path, PathBuf};
-use table::{Comparison, Row, Target};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
@@ -58,7 +54,7 @@ impl Compare {
             }
             let outcome = validated.train(self.quiet || self.json);
             let stopped = matches!(&outcome, Ok(outcome) if outcome.reason == "interrupted");
-            rows.push(Row { strategy, outcome, run_state: RunState::read(&directory).unwrap_or_default() });
+            rows.push(Row::new(strategy, outcome, RunState::read(&directory).unwrap_or_default()));
             if stopped {
                 break;
             }
@@ -85,14 +81,14 @@ impl Compare {
         let mut runs = Vec::new();
         let strategies = self.strategies()?;
         let fixes_clocks = |strategy: &String| {
-            let word = strategy.split(':').next().unwrap_or_default();
-            word == StrategyKind::Rotation.word() || word == StrategyKind::Scheduled.word()
+            let name = strategy.split(':').next().unwrap_or_default();
+            name == StrategyKind::Rotation.word() || name == StrategyKind::Scheduled.word()
         };
         // Rotation and scheduling fix the clocks per epoch, so in a mixed list the flag applies only to the
         // other strategies.
         let all_fix_clocks = strategies.iter().all(fixes_clocks);
         let is_stale =
-            |strategy: &String| ["ssp", "essp", "asp"].iter().any(|word| strategy.starts_with(word));
+            |strategy: &String| ["ssp", "essp", "asp"].iter().any(|name| strategy.starts_with(name));
         let some_stale = strategies.iter().any(is_stale);
         for strategy in strategies {
             let clocks_per_epoch =
@@ -147,8 +143,8 @@ impl Compare {
             None => {
                 let flags = TrainFlags { strategy: None, ..self.flags.clone() };
                 let model = dunlin_models::find(&flags.check()?.run.model)?;
-                let words = model.strategies.iter().flat_map(|kind| kind.words());
-                words.map(str::to_string).collect()
+                let names = model.strategies.iter().flat_map(|kind| kind.words());
+                names.map(str::to_string).collect()
             }
         };
         match strategies.iter().any(|strategy| strategy.is_empty()) {
@@ -168,27 +164,14 @@ impl Compare {
             return first.outcome.map(drop); // every strategy failed, so report the first error
         }
         let target = self.target(&rows)?;
-        let started = rows.iter().find_map(|row| row.run_state.start.as_ref());
-        let title = started.map_or_else(String::new, |start| {
-            let run = &start.run;
-            format!(
-                "{} on {}, {}, {} workers, {} lanes",
-                run.model,
-                file_list(&run.train),
-                run.cluster,
-                run.workers,
-                run.lanes
-            )
-        });
-        let time_unit = rows.iter().map(|row| row.run_state.time_unit()).max().unwrap_or("seconds");
-        let comparison = Comparison { title, time_unit, rows, target };
+        let comparison = Comparison::new(rows, target);
         if self.json {
             print_line(&comparison.to_json())?;
         } else {
-            print_line(&comparison.text().trim_end())?;
+            print_line(&comparison.to_text().trim_end())?;
         }
         if let Some(file) = &self.html {
-            save(file, &page::page(&comparison), self.json)?;
+            save(file, &comparison.to_html(), self.json)?;
         }
         match interrupted {
             true => {
@@ -217,14 +200,14 @@ impl Compare {
                 .unwrap_or_default(),
         };
         if let Some(until) = until.filter(|until| until.metric == metric) {
-            return Ok(Target { metric, at_most: until.at_most, value: Some(until.value) });
+            return Ok(Target::new(metric, until.at_most, Some(until.value)));
         }
-        let started = rows.iter().find_map(|row| row.run_state.start.as_ref());
-        let at_most = !started.is_some_and(|start| rises(&start.run.model, &metric));
+        let run = rows.iter().find_map(|row| row.run_state.run());
+        let at_most = !run.is_some_and(|run| rises(&run.model, &metric));
         let finals = ended.iter().filter_map(|outcome| outcome.metrics.get(&metric).copied());
         let worst =
             finals.filter(|value| value.is_finite()).reduce(if at_most { f64::max } else { f64::min });
-        Ok(Target { metric, at_most, value: worst })
+        Ok(Target::new(metric, at_most, worst))
     }
 }
 
@@ -305,7 +288,7 @@ mod tests {
         let up = ["accuracy", "loglik", "bound", "dual", "_f1", "precision", "recall", "ndcg", "map"];
         for model in dunlin_models::MODELS {
             for metric in model.details.metrics.iter().map(|note| note.name) {
-                let expected = up.iter().any(|word| metric.contains(word));
+                let expected = up.iter().any(|part| metric.contains(part));
                 assert_eq!(rises(model.name, metric), expected, "{} {metric}", model.name);
             }
         }

@@ -1,9 +1,9 @@
 //! `dunlin data`: summarizes a dataset, or writes synthetic data to a file for use by other programs.
 
-use crate::console::print_line;
 use crate::flags::ReadArgs;
 use dunlin::data::{Format, ReadOptions, read_noting, summary, told, write};
 use dunlin::{Error, Result};
+use dunlin_runtime::console::print_line;
 use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 
@@ -29,7 +29,7 @@ pub(crate) struct DataCommand {
 
 impl DataCommand {
     pub(crate) fn run(self) -> Result<()> {
-        self.write.iter().try_for_each(|path| crate::output_paths::check_file("--write", path))?;
+        self.write.iter().try_for_each(|path| dunlin_runtime::output_paths::check_file("--write", path))?;
         let options = ReadOptions { targets: self.targets, ..self.reading.over(ReadOptions::default())? };
         let (data, notes) = read_noting(&self.source, &options, None)?;
         if let Some(path) = &self.write {

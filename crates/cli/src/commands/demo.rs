@@ -1,9 +1,9 @@
 //! `dunlin demo`: a short demonstration on a bundled dataset.
 
 use crate::commands::train::Train;
-use crate::console::print_line;
 use crate::flags::TrainFlags;
 use dunlin::Result;
+use dunlin_runtime::console::print_line;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Demo {}

@@ -1,9 +1,9 @@
 //! `dunlin models`: lists the built-in models and their settings.
 
-use crate::console::print_line;
 use dunlin::Result;
 use dunlin::model::Model;
 use dunlin_models::MODELS;
+use dunlin_runtime::console::print_line;
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
@@ -23,7 +23,7 @@ impl Models {
             None => MODELS,
         };
         if self.json {
-            return chosen.iter().try_for_each(|model| print_line(&object(model)));
+            return chosen.iter().try_for_each(|model| print_line(&to_json(model)));
         }
         if self.model.is_some() {
             return chosen.iter().try_for_each(|model| print_line(&describe(model).trim_end()));
@@ -47,7 +47,7 @@ fn strategies(model: &Model) -> Vec<&'static str> {
 /// Lists the values that `--strategy` accepts, starting with the default.
 fn strategy_list(model: &Model) -> String {
     let mut names: Vec<String> = strategies(model).into_iter().map(String::from).collect();
-    if let Some(index) = names.iter().position(|word| word == "rotation") {
+    if let Some(index) = names.iter().position(|name| name == "rotation") {
         names.insert(index + 1, "rotation:async".into());
     }
     if let Some(first) = names.first_mut() {
@@ -67,9 +67,9 @@ fn type_of(default: &Value) -> &'static str {
     }
 }
 
-fn object(model: &Model) -> Value {
+fn to_json(model: &Model) -> Value {
     let (defaults, details) = ((model.defaults)(), model.details);
-    let about = details.settings.iter().map(|setting| {
+    let settings = details.settings.iter().map(|setting| {
         let default = &defaults[setting.name];
         json!({"name": setting.name, "type": type_of(default), "default": default, "range": setting.range,
             "meaning": setting.meaning})
@@ -84,7 +84,7 @@ fn object(model: &Model) -> Value {
     json!({
         "model": model.name, "about": model.about, "data": kind(model), "strategies": strategies(model), "epochs": model.epochs,
         "takes_weights": details.takes_weights,
-        "settings": defaults, "about_settings": about.collect::<Vec<_>>(),
+        "settings": defaults, "about_settings": settings.collect::<Vec<_>>(),
         "tables": tables.collect::<Vec<_>>(), "metrics": metrics.collect::<Vec<_>>(),
         "predicts": details.predicts, "example": details.example,
     })
@@ -104,10 +104,10 @@ fn describe(model: &Model) -> String {
     line("\nsettings (--set NAME=VALUE): default, type, range".into());
     for setting in details.settings {
         let value = &defaults[setting.name];
-        let shown = value.as_str().map_or_else(|| value.to_string(), String::from);
+        let default = value.as_str().map_or_else(|| value.to_string(), String::from);
         let range_implies_type = matches!(value, Value::Bool(_) | Value::String(_));
         let kind = if range_implies_type { String::new() } else { format!("{}, ", type_of(value)) };
-        line(format!("  {:<15} {shown:<9} {kind}{}", setting.name, setting.range));
+        line(format!("  {:<15} {default:<9} {kind}{}", setting.name, setting.range));
         line(format!("  {:<15} {:<9} {}", "", "", setting.meaning));
     }
     line("\ntables: shape, contents of a row".into());

@@ -5,13 +5,13 @@
 //! times are modeled.
 
 use crate::commands::train::ValidatedRun;
-use crate::console::{log_line, print_line};
 use crate::flags::TrainFlags;
-use crate::source::load_source;
 use dunlin::event::Outcome;
 use dunlin::model::Model;
 use dunlin::train::Source;
 use dunlin::{Error, Result};
+use dunlin_runtime::console::{log_line, print_line};
+use dunlin_runtime::train::load_source;
 use serde::Serialize;
 
 /// The approximate local compute time for each row of the table, in seconds.
@@ -110,7 +110,7 @@ impl Plan {
                 "dunlin: training locally for {MEASUREMENT_SECONDS} seconds to measure the time per sample"
             ));
         }
-        let baseline = measure(&local, &load_source(&local.run, (true, false))?.kept(), MEASUREMENT_SECONDS)?;
+        let baseline = measure(&local, &load_source(&local.run, true, false)?.kept(), MEASUREMENT_SECONDS)?;
         let mut rows = vec![self.row(1, "one machine", &baseline, &baseline)];
         self.show(&self.heading())?;
         self.show(&rows[0].line())?;
@@ -120,7 +120,7 @@ impl Plan {
                 let measured = simulated(&flags, *ranks, strategy, &baseline).and_then(|validated| {
                     let blocks = validated.run.read.blocks;
                     if source.as_ref().is_none_or(|(loaded_blocks, _)| *loaded_blocks != blocks) {
-                        source = Some((blocks, load_source(&validated.run, (true, false))?.kept()));
+                        source = Some((blocks, load_source(&validated.run, true, false)?.kept()));
                     }
                     let Some((_, source)) = &source else { return Err(no_step_error(&validated)) };
                     measure(
@@ -169,8 +169,8 @@ impl Plan {
 
     fn strategies(&self, model: &Model) -> Result<Vec<String>> {
         let Some(text) = &self.strategies else {
-            let words = model.strategies.iter().flat_map(|kind| kind.words());
-            return Ok(words.filter(|word| *word != "auto").map(String::from).collect());
+            let names = model.strategies.iter().flat_map(|kind| kind.words());
+            return Ok(names.filter(|name| *name != "auto").map(String::from).collect());
         };
         let strategies = crate::commands::compare::split(text);
         for strategy in &strategies {

@@ -1,14 +1,15 @@
 //! `dunlin predict` and `dunlin eval`: apply a trained model to new data.
 
-use crate::console::{figure, log_line, print_line};
 use crate::flags::ReadArgs;
 use crate::seen_items::Seen;
-use crate::source::log_data_warnings;
 use dunlin::data::{Loaded, Reader, tsv_cell};
 use dunlin::details::Predicted;
 use dunlin::model::SavedModel;
 use dunlin::{Error, Result};
 use dunlin_models::MODELS;
+use dunlin_report::format::figure;
+use dunlin_runtime::console::{log_line, print_line};
+use dunlin_runtime::train::log_data_warnings;
 use std::io::{BufWriter, IsTerminal, Write};
 use std::path::PathBuf;
 
@@ -78,7 +79,7 @@ impl Predict {
         saved.predict_f64(&data, &mut |_, values| {
             let line = match (self.labels, self.json) {
                 (true, _) => names.most_likely(values).replace(char::is_control, " "),
-                (_, true) => names.object(rows.next().unwrap_or(0), values).to_string(),
+                (_, true) => names.to_json(rows.next().unwrap_or(0), values).to_string(),
                 _ if self.table => names.line(values),
                 _ => join_tabs(values.iter().map(|value| names.text(*value))),
             };
@@ -169,7 +170,7 @@ impl Formatter {
         self.labels.get(best).map_or("", String::as_str)
     }
 
-    fn object(&self, row: u64, values: &[f64]) -> serde_json::Value {
+    fn to_json(&self, row: u64, values: &[f64]) -> serde_json::Value {
         let numbers = values.iter().enumerate();
         let values_by_name: serde_json::Map<_, _> =
             numbers.map(|(index, value)| (self.name(index, values.len()), self.json(*value))).collect();

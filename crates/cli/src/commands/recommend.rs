@@ -1,10 +1,8 @@
 //! `dunlin recommend`: top items for users, and similar items.
 
 use crate::commands::predict::shortest;
-use crate::console::{log_line, plural};
 use crate::flags::ReadArgs;
 use crate::seen_items::Seen;
-use crate::source::log_data_warnings;
 use dunlin::data::{Contents, Data, Loaded, ReadOptions, Reader, tsv_cell};
 use dunlin::model::SavedModel;
 use dunlin::words::did_you_mean;
@@ -12,6 +10,9 @@ use dunlin::{Error, Result};
 use dunlin_models::MODELS;
 use dunlin_models::ranking::{Factors, Scored, items_of};
 use dunlin_models::recommend::Recommender;
+use dunlin_report::format::plural;
+use dunlin_runtime::console::log_line;
+use dunlin_runtime::train::log_data_warnings;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, BufWriter, Read, Write};

@@ -2,20 +2,19 @@
 
 mod check;
 
-use crate::cluster::{ClusterOptions, ClusterSpec};
-use crate::console::{log_line, print_line, table};
 use crate::flags::TrainFlags;
-use crate::job::{Signature, TrainJob};
-use crate::output_paths;
-use crate::signals;
-use crate::source::load_source;
-use dunlin::comm::Cluster;
 use dunlin::comm::launch::environment::Started;
 use dunlin::event::Outcome;
 use dunlin::isa::{self, Isa};
 use dunlin::model::default_eval_every;
 use dunlin::run::Run;
 use dunlin::{Error, Result};
+use dunlin_report::outcome_table;
+use dunlin_runtime::cluster::{ClusterOptions, ClusterSpec};
+use dunlin_runtime::console::{log_line, print_line};
+use dunlin_runtime::output_paths;
+use dunlin_runtime::signals;
+use dunlin_runtime::train::{self, Output, load_source};
 
 #[derive(Clone, Debug, Default, clap::Args)]
 #[command(after_help = "Examples:
@@ -55,7 +54,7 @@ impl Train {
         if prints_json {
             return Ok(());
         }
-        print_line(&table(&outcome).trim_end())
+        print_line(&outcome_table(&outcome).trim_end())
     }
 
     /// Trains, and prints the result if `--json` is set. In a multi-host run, ranks other than 0 get an empty
@@ -66,7 +65,7 @@ impl Train {
         let outcome = validated.train(quiet)?;
         let run = &validated.run;
         if json && !outcome.reason.is_empty() {
-            print_line(&object(run, &outcome))?;
+            print_line(&to_json(run, &outcome))?;
         }
         if outcome.reason.is_empty() && signals::was_interrupted() {
             return Err(Error::Interrupted("interrupted; see the output of rank 0 for how to resume".into()));
@@ -93,19 +92,19 @@ fn single_evaluation_warning(run: &Run) -> String {
     )
 }
 
-fn limit_isa(word: Option<&str>) -> Result<()> {
-    let Some(word) = word else { return Ok(()) };
+fn limit_isa(name: Option<&str>) -> Result<()> {
+    let Some(name) = name else { return Ok(()) };
     let levels = [Isa::Portable, Isa::Avx2, Isa::Avx512];
-    let level = levels.into_iter().find(|level| level.word() == word);
+    let level = levels.into_iter().find(|level| level.word() == name);
     let level = level.ok_or_else(|| {
-        Error::Usage(format!("invalid value '{word}' for --isa: expected portable, avx2 or avx512"))
+        Error::Usage(format!("invalid value '{name}' for --isa: expected portable, avx2 or avx512"))
     })?;
     isa::limit(level);
     Ok(())
 }
 
 /// Returns the JSON object that `--json` prints.
-fn object(run: &Run, outcome: &Outcome) -> serde_json::Value {
+fn to_json(run: &Run, outcome: &Outcome) -> serde_json::Value {
     let mut object = serde_json::json!(outcome);
     let configuration = serde_json::json!({
         "model": run.model,
@@ -165,7 +164,7 @@ impl ValidatedRun {
         }
         // In a multi-host run, each process loads the data that rank 0 specifies.
         let source =
-            if self.backend.is_multi_host() { None } else { Some(load_source(run, (true, log_format))?) };
+            if self.backend.is_multi_host() { None } else { Some(load_source(run, true, log_format)?) };
         if let Some(source) = &source {
             if self.single_worker.is_some()
                 && !model.gains_from_workers(&run.settings, Some(source.shape()))?
@@ -183,19 +182,8 @@ impl ValidatedRun {
                 "dunlin: rank 0 of {ranks} according to {by}; the rendezvous address is {address}"
             ));
         }
-        let cluster = self.backend.cluster(run.workers + run.servers, &self.cluster_options)?;
-        let _registration = match (&self.cluster_options.coordinator, &cluster) {
-            (Some(coordinator), Cluster::Hosts(hosts)) if hosts.chair.is_some() => {
-                let own = Signature::with_data(run);
-                Some(
-                    coordinator
-                        .register(&own.encode(), hosts.patience, |active| own.check_encoded(active))?,
-                )
-            }
-            _ => None,
-        };
-        Ok(TrainJob::run(run, cluster, source, [quiet, self.events, self.cluster_options.is_elastic])?
-            .unwrap_or_default())
+        let output = Output::new(quiet, self.events);
+        Ok(train::run(run, &self.backend, &self.cluster_options, source, output)?.unwrap_or_default())
     }
 
     /// Falls back to one worker although several were requested, and logs that.

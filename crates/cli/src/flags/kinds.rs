@@ -1,7 +1,7 @@
 //! The value types of flags and the scopes in which flags apply.
 
-use crate::cluster::ClusterSpec;
 use dunlin::data::Kind;
+use dunlin_runtime::cluster::ClusterSpec;
 use std::path::PathBuf;
 
 /// The runs that a flag applies to. Elsewhere the flag is rejected rather than silently ignored.
@@ -49,7 +49,7 @@ pub(super) trait Value: Sized {
         false
     }
     /// Returns this value if it was given, and `fallback` otherwise.
-    fn over(self, fallback: Self) -> Self {
+    fn or_fallback(self, fallback: Self) -> Self {
         if self.is_given() { self } else { fallback }
     }
 }

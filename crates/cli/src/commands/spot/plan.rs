@@ -1,8 +1,9 @@
 //! `dunlin spot plan`: makes one layout decision and explains it.
 
-use super::{PlannerArgs, spot_error};
-use crate::console::print_line;
+use super::PlannerArgs;
 use dunlin::{Error, Result};
+use dunlin_runtime::console::print_line;
+use dunlin_runtime::spot_inputs::spot_error;
 use dunlin_spot::account::Standing;
 use dunlin_spot::cost::CostModel;
 use dunlin_spot::policy::Notice;
@@ -56,7 +57,7 @@ impl Plan {
             certain: &history.intervals[known..],
         };
         let layout = match &self.layout {
-            Some(word) => parse_layout(word)?,
+            Some(text) => parse_layout(text)?,
             None => profile.best(observation.machines),
         };
         if layout.machines() > observation.machines {
@@ -67,8 +68,8 @@ impl Plan {
             )));
         }
         let decision = match profile.fewest_machines() {
-            fewest if fewest > observation.known_machines() => {
-                idle_decision(observation.known_machines(), fewest)
+            minimum if minimum > observation.known_machines() => {
+                idle_decision(observation.known_machines(), minimum)
             }
             _ => decider.decide(Standing { layout, owed_ms: 0.0 }, observation),
         };
@@ -98,10 +99,10 @@ impl Plan {
     }
 
     fn decider<'a>(&self, costs: &'a CostModel, notice: Notice) -> Result<Box<dyn Decider + 'a>> {
-        let decider = |word: &str, interval| policy::decider(word, costs, interval, notice);
+        let decider = |name: &str, interval| policy::decider(name, costs, interval, notice);
         decider(&self.policy, self.setting.interval).map_err(spot_error)?.ok_or_else(|| {
             let names = POLICIES.iter().map(|policy| policy.word);
-            let names: Vec<&str> = names.filter(|word| matches!(decider(word, 60.0), Ok(Some(_)))).collect();
+            let names: Vec<&str> = names.filter(|name| matches!(decider(name, 60.0), Ok(Some(_)))).collect();
             Error::Usage(format!(
                 "--policy {} cannot make a single decision; expected one of {}",
                 self.policy,
@@ -121,8 +122,8 @@ fn on_gpus(profile: &Profile, layout: Layout) -> String {
 
 /// Returns the decision to stay idle. No policy can train on too few machines, so planning waits until more
 /// arrive.
-fn idle_decision(machines: u32, fewest: u32) -> Decision {
-    let why = format!("no layout fits on {machines} machines; waiting for at least {fewest}");
+fn idle_decision(machines: u32, minimum: u32) -> Decision {
+    let why = format!("no layout fits on {machines} machines; waiting for at least {minimum}");
     Decision { layout: Layout::IDLE, why, forecast: Vec::new() }
 }
 

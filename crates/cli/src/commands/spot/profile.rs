@@ -1,8 +1,8 @@
 //! `dunlin spot profile`: estimates the throughput of every pipeline layout from per-layer timings.
 
-use super::spot_error;
-use crate::console::print_line;
 use dunlin::{Error, Result};
+use dunlin_runtime::console::print_line;
+use dunlin_runtime::spot_inputs::spot_error;
 use dunlin_spot::pipeline::{self, Cut, Entry, Fit, LayerTable, Measured, Recompute, Settings};
 use serde_json::json;
 use std::fs::File;
@@ -63,7 +63,7 @@ impl Profile {
         }
         let best = pipeline::best(&entries, self.machines);
         if self.json {
-            return print_line(&object(&table, &settings, fit.as_ref(), &entries, &best));
+            return print_line(&to_json(&table, &settings, fit.as_ref(), &entries, &best));
         }
         print_line(&text(&table, &settings, fit.as_ref(), &entries, &best))
     }
@@ -114,7 +114,7 @@ fn csv(table: &LayerTable, entries: &[Entry]) -> String {
         .collect()
 }
 
-fn object(
+fn to_json(
     table: &LayerTable,
     settings: &Settings,
     fit: Option<&Fit>,

@@ -2,14 +2,15 @@
 
 mod ablation;
 mod objective;
-mod page;
 
-use super::{PlannerArgs, read_trace, spot_error};
+use super::PlannerArgs;
 use crate::commands::show::save;
-use crate::console::{log_line, print_line};
-use crate::output_paths;
 use ablation::Ablation;
 use dunlin::{Error, Result};
+use dunlin_report::replay::ReplayReport;
+use dunlin_runtime::console::{log_line, print_line};
+use dunlin_runtime::output_paths;
+use dunlin_runtime::spot_inputs::{read_trace, spot_error};
 use dunlin_spot::baseline::LABEL;
 use dunlin_spot::cost::CostModel;
 use dunlin_spot::objective::Objective;
@@ -19,7 +20,6 @@ use dunlin_spot::replay::{Replay as Replayed, Supply, Terms, replay, replay_on};
 use dunlin_spot::trace::{Availability, ByZone, Content, ReadOptions};
 use objective::ObjectiveArgs;
 use serde_json::{Value, json};
-use std::fmt::Write;
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
@@ -77,14 +77,14 @@ impl Replay {
         let parsed = self.objective_args.read()?;
         let market = parsed.market(profile, &trace, zones.as_ref(), supply)?;
         let terms = Terms { objective: parsed.objective, supply, market: market.as_ref() };
-        let simulate = |word: &str| replay_on(word, &trace, &costs, notice, terms).map_err(spot_error);
-        let replays = policies.iter().map(|word| simulate(word)).collect::<Result<Vec<Replayed>>>()?;
+        let simulate = |name: &str| replay_on(name, &trace, &costs, notice, terms).map_err(spot_error);
+        let replays = policies.iter().map(|name| simulate(name)).collect::<Result<Vec<Replayed>>>()?;
         let chances = parsed.chances(&policies, &trace, &costs, notice, supply)?;
         let trace = supply.usable(&trace).map_err(spot_error)?;
         let baselines = Baselines::new(&trace, &costs, &replays)?;
         // The ablation is measured in samples and needs all the policies that it compares.
         let ablation = match parsed.objective {
-            Objective::Samples if Ablation::POLICIES.iter().all(|word| policies.contains(word)) => {
+            Objective::Samples if Ablation::POLICIES.iter().all(|name| policies.contains(name)) => {
                 Ablation::new(&trace, &costs, &replays, notice)?
             }
             _ => None,
@@ -107,24 +107,23 @@ impl Replay {
         let mut notes = baselines.notes(profile, &replays, &self.objective_args);
         notes.extend(parsed.notes());
         notes.extend(ablation.map(|ablation| ablation.summary()));
-        let columns = [&COLUMNS[..], self.objective_args.head()].concat();
-        let head = self.head(profile, &trace, notice);
+        let mut report = ReplayReport::new(&trace, &replays, profile.fewest_machines());
+        report.head = self.head(profile, &trace, notice);
+        report.columns = [&COLUMNS[..], self.objective_args.head()].concat();
+        (report.rows, report.notes) = (rows, notes);
         if !self.json {
-            print_line(&table(&head, &columns, &rows, &notes))?;
+            print_line(&report.to_text())?;
         }
         let Some(file) = &self.html else { return Ok(()) };
-        let fewest = profile.fewest_machines();
-        let shown =
-            page::ReplayReport { head, columns, rows, notes, trace: &trace, replays: &replays, fewest };
-        save(file, &page::page(&self.trace, &profile.name, &shown), self.json)
+        save(file, &report.to_html(&self.trace, &profile.name), self.json)
     }
 
     /// Returns the names of the policies to replay.
     fn policy_names(&self) -> Result<Vec<&str>> {
         let all = POLICIES.map(|policy| policy.word);
-        if let Some(word) = self.policies.iter().find(|word| !all.contains(&word.as_str())) {
+        if let Some(name) = self.policies.iter().find(|name| !all.contains(&name.as_str())) {
             return Err(Error::Usage(format!(
-                "invalid value '{word}' for --policies: expected one of {}",
+                "invalid value '{name}' for --policies: expected one of {}",
                 all.join(", ")
             )));
         }
@@ -148,15 +147,15 @@ impl Replay {
             _ => None,
         };
         if let Some(variant) = &self.variant {
-            let fewest = variant.strip_prefix("min").and_then(|number| number.parse().ok());
-            let fewest = fewest.filter(|fewest| *fewest <= trace.highest()).ok_or_else(|| {
+            let minimum = variant.strip_prefix("min").and_then(|number| number.parse().ok());
+            let minimum = minimum.filter(|minimum| *minimum <= trace.highest()).ok_or_else(|| {
                 let maximum = trace.highest();
                 Error::Usage(format!(
                     "invalid value '{variant}' for --variant: expected minK with K at most {maximum}, the \
                      trace's maximum"
                 ))
             })?;
-            trace = trace.without_first_fall_below(fewest);
+            trace = trace.without_first_fall_below(minimum);
         }
         if let Some(minutes) = self.minutes {
             let wanted = (minutes as f64 * 60.0 / self.setting.interval).round() as usize;
@@ -248,23 +247,6 @@ impl Replay {
             "policies": policies.collect::<Vec<Value>>(),
         })
     }
-}
-
-/// Formats the summary table with its header lines and footnotes.
-fn table(head: &[String; 3], columns: &[&str], rows: &[Vec<String>], notes: &[String]) -> String {
-    let mut text = head.join("\n");
-    text.push_str("\n\n");
-    let mut line = |cells: &[String]| {
-        let _ = write!(text, "{:<23}", cells[0]); // writing to a String cannot fail
-        let widths = [10, 7, 8, 11, 10, 8, 11, 7, 11].into_iter().chain(std::iter::repeat(10));
-        for (cell, width) in cells[1..].iter().zip(widths) {
-            let _ = write!(text, "{cell:>width$}");
-        }
-        text.push('\n');
-    };
-    line(&columns.iter().map(ToString::to_string).collect::<Vec<_>>());
-    rows.iter().for_each(|row| line(row));
-    text + "\n" + &notes.join("\n")
 }
 
 /// The column headers.
@@ -372,9 +354,9 @@ impl Baselines {
 
 /// Returns a hash of all intervals of the trace.
 fn fingerprint(trace: &Availability) -> u64 {
-    let words =
+    let values =
         trace.intervals.iter().flat_map(|interval| [interval.before, interval.added, interval.removed]);
-    let bytes: Vec<u8> = words.flat_map(u32::to_le_bytes).chain(trace.interval_ms.to_le_bytes()).collect();
+    let bytes: Vec<u8> = values.flat_map(u32::to_le_bytes).chain(trace.interval_ms.to_le_bytes()).collect();
     dunlin_spot::fingerprint(&bytes)
 }
 
@@ -394,9 +376,9 @@ mod tests {
 
     #[test]
     fn formats_four_significant_digits() {
-        let words = [0.0, 1e-320, 0.01234, 11.5, 555.71, 2324.4, 1e9].map(significant);
-        assert_eq!(words[..1], ["0"]);
-        assert_eq!(words[2..6], ["0.01234", "11.50", "555.7", "2324"]);
-        assert!(words.iter().all(|word| word.len() <= 10), "{words:?}");
+        let texts = [0.0, 1e-320, 0.01234, 11.5, 555.71, 2324.4, 1e9].map(significant);
+        assert_eq!(texts[..1], ["0"]);
+        assert_eq!(texts[2..6], ["0.01234", "11.50", "555.7", "2324"]);
+        assert!(texts.iter().all(|text| text.len() <= 10), "{texts:?}");
     }
 }

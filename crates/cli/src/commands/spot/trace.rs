@@ -1,23 +1,19 @@
 //! `dunlin spot trace`: summarizes an availability trace, scores forecasts on it, or generates a similar
 //! trace.
 
-mod page;
-mod text;
-
-use super::{milliseconds, read_trace, spot_error};
+use super::milliseconds;
 use crate::commands::show::save;
-use crate::console::print_line;
-use crate::output_paths;
 use dunlin::{Error, Result};
+use dunlin_report::trace::{HORIZONS, TraceReport};
+use dunlin_runtime::console::print_line;
+use dunlin_runtime::output_paths;
+use dunlin_runtime::spot_inputs::{read_trace, spot_error};
 use dunlin_spot::forecast::{FORECASTERS, Score, Scoring, Settings, score};
 use dunlin_spot::trace::generate::Generator;
 use dunlin_spot::trace::{Availability, Content, ReadOptions, Statistics};
-use serde_json::json;
 use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 
-/// The forecast horizons to score, in intervals. Each forecast uses a history of the same length.
-const HORIZONS: [usize; 2] = [8, 12];
 /// The approximate limit on the number of scored forecasts.
 const MAX_FORECASTS: usize = 3000;
 
@@ -70,18 +66,6 @@ pub(crate) struct TraceCommand {
     intervals: Option<usize>,
 }
 
-/// An availability trace with its statistics and forecast scores.
-struct TraceReport {
-    name: String,
-    form: &'static str,
-    notes: Vec<String>,
-    availability: Availability,
-    statistics: Statistics,
-    /// The scores of each forecaster at each horizon. Empty unless requested.
-    scores: Vec<(&'static str, Vec<Score>)>,
-    stride: usize,
-}
-
 impl TraceCommand {
     pub(crate) fn run(self) -> Result<()> {
         match (&self.generate, &self.fit, &self.file) {
@@ -99,19 +83,19 @@ impl TraceCommand {
         if let Some(page) = &self.html {
             output_paths::check_file("--html", page)?;
         }
-        let facts = self.facts(file)?;
+        let report = self.report(file)?;
         if self.json {
-            print_line(&object(&facts))?;
+            print_line(&report.to_json())?;
         } else {
-            print_line(&text::table(&facts).trim_end())?;
+            print_line(&report.to_text().trim_end())?;
         }
         match &self.html {
-            Some(file) => save(file, &page::page(&facts), self.json),
+            Some(file) => save(file, &report.to_html(), self.json),
             None => Ok(()),
         }
     }
 
-    fn facts(&self, file: &str) -> Result<TraceReport> {
+    fn report(&self, file: &str) -> Result<TraceReport> {
         let interval_ms = milliseconds("--interval", self.interval)?;
         let source = read_trace(file, &self.options()?)?;
         let full = source.availability(interval_ms).map_err(spot_error)?;
@@ -122,16 +106,7 @@ impl TraceCommand {
         }
         let stride = (availability.intervals.len() / MAX_FORECASTS).max(3);
         let scores = if self.forecasts { self.scores(&availability, stride)? } else { Vec::new() };
-        let name = file.to_string();
-        Ok(TraceReport {
-            name,
-            form: source.form,
-            notes: source.notes,
-            availability,
-            statistics,
-            scores,
-            stride,
-        })
+        Ok(TraceReport::new(file, source, availability, statistics).with_scores(scores, stride))
     }
 
     fn options(&self) -> Result<ReadOptions> {
@@ -187,29 +162,4 @@ impl TraceCommand {
             .and_then(|()| rows.flush())
             .map_err(Error::io("cannot write to standard output"))
     }
-}
-
-fn object(facts: &TraceReport) -> serde_json::Value {
-    let forecasts = facts.scores.iter().flat_map(|(name, scores)| {
-        scores.iter().zip(HORIZONS).map(move |(score, horizon)| {
-            let (coverage_50, coverage_90) = score.mean_coverage();
-            json!({
-                "forecaster": name,
-                "horizon": horizon,
-                "error": score.error,
-                "relative_error": score.relative_error,
-                "mean_crps": score.mean_crps(),
-                "mean_coverage_50": coverage_50,
-                "mean_coverage_90": coverage_90,
-                "by_interval": score,
-            })
-        })
-    });
-    json!({
-        "trace": facts.name,
-        "form": facts.form,
-        "notes": facts.notes,
-        "statistics": facts.statistics,
-        "forecasts": forecasts.collect::<Vec<_>>(),
-    })
 }

@@ -1,9 +1,6 @@
 //! Validates flags and run files and converts them to a run configuration.
 
 use super::ValidatedRun;
-use crate::cluster::{ClusterOptions, ClusterSpec};
-use crate::console::log_line;
-use crate::coordinator::Coordinator;
 use crate::flags::TrainFlags;
 use crate::resume::earlier;
 use crate::run_file;
@@ -16,6 +13,8 @@ use dunlin::strategy::StrategySpec;
 use dunlin::transfer::Transfer;
 use dunlin::words::parse_bytes;
 use dunlin::{Error, Result, comm};
+use dunlin_runtime::cluster::{ClusterOptions, ClusterSpec, Coordinator};
+use dunlin_runtime::console::log_line;
 use serde_json::Value;
 use std::path::Path;
 use std::sync::Once;
@@ -130,20 +129,20 @@ impl TrainFlags {
         let is_elastic = parse_auto_or_off("--elastic", self.elastic.as_deref())?;
         let name = self.out.as_ref().map_or("run".into(), |out| out.display().to_string());
         let coordinator = self.coordinator.map(|text| Coordinator::parse(&text, &name));
-        Ok(ClusterOptions {
-            network: self.net,
-            stragglers: self.stragglers,
-            rank: self.rank,
-            token: token(self.token, self.token_file.as_deref())?,
-            insecure: self.insecure,
-            patience: self.stall_timeout,
-            coordinator: coordinator.transpose()?,
-            least: self.min_workers.map(|workers| workers + self.servers.unwrap_or(0)),
-            lost_after: positive("--lost-after", self.lost_after)?,
-            seed,
-            accepts_joins: is_elastic && self.out.is_some() && self.log_order.is_none(),
-            is_elastic,
-        })
+        let mut options = ClusterOptions::default();
+        options.network = self.net;
+        options.stragglers = self.stragglers;
+        options.rank = self.rank;
+        options.token = token(self.token, self.token_file.as_deref())?;
+        options.insecure = self.insecure;
+        options.rendezvous_timeout = self.stall_timeout;
+        options.coordinator = coordinator.transpose()?;
+        options.min_ranks = self.min_workers.map(|workers| workers + self.servers.unwrap_or(0));
+        options.heartbeat_timeout = positive("--lost-after", self.lost_after)?;
+        options.seed = seed;
+        options.accepts_joins = is_elastic && self.out.is_some() && self.log_order.is_none();
+        options.is_elastic = is_elastic;
+        Ok(options)
     }
 
     /// Fills in omitted flags from the run file and from the run that is being resumed.

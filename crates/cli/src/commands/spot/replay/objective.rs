@@ -1,7 +1,7 @@
 //! The objective and price options of `dunlin spot replay`.
 
-use crate::commands::spot::{read_prices, spot_error};
 use dunlin::{Error, Result};
+use dunlin_runtime::spot_inputs::{read_prices, spot_error};
 use dunlin_spot::cost::CostModel;
 use dunlin_spot::market::{Market, PriceSeries};
 use dunlin_spot::objective::Objective;

@@ -1,0 +1,120 @@
+//! The audit of a spot run: its correctness proof, machine usage and cost.
+
+use crate::format::{plural, row};
+use crate::ledger::{RunLedger, facts};
+use dunlin_pipeline::audit::{Bill, Instead, Seconds};
+use serde_json::{Value, json};
+use std::fmt::Write as _;
+
+/// The number of machine-seconds from which usage is shown in hours.
+const HOURS_THRESHOLD: f64 = 7200.0;
+
+/// The cost of a run and of alternative policies, as far as prices and a profile are available.
+#[derive(Default)]
+#[non_exhaustive]
+pub struct CostAnalysis {
+    /// The cost of the run, if prices are known.
+    pub bill: Option<Bill>,
+    /// The simulated results of other policies over the same time.
+    pub instead: Vec<Instead>,
+    /// Explanations of any missing results.
+    pub notes: Vec<String>,
+}
+
+/// Returns the audit and its costs as a text table.
+pub fn to_text(ledger: &RunLedger, costs: &CostAnalysis) -> String {
+    let mut text = String::new();
+    let audit = &ledger.audit;
+    row(&mut text, "proof", &audit.proof.to_string());
+    for (name, value) in facts(ledger) {
+        row(&mut text, &name, &value);
+    }
+    if !audit.decisions.is_empty() {
+        let changes = audit.decisions.iter().filter(|decision| decision.from != decision.to).count();
+        let all = plural(audit.decisions.len(), "decision");
+        row(
+            &mut text,
+            "planner",
+            &format!("{all}, {changes} of which changed the layout; see --json for the reasons"),
+        );
+    }
+    // The built-in models do not record when each machine was training.
+    if audit.plan.is_some() {
+        seconds(&mut text, audit.seconds());
+    }
+    if let Some(bill) = &costs.bill {
+        let (spot, on_demand) = (money(bill.spot), money(bill.on_demand));
+        let _ = writeln!(text, "\n$ {} for machines: {spot} spot, {on_demand} on demand", money(bill.sum())); // cannot fail
+        alternatives(&mut text, ledger, costs);
+    }
+    let notes = ledger.notes();
+    if !notes.is_empty() || !costs.notes.is_empty() {
+        text.push('\n');
+    }
+    for note in notes.iter().chain(&costs.notes) {
+        let _ = writeln!(text, "{note}");
+    }
+    text
+}
+
+/// Appends the machine time by activity, as totals and percentages.
+fn seconds(text: &mut String, seconds: Seconds) {
+    let sum = seconds.sum();
+    if sum <= 0.0 {
+        return;
+    }
+    let (unit, name) =
+        if sum < HOURS_THRESHOLD { (1.0, "machine-seconds") } else { (3600.0, "machine-hours") };
+    let _ = writeln!(
+        text,
+        "\n{name:<17} {:>10} {:>10} {:>10} {:>10} {:>10}",
+        "useful", "repeated", "migrating", "waiting", "all"
+    );
+    let each = seconds.each().into_iter().chain([sum]);
+    let (amounts, shares): (String, String) = each
+        .map(|part| (format!(" {:>10.2}", part / unit), format!(" {:>9.1}%", 100.0 * part / sum)))
+        .unzip();
+    let _ = writeln!(text, "{:<17}{amounts}\n{:<17}{shares}", "", "");
+}
+
+/// Appends a comparison of this run with what other policies would have trained in the same time.
+fn alternatives(text: &mut String, ledger: &RunLedger, costs: &CostAnalysis) {
+    let (Some(bill), false) = (&costs.bill, costs.instead.is_empty()) else { return };
+    let elapsed = ledger.audit.running_seconds(f64::INFINITY);
+    let _ = writeln!(
+        text,
+        "\n{:<32} {:>12} {:>10} {:>10} {:>10}",
+        "in the same time", "samples", "samples/s", "$", "$/million"
+    );
+    let mut line = |name: &str, samples: f64, dollars: f64| {
+        let per_million = if samples > 0.0 { money(1e6 * dollars / samples) } else { "-".into() };
+        let speed = if elapsed > 0.0 { samples / elapsed } else { 0.0 };
+        let _ = writeln!(
+            text,
+            "{name:<32} {samples:>12.0} {speed:>10.1} {:>10} {per_million:>10}",
+            money(dollars)
+        );
+    };
+    line("this run", ledger.audit.samples() as f64, bill.sum());
+    for other in &costs.instead {
+        line(&format!("{} ({})", other.about, other.policy), other.samples, other.dollars);
+    }
+    let _ = writeln!(
+        text,
+        "All rows except the first are simulations with this run's profile, in whole planner intervals. \
+         They are unreliable for runs of a few minutes."
+    );
+}
+
+/// Formats dollars with two decimals, or four for amounts below one dollar.
+fn money(dollars: f64) -> String {
+    if dollars != 0.0 && dollars < 1.0 { format!("{dollars:.4}") } else { format!("{dollars:.2}") }
+}
+
+/// Returns the audit and its costs as one JSON object.
+pub fn to_json(ledger: &RunLedger, costs: &CostAnalysis) -> Value {
+    let mut object = ledger.to_json();
+    object["dollars"] = json!(costs.bill);
+    object["instead"] = json!(costs.instead);
+    object
+}

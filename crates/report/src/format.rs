@@ -1,0 +1,69 @@
+//! Formatting helpers shared by reports and log messages.
+
+use dunlin::run::Run;
+use std::fmt::Write as _;
+
+/// Formats a count with its noun, such as "1 worker" or "3 workers".
+pub fn plural(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Describes how an epoch is divided, such as "2 clocks per epoch" or "12 row blocks rotated once per epoch".
+pub fn epoch_structure(run: &Run, clocks_per_epoch: usize) -> String {
+    match run.rotates() {
+        true => format!("{} rotated once per epoch", plural(clocks_per_epoch, "row block")),
+        false => format!("{} per epoch", plural(clocks_per_epoch, "clock")),
+    }
+}
+
+/// Describes a lane migration, such as "worker 3 is 2.0 x slower and keeps 2 of 16 lanes". Lanes can differ
+/// in size, so a fast worker may also end up with fewer.
+pub fn lane_migration(worker: usize, slower: f64, had: usize, lanes: usize, cuts: &[usize]) -> String {
+    let has = cuts.windows(2).nth(worker).map_or(0, |cuts| cuts[1].saturating_sub(cuts[0]));
+    let change = match (slower >= 1.05, has < had) {
+        (true, true) => format!("is {slower:.1} x slower and keeps"),
+        (false, false) => "is among the fastest and now has".to_string(),
+        _ => "now has".to_string(),
+    };
+    format!("worker {worker} {change} {has} of {lanes} lanes (had {had})")
+}
+
+/// Formats a number with the SI prefix k, M or G.
+pub fn quantity(value: f64) -> String {
+    match value {
+        v if v >= 1e9 => format!("{:.1} G", v / 1e9),
+        v if v >= 1e6 => format!("{:.1} M", v / 1e6),
+        v if v >= 1e3 => format!("{:.1} k", v / 1e3),
+        v => format!("{v:.0} "),
+    }
+}
+
+/// Formats a duration in seconds, minutes or hours.
+pub fn duration(seconds: f64) -> String {
+    match seconds {
+        s if !s.is_finite() || s < 0.0 => "?".into(),
+        s if s < 60.0 => format!("{s:.0} s"),
+        s if s < 3600.0 => format!("{:.0} min", s / 60.0),
+        s => format!("{:.1} h", s / 3600.0),
+    }
+}
+
+/// Formats a metric with six decimals, or in scientific notation if it would round to zero.
+pub fn figure(value: f64) -> String {
+    if value != 0.0 && value.abs() < 5e-7 { format!("{value:.2e}") } else { format!("{value:.6}") }
+}
+
+/// Formats a newline-separated list of files on one line.
+pub fn file_list(source: &str) -> String {
+    source.replace('\n', ", ")
+}
+
+/// Appends a row with a name and a value.
+pub(crate) fn row(text: &mut String, name: &str, value: &str) {
+    let _ = writeln!(text, "{name:<28} {}", printable(value)); // writing to a String cannot fail
+}
+
+/// Replaces control characters, so that a file cannot inject terminal escape sequences.
+fn printable(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+}

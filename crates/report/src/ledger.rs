@@ -1,0 +1,223 @@
+//! Loads and formats the ledger of a spot run, skipping any unreadable lines.
+
+use crate::format::{duration, figure, plural, row};
+use crate::html::Page;
+use crate::timeline::{self, activity_name};
+use dunlin::comm::time::unix_time;
+use dunlin::{Error, Result};
+use dunlin_pipeline::audit::{Audit, End, Machine, Use};
+use dunlin_pipeline::ledger::{self, Event, Line, Read};
+use serde_json::{Value, json};
+use std::fmt::Write as _;
+use std::path::Path;
+
+/// The entries of a ledger and their audit.
+#[non_exhaustive]
+pub struct RunLedger {
+    /// The readable entries, in order.
+    pub lines: Vec<Line>,
+    /// The machines, steps and decisions reconstructed from the entries.
+    pub audit: Audit,
+    /// The one-based numbers of the unreadable lines.
+    damaged: Vec<usize>,
+}
+
+impl RunLedger {
+    /// Reads the ledger in a run directory, or returns `None` if there is none.
+    ///
+    /// # Errors
+    /// Returns an error if the file cannot be read, and [`Error::Data`] if it has lines but none of them is
+    /// valid.
+    pub fn read(directory: &Path) -> Result<Option<RunLedger>> {
+        let Some(Read { lines, damaged }) = ledger::read(directory)? else { return Ok(None) };
+        if lines.is_empty() && !damaged.is_empty() {
+            return Err(Error::Data(format!(
+                "{}: none of its lines ({}) is a valid ledger entry for this version",
+                directory.join(ledger::FILE).display(),
+                damaged.len()
+            )));
+        }
+        Ok(Some(RunLedger { audit: Audit::of(&lines), lines, damaged }))
+    }
+
+    /// Returns warnings about unreadable lines.
+    pub(crate) fn notes(&self) -> Vec<String> {
+        let [first, ..] = self.damaged[..] else { return Vec::new() };
+        let lines = if self.damaged.len() == 1 { "line" } else { "lines" };
+        vec![format!(
+            "ledger.jsonl: skipped {} {lines}, starting at line {first}: truncated, still being \
+             written, or from another version",
+            self.damaged.len()
+        )]
+    }
+
+    /// Returns the most recent machine with the ID `worker`.
+    pub(crate) fn machine(&self, worker: u64) -> Option<&Machine> {
+        self.audit.machines.iter().rfind(|machine| machine.worker == worker)
+    }
+
+    /// Returns the audit as JSON. Non-finite numbers become null.
+    pub fn to_json(&self) -> Value {
+        let mut object = json!(self.audit);
+        object["machine_seconds"] = json!(self.audit.seconds());
+        object["damaged_lines"] = json!(self.damaged);
+        object
+    }
+}
+
+/// The number of recent events in the text report.
+const RECENT_EVENTS: usize = 10;
+/// The maximum number of rows in the HTML event table.
+const MAX_ROWS: usize = 2000;
+
+/// Returns the configuration and state of the run as name-value pairs.
+pub(crate) fn facts(ledger: &RunLedger) -> Vec<(String, String)> {
+    let audit = &ledger.audit;
+    let mut facts = vec![("state".to_string(), state(ledger))];
+    let mut fact = |name: &str, value: String| facts.push((name.into(), value));
+    fact("time", duration(audit.running_seconds(f64::INFINITY)));
+    if let Some(plan) = &audit.plan {
+        let seed = plan.seed.map_or("unshuffled".into(), |seed| format!("seed {seed}"));
+        fact("data", format!("{} samples, {} per step, {seed}", plan.samples, plan.batch));
+        let epochs = audit.steps.len() as f64 / plan.steps_an_epoch().max(1) as f64;
+        fact("steps", format!("{} of {}, {epochs:.1} epochs", audit.steps.len(), plan.steps));
+    }
+    if let Some(last) = audit.steps.last() {
+        fact("loss", figure(last.loss));
+    }
+    if let Some(last) = audit.layouts.last() {
+        fact("layout", format!("{}: {}", last.layout, last.why));
+    }
+    let active = audit.machines.iter().filter(|machine| machine.end == End::There).count();
+    let departed = || audit.machines.iter().filter(|machine| matches!(machine.end, End::Gone { .. }));
+    let noticed = departed().filter(|machine| machine.noticed.is_some()).count();
+    let joined = plural(audit.machines.len(), "machine");
+    fact(
+        "machines",
+        format!(
+            "{active} active; {joined} joined, {} left ({noticed} after a preemption notice)",
+            departed().count()
+        ),
+    );
+    facts
+}
+
+fn state(ledger: &RunLedger) -> String {
+    match (ledger.audit.ended.as_deref(), ledger.lines.last()) {
+        (Some("steps"), _) => "finished: all steps completed".into(),
+        (Some("epochs" | "epochs_used_up"), _) => "finished: all epochs completed".into(),
+        (Some("interrupted"), _) => "interrupted; can be resumed".into(),
+        (Some(reason), _) => reason.into(),
+        (None, None) => "no events yet".into(),
+        (None, Some(last)) => {
+            let ago = duration((unix_time() - last.at).max(0.0));
+            format!("no end recorded: still running or killed; the last entry is {ago} old")
+        }
+    }
+}
+
+/// Returns the text report for a run that has only a ledger.
+pub(crate) fn table(ledger: &RunLedger) -> String {
+    let mut text = String::new();
+    for (name, value) in facts(ledger) {
+        row(&mut text, &name, &value);
+    }
+    text + &machines(ledger)
+}
+
+/// Formats ledger warnings, the active machines and the most recent events.
+pub(crate) fn machines(ledger: &RunLedger) -> String {
+    let mut text = String::new();
+    for note in ledger.notes() {
+        row(&mut text, "warning", &note);
+    }
+    let active: Vec<_> = ledger.audit.machines.iter().filter(|machine| machine.end == End::There).collect();
+    if !active.is_empty() {
+        text.push_str("\nactive machines\n");
+    }
+    for machine in active {
+        let activity = machine.uses.last().map_or("just joined", |span| activity_name(span.on));
+        let zone = machine.zone.as_ref().map_or(String::new(), |zone| format!(", {zone}"));
+        let preemption = if machine.noticed.is_some() { ", being preempted" } else { "" };
+        row(
+            &mut text,
+            &format!("{:>6}", machine.worker),
+            &format!("{}{zone}: {activity}{preemption}", machine.host),
+        );
+    }
+    let events_by_time = events(ledger);
+    if !events_by_time.is_empty() {
+        text.push_str("\nrecent events\n");
+    }
+    for (time, description) in &events_by_time[events_by_time.len().saturating_sub(RECENT_EVENTS)..] {
+        row(&mut text, &format!("{time:>10}"), description);
+    }
+    text
+}
+
+/// Returns the time and description of each event, except for training steps.
+fn events(ledger: &RunLedger) -> Vec<(String, String)> {
+    let mut events: Vec<_> =
+        ledger.lines.iter().filter_map(|line| Some((line, describe_event(ledger, &line.event)?))).collect();
+    // The planner confirms an unchanged layout every minute, so collapse the repetitions.
+    let stays = |line: &Line| matches!(&line.event, Event::Decided { from, to, .. } if from == to);
+    events.dedup_by(|later, earlier| stays(later.0) && stays(earlier.0));
+    events.into_iter().map(|(line, text)| (clock(line.at - ledger.audit.began), text)).collect()
+}
+
+/// Formats seconds as H:MM:SS.
+fn clock(seconds: f64) -> String {
+    let seconds = seconds.max(0.0) as u64;
+    format!("{}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60)
+}
+
+/// Describes an event, or returns `None` for high-frequency events.
+fn describe_event(ledger: &RunLedger, event: &Event) -> Option<String> {
+    let name = |worker: &u64| match ledger.machine(*worker) {
+        Some(machine) => format!("machine {worker} ({})", machine.host),
+        None => format!("machine {worker}"),
+    };
+    event.words(name)
+}
+
+/// Returns the HTML report for a run that has only a ledger.
+pub(crate) fn page(name: &str, ledger: &RunLedger) -> String {
+    let mut page = Page::new(name, "seconds");
+    page.text("soft", &state(ledger));
+    page.text("soft", &format!("Proof: {}", ledger.audit.proof));
+    section(&mut page, ledger);
+    page.heading("Run details");
+    page.table(&[], &facts(ledger).into_iter().map(|(name, value)| vec![name, value]).collect::<Vec<_>>());
+    page.finish()
+}
+
+/// Adds the section on machine activity to an HTML report.
+pub(crate) fn section(page: &mut Page, ledger: &RunLedger) {
+    for note in ledger.notes() {
+        page.text("note", &note);
+    }
+    page.heading("Machine activity");
+    let seconds = ledger.audit.seconds();
+    if seconds.sum() > 0.0 {
+        let mut shares = String::from("Share of machine time:");
+        for (on, part) in Use::ALL.into_iter().zip(seconds.each()) {
+            let comma = if on == Use::Useful { "" } else { "," };
+            let _ = write!(shares, "{comma} {:.1} % {}", 100.0 * part / seconds.sum(), activity_name(on)); // cannot fail
+        }
+        page.text("soft", &shares);
+        let title = "Machines over time (▼ preemption notice, ✕ left or failed)";
+        page.figure(title, &Use::ALL.map(activity_name), &timeline::draw(&ledger.audit));
+    }
+    let events_by_time = events(ledger);
+    let truncation =
+        if events_by_time.len() > MAX_ROWS { format!(" (the last {MAX_ROWS})") } else { String::new() };
+    page.fold(Some(&format!("{}{truncation}", plural(events_by_time.len(), "event"))));
+    let rows = events_by_time
+        .into_iter()
+        .rev()
+        .take(MAX_ROWS)
+        .rev()
+        .map(|(time, description)| vec![time, description]);
+    page.table(&[], &rows.collect::<Vec<_>>());
+    page.fold(None);
+}

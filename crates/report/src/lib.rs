@@ -1,0 +1,22 @@
+//! Text, JSON and HTML reports on Dunlin runs.
+//!
+//! Reports on a run are built only from its event log and ledger, so they work the same way for active and
+//! finished runs. Start with [`RunReport`]. The other reports cover strategy comparisons
+//! ([`comparison`]), spot costs ([`audit`]), availability traces ([`trace`]) and policy replays
+//! ([`replay`]). HTML reports are single files with no external resources.
+
+pub mod audit;
+pub mod comparison;
+pub mod format;
+mod html;
+mod ledger;
+pub mod replay;
+mod run;
+mod run_state;
+mod svg;
+mod timeline;
+pub mod trace;
+
+pub use ledger::RunLedger;
+pub use run::{RunReport, outcome_table};
+pub use run_state::RunState;

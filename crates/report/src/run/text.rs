@@ -1,0 +1,196 @@
+//! Formats a training run as a text table.
+
+use crate::format::{epoch_structure, figure, file_list, plural, quantity, row};
+use crate::run_state::{RunState, Start, Status, date};
+use crate::svg::bins;
+use dunlin::event::{Outcome, WorkerTimes, reason_in_words};
+use dunlin::report::REPLICAS;
+use dunlin::strategy::mean_and_variance;
+use dunlin::words::in_words;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+/// The length of the longest bar, in characters.
+const MAX_BAR_WIDTH: f64 = 40.0;
+/// The maximum number of rows in a histogram.
+const MAX_ROWS: usize = 16;
+
+/// Returns the full text report.
+pub(crate) fn table(run_state: &RunState) -> String {
+    let mut text = String::new();
+    for (name, value) in facts(run_state) {
+        row(&mut text, &name, &value);
+    }
+    for (name, value) in run_state.metrics() {
+        row(&mut text, &name, &figure(value));
+    }
+    for saved in &run_state.checkpoints {
+        let (epochs, folder, seconds) = (saved.epochs, &saved.folder, saved.seconds);
+        row(&mut text, "checkpoint", &format!("{folder}, epoch {epochs}, written in {seconds:.3} s"));
+    }
+    for note in run_state.warnings.iter().chain(&run_state.log_warnings()) {
+        row(&mut text, "warning", note);
+    }
+    workers(&mut text, run_state);
+    for (table, histogram) in &run_state.report.staleness {
+        staleness(&mut text, table, histogram);
+    }
+    text
+}
+
+/// Returns the configuration and results as name-value pairs, for both the text and the HTML report.
+pub(crate) fn facts(run_state: &RunState) -> Vec<(String, String)> {
+    let mut facts = run_state.start.as_ref().map(configuration).unwrap_or_default();
+    let mut fact = |name: &str, value: String| facts.push((name.into(), value));
+    fact("state", run_state.describe_end());
+    let (epochs, seconds) = run_state.elapsed();
+    let decimals = if epochs.fract() == 0.0 { 0 } else { 1 };
+    fact("epochs", format!("{epochs:.decimals$}"));
+    fact(run_state.time_unit(), format!("{seconds:.3}"));
+    fact("evaluation seconds", format!("{:.3}", run_state.evaluation_seconds));
+    if let Status::Ended(outcome) = &run_state.end {
+        if let Some(kept) = &outcome.kept {
+            fact("saved model", kept.words());
+        }
+        let data = &outcome.data;
+        if !data.labels.is_empty() {
+            let more = if data.classes > data.labels.len() { ", ..." } else { "" };
+            fact("classes", format!("{}{more}", data.labels.join(", ")));
+        }
+        fact("samples per second", quantity(outcome.samples_per_second).trim_end().into());
+        fact("peak memory, MB", format!("{:.1}", outcome.peak_rss_mb));
+    }
+    fact("seconds blocked, all workers", format!("{:.3}", run_state.report.blocked_seconds));
+    for (table, error) in run_state.report.mean_merge_errors() {
+        if table == REPLICAS {
+            fact("replica divergence", format!("{:.2} %, mean over lanes and evaluations", 100.0 * error));
+            continue;
+        }
+        let text = format!("{:.4} % at the end of a lap, mean over lanes and laps", 100.0 * error);
+        fact(&format!("merge error of {table}"), text);
+    }
+    if run_state.report.left_out > 0 {
+        fact("clocks skipped by slow lanes", run_state.report.left_out.to_string());
+    }
+    if let Some(words) = run_state.report.managed.words() {
+        fact("updates", words);
+    }
+    fact("bytes sent", format!("{}B", quantity(run_state.bytes_sent as f64)));
+    if run_state.resumes > 0 {
+        let times = plural(run_state.resumes, "time");
+        fact("resumed", format!("{times}; timings, bytes and staleness count from the last resume"));
+    }
+    for text in &run_state.recovered_from {
+        facts.push(("recovered from".into(), text.clone()));
+    }
+    facts
+}
+
+fn configuration(start: &Start) -> Vec<(String, String)> {
+    let run = &start.run;
+    let settings = run.settings.as_object().into_iter().flatten();
+    let settings: Vec<String> = settings.map(|(key, value)| format!("{key}={value}")).collect();
+    let test = run.test.as_ref().map(|test| format!(", tested on {test}")).unwrap_or_default();
+    let held_out = run.validation.map(|share| format!(", fraction {share} held out")).unwrap_or_default();
+    let servers = match run.servers {
+        0 => String::new(),
+        servers => format!(", {}", plural(servers, "server")),
+    };
+    let samples = plural(start.samples, "sample");
+    let mut facts = vec![
+        ("model", format!("{} ({})", run.model, settings.join(", "))),
+        ("data", file_list(&format!("{}{held_out}{test}; {samples}", run.train))),
+        ("cluster", format!("{}, {}{servers}", run.cluster, plural(run.workers, "worker"))),
+        ("lanes", format!("{}, {}", run.lanes, epoch_structure(run, start.clocks_per_epoch))),
+        ("strategy", run.strategy.to_string()),
+        ("seed", run.seed.to_string()),
+        ("isa", start.isa.clone()),
+        ("version", start.version.clone()),
+        ("started", date(start.unix_seconds)),
+    ];
+    if let Some(bandwidth) = run.bandwidth {
+        facts.push(("bandwidth", format!("{}/s per worker", in_words(bandwidth as f64))));
+    }
+    if !run.transfer.is_exact() {
+        facts.push(("update compression", run.transfer.to_string()));
+    }
+    if !run.slow.is_empty() {
+        let slow: Vec<String> = run.slow.iter().map(ToString::to_string).collect();
+        facts.push(("injected stragglers", slow.join(", ")));
+    }
+    facts.into_iter().map(|(name, value)| (name.to_string(), value)).collect()
+}
+
+fn workers(text: &mut String, run_state: &RunState) {
+    let parts = |times: &WorkerTimes| [times.compute_seconds, times.blocked_seconds, times.exchange_seconds];
+    let longest = run_state.workers.iter().map(|times| parts(times).iter().sum()).fold(0.0f64, f64::max);
+    if run_state.workers.is_empty() {
+        return;
+    }
+    let _ = writeln!(text, "\nworker   # compute     . wait + exchange   ({})", run_state.time_unit());
+    for (rank, times) in run_state.workers.iter().enumerate() {
+        let [compute, wait, exchange] = parts(times);
+        let bar: String = [(compute, '#'), (wait, '.'), (exchange, '+')]
+            .into_iter()
+            .flat_map(|(seconds, mark)| std::iter::repeat_n(mark, bar_length(seconds, longest)))
+            .collect();
+        let _ = writeln!(text, "{rank:>6} {compute:>11.3} {wait:>10.3} {exchange:>10.3}   {bar}");
+    }
+}
+
+fn bar_length(value: f64, longest: f64) -> usize {
+    if longest > 0.0 {
+        (value / longest * MAX_BAR_WIDTH).round().clamp(0.0, MAX_BAR_WIDTH) as usize
+    } else {
+        0
+    }
+}
+
+fn staleness(text: &mut String, table: &str, histogram: &BTreeMap<i64, u64>) {
+    let Some((mean, variance)) = mean_and_variance(histogram) else { return };
+    text.push('\n');
+    row(text, &format!("staleness of {table}"), &format!("mean {mean:.3}, variance {variance:.3} clocks"));
+    let bins = bins(histogram, MAX_ROWS);
+    let max_count = bins.iter().map(|bin| bin.1).max().unwrap_or(0);
+    for (name, count) in bins {
+        let bar = "#".repeat(bar_length(count as f64, max_count as f64));
+        let _ = writeln!(text, "{name:>12} {count:>10}  {bar}");
+    }
+}
+
+/// Returns the summary table that is printed at the end of a run.
+pub fn outcome_table(outcome: &Outcome) -> String {
+    let mut text = String::new();
+    let mut row = |name: &str, value: String| {
+        let _ = writeln!(text, "{name:<28} {value}"); // writing to a String cannot fail
+    };
+    for (name, value) in &outcome.metrics {
+        row(name, figure(*value));
+    }
+    row("epochs", format!("{} (ended by: {})", outcome.epochs, reason_in_words(&outcome.reason)));
+    if let Some(kept) = &outcome.kept {
+        row("model", kept.words());
+    }
+    row("seconds", format!("{:.3}", outcome.seconds));
+    row("samples per second", quantity(outcome.samples_per_second));
+    row("seconds blocked, all workers", format!("{:.3}", outcome.blocked_seconds));
+    row("bytes sent", format!("{}B", quantity(outcome.bytes_sent as f64)));
+    if let Some(words) = outcome.report.managed.words() {
+        row("updates", words);
+    }
+    if outcome.report.left_out > 0 {
+        row("clocks skipped by slow lanes", outcome.report.left_out.to_string());
+    }
+    row("peak memory, MB", format!("{:.1}", outcome.peak_rss_mb));
+    for (table, histogram) in &outcome.report.staleness {
+        if let Some((mean, variance)) = mean_and_variance(histogram) {
+            let bars: Vec<String> =
+                histogram.iter().map(|(clocks, count)| format!("{clocks}: {count}")).collect();
+            row(
+                &format!("staleness of {table}"),
+                format!("mean {mean:.2}, variance {variance:.2} clocks  ({})", bars.join(", ")),
+            );
+        }
+    }
+    text
+}

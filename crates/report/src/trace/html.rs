@@ -1,0 +1,63 @@
+//! Renders an availability trace as an HTML report.
+
+use super::{SCORE_COLUMNS, TraceReport, facts, forecasters, scores, scores_caption};
+use crate::html::{Curve, Page};
+use crate::svg::{self, bins};
+use std::collections::BTreeMap;
+
+/// The maximum number of histogram bins.
+const MAX_BINS: usize = 40;
+
+pub(super) fn page(report: &TraceReport) -> String {
+    let mut page = Page::with_axes(&format!("Trace: {}", report.name), "hours", ("h", "interval"));
+    let statistics = &report.statistics;
+    page.text(
+        "soft",
+        &format!(
+            "{:.2} machines on average, {} to {}",
+            statistics.time_average, statistics.lowest, statistics.highest
+        ),
+    );
+    report.notes.iter().for_each(|note| page.text("note", note));
+    page.heading("Machines");
+    page.chart("machines at the end of each interval", &[machines(report)]);
+    page.heading("Additions and removals");
+    page.grid(true);
+    histogram(&mut page, "Machines per removal", &statistics.removal_sizes, "machines");
+    histogram(
+        &mut page,
+        "Machines per addition, excluding the first interval",
+        &statistics.addition_sizes,
+        "machines",
+    );
+    histogram(&mut page, "Time between removals", &statistics.removal_gaps, "intervals");
+    page.grid(false);
+    if !report.scores.is_empty() {
+        page.heading("Forecasts");
+        page.text("soft", &scores_caption(report));
+        page.table(&SCORE_COLUMNS, &scores(report));
+        page.fold(Some("Forecaster descriptions"));
+        page.table(&[], &forecasters());
+        page.fold(None);
+    }
+    page.heading("Trace statistics");
+    let facts = facts(report).into_iter().map(|(name, value)| vec![name, value]);
+    page.table(&[], &facts.collect::<Vec<_>>());
+    page.finish()
+}
+
+fn machines(report: &TraceReport) -> Curve {
+    let hours = report.availability.interval_ms as f64 / 3_600_000.0;
+    let points = report.availability.intervals.iter().enumerate();
+    let points =
+        points.map(|(index, interval)| (index as f64 * hours, index as f64, f64::from(interval.after())));
+    Curve { name: "machines".into(), points: points.collect() }
+}
+
+fn histogram(page: &mut Page, title: &str, sizes: &BTreeMap<u32, u64>, x_name: &str) {
+    if sizes.is_empty() {
+        return;
+    }
+    let sizes = sizes.iter().map(|(size, times)| (i64::from(*size), *times)).collect();
+    page.figure(title, &[], &svg::histogram(&bins(&sizes, MAX_BINS), x_name));
+}

@@ -1,0 +1,364 @@
+//! Admission control for `dunlin spot run -- train`.
+//!
+//! While its process is the leader, the controller decides when to admit joining workers, records all nodes
+//! in the ledger and reports events to the launcher. It identifies nodes by the labels in their handshakes.
+//!
+//! Admitting a worker makes all ranks checkpoint and restart. That is not worthwhile if the lanes would be no
+//! better balanced or if the nodes are likely to be preempted soon. The pipeline planner makes this decision,
+//! treating the model as a neural network with one layer.
+
+use crate::console::log_line;
+use crate::signals;
+use dunlin::comm::launch::environment::host_name;
+use dunlin::comm::time::Clock;
+use dunlin::comm::{Cluster, Error, Hosts, Lost, Result, Seat};
+use dunlin::event::Event as TrainingEvent;
+use dunlin::run::Run;
+use dunlin::train::JOINING;
+use dunlin_pipeline::ledger::{self, Event, HANDED_OVER, LEAD_LOST, Ledger, Line, last_worker};
+use dunlin_pipeline::survey::{Survey, Timed};
+use dunlin_pipeline::terms::{Terms, verdict};
+use dunlin_pipeline::{Adviser, Choose, Machine, Planner, Present, Situation};
+use dunlin_spot::Layout;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::env::var;
+use std::fs::File;
+use std::io::Write;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+
+/// An observer of the training events on rank 0 that persists across restarts.
+pub(crate) struct AdmissionController {
+    hosts: Hosts,
+    terms: Terms,
+    host: String,
+    out: PathBuf,
+    /// The event file that `dunlin spot run` reads.
+    launcher_events: File,
+    scaler: Option<Scaler>,
+    /// Open only during training, because another process may become the leader afterward.
+    ledger: Option<Ledger>,
+    /// The failure that caused the last restart, or `None` if the restart was planned.
+    last_failure: Option<String>,
+}
+
+impl AdmissionController {
+    /// Returns a controller if `dunlin spot run` started this process. `cluster` then stops admitting workers
+    /// automatically.
+    pub(crate) fn new(run: &Run, cluster: &mut Cluster) -> Option<AdmissionController> {
+        let Cluster::Hosts(hosts) = cluster else { return None };
+        let out = run.out.clone()?;
+        let terms = serde_json::from_str(&var("DUNLIN_SPOT_TERMS").ok()?).ok()?;
+        let launcher_events =
+            File::options().create(true).append(true).open(var("DUNLIN_SPOT_EVENTS").ok()?).ok()?;
+        let host = var("DUNLIN_HOST").unwrap_or_else(|_| host_name());
+        let machine =
+            Machine { host: host.clone(), zone: var("DUNLIN_ZONE").ok(), stays: var("DUNLIN_STAYS").is_ok() };
+        hosts.label = json!(Label { machine }).to_string();
+        hosts.knocked = hosts.knocked.and(Some(|| ()));
+        if hosts.chair.is_some() {
+            signals::enable_failover();
+        }
+        Some(AdmissionController {
+            hosts: hosts.clone(),
+            terms,
+            host,
+            out,
+            launcher_events,
+            scaler: None,
+            ledger: None,
+            last_failure: None,
+        })
+    }
+
+    pub(crate) fn event(&mut self, event: &TrainingEvent) {
+        let events = match (event, &mut self.scaler) {
+            (TrainingEvent::Started { run, samples, .. }, _) => self.begin(run, *samples as f64),
+            // Short epochs emit no progress events, so also decide at their ends.
+            (
+                TrainingEvent::Evaluated { epochs, .. } | TrainingEvent::Checkpoint { epochs, .. },
+                Some(scaler),
+            ) => scaler.decide(&self.hosts, *epochs as f64),
+            (TrainingEvent::Progress { epochs, .. }, Some(scaler)) => scaler.decide(&self.hosts, *epochs),
+            _ => return,
+        };
+        events.into_iter().for_each(|event| self.write(event));
+    }
+
+    /// Records that training was aborted and will restart with the current members.
+    pub(crate) fn pause(&mut self, error: &Error) {
+        self.last_failure = (error.status() != Lost::JOINING).then(|| error.to_string());
+        self.ledger = None;
+        self.scaler.take_if(|_| self.hosts.seats().is_empty()); // another process is the leader now
+    }
+
+    /// Records that this process leaves while the run continues.
+    pub(crate) fn hand_over(&mut self) {
+        let gone = |scaler: &Scaler| Event::Gone {
+            worker: scaler.worker_id,
+            handed_over: true,
+            why: "it has left".into(),
+        };
+        self.close(self.scaler.as_ref().map(gone), HANDED_OVER);
+    }
+
+    /// Records that the run finished or was interrupted.
+    pub(crate) fn end(&mut self, reason: &str) {
+        let deadline =
+            self.scaler.as_ref().and_then(|scaler| scaler.deadline).filter(|_| reason != "interrupted");
+        self.close(deadline.map(verdict), reason);
+    }
+
+    pub(crate) fn fail(&mut self, error: &Error) {
+        self.close(None, &format!("failed: {error}"));
+    }
+
+    fn close(&mut self, last: Option<Event>, reason: &str) {
+        if self.scaler.is_some() && !self.hosts.seats().is_empty() {
+            self.ledger = self.ledger.take().or_else(|| Ledger::open(&self.out).ok());
+            last.into_iter().for_each(|event| self.write(event));
+            self.write(Event::Ended { step: 0, reason: reason.into() });
+        }
+        self.ledger = None;
+    }
+
+    fn begin(&mut self, run: &Run, samples: f64) -> Vec<Event> {
+        let lines = self.open().unwrap_or_else(|error| {
+            log_line(&format!("dunlin: warning: training continues without a ledger: {error}"));
+            Vec::new()
+        });
+        if self.scaler.is_none() {
+            self.notify_launcher(
+                &json!({"event": "elected", "text": "this machine leads", "process": std::process::id()}),
+            );
+            let scaler = |terms| Scaler::new((run, samples), terms, &self.host, &lines);
+            let unpriced = Terms { prices: None, ..self.terms.clone() };
+            let warn =
+                |error: &Error| log_line(&format!("dunlin: warning: planning without prices: {error}"));
+            self.scaler = scaler(&self.terms).inspect_err(warn).or_else(|_| scaler(&unpriced)).ok();
+        }
+        self.scaler
+            .iter_mut()
+            .flat_map(|scaler| scaler.begin(&self.hosts, run.workers, self.last_failure.as_deref()))
+            .collect()
+    }
+
+    /// Opens the ledger. Returns its existing entries if this process is taking over as the leader.
+    fn open(&mut self) -> Result<Vec<Line>> {
+        let ledger = self.ledger.insert(Ledger::open(&self.out)?);
+        if self.scaler.is_some() {
+            return Ok(Vec::new());
+        }
+        let mut lines = ledger::read(&self.out)?.unwrap_or_default().lines;
+        let missing = missing_end_entries(&lines);
+        missing.iter().try_for_each(|line| ledger.append(line))?;
+        missing.first().into_iter().for_each(|gone| self.notify_launcher(&gone.event.told()));
+        lines.extend(missing);
+        Ok(lines)
+    }
+
+    fn write(&mut self, event: Event) {
+        let message = event.told();
+        if let (Some(text), false) = (message["text"].as_str(), matches!(event, Event::Decided { .. })) {
+            // The training job already logs joins, departures and the end of the run.
+            if !matches!(event, Event::Came { .. } | Event::Gone { .. } | Event::Ended { .. }) {
+                log_line(&format!("dunlin: {text}"));
+            }
+            self.notify_launcher(&message);
+        }
+        if let Some(Err(error)) = self.ledger.as_mut().map(|ledger| ledger.write(event)) {
+            log_line(&format!("dunlin: warning: {error}"));
+        }
+    }
+
+    fn notify_launcher(&mut self, event: &Value) {
+        let _ = self.launcher_events.write_all(format!("{event}\n").as_bytes()); // training does not depend on the launcher
+    }
+}
+
+/// Returns the entries that record the failure of the previous leader, if it never wrote an end entry. They
+/// reuse the timestamp of its last entry, which may be days old.
+fn missing_end_entries(lines: &[Line]) -> Vec<Line> {
+    let worker_id = lines.rsplit(|line| matches!(line.event, Event::Ended { .. })).next().unwrap_or_default();
+    let (Some(Line { event: Event::Came { worker, .. }, .. }), Some(last)) =
+        (worker_id.first(), worker_id.last())
+    else {
+        return Vec::new();
+    };
+    let gone = Event::Gone { worker: *worker, handed_over: false, why: LEAD_LOST.into() };
+    [gone, Event::Ended { step: 0, reason: LEAD_LOST.into() }].map(|event| Line { at: last.at, event }).into()
+}
+
+/// The time after which a pending worker is admitted regardless of the plan, in seconds. The worker itself
+/// gives up after an hour.
+const MAX_PENDING_SECONDS: f64 = 1800.0;
+
+/// The minimum window for measuring throughput, in seconds. The window includes evaluations and checkpoints.
+const MIN_MEASUREMENT_SECONDS: f64 = 0.5;
+
+/// The leader's planner, which decides when admitting pending workers is worthwhile.
+struct Scaler {
+    /// The ledger ID of this worker, which is the first to join.
+    worker_id: u64,
+    /// The deadline as a Unix timestamp.
+    deadline: Option<f64>,
+    adviser: Adviser,
+    members: MemberList,
+    clock: Clock,
+    workers: u32,
+    /// The number of samples per epoch and the maximum number of epochs.
+    workload: (f64, f64),
+    /// The time and the epoch count at the last throughput measurement.
+    last_measurement: Option<(f64, f64)>,
+    /// The last time at which no worker was waiting to be admitted.
+    pending_since: f64,
+}
+
+impl Scaler {
+    /// Creates the scaler for a new leader on `host`, given the number of samples per epoch and the existing
+    /// ledger `lines`.
+    ///
+    /// # Errors
+    /// Returns an error if the price file is invalid.
+    fn new((run, samples): (&Run, f64), terms: &Terms, host: &str, lines: &[Line]) -> Result<Scaler> {
+        // The real time per lane is measured soon. Until then only ratios matter.
+        let layer = Timed { forward_ms: 100.0, parameters: 1.0, bytes: 4.0, ..Timed::default() };
+        let survey = Survey {
+            name: run.model.clone(),
+            batch: run.lanes as u32,
+            lanes: run.lanes as u32,
+            hidden: 1,
+            memory_gib: 1.0,
+            // Plans reserve a few intervals before the deadline, which must not use up all the available
+            // time.
+            interval_s: terms
+                .deadline
+                .map_or(60.0, |at| ((at - terms.started) / 60.0).round().clamp(1.0, 60.0)),
+            stages: Some(1),
+            layers: vec![layer],
+        };
+        let last = last_worker(lines);
+        Ok(Scaler {
+            worker_id: last + 1,
+            deadline: terms.due(lines),
+            adviser: terms.adviser(Planner::new(survey)?, host, run.out.as_deref(), lines)?,
+            members: MemberList::after(last),
+            clock: Clock::start(),
+            workers: 1,
+            workload: (samples, run.stop.epochs as f64),
+            last_measurement: None,
+            pending_since: 0.0,
+        })
+    }
+
+    /// Records that training starts with `workers` workers, possibly after a failure. Returns the ledger
+    /// events.
+    fn begin(&mut self, hosts: &Hosts, workers: usize, failure: Option<&str>) -> Vec<Event> {
+        let now = self.clock.now().seconds();
+        (self.workers, self.pending_since) = (workers as u32, now);
+        self.last_measurement
+            .take()
+            .into_iter()
+            .for_each(|(last_time, _)| self.adviser.paused(now - last_time));
+        [self.members.update(&hosts.seats(), failure), self.adviser.events()].concat()
+    }
+
+    /// Updates the plan after `epochs` epochs and admits pending workers if that is worthwhile. Returns the
+    /// ledger events.
+    fn decide(&mut self, hosts: &Hosts, epochs: f64) -> Vec<Event> {
+        let (now, layout) = (self.clock.now().seconds(), Layout::new(self.workers, 1));
+        let (last_time, last_epochs) = *self.last_measurement.get_or_insert((now, epochs));
+        if now - last_time < MIN_MEASUREMENT_SECONDS || epochs <= last_epochs {
+            return Vec::new();
+        }
+        self.last_measurement = Some((now, epochs));
+        self.adviser.measure(layout, self.workload.0 * (epochs - last_epochs), now - last_time);
+        let seats = hosts.seats();
+        let events = self.members.update(&seats, None);
+        let (there, waiting) = (self.members.present(), self.members.waiting());
+        let samples = self.workload.0 * (self.workload.1 - epochs).max(0.0);
+        let (wanted, _) = self.adviser.choose(&Situation { there, layout, samples, now });
+        if waiting == 0 || seats.len() - waiting >= hosts.size() {
+            self.pending_since = now;
+        } else if wanted.machines() > self.workers || now - self.pending_since > MAX_PENDING_SECONDS {
+            JOINING.store(true, Ordering::Relaxed);
+        }
+        [events, self.adviser.events()].concat()
+    }
+}
+
+/// The JSON label in a worker's handshake. A plain `dunlin train` process can also join and has an empty
+/// label.
+#[derive(Default, Serialize, Deserialize)]
+struct Label {
+    machine: Machine,
+}
+
+impl Label {
+    fn parse(seat: &Seat) -> Label {
+        serde_json::from_str(&seat.label).unwrap_or_default()
+    }
+}
+
+/// The active and pending members, with the IDs that they have in the ledger.
+struct MemberList {
+    /// The current members, keyed by their rendezvous ID.
+    members: BTreeMap<usize, TrackedMember>,
+    /// The highest ledger ID assigned so far.
+    last: u64,
+}
+
+struct TrackedMember {
+    worker: u64,
+    machine: Machine,
+    waits: bool,
+}
+
+impl MemberList {
+    /// Creates an empty list that assigns ledger IDs above `last`.
+    fn after(last: u64) -> MemberList {
+        MemberList { members: BTreeMap::new(), last }
+    }
+
+    /// Updates the list from `seats` and returns the join and departure events. `failure` is the failure that
+    /// aborted training since the last update, if any.
+    fn update(&mut self, seats: &[Seat], failure: Option<&str>) -> Vec<Event> {
+        let gone = self.members.extract_if(.., |number, _| seats.iter().all(|seat| seat.number != *number));
+        let gone = gone.map(|(_, TrackedMember { worker, waits, .. })| {
+            let failure = failure.filter(|_| !waits);
+            Event::Gone {
+                worker,
+                handed_over: failure.is_none(),
+                why: failure.unwrap_or("it has left").into(),
+            }
+        });
+        let mut events: Vec<Event> = gone.collect();
+        for seat @ Seat { number, waits, .. } in seats {
+            let entry = self.members.entry(*number).or_insert_with(|| {
+                self.last += 1;
+                let Label { machine } = Label::parse(seat);
+                let Machine { host, zone, stays } = machine.clone();
+                events.push(Event::Came { worker: self.last, host, zone, stays });
+                TrackedMember { worker: self.last, machine, waits: *waits }
+            });
+            entry.waits = *waits;
+        }
+        events
+    }
+
+    /// Returns the members in the planner's format. None is marked busy: a node trains for as long as it is
+    /// rented and drains when it is shut down.
+    fn present(&self) -> BTreeMap<u64, Present> {
+        self.members
+            .values()
+            .map(|member| (member.worker, Present { machine: member.machine.clone(), is_busy: false }))
+            .collect()
+    }
+
+    /// Returns the number of members that are waiting to be admitted.
+    fn waiting(&self) -> usize {
+        self.members.values().filter(|member| member.waits).count()
+    }
+}

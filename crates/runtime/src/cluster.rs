@@ -1,0 +1,320 @@
+//! Parses `--cluster` and builds the corresponding cluster backend.
+
+pub use crate::election::etcd::Coordinator;
+
+use crate::console::log_line;
+use crate::signals;
+use dunlin::comm::launch::environment::{self, Started};
+use dunlin::comm::time::Clock;
+use dunlin::comm::{Awaited, Cluster, Hosts, Network, Processes, SimConfig, Stragglers};
+use dunlin::train::JOINING;
+use dunlin::words::did_you_mean;
+use dunlin::{Error, Result};
+use std::sync::atomic::Ordering;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+/// The cluster backend selected by `--cluster`.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum ClusterSpec {
+    /// Threads in this process.
+    Threads,
+    /// Child processes on this machine.
+    Processes,
+    /// The hosts listed in this file.
+    Hosts(String),
+    /// Hosts that join dynamically, with the rendezvous address (`host:port`) unless a coordinator provides
+    /// it.
+    Join(Option<String>),
+    /// Processes started by an external launcher such as `srun` or `mpirun`.
+    Env(Started),
+    /// The simulator, with the number of workers if it is given.
+    Sim(Option<usize>),
+}
+
+/// The rendezvous timeout for dynamic clusters, in seconds. It is long because such hosts are often started
+/// one at a time.
+const DYNAMIC_RENDEZVOUS_TIMEOUT: f64 = 3600.0;
+/// The rendezvous timeout for processes started by a launcher, in seconds.
+const LAUNCHER_RENDEZVOUS_TIMEOUT: f64 = 300.0;
+/// The default port for `join:HOST`.
+pub(crate) const DEFAULT_PORT: u16 = 7000;
+
+/// Options that apply only to some cluster backends.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ClusterOptions {
+    /// The simulated network, such as `1gbit,0.5ms`.
+    pub network: Option<String>,
+    /// The simulated stragglers, such as `0.1:5x`.
+    pub stragglers: Option<String>,
+    /// The rank of this process in a multi-host run.
+    pub rank: Option<usize>,
+    /// The shared secret that authenticates hosts.
+    pub token: Option<String>,
+    /// Whether to disable TLS between hosts.
+    pub insecure: bool,
+    /// The rendezvous timeout in seconds, if it overrides the default.
+    pub rendezvous_timeout: Option<f64>,
+    /// The minimum number of ranks needed to start, or to continue after a failure.
+    pub min_ranks: Option<usize>,
+    /// The etcd cluster that elects the leader.
+    pub coordinator: Option<Coordinator>,
+    /// The heartbeat timeout in seconds, if it overrides the default.
+    pub heartbeat_timeout: Option<f64>,
+    /// The random seed of the simulator.
+    pub seed: u64,
+    /// Whether the run recovers from the failure of a rank.
+    pub is_elastic: bool,
+    /// Whether workers may join during training, which requires checkpoints to restart from.
+    pub accepts_joins: bool,
+}
+
+impl ClusterSpec {
+    /// Parses `threads`, `processes`, `hosts:FILE`, `join:HOST:DEFAULT_PORT`, `env`, `sim` or `sim:N`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if `text` is invalid, or if it is `env` and no launcher started this process.
+    pub fn parse(text: &str) -> Result<ClusterSpec> {
+        let invalid = || {
+            let name = text.split(':').next().unwrap_or_default();
+            let suggestion = did_you_mean(name, &["threads", "processes", "hosts", "join", "env", "sim"]);
+            Error::Usage(format!(
+                "invalid value '{text}' for --cluster{suggestion} (expected threads, processes, hosts:FILE, \
+                 join:HOST:PORT, env or sim:WORKERS)"
+            ))
+        };
+        match text.split_once(':').map_or((text, None), |(name, rest)| (name, Some(rest))) {
+            ("threads", None) => Ok(ClusterSpec::Threads),
+            ("processes", None) => Ok(ClusterSpec::Processes),
+            ("hosts", Some(file)) if !file.is_empty() => Ok(ClusterSpec::Hosts(file.into())),
+            ("join", Some(address)) => {
+                rendezvous_address(address).map(|address| ClusterSpec::Join(Some(address)))
+            }
+            ("join", None) => Ok(ClusterSpec::Join(None)),
+            ("env", None) => {
+                match environment::started().map_err(|text| Error::Usage(format!("--cluster env: {text}")))? {
+                    Some(started) => Ok(ClusterSpec::Env(started)),
+                    None => Err(Error::Usage(
+                        "--cluster env: no launcher detected; set both RANK and WORLD_SIZE, or use srun or \
+                     mpirun. `dunlin run -n 4 -- COMMAND` starts four local ranks"
+                            .into(),
+                    )),
+                }
+            }
+            ("sim", None) => Ok(ClusterSpec::Sim(None)),
+            ("sim", Some(ranks)) => {
+                ranks.parse().map(|ranks| ClusterSpec::Sim(Some(ranks))).map_err(|_| invalid())
+            }
+            _ => Err(invalid()),
+        }
+    }
+
+    /// Returns the number of workers if the backend determines it, given that `servers` ranks are dedicated
+    /// servers.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the host file is invalid or no rank is left to be a worker.
+    pub fn workers(&self, servers: usize) -> Result<Option<usize>> {
+        match self {
+            ClusterSpec::Sim(workers) => Ok(*workers),
+            ClusterSpec::Hosts(file) => {
+                let ranks = addresses(file)?.len();
+                count_workers(ranks, servers, &format!("{file}: {ranks} hosts"))
+            }
+            ClusterSpec::Env(Started { ranks, by, .. }) => {
+                count_workers(*ranks, servers, &format!("{by}: {ranks} ranks"))
+            }
+            ClusterSpec::Threads | ClusterSpec::Processes | ClusterSpec::Join(_) => Ok(None),
+        }
+    }
+
+    /// Returns whether each rank is started separately and loads its own data.
+    pub fn is_multi_host(&self) -> bool {
+        matches!(self, ClusterSpec::Hosts(_) | ClusterSpec::Join(_) | ClusterSpec::Env(_))
+    }
+
+    /// Builds a cluster of `ranks` ranks.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the options or the host file are invalid for this backend.
+    pub fn cluster(&self, ranks: usize, options: &ClusterOptions) -> Result<Cluster> {
+        let simulated = matches!(self, ClusterSpec::Sim(_));
+        if !simulated && (options.network.is_some() || options.stragglers.is_some()) {
+            return Err(Error::Usage(
+                "--net and --stragglers require a simulated cluster; add --cluster sim:N".into(),
+            ));
+        }
+        Ok(match self {
+            ClusterSpec::Threads => Cluster::Threads(ranks),
+            ClusterSpec::Processes => {
+                Cluster::Processes(Processes { goes_on: options.is_elastic, ..Processes::new(ranks) })
+            }
+            ClusterSpec::Hosts(file) => options.hosts(Hosts::new(addresses(file)?)),
+            ClusterSpec::Join(address) => {
+                let (address, chair) = match (address, &options.coordinator) {
+                    (Some(address), None) => (address.clone(), None),
+                    (None, Some(coordinator)) => (
+                        format!("{}:{DEFAULT_PORT}", coordinator.host()),
+                        Some(coordinator.leader_resolver()),
+                    ),
+                    _ => {
+                        let text = "specify the leader with either join:HOST:PORT or --coordinator";
+                        return Err(Error::Usage(format!("--cluster join: {text}")));
+                    }
+                };
+                let patience = Duration::from_secs_f64(DYNAMIC_RENDEZVOUS_TIMEOUT);
+                options.hosts(Hosts { patience, chair, ..Hosts::meet(address, ranks) })
+            }
+            ClusterSpec::Env(started) => {
+                let (rank, patience) =
+                    (Some(started.rank), Duration::from_secs_f64(LAUNCHER_RENDEZVOUS_TIMEOUT));
+                options.hosts(Hosts { rank, patience, ..Hosts::meet(started.address.clone(), ranks) })
+            }
+            ClusterSpec::Sim(_) => {
+                let mut config = SimConfig::new(ranks, options.seed);
+                if let Some(network) = &options.network {
+                    config.network = Network::parse(network).map_err(|error| invalid("--net", &error))?;
+                }
+                if let Some(stragglers) = &options.stragglers {
+                    let parsed = Stragglers::parse(stragglers);
+                    config.stragglers = parsed.map_err(|error| invalid("--stragglers", &error))?;
+                }
+                Cluster::Sim(config)
+            }
+        })
+    }
+}
+
+impl ClusterOptions {
+    /// Applies these options to `hosts`.
+    fn hosts(&self, hosts: Hosts) -> Cluster {
+        let knocked: Option<fn()> = Some(|| JOINING.store(true, Ordering::Relaxed));
+        let patience = self.rendezvous_timeout.or(self.min_ranks.map(|_| DYNAMIC_RENDEZVOUS_TIMEOUT));
+        Cluster::Hosts(Hosts {
+            rank: self.rank.or(hosts.rank),
+            insecure: self.insecure,
+            token: self.token.clone().unwrap_or_default(),
+            waits: poll_rendezvous,
+            patience: patience.map_or(hosts.patience, Duration::from_secs_f64),
+            lost_after: self.heartbeat_timeout.map_or(hosts.lost_after, Duration::from_secs_f64),
+            goes_on: self.is_elastic,
+            knocked: knocked.filter(|_| self.accepts_joins),
+            least: self.min_ranks,
+            ..hosts
+        })
+    }
+}
+
+/// The state of a rendezvous in progress.
+struct RendezvousWait {
+    clock: Clock,
+    /// The time when the wait began and the time of the last poll, in seconds.
+    since: [f64; 2],
+    /// The status that was logged last.
+    logged: Option<Awaited>,
+}
+
+/// Returns whether to abort the rendezvous. Also logs its status after two seconds and whenever the status
+/// changes.
+fn poll_rendezvous(awaited: Awaited) -> bool {
+    static WAIT: Mutex<Option<RendezvousWait>> = Mutex::new(None);
+    let mut wait = WAIT.lock().unwrap_or_else(PoisonError::into_inner);
+    let wait =
+        wait.get_or_insert_with(|| RendezvousWait { clock: Clock::start(), since: [0.0; 2], logged: None });
+    let now = wait.clock.now().seconds();
+    if now - wait.since[1] > 3.0 {
+        (wait.since[0], wait.logged) = (now, None); // this is a new rendezvous
+    }
+    wait.since[1] = now;
+    if now - wait.since[0] > 2.0 && wait.logged != Some(awaited) {
+        wait.logged = Some(awaited);
+        let minimum = |least: usize, most: usize| match least < most {
+            true => format!("; at least {least} required"),
+            false => String::new(),
+        };
+        log_line(&match awaited {
+            Awaited::Others { here, least, most } => {
+                let minimum = minimum(least, most);
+                format!(
+                    "dunlin: waiting for the other hosts to join: {here} of {most} ranks \
+                     connected{minimum}"
+                )
+            }
+            Awaited::Beginning => "dunlin: waiting for the other hosts to join".into(),
+            Awaited::Place => {
+                "dunlin: the cluster is full; waiting on standby to replace a failed worker".into()
+            }
+        });
+    }
+    signals::stop_requested()
+}
+
+/// Returns the number of `ranks` that are not servers. `description` describes the ranks in the error message.
+fn count_workers(ranks: usize, servers: usize, description: &str) -> Result<Option<usize>> {
+    let no_workers =
+        || Error::Usage(format!("{description} for {servers} servers leaves no worker; reduce --servers"));
+    ranks.checked_sub(servers).filter(|workers| *workers > 0).map(Some).ok_or_else(no_workers)
+}
+
+/// Validates `HOST` or `HOST:DEFAULT_PORT` and adds the default port if it is missing.
+fn rendezvous_address(text: &str) -> Result<String> {
+    let address = match text.rsplit_once(':') {
+        Some((host, _)) if !host.ends_with(':') || host.starts_with('[') => text.to_string(),
+        _ => format!("{text}:{DEFAULT_PORT}"),
+    };
+    let invalid = || {
+        Error::Usage(format!(
+            "--cluster join:{text}: expected join:HOST:PORT, the address that rank 0 listens on"
+        ))
+    };
+    Hosts::parse("", &address)
+        .ok()
+        .and_then(|mut list| list.pop())
+        .filter(|_| !text.is_empty())
+        .ok_or_else(invalid)
+}
+
+fn invalid(flag: &str, error: &dunlin::comm::Error) -> Error {
+    Error::Usage(format!("{flag}: {error}"))
+}
+
+/// Returns the addresses in a host file.
+fn addresses(file: &str) -> Result<Vec<String>> {
+    Hosts::parse(file, &read_host_file(file)?).map_err(|error| Error::Usage(error.to_string()))
+}
+
+/// Reads a host file in any encoding, and strips the quotes and empty trailing columns that spreadsheets add.
+pub(crate) fn read_host_file(file: &str) -> Result<String> {
+    let invalid = |reason: String| Error::Usage(format!("cannot read the host file {file}: {reason}"));
+    let bytes = std::fs::read(file).map_err(|error| invalid(error.to_string()))?;
+    let (text, _) = dunlin_text::decode(&bytes, None).map_err(invalid)?;
+    let strip = |line: &str| line.replace('"', "").trim_end_matches([',', ';', '\t', ' ']).to_string();
+    let lines: Vec<String> = text.lines().map(strip).collect();
+    Ok(lines.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn host_file_accepts_other_encodings_and_quoting() {
+        let path = std::env::temp_dir().join(format!("dunlin-hosts-{}.txt", std::process::id()));
+        let name = path.to_string_lossy().into_owned();
+        let plain = "10.0.0.1:7000 # rank 0\r\n10.0.0.2:7000\r\n";
+        let wide: Vec<u8> = format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [
+            plain.as_bytes().to_vec(),
+            format!("\u{feff}{plain}").into_bytes(),
+            wide,
+            b"10.0.0.1:7000\r10.0.0.2:7000\r".to_vec(),
+            b"\"10.0.0.1:7000\",\n\"10.0.0.2:7000\",\n,\n".to_vec(),
+        ] {
+            std::fs::write(&path, bytes).unwrap();
+            assert_eq!(addresses(&name).unwrap(), ["10.0.0.1:7000", "10.0.0.2:7000"]);
+        }
+        std::fs::remove_file(&path).unwrap();
+    }
+}

@@ -1,0 +1,90 @@
+//! Leader election.
+//!
+//! Dunlin has no consensus protocol of its own. Rank 0 is chosen by whatever started the ranks, by the
+//! process that can bind the rendezvous address, or by etcd. A new rank 0 knows nothing about its predecessor
+//! and restarts the run with the workers that connect to it.
+//!
+//! Workers of `dunlin train` query etcd directly. For a pipeline, the launcher runs the campaign in this
+//! module, because it must start the user's script once more as the leader. It queries etcd at startup, and
+//! afterward only while it is the leader or its workers have lost theirs, so no machine takes over a run that
+//! has ended.
+
+pub(crate) mod etcd;
+
+use dunlin::Result;
+use dunlin::comm::time::unix_time;
+use etcd::Coordinator;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// The interval between election attempts.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// This machine's candidacy for leader. Dropping it releases the lease.
+pub(crate) struct Election {
+    /// This machine's address plus a unique suffix, which distinguishes it from an earlier process at the
+    /// same address.
+    own: String,
+    /// The file from which workers read the leader's address.
+    file: PathBuf,
+    holder: String,
+    holders: Receiver<String>,
+    /// The campaign thread and the channel that stops it. A thread is needed because etcd can take seconds to
+    /// respond.
+    campaign: Option<(JoinHandle<()>, Sender<()>)>,
+}
+
+impl Election {
+    /// Starts campaigning for a machine that would lead at `address`. Workers read the leader from `file`,
+    /// and create a sibling file ending in `.missed` when they lose their leader.
+    pub(crate) fn start(coordinator: &Coordinator, address: &str, file: PathBuf) -> Election {
+        let own = format!("{address}/{}-{}", std::process::id(), unix_time());
+        let ((sender, holders), (stop, stopped)) = (channel(), channel());
+        let (resolve_leader, name, missed) =
+            (coordinator.leader_resolver(), own.clone(), file.with_extension("missed"));
+        let run_campaign = move || {
+            let mut is_follower = false;
+            loop {
+                if (std::fs::remove_file(&missed).is_ok() || !is_follower)
+                    && let Some(holder) = resolve_leader(&name)
+                {
+                    is_follower = holder != name;
+                    let _ = sender.send(holder); // the receiver outlives this thread
+                }
+                if stopped.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    return;
+                }
+            }
+        };
+        Election {
+            own,
+            file,
+            holder: String::new(),
+            holders,
+            campaign: Some((std::thread::spawn(run_campaign), stop)),
+        }
+    }
+
+    /// If the leader has changed, publishes it to the workers and returns its address and whether it is this
+    /// machine.
+    pub(crate) fn change(&mut self) -> Result<Option<(&str, bool)>> {
+        let Some(holder) = self.holders.try_iter().last().filter(|holder| *holder != self.holder) else {
+            return Ok(None);
+        };
+        self.holder = holder;
+        let address = self.holder.split('/').next().unwrap_or_default();
+        dunlin_pipeline::replace(&self.file, address.as_bytes())?;
+        Ok(Some((address, self.holder == self.own)))
+    }
+}
+
+impl Drop for Election {
+    fn drop(&mut self) {
+        if let Some((thread, stop)) = self.campaign.take() {
+            drop(stop);
+            let _ = thread.join(); // if it panicked, the lease expires by itself
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Launches any command as several ranks on this machine, with the environment variables that `torchrun`
+//! sets.
+
+use super::process::{exit_code, find_ports, signal_child};
+use crate::console::log_line;
+use dunlin::comm::time::{Clock, sleep};
+use dunlin::{Error, Result};
+use rustix::process::Signal;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::flag;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Child, Command};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// The time that ranks have to exit after another rank has failed, in seconds.
+const SHUTDOWN_GRACE: f64 = 10.0;
+/// The maximum number of restarts per rank. A recurring cause, such as running out of memory, will not
+/// resolve itself.
+const MAX_RESTARTS: usize = 20;
+/// The time that a replacement process may keep running after rank 0 has finished, in seconds.
+const REPLACEMENT_GRACE: f64 = 60.0;
+
+/// Runs `command` as `ranks` processes. Returns 0, or the exit code of the failure that ended the run.
+///
+/// The run survives failures as long as `min_ranks` ranks remain and rank 0, which hosts the rendezvous, is among
+/// them. If `replace_killed` is set, killed ranks are restarted.
+///
+/// # Errors
+/// Returns [`Error::Usage`] if a count is out of range, and [`Error::Io`] if a process cannot be started.
+pub fn run(ranks: usize, min_ranks: usize, replace_killed: bool, command: &[String]) -> Result<i32> {
+    if !(1..=1000).contains(&ranks) {
+        return Err(Error::Usage(format!("invalid value '{ranks}' for -n: expected 1 to 1000")));
+    }
+    if !(1..=ranks).contains(&min_ranks) {
+        return Err(Error::Usage(format!(
+            "invalid value '{min_ranks}' for --least (--min-workers): expected 1 to {ranks}, the value of -n"
+        )));
+    }
+    // The terminal sends Ctrl-C to all ranks itself.
+    let (terminated, interrupted) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+    for (signal, received) in [(SIGTERM, &terminated), (SIGHUP, &terminated), (SIGINT, &interrupted)] {
+        flag::register(signal, received.clone()).map_err(Error::io("cannot install signal handlers"))?;
+    }
+    // `torch.distributed` listens on the first port and `dunlin.join` on the second.
+    let ports = find_ports(2)?;
+    let program = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
+    let start = |rank: usize| {
+        let launcher_pid = std::process::id().to_string();
+        let mut shim = Command::new(&program);
+        shim.args(["run", "--beneath", &launcher_pid, "--"]).args(command).env("MASTER_ADDR", "127.0.0.1");
+        // The variables that torchrun sets on a single node.
+        for (name, value) in [
+            ("RANK", rank),
+            ("LOCAL_RANK", rank),
+            ("ROLE_RANK", rank),
+            ("GROUP_RANK", 0),
+            ("WORLD_SIZE", ranks),
+            ("LOCAL_WORLD_SIZE", ranks),
+            ("ROLE_WORLD_SIZE", ranks),
+            ("GROUP_WORLD_SIZE", 1),
+        ] {
+            shim.env(name, value.to_string());
+        }
+        // Otherwise every PyTorch process starts one thread per core.
+        if ranks > 1 && std::env::var_os("OMP_NUM_THREADS").is_none() {
+            shim.env("OMP_NUM_THREADS", "1");
+        }
+        shim.env("MASTER_PORT", ports[0].to_string())
+            .env("DUNLIN_PORT", ports[1].to_string())
+            .env("DUNLIN_CLUSTER", "env");
+        shim.spawn().map_err(Error::io(format!("cannot start rank {rank}")))
+    };
+    let mut children = Vec::new();
+    for rank in 0..ranks {
+        match start(rank) {
+            Ok(child) => children.push((rank, child)),
+            Err(error) => {
+                signal_all(&children, Signal::TERM);
+                return Err(error);
+            }
+        }
+    }
+    supervise(
+        children,
+        min_ranks,
+        if replace_killed { Some(&start) } else { None },
+        &terminated,
+        &interrupted,
+    )
+}
+
+/// Waits for all ranks, and stops them if a failure leaves fewer than `min_ranks`.
+///
+/// A rank killed by a signal is restarted with `replace`. A rank that exits with an error is not, because it
+/// would fail again. `terminated` is a stop request to forward; `interrupted` is a Ctrl-C, which the ranks have already
+/// received.
+fn supervise(
+    mut children: Vec<(usize, Child)>,
+    min_ranks: usize,
+    replace: Option<&dyn Fn(usize) -> Result<Child>>,
+    terminated: &AtomicBool,
+    interrupted: &AtomicBool,
+) -> Result<i32> {
+    let (clock, mut failed, mut is_stopping) = (Clock::start(), None::<(i32, f64)>, false);
+    let (mut running, mut replaced, mut finished_at) = (children.len(), Vec::new(), None::<f64>);
+    while !children.is_empty() {
+        if terminated.swap(false, Ordering::Relaxed) {
+            is_stopping = true;
+            signal_all(&children, Signal::TERM);
+        }
+        let (mut alive, mut first_failure) = (Vec::new(), None);
+        for (rank, mut child) in children {
+            match child.try_wait().map_err(Error::io(format!("cannot wait for rank {rank}")))? {
+                None => alive.push((rank, child)),
+                Some(status) if status.success() || failed.is_some() => {
+                    running -= 1;
+                    finished_at = finished_at.or((rank == 0).then(|| clock.now().seconds()));
+                }
+                // A replacement that started after the run finished had nothing to join.
+                Some(_) if finished_at.is_some() && replaced.contains(&rank) => running -= 1,
+                Some(status) if running > min_ranks && rank > 0 => {
+                    let is_exhausted =
+                        replaced.iter().filter(|other| **other == rank).count() >= MAX_RESTARTS;
+                    let is_final = is_stopping
+                        || interrupted.load(Ordering::Relaxed)
+                        || status.signal().is_none()
+                        || is_exhausted;
+                    if let Some(replace) = replace.filter(|_| !is_final) {
+                        log_line(&format!(
+                            "dunlin: rank {rank} exited with {status}; starting a replacement"
+                        ));
+                        alive.push((rank, replace(rank)?));
+                        replaced.push(rank);
+                        continue;
+                    }
+                    running -= 1;
+                    log_line(&format!("dunlin: rank {rank} exited with {status}; the other ranks continue"));
+                }
+                Some(status) => {
+                    failed = Some((exit_code(status), clock.now().seconds()));
+                    first_failure = Some((rank, status));
+                }
+            }
+        }
+        if let (Some((rank, status)), false) = (first_failure, alive.is_empty()) {
+            if !is_stopping && !interrupted.load(Ordering::Relaxed) {
+                log_line(&format!("dunlin: rank {rank} exited with {status}; stopping the other ranks"));
+            }
+            signal_all(&alive, Signal::TERM);
+        }
+        if failed.is_some_and(|(_, since)| clock.now().seconds() - since > SHUTDOWN_GRACE) {
+            signal_all(&alive, Signal::KILL);
+        }
+        if finished_at.is_some_and(|since| clock.now().seconds() - since > REPLACEMENT_GRACE) {
+            alive
+                .iter()
+                .filter(|(rank, _)| replaced.contains(rank))
+                .for_each(|(_, child)| signal_child(child, Signal::TERM));
+        }
+        children = alive;
+        sleep(Duration::from_millis(10));
+    }
+    Ok(failed.map_or(0, |(code, _)| code))
+}
+
+fn signal_all(children: &[(usize, Child)], signal: Signal) {
+    children.iter().for_each(|(_, child)| signal_child(child, signal));
+}

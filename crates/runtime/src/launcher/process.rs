@@ -1,0 +1,55 @@
+//! Process and port helpers shared by the launchers.
+
+use dunlin::{Error, Result};
+use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
+use std::net::{Ipv4Addr, TcpListener};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, Command, ExitStatus};
+
+/// Returns a free local port.
+///
+/// # Errors
+/// Returns [`Error::Io`] if there is none.
+pub(super) fn find_port() -> Result<u16> {
+    Ok(find_ports(1)?[0])
+}
+
+/// Returns `count` distinct free ports in ascending order.
+pub(super) fn find_ports(count: usize) -> Result<Vec<u16>> {
+    let find = || -> std::io::Result<Vec<u16>> {
+        let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect();
+        listeners.into_iter().map(|listener| Ok(listener?.local_addr()?.port())).collect()
+    };
+    let mut ports = find().map_err(Error::io("cannot find a free port"))?;
+    ports.sort_unstable();
+    Ok(ports)
+}
+
+/// Returns the exit code as a shell reports it: 128 plus the signal number for a killed process.
+pub(super) fn exit_code(status: ExitStatus) -> i32 {
+    status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
+}
+
+pub(super) fn signal_child(child: &Child, signal: Signal) {
+    let _ = kill_process(Pid::from_child(child), signal); // it may have exited
+}
+
+/// Replaces this process with `command`, which receives `SIGTERM` when the process `launcher` exits.
+///
+/// # Errors
+/// Returns [`Error::Usage`] if the command cannot be started.
+pub fn exec_child(launcher: i32, command: &[String]) -> Result<()> {
+    set_parent_process_death_signal(Some(Signal::TERM))
+        .map_err(|error| Error::io("cannot set the parent death signal")(error.into()))?;
+    if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(launcher) {
+        return Ok(()); // the launcher exited before the signal was set up
+    }
+    let executable = std::env::current_exe().map_err(Error::io("cannot locate the dunlin executable"))?;
+    let (program, arguments) = match &*command[0] {
+        "dunlin" => (executable, &command[1..]),
+        "train" => (executable, command),
+        other => (other.into(), &command[1..]),
+    };
+    let error = Command::new(program).args(arguments).exec();
+    Err(Error::Usage(format!("cannot start {}: {error}", command[0])))
+}

@@ -1,0 +1,261 @@
+//! Supervises the processes of a run on a spot instance, and drains them before it is preempted.
+//!
+//! A Python program that calls `dunlin.spot.train` is started once as the leader and once per worker, and
+//! reads its role from the environment. `dunlin train` is started once per worker, and one of the workers
+//! is the leader.
+//!
+//! A run never starts or stops instances itself. It only reports which ones it has released or wants, so
+//! that cloud accounts, images and quotas stay in the user's `--on-event` hook.
+
+mod chaos;
+mod environment;
+mod events;
+mod supervisor;
+
+use super::process::find_port;
+use crate::cluster::DEFAULT_PORT;
+use crate::console::log_line;
+use crate::election::Election;
+use crate::election::etcd::Coordinator;
+use crate::preemption::{Listener, NoticeSource, PreemptionEvent};
+use chaos::Chaos;
+use dunlin::comm::Hosts;
+use dunlin::comm::time::{Clock, sleep};
+use dunlin::{Error, Result};
+use dunlin_report::format::plural;
+use events::EventRelay;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::flag;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use supervisor::{RunStatus, Supervisor};
+
+/// The interval at which child processes are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The launcher for one machine of a spot run.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SpotLauncher {
+    command: Vec<String>,
+    /// The number of workers on this machine. `None` selects one per GPU, or one per CPU core.
+    pub workers: Option<usize>,
+    /// The address of the leader to join.
+    pub join: Option<String>,
+    /// The address at which this machine runs the leader.
+    pub listen: Option<String>,
+    /// The etcd URL for leader election.
+    pub coordinator: Option<String>,
+    /// The file that contains the shared secret.
+    pub token_file: Option<PathBuf>,
+    /// Whether to disable TLS between machines.
+    pub insecure: bool,
+    /// The source of preemption notices.
+    pub notice: Option<NoticeSource>,
+    /// The shell command to run for each cluster event.
+    pub on_event: Option<String>,
+    /// The time by which the run should finish, in seconds from now.
+    pub deadline: Option<f64>,
+    /// The CSV file of spot prices for cost optimization.
+    pub price_file: Option<String>,
+    /// The maximum number of on-demand machines to request.
+    pub on_demand: u32,
+    /// The hourly price of an on-demand machine.
+    pub on_demand_price: Option<f64>,
+    /// The name of this machine in the ledger and in events.
+    pub name: Option<String>,
+    /// The availability zone of this machine.
+    pub zone: Option<String>,
+    /// Whether this machine is an on-demand instance.
+    pub non_preemptible: bool,
+    /// The trace for fault injection, as `TRACE@SPEED`.
+    pub chaos: Option<String>,
+    /// The time between an injected notice and the kill, in seconds.
+    pub grace: f64,
+    /// The random seed for fault injection.
+    pub seed: u64,
+}
+
+impl SpotLauncher {
+    /// Creates a launcher with default options. `command` is a program that calls `dunlin.spot.train`, or
+    /// `train` and its flags.
+    pub fn new(command: Vec<String>) -> SpotLauncher {
+        SpotLauncher {
+            command,
+            workers: None,
+            join: None,
+            listen: None,
+            coordinator: None,
+            token_file: None,
+            insecure: false,
+            notice: None,
+            on_event: None,
+            deadline: None,
+            price_file: None,
+            on_demand: 0,
+            on_demand_price: None,
+            name: None,
+            zone: None,
+            non_preemptible: false,
+            chaos: None,
+            grace: 0.0,
+            seed: 0,
+        }
+    }
+
+    /// Supervises the processes until they exit, and returns the exit code.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the options are invalid, and [`Error::Io`] if a process cannot be started.
+    pub fn run(&self) -> Result<i32> {
+        let workers = self.worker_count()?;
+        if !(0.0..=3600.0).contains(&self.grace) {
+            return Err(Error::Usage(format!(
+                "invalid value '{}' for --grace: expected 0 to 3600 seconds",
+                self.grace
+            )));
+        }
+        let mut chaos =
+            self.chaos.as_deref().map(|trace| Chaos::read(trace, workers, self.seed)).transpose()?;
+        let (terminated, interrupted) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
+        for (signal, received) in [(SIGTERM, &terminated), (SIGHUP, &terminated), (SIGINT, &interrupted)] {
+            flag::register(signal, received.clone()).map_err(Error::io("cannot install signal handlers"))?;
+        }
+        let listener = self.notice.as_ref().map(Listener::start).transpose()?;
+        let mut relay = EventRelay::new(self.on_event.clone())?;
+        let wanted = chaos.as_ref().map_or(workers, |chaos| chaos.wanted(0.0));
+        let rendezvous = self.rendezvous_address()?;
+        let mut supervisor = Supervisor::new(self, rendezvous.clone(), (wanted, workers), &relay)?;
+        // The workers of `dunlin train` query the coordinator themselves.
+        let mut election = self
+            .coordinator()?
+            .filter(|_| !self.is_built_in_model())
+            .map(|coordinator| Election::start(&coordinator, &rendezvous, relay.leader_file()));
+        let clock = Clock::start();
+        let now = || clock.now().seconds();
+        supervisor.scale_up_to(wanted)?;
+        // The time at which draining began, and whether a stop was requested.
+        let (mut draining_since, mut is_stopping) = (None::<f64>, false);
+        loop {
+            if self.coordinator.is_some()
+                && terminated.swap(false, Ordering::Relaxed)
+                && draining_since.is_none()
+            {
+                log_line("dunlin: leaving the run, which will continue");
+                draining_since = Some(now());
+                supervisor.drain(None)?;
+            }
+            if let Some(election) = &mut election {
+                // A leader change after a preemption notice matters only if the notice is withdrawn.
+                if draining_since.is_none()
+                    && !is_stopping
+                    && let Some((address, is_local)) = election.change()?
+                {
+                    let who = if is_local { "this" } else { "another" };
+                    relay.emit("elected", &format!("{who} machine leads, at {address}"));
+                    supervisor.elect(is_local)?;
+                }
+            }
+            if ((self.coordinator.is_none() && terminated.swap(false, Ordering::Relaxed))
+                || interrupted.swap(false, Ordering::Relaxed))
+                && !is_stopping
+            {
+                is_stopping = true;
+                supervisor.stop();
+            }
+            while let Some(received) = listener.as_ref().and_then(Listener::next) {
+                match received {
+                    PreemptionEvent::Preemption { within, reason } => {
+                        let when = within.map_or(String::new(), |within| format!(" within {within:.0} s"));
+                        relay.emit("taken", &format!("this machine will be preempted{when}: {reason}"));
+                        draining_since = Some(now());
+                        supervisor.drain(within)?;
+                    }
+                    PreemptionEvent::AtRisk { reason } => relay.emit(
+                        "at_risk",
+                        &format!("this machine is at elevated risk of preemption: {reason}"),
+                    ),
+                    PreemptionEvent::Withdrawn => {
+                        relay.emit("withdrawn", "the preemption notice was withdrawn");
+                        draining_since = None;
+                        supervisor.cancel_drain()?;
+                        supervisor.scale_up_to(workers)?;
+                    }
+                }
+            }
+            let ended = supervisor.poll(now(), draining_since.is_some() || is_stopping)?;
+            for event in relay.read_new() {
+                supervisor.handle_event(&event);
+                relay.forward(&event);
+            }
+            if let RunStatus::Exited(code) = ended {
+                return Ok(code);
+            }
+            if is_stopping && supervisor.is_empty() {
+                return Ok(0); // the leader is on another machine, and the run continues
+            }
+            if let Some(since) = draining_since.filter(|_| supervisor.is_empty()) {
+                let seconds = now() - since;
+                relay.emit("left", &format!("all work was handed over {seconds:.1} s after the notice"));
+                return Ok(0);
+            }
+            if let (Some(chaos), false) = (&mut chaos, is_stopping || supervisor.has_ended()) {
+                let wanted = chaos.wanted(now()).max(supervisor.min_workers());
+                while supervisor.len() > wanted {
+                    supervisor.preempt_worker(chaos, self.grace, now())?;
+                }
+                supervisor.scale_up_to(wanted)?;
+            }
+            sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Returns the number of workers to run on this machine.
+    fn worker_count(&self) -> Result<usize> {
+        let Some(workers) = self.workers else {
+            let gpus = supervisor::gpus().len();
+            let cores = std::thread::available_parallelism().map_or(1, usize::from);
+            let workers = if gpus > 0 { gpus } else { cores };
+            let device = if gpus > 0 { "GPU" } else { "CPU core" };
+            log_line(&format!("dunlin: {}, one per {device}", plural(workers, "worker")));
+            return Ok(workers);
+        };
+        let may_only_lead = self.listen.is_some() && self.coordinator.is_none() && !self.is_built_in_model();
+        let minimum = usize::from(!may_only_lead);
+        if !(minimum..=1000).contains(&workers) {
+            return Err(Error::Usage(format!(
+                "invalid value '{workers}' for --workers: expected auto or {minimum} to 1000"
+            )));
+        }
+        Ok(workers)
+    }
+
+    /// Returns the rendezvous address. With a coordinator, it is the address to use if this machine becomes
+    /// the leader.
+    fn rendezvous_address(&self) -> Result<String> {
+        match self.join.as_ref().or(self.listen.as_ref()) {
+            Some(address) => {
+                let port = address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
+                if port.is_none_or(|port| port == 0) {
+                    return Err(Error::Usage(format!(
+                        "invalid address '{address}': expected HOST:PORT with a port from 1 to 65535"
+                    )));
+                }
+                Ok(address.clone())
+            }
+            None => match self.coordinator()? {
+                Some(coordinator) => {
+                    Ok(Hosts::facing(&format!("{}:{DEFAULT_PORT}", coordinator.host()))?.to_string())
+                }
+                None => Ok(format!("127.0.0.1:{}", find_port()?)),
+            },
+        }
+    }
+
+    /// Returns the coordinator. A run without an explicit name is identified by its command.
+    fn coordinator(&self) -> Result<Option<Coordinator>> {
+        self.coordinator.as_deref().map(|text| Coordinator::parse(text, &self.command.join(" "))).transpose()
+    }
+}

@@ -1,0 +1,287 @@
+//! Starts the ranks on remote hosts, monitors and restarts them, and downloads the run directory.
+
+use super::download;
+use super::host::{Deployment, Member, RemoteHost, RemoteOptions};
+use super::shell::script_output;
+use crate::console::log_line;
+use crate::signals;
+use dunlin::comm::launch::processes::random_token;
+use dunlin::comm::time::{Clock, sleep};
+use dunlin::train::INTERRUPTED;
+use dunlin::{Error, Result};
+use std::io::{BufRead, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdout, ExitStatus};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// The time that the other ranks have to exit after rank 0, in seconds.
+const SHUTDOWN_GRACE: f64 = 5.0;
+/// The delay before each successive restart of a failed rank, in seconds.
+const RESTART_BACKOFF: [f64; 3] = [5.0, 50.0, 500.0];
+/// The exit code for a failed rank.
+pub(crate) const EXIT_RANK_FAILED: i32 = 4;
+/// The initial and the maximum interval between checkpoint downloads, in seconds. The interval doubles each
+/// time.
+const DOWNLOAD_INTERVALS: [f64; 2] = [5.0, 60.0];
+
+/// The result of one attempt to train on remote hosts.
+pub(crate) enum AttemptResult {
+    /// Rank 0 exited with this code and has printed any error.
+    Exited(i32),
+    /// Rank 0 failed. `leader` identifies its host, and `advice` explains how to recover the run.
+    LeaderFailed { leader: String, advice: String },
+}
+
+/// A temporary directory with the rank addresses and the shared secret. It is deleted on drop.
+pub(crate) struct RendezvousFiles {
+    pub(crate) directory: PathBuf,
+    /// The working directory on the hosts.
+    pub(crate) run: String,
+}
+
+impl RendezvousFiles {
+    pub(crate) fn write(members: &[Member], options: &RemoteOptions) -> Result<RendezvousFiles> {
+        let token = random_token()?;
+        let name = &token[..12];
+        let directory = std::env::temp_dir().join(format!("dunlin-run-{name}"));
+        let rendezvous_files =
+            RendezvousFiles { directory, run: format!("{}/run-{name}", options.remote_dir) };
+        let write = |name: &str, text: &str| {
+            use std::os::unix::fs::OpenOptionsExt;
+            let path = rendezvous_files.directory.join(name);
+            let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+            file.and_then(|mut file| file.write_all(text.as_bytes()))
+        };
+        let addresses: Vec<&str> = members.iter().map(|member| &*member.address).collect();
+        std::fs::create_dir(&rendezvous_files.directory)
+            .and_then(|()| write("hosts.txt", &(addresses.join("\n") + "\n")))
+            .and_then(|()| write("token.txt", &token))
+            .map_err(Error::io(format!("cannot write {}", rendezvous_files.directory.display())))?;
+        Ok(rendezvous_files)
+    }
+}
+
+impl Drop for RendezvousFiles {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.directory); // the secret is useless after the run
+    }
+}
+
+/// Trains on `machines` and downloads the remote run directory `remote_out` into `out`.
+pub(crate) fn train(
+    machines: &[RemoteHost],
+    deployment: &Arc<Deployment>,
+    (out, remote_out): (Option<&Path>, &str),
+) -> Result<AttemptResult> {
+    signals::install_in_launcher();
+    let installed: Result<()> =
+        RemoteHost::on_all(machines, |machine| machine.install(deployment)).into_iter().collect();
+    let clean = |machines: &[RemoteHost]| machines.iter().for_each(|machine| machine.clean(&deployment.run));
+    if INTERRUPTED.load(Ordering::Relaxed) {
+        clean(machines);
+        return Err(Error::Interrupted("interrupted during the upload; training had not started".into()));
+    }
+    installed.inspect_err(|_| clean(machines))?;
+    let status = supervise(
+        machines,
+        deployment,
+        out.map(|out| CheckpointSync::new(&machines[0], &deployment.run, remote_out, out)),
+    );
+    let login = &machines[0].login;
+    let remote_path = format!("{}/{remote_out}", deployment.run);
+    let succeeded = status.as_ref().is_ok_and(ExitStatus::success);
+    let downloaded =
+        out.map_or(Ok(false), |out| match download::verified(&machines[0], &remote_path, out)? {
+            false if succeeded => {
+                Err(Error::Usage("training finished, but the run directory was not found".into()))
+            }
+            exists => Ok(exists),
+        });
+    // After a failed download nothing is deleted on any host: they may share a home directory.
+    if downloaded.is_ok() {
+        clean(machines);
+    }
+    let code = status?.code().filter(|code| (0..128).contains(code));
+    let with_remote_path =
+        |error: &Error| format!("{error}; the remote files were kept at {login}:{remote_path}");
+    match (code, downloaded) {
+        (Some(code), Ok(_)) => Ok(AttemptResult::Exited(code)),
+        (Some(_), Err(error)) => Err(Error::Usage(with_remote_path(&error))),
+        (None, downloaded) => {
+            let advice = match (downloaded, out) {
+                (Ok(true), Some(out)) => format!("resume with --out {} --resume", out.display()),
+                (Err(error), _) => with_remote_path(&error),
+                _ => "there is no checkpoint to resume from".into(),
+            };
+            Ok(AttemptResult::LeaderFailed { leader: format!("rank 0 at {login}"), advice })
+        }
+    }
+}
+
+/// A periodic download of the checkpoints of rank 0, which limits the progress lost if its host fails.
+struct CheckpointSync {
+    machine: RemoteHost,
+    remote_out: String,
+    out: PathBuf,
+    /// The time of the next download and the current interval, in seconds.
+    due: [f64; 2],
+    thread: Option<JoinHandle<()>>,
+}
+
+impl CheckpointSync {
+    fn new(machine: &RemoteHost, run: &str, remote_out: &str, out: &Path) -> CheckpointSync {
+        let (machine, remote_out, out) = (machine.clone(), format!("{run}/{remote_out}"), out.into());
+        CheckpointSync { machine, remote_out, out, due: [DOWNLOAD_INTERVALS[0]; 2], thread: None }
+    }
+
+    fn poll(&mut self, now: f64) {
+        if now < self.due[0] || self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return;
+        }
+        let wait = (2.0 * self.due[1]).min(DOWNLOAD_INTERVALS[1]);
+        self.due = [now + wait, wait];
+        let (machine, remote_out, out) = (self.machine.clone(), self.remote_out.clone(), self.out.clone());
+        // An incomplete download is discarded and retried at the next interval.
+        self.thread =
+            Some(std::thread::spawn(move || drop(download::latest_checkpoint(&machine, &remote_out, &out))));
+    }
+}
+
+impl Drop for CheckpointSync {
+    fn drop(&mut self) {
+        let _ = self.thread.take().map(JoinHandle::join); // a failed download is harmless
+    }
+}
+
+/// A rank other than rank 0.
+struct Rank<'a> {
+    number: usize,
+    machine: &'a RemoteHost,
+    state: State,
+    /// The number of restarts so far.
+    restarts: usize,
+}
+
+enum State {
+    Running(Child),
+    /// The rank was found to have failed at this time, in seconds.
+    Failed(f64),
+    /// The rank is restarting in a thread, because its host may need a new upload or may be slow to respond.
+    Restarting(JoinHandle<Result<Child>>),
+}
+
+impl Rank<'_> {
+    /// Checks the rank at time `now`, and restarts it if it has failed and its backoff has elapsed.
+    fn supervise(&mut self, deployment: &Arc<Deployment>, now: f64) -> Result<()> {
+        let wait = RESTART_BACKOFF.get(self.restarts).copied();
+        let next = match &mut self.state {
+            State::Running(child) => match try_wait(child)? {
+                Some(status) if !status.success() => State::Failed(now),
+                _ => return Ok(()),
+            },
+            State::Failed(since) if wait.is_some_and(|wait| now - *since >= wait) => {
+                self.restarts += 1;
+                let (machine, deployment, number) = (self.machine.clone(), deployment.clone(), self.number);
+                log_line(&format!("dunlin: restarting rank {number} at {}", machine.login));
+                let start =
+                    move || machine.install(&deployment).and_then(|()| machine.start(number, &deployment));
+                State::Restarting(std::thread::spawn(start))
+            }
+            State::Restarting(thread) if thread.is_finished() => {
+                let State::Restarting(thread) = std::mem::replace(&mut self.state, State::Failed(now)) else {
+                    return Ok(());
+                };
+                match thread.join() {
+                    Ok(Ok(child)) => State::Running(child),
+                    outcome => {
+                        let reason = match outcome {
+                            Ok(Err(error)) => error.to_string(),
+                            _ => "the restart thread panicked".into(),
+                        };
+                        let advice = match wait {
+                            Some(wait) => format!("retrying in {wait} s"),
+                            None => "giving up on this rank".into(),
+                        };
+                        log_line(&format!("dunlin: cannot restart rank {}: {reason}; {advice}", self.number));
+                        State::Failed(now)
+                    }
+                }
+            }
+            _ => return Ok(()),
+        };
+        self.state = next;
+        Ok(())
+    }
+
+    fn child(&mut self) -> Option<&mut Child> {
+        match &mut self.state {
+            State::Running(child) => Some(child),
+            _ => None,
+        }
+    }
+}
+
+/// Starts all ranks and returns the exit status of rank 0, forwarding any interrupt. If `sync` is given,
+/// also downloads checkpoints and restarts failed ranks.
+fn supervise(
+    machines: &[RemoteHost],
+    deployment: &Arc<Deployment>,
+    mut sync: Option<CheckpointSync>,
+) -> Result<ExitStatus> {
+    let mut leader = machines[0].start(0, deployment)?;
+    let forwarder = leader.stdout.take().map(|stdout| std::thread::spawn(move || forward_output(stdout)));
+    let mut ranks = Vec::new();
+    for machine in machines {
+        for number in machine.ranks.iter().copied().filter(|rank| *rank > 0) {
+            let state = State::Running(machine.start(number, deployment)?);
+            ranks.push(Rank { number, machine, state, restarts: 0 });
+        }
+    }
+    let clock = Clock::start();
+    let status = loop {
+        let is_stopped = INTERRUPTED.load(Ordering::Relaxed);
+        if is_stopped && leader.stdin.is_some() {
+            log_line("dunlin: stopping; press Ctrl-C again to abort");
+            drop(leader.stdin.take());
+            ranks.iter_mut().filter_map(Rank::child).for_each(|child| drop(child.stdin.take()));
+        }
+        if let Some(status) = try_wait(&mut leader)? {
+            break status;
+        }
+        let now = clock.now().seconds();
+        if let (Some(sync), false) = (&mut sync, is_stopped) {
+            sync.poll(now);
+            ranks.iter_mut().try_for_each(|rank| rank.supervise(deployment, now))?;
+        }
+        sleep(Duration::from_millis(20));
+    };
+    let end = clock.now().seconds();
+    let is_running = |child: &mut Child| matches!(try_wait(child), Ok(None));
+    while clock.now().seconds() - end < SHUTDOWN_GRACE
+        && ranks.iter_mut().filter_map(Rank::child).any(is_running)
+    {
+        sleep(Duration::from_millis(20));
+    }
+    for child in ranks.iter_mut().filter_map(Rank::child) {
+        let _ = child.kill(); // fails only if it has exited
+        let _ = child.wait();
+    }
+    // A background process of the login may hold the pipe open, so this wait is bounded.
+    let deadline = clock.now().seconds() + SHUTDOWN_GRACE;
+    while forwarder.as_ref().is_some_and(|thread| !thread.is_finished()) && clock.now().seconds() < deadline {
+        sleep(Duration::from_millis(5));
+    }
+    Ok(status)
+}
+
+/// Copies the output of rank 0 to standard output. Login messages are skipped, because they would corrupt `--json` and `--events`.
+fn forward_output(stdout: ChildStdout) -> std::io::Result<()> {
+    script_output(stdout)?.lines().try_for_each(|line| writeln!(std::io::stdout(), "{}", line?))
+}
+
+fn try_wait(child: &mut Child) -> Result<Option<ExitStatus>> {
+    child.try_wait().map_err(Error::io("cannot wait for the SSH process"))
+}

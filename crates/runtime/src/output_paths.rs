@@ -1,0 +1,72 @@
+//! Checks that output paths are writable before any long computation starts.
+
+use dunlin::{Error, Result};
+use std::fs::OpenOptions;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+/// Checks that a directory can be created and written. Removes anything that the check creates.
+///
+/// # Errors
+/// Returns [`Error::Usage`], naming `flag`, if the directory is not writable.
+pub fn check_directory(flag: &str, directory: &Path) -> Result<()> {
+    let invalid = |what: &str, cause: &dyn std::fmt::Display| {
+        Error::Usage(format!("{flag} {}: {what}: {cause}", directory.display()))
+    };
+    let missing: Vec<PathBuf> = directory
+        .ancestors()
+        .take_while(|path| !path.as_os_str().is_empty() && !path.exists())
+        .map(Path::to_path_buf)
+        .collect();
+    if directory.exists() && !directory.is_dir() {
+        return Err(invalid("expected a directory", &"this is a file"));
+    }
+    let probe = directory.join(format!(".dunlin-{}", std::process::id()));
+    let attempt = || {
+        let created = std::fs::create_dir_all(directory);
+        let written = created.is_ok().then(|| OpenOptions::new().write(true).create_new(true).open(&probe));
+        (created, written)
+    };
+    let (mut created, mut written) = attempt();
+    // A concurrent run that checks the same directory may have just removed it.
+    for _ in 0..9 {
+        if matches!(&written, Some(Err(error)) if error.kind() == ErrorKind::NotFound) {
+            (created, written) = attempt();
+        }
+    }
+    let _ = std::fs::remove_file(&probe); // it may not have been created
+    for path in missing {
+        let _ = std::fs::remove_dir(path); // removes only empty directories
+    }
+    created.map_err(|error| invalid("cannot create the directory", &error))?;
+    written.transpose().map_err(|error| invalid("the directory is not writable", &error)).map(drop)
+}
+
+/// Checks that a file can be written, without modifying an existing file.
+///
+/// # Errors
+/// Returns [`Error::Usage`], naming `flag`, if the file is not writable.
+pub fn check_file(flag: &str, file: &Path) -> Result<()> {
+    let invalid =
+        |cause: String| Error::Usage(format!("{flag} {}: cannot write the file: {cause}", file.display()));
+    if file.as_os_str().is_empty() {
+        return Err(Error::Usage(format!("{flag}: the value is empty; expected a file name")));
+    }
+    if file.is_dir() {
+        return Err(invalid("this is a directory; specify a file".into()));
+    }
+    let is_new = !file.exists();
+    OpenOptions::new().append(true).create(true).open(file).map_err(|error| invalid(error.to_string()))?;
+    if is_new {
+        let _ = std::fs::remove_file(file); // created by this check and still empty
+    }
+    Ok(())
+}
+
+/// Converts an I/O error on the run directory to a usage error, since the user must choose another `--out`.
+pub(crate) fn invalid_out_dir(out: &Path, error: Error) -> Error {
+    match error {
+        Error::Io { what, source } => Error::Usage(format!("--out {}: {what}: {source}", out.display())),
+        error => error,
+    }
+}

@@ -1,0 +1,174 @@
+//! Tests against loopback mocks that follow the providers' documentation.
+
+use super::mock::Mock;
+use super::*;
+use dunlin::comm::time::sleep;
+use std::io::{Read, Write};
+use std::net::TcpListener;
+
+fn source(text: &str) -> NoticeSource {
+    text.parse().unwrap()
+}
+
+/// Returns a mock service and a poller for the named provider that queries it.
+fn mocked(name: &str) -> (Mock, Box<dyn Poller>) {
+    let mock = Mock::start().unwrap();
+    let source = mock.redirect(&source(name));
+    let poller = (source.provider.open)(&source.address).unwrap();
+    (mock, poller)
+}
+
+#[test]
+fn parses_sources_and_rejects_invalid_ones() {
+    for (text, address) in [
+        ("aws", "http://169.254.169.254"),
+        ("gcp", "http://metadata.google.internal"),
+        ("azure", "http://169.254.169.254"),
+        ("azure=http://127.0.0.1:80/", "http://127.0.0.1:80"),
+        ("aws=http://[::1]:8000", "http://[::1]:8000"),
+        ("kubernetes", ""),
+        ("slurm", ""),
+    ] {
+        assert_eq!(source(text).address, address, "{text}");
+    }
+    for (text, expected) in [
+        ("", "expected one of aws, gcp, azure, kubernetes, slurm"),
+        ("asw", "did you mean aws?"),
+        ("slurm=http://a", "does not accept an address"),
+        ("aws=", "expected aws=http://HOST:PORT"),
+        ("aws=127.0.0.1:80", "expected aws=http://HOST:PORT"),
+        ("gcp=file:///etc/passwd", "expected gcp=http://HOST:PORT"),
+        ("gcp=https://a", "expected gcp=http://HOST:PORT"),
+        ("gcp=http://a/b", "expected gcp=http://HOST:PORT"),
+        ("gcp=http://me@a", "expected gcp=http://HOST:PORT"),
+    ] {
+        let error = text.parse::<NoticeSource>().unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+}
+
+#[test]
+fn every_provider_reports_a_notice_and_its_withdrawal() {
+    for (name, seconds) in [("aws", 120.0), ("gcp", 30.0), ("azure", 30.0)] {
+        let (mock, mut poller) = mocked(name);
+        assert_eq!(poller.poll(), Ok(Status::default()), "{name}");
+        mock.schedule_preemption(seconds);
+        let preemption =
+            poller.poll().unwrap().preemption.unwrap_or_else(|| panic!("{name} should report the notice"));
+        let remaining = preemption.time.unwrap() - unix_time();
+        assert!((seconds - 10.0..=seconds).contains(&remaining), "{name}: {remaining} s");
+        mock.withdraw();
+        assert_eq!(poller.poll(), Ok(Status::default()), "{name}");
+    }
+}
+
+#[test]
+fn aws_renews_expired_token_and_reports_rebalance_recommendation() {
+    let (mock, mut poller) = mocked("aws");
+    assert_eq!(poller.poll(), Ok(Status::default()));
+    mock.expire_tokens();
+    mock.recommend();
+    let status = poller.poll().unwrap();
+    assert!(status.preemption.is_none() && status.at_risk.is_some(), "{status:?}");
+}
+
+#[test]
+fn listener_reports_each_change_once() {
+    let mock = Mock::start().unwrap();
+    let listener = Listener::start(&mock.redirect(&source("gcp"))).unwrap();
+    let next = || {
+        let clock = Clock::start();
+        loop {
+            if let Some(event) = listener.next() {
+                return event;
+            }
+            assert!(clock.now().seconds() < 60.0, "timed out waiting for an event");
+            sleep(Duration::from_millis(5));
+        }
+    };
+    assert_eq!(listener.next(), None);
+    mock.send_notice(&source("gcp"));
+    let event = next();
+    assert!(
+        matches!(event, PreemptionEvent::Preemption { within: Some(seconds), .. } if seconds > 20.0),
+        "{event:?}"
+    );
+    mock.withdraw();
+    assert_eq!(next(), PreemptionEvent::Withdrawn);
+}
+
+#[test]
+fn only_status_changes_produce_events() {
+    let preemption = |reason: &str| Status {
+        preemption: Some(Preemption { time: None, reason: reason.into() }),
+        at_risk: None,
+    };
+    let (free, risky) = (Status::default(), Status { preemption: None, at_risk: Some("crowded".into()) });
+    assert_eq!(
+        changes(&free, &preemption("a")),
+        [PreemptionEvent::Preemption { within: None, reason: "a".into() }]
+    );
+    assert_eq!(changes(&preemption("a"), &preemption("b")), []);
+    assert_eq!(changes(&free, &risky), [PreemptionEvent::AtRisk { reason: "crowded".into() }]);
+    assert_eq!(changes(&risky, &free), []);
+    assert_eq!(
+        changes(&preemption("a"), &risky),
+        [PreemptionEvent::Withdrawn, PreemptionEvent::AtRisk { reason: "crowded".into() }]
+    );
+}
+
+#[test]
+fn each_polling_failure_is_logged_once() {
+    let (source, mut failures) = (source("aws=http://127.0.0.1:1"), FailureLog::default());
+    let mut record = |answer| failures.record(&source, &answer, 2.0).unwrap_or_default();
+    let unavailable = || Err(PollError::Unavailable("timeout".into()));
+    let first = record(unavailable());
+    for part in ["aws is not responding at http://127.0.0.1:1", "timeout", "after 2.0 s", "EC2"] {
+        assert!(first.contains(part), "{first}");
+    }
+    assert_eq!(record(unavailable()), "");
+    assert_eq!(record(Ok(Status::default())), "aws is responding now");
+    assert!(record(Err(PollError::UnexpectedResponse("status 200, \"<html>\"".into()))).contains("<html>"));
+    assert_eq!(record(Err(PollError::UnexpectedResponse("status 418".into()))), "");
+    // A brief outage of a service that has responded before is not logged.
+    let logged: Vec<bool> = (0..5).map(|_| !record(unavailable()).is_empty()).collect();
+    assert_eq!(logged, [false, false, true, false, false]);
+}
+
+/// Starts a loopback server that answers one request with `text`, and returns its URL.
+fn server(text: String) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        let _ = stream.read(&mut [0; 4096]); // the request is ignored
+        let _ = stream.write_all(text.as_bytes()); // the client may disconnect early
+    });
+    address
+}
+
+#[test]
+fn invalid_responses_are_poll_errors() {
+    let poll = |address: &str| {
+        let source = source(&format!("gcp={address}"));
+        (source.provider.open)(&source.address).unwrap().poll().unwrap_err()
+    };
+    let answer = |head: &str, text: &str| {
+        poll(&server(format!("HTTP/1.1 {head}\r\nContent-Length: {}\r\n\r\n{text}", text.len())))
+    };
+    let page = answer("200 OK", "<html>Log in\nfirst");
+    assert_eq!(page, PollError::UnexpectedResponse("status 200, \"<html>Log in\\nfirst\"".into()));
+    assert_eq!(answer("503 -", ""), PollError::Unavailable("status 503".into()));
+    let long = answer("200 OK", &"x".repeat(2 << 20));
+    assert!(
+        matches!(&long, PollError::UnexpectedResponse(excerpt) if excerpt.contains("more than")),
+        "{long:?}"
+    );
+    // Redirects are not followed.
+    let elsewhere = server("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nTRUE".into());
+    let sent = answer(&format!("302 Found\r\nLocation: {elsewhere}/"), "");
+    assert!(matches!(&sent, PollError::UnexpectedResponse(excerpt) if excerpt.contains("302")), "{sent:?}");
+    // Nothing listens on a port that was just released.
+    let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    assert!(matches!(poll(&format!("http://{free}")), PollError::Unavailable(_)));
+}

@@ -1,0 +1,204 @@
+//! The single-writer lock of a run directory, and the checks that keep a run from overwriting other files.
+
+use crate::console::log_line;
+use crate::signals;
+use dunlin::comm::time::{Clock, sleep};
+use dunlin::earlier::Described;
+use dunlin::run::Run;
+use dunlin::{Error, Result, checkpoint};
+use dunlin_models::MODELS;
+use dunlin_report::format::file_list;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+/// The fixed file names that a run writes. Models also export files ending in `.tsv` or `.txt`.
+const RUN_FILES: [&str; 6] =
+    ["run.json", "events.jsonl", "model.safetensors", "model.json", "names.json", "checkpoints"];
+
+/// The errno "No locks available", returned by a network file system without a lock server. `ErrorKind` has
+/// no variant for it.
+const ENOLCK: i32 = 37;
+
+/// The time to wait for the lock of a failed leader, in seconds. An NFS lease lasts 90 seconds.
+const STALE_LOCK_TIMEOUT: f64 = 120.0;
+
+/// The run directory that this process claimed first. It claims the directory again when it recovers from a failure.
+static OWN_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
+
+/// Opens and locks the event log in `path` for `run`, whose training data has the fingerprint `data`. The
+/// lock lasts until the file is closed or the process exits.
+///
+/// # Errors
+/// Returns [`Error::Usage`] if another run uses or used the directory, if the run cannot be resumed, or if it
+/// would overwrite unrelated files. Returns [`Error::Io`] if the directory cannot be written.
+pub(super) fn acquire(path: &Path, run: &Run, data: &str) -> Result<File> {
+    let events = path.join("events.jsonl");
+    if !events.exists() {
+        check_no_foreign_files(path, run)?; // check before creating anything
+    }
+    let file = open(path, &events)?;
+    if run.resume && run.cluster == "join" {
+        wait_for_previous_leader(&file, path);
+    }
+    lock(&file, path)?;
+    // With the lock held, no other run can change the directory.
+    let mut has_events = file.metadata().is_ok_and(|events| events.len() > 0);
+    let has_run =
+        ["run.json", "model.json"].iter().any(|name| path.join(name).exists()) || checkpoint::any(path);
+    if has_events && !has_run && ends_in_failure(&events) {
+        // Discard the events of a run that failed immediately.
+        file.set_len(0).map_err(Error::io(format!("cannot write {}", events.display())))?;
+        has_events = false;
+    }
+    match (has_events, run.resume) {
+        (false, _) => check_no_foreign_files(path, run)?,
+        (true, true) if checkpoint::any(path) => {} // the checkpoint is validated when it is loaded
+        (true, true) => check_can_restart(path, run, data)?,
+        (true, false) => {
+            let has_ended = path.join("model.json").exists();
+            let hint = match has_ended && !checkpoint::any(path) {
+                true => "it has finished, so choose another directory with --out",
+                false => "continue it with --resume, or choose another directory with --out",
+            };
+            let text = format!("{}: this directory already contains a run; {hint}", path.display());
+            return Err(Error::Usage(text));
+        }
+    }
+    OWN_DIRECTORY.get_or_init(|| path.into());
+    Ok(file)
+}
+
+/// Creates the directory `path` and opens the file `events` in it.
+fn open(path: &Path, events: &Path) -> Result<File> {
+    let mut tries = 0;
+    loop {
+        std::fs::create_dir_all(path).map_err(Error::io(format!("cannot create {}", path.display())))?;
+        tries += 1;
+        match OpenOptions::new().create(true).append(true).open(events) {
+            // A concurrent run has just checked that the directory can be created, and removed it again.
+            Err(error) if error.kind() == ErrorKind::NotFound && tries < 100 => {}
+            file => return file.map_err(Error::io(format!("cannot write {}", events.display()))),
+        }
+    }
+}
+
+/// Returns whether the log ends with a failure event, which shows that a run wrote it and is no longer
+/// active.
+fn ends_in_failure(events: &Path) -> bool {
+    let text = std::fs::read_to_string(events).unwrap_or_default();
+    let last = text.lines().last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+    last.is_some_and(|event| event["event"] == "failed")
+}
+
+/// Waits for the previous leader to release the lock, up to a timeout.
+fn wait_for_previous_leader(file: &File, path: &Path) {
+    let (clock, mut logged) = (Clock::start(), false);
+    let keep_waiting = || clock.now().seconds() < STALE_LOCK_TIMEOUT && !signals::stop_requested();
+    while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) && keep_waiting() {
+        if clock.now().seconds() > 1.0 && !std::mem::replace(&mut logged, true) {
+            log_line(&format!(
+                "dunlin: waiting up to {STALE_LOCK_TIMEOUT} s for the previous leader to release its lock on {}",
+                path.display()
+            ));
+        }
+        sleep(Duration::from_millis(100));
+    }
+}
+
+fn lock(file: &File, path: &Path) -> Result<()> {
+    let mut locked = file.try_lock();
+    // Readers such as `dunlin show` hold the lock briefly.
+    for _ in 0..5 {
+        if matches!(locked, Err(TryLockError::WouldBlock)) {
+            sleep(Duration::from_millis(10));
+            locked = file.try_lock();
+        }
+    }
+    match locked {
+        Ok(()) => Ok(()),
+        Err(TryLockError::WouldBlock) => Err(Error::Usage(format!(
+            "{}: another run is writing here; wait for it to finish, or choose another directory with \
+             --out",
+            path.display()
+        ))),
+        // Without file locks, the user must ensure that there is only one writer.
+        Err(TryLockError::Error(error))
+            if error.kind() == ErrorKind::Unsupported || error.raw_os_error() == Some(ENOLCK) =>
+        {
+            Ok(())
+        }
+        Err(TryLockError::Error(error)) => Err(Error::io(format!("cannot lock {}", path.display()))(error)),
+    }
+}
+
+/// Fails if a directory without a run contains files that a run would overwrite.
+fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
+    if run.resume && checkpoint::any(path) {
+        return Ok(()); // a run whose event log was lost
+    }
+    let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
+    let mut names: Vec<String> = entries
+        .filter(|entry| {
+            let is_empty = || entry.metadata().is_ok_and(|file| file.len() == 0);
+            entry.file_name() != "events.jsonl" || !is_empty() // left by a rejected run
+        })
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .filter(|name| RUN_FILES.contains(&name.as_str()) || name.ends_with(".tsv") || name.ends_with(".txt"))
+        .collect();
+    names.sort_unstable();
+    let named = match &names[..] {
+        [] => return Ok(()),
+        [name] => name.clone(),
+        [first, last] => format!("{first} and {last}"),
+        [first, second, third] => format!("{first}, {second} and {third}"),
+        [first, second, third, more @ ..] => format!("{first}, {second}, {third} and {} more", more.len()),
+    };
+    Err(Error::Usage(format!(
+        "--out {}: {named} would be overwritten but no run wrote them; choose another directory or move \
+         them (a run writes .tsv and .txt files and {})",
+        path.display(),
+        RUN_FILES.join(", ")
+    )))
+}
+
+/// Checks that a run without a checkpoint can restart from scratch: it must be the same run and must not
+/// overwrite a saved model.
+fn check_can_restart(path: &Path, run: &Run, data: &str) -> Result<()> {
+    if let Some(before) = Described::read(path, MODELS)? {
+        check_same_run(&path.join("run.json"), &before, run, data)?;
+    }
+    // If a worker failed while this process was saving, the model belongs to the attempt that is being repeated.
+    if !path.join("model.json").exists() || OWN_DIRECTORY.get().is_some_and(|own| own == path) {
+        return Ok(()); // `model.json` is the last file written when saving a model
+    }
+    Err(Error::Usage(format!(
+        "--resume: the run in {} has finished and saved its model, but has no checkpoint. To train \
+         further, choose another directory with --out and enable checkpoints with --checkpoint-epochs",
+        path.display()
+    )))
+}
+
+/// Fails if `run` differs from the configuration `previous`, which was read from `file_name`.
+fn check_same_run(file_name: &Path, previous: &Described, run: &Run, data: &str) -> Result<()> {
+    let (file_name, data_before, previous) = (file_name.display(), &previous.data, &previous.run);
+    if let Some((option, current, saved)) = run.first_difference(previous) {
+        return Err(Error::Usage(format!(
+            "--resume: {option} of this run is {current}, but {file_name} has {saved}; use the same value, or \
+             choose another directory with --out"
+        )));
+    }
+    // Earlier releases recorded only the path of the data, not its fingerprint.
+    let is_same = data_before.as_ref().map_or(previous.train == run.train, |previous| previous == data);
+    if is_same {
+        return Ok(());
+    }
+    Err(Error::Usage(format!(
+        "--resume: the training data read from {} differs from that recorded in {file_name} ({}); use the \
+         same data and options, or choose another directory with --out",
+        file_list(&run.train),
+        file_list(&previous.train)
+    )))
+}

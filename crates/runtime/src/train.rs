@@ -1,0 +1,365 @@
+//! The training job that every rank runs, and the loop that restarts it after a failure or a membership
+//! change.
+
+mod input;
+mod input_files;
+mod progress;
+mod recovery;
+mod signature;
+mod validation;
+
+pub use input::{load_source, log_data_warnings};
+
+use crate::admission::AdmissionController;
+use crate::cluster::{ClusterOptions, ClusterSpec};
+use crate::console::{log_line, print_line};
+use crate::output_paths::{check_file, invalid_out_dir};
+use crate::run_dir::RunDir;
+use crate::signals;
+use dunlin::bring::{Brought, bring};
+use dunlin::comm::Job;
+use dunlin::comm::{self, Cluster, Comm};
+use dunlin::event::{Event, Outcome};
+use dunlin::passing::Passing;
+use dunlin::run::{CHECKPOINT_SECONDS, Run};
+use dunlin::table::Params;
+use dunlin::train::{INTERRUPTED, JOINING, Observer, Source, has_begun};
+use dunlin::{Error, Result};
+use progress::ProgressPrinter;
+use recovery::RetryBudget;
+use serde::{Deserialize, Serialize};
+use signature::Signature;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use validation::Validation;
+
+/// The output that a training job prints.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Output {
+    quiet: bool,
+    events: bool,
+}
+
+impl Output {
+    /// Creates the output options. `quiet` suppresses the progress on standard error, and `events` streams
+    /// all events to standard output as JSON lines.
+    pub fn new(quiet: bool, events: bool) -> Output {
+        Output { quiet, events }
+    }
+}
+
+/// Trains `run` on `backend`, recovering from failures if `options` allow it.
+///
+/// `source` is the data if it is already loaded; otherwise each rank loads it. Returns `None` if this
+/// process left the run. In a multi-host run, only rank 0 gets a non-empty outcome.
+///
+/// # Errors
+/// Returns [`Error::Usage`] if the cluster options are invalid, and otherwise the first error of any rank
+/// that the run does not recover from.
+pub fn run(
+    run: &Run,
+    backend: &ClusterSpec,
+    options: &ClusterOptions,
+    source: Option<Source>,
+    output: Output,
+) -> Result<Option<Outcome>> {
+    let cluster = backend.cluster(run.workers + run.servers, options)?;
+    let _registration = match (&options.coordinator, &cluster) {
+        (Some(coordinator), Cluster::Hosts(hosts)) if hosts.chair.is_some() => {
+            let own = Signature::with_data(run);
+            Some(coordinator.register(&own.encode(), hosts.patience, |active| own.check_encoded(active))?)
+        }
+        _ => None,
+    };
+    TrainJob::run(run, cluster, source, output, options.is_elastic)
+}
+
+/// Runs the training job and exits if this process is a rank started by [`ClusterSpec::Processes`], and
+/// returns immediately otherwise. A program that uses that backend must call this first in `main`.
+pub fn run_if_child() {
+    signals::install_in_child();
+    comm::child(&[comm::job::<TrainJob>()]);
+}
+
+/// The data and lane state that survived this process's last failed attempt.
+static RECOVERY_STATE: Mutex<Option<Arc<Source>>> = Mutex::new(None);
+
+fn recovery_state() -> MutexGuard<'static, Option<Arc<Source>>> {
+    RECOVERY_STATE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A training job, in the form that is sent to ranks in other processes.
+#[derive(Serialize, Deserialize)]
+struct TrainJob {
+    /// The [`Run`] as JSON. Model settings have no fixed schema, which the binary encoding would require.
+    run: String,
+    /// Whether to suppress progress output.
+    quiet: bool,
+    /// Whether to print all events to standard output.
+    events: bool,
+    /// Data loaded before the ranks started. Ranks in other processes load their own.
+    #[serde(skip)]
+    source: Option<Arc<Source>>,
+    /// Whether this attempt follows a failure, in which case the data format has already been logged.
+    is_restart: bool,
+    /// How workers on other hosts are validated. Processes on one host share their flags and files.
+    validation: Option<Validation>,
+    /// The admission controller, if `dunlin spot run` started this process. Only rank 0 uses it.
+    #[serde(skip)]
+    controller: Option<Arc<Mutex<AdmissionController>>>,
+}
+
+impl TrainJob {
+    /// Trains `run` on `cluster`, using `source` if the data is already loaded. If `is_elastic` is set, the
+    /// run restarts after a rank fails. Returns `None` if this process has no outcome to report.
+    ///
+    /// # Errors
+    /// Returns the first error of any rank.
+    fn run(
+        run: &Run,
+        cluster: Cluster,
+        source: Option<Source>,
+        Output { quiet, events }: Output,
+        is_elastic: bool,
+    ) -> Result<Option<Outcome>> {
+        let can_recover = is_elastic && matches!(cluster, Cluster::Processes(_) | Cluster::Hosts(_));
+        // A run without a run directory needs a temporary one for its recovery checkpoints.
+        let spare = (can_recover && run.out.is_none()).then(|| Passing::new("spare"));
+        let spare = spare.and_then(|directory| {
+            let warn =
+                |error| log_line(&format!("dunlin: warning: recovery checkpoints are disabled: {error}"));
+            directory.map_err(warn).ok()
+        });
+        let mut run = run.clone();
+        if let Some(spare) = &spare {
+            run.spare = Some(spare.path().into());
+            run.checkpoint.seconds = Some(CHECKPOINT_SECONDS);
+        }
+        let (mut cluster, mut retries) = (cluster, RetryBudget::default());
+        let text = |run: &Run| serde_json::to_string(run).map_err(|error| Error::Usage(error.to_string()));
+        let controller =
+            AdmissionController::new(&run, &mut cluster).map(|controller| Arc::new(Mutex::new(controller)));
+        let mut job = TrainJob {
+            run: text(&run)?,
+            quiet,
+            events,
+            source: source.map(Arc::new),
+            is_restart: false,
+            validation: Validation::new(&run, &cluster),
+            controller,
+        };
+        loop {
+            JOINING.store(false, Ordering::Relaxed);
+            JOINING.fetch_or(signals::is_draining(), Ordering::Relaxed); // a signal may have just arrived
+            let result = cluster.run(&job);
+            signals::set_can_drain(false);
+            let error = match result {
+                Ok(outcomes) => {
+                    let outcome = outcomes.into_iter().next();
+                    job.notify(|controller| {
+                        outcome.iter().for_each(|outcome| controller.end(&outcome.reason))
+                    });
+                    return Ok(outcome);
+                }
+                Err(error) => error,
+            };
+            if let Some(rejection) = validation::take_rejection() {
+                return Err(rejection);
+            }
+            if signals::is_draining() {
+                job.notify(AdmissionController::hand_over);
+                return Ok(None);
+            }
+            let clock = recovery_state().as_ref().and_then(|recovery_state| recovery_state.left_at());
+            let next_attempt =
+                if is_elastic { retries.next_attempt(&error, clock, &run, &cluster) } else { None };
+            if let Some(attempt) = next_attempt {
+                job.notify(|controller| controller.pause(&error));
+                (run, cluster) = attempt;
+                job.validation.iter_mut().for_each(|validation| validation.restart(&run));
+                job = TrainJob { run: text(&run)?, source: None, is_restart: true, ..job };
+                continue;
+            }
+            job.notify(|controller| controller.fail(&error));
+            return Err(match error {
+                // A signal to the process group can kill a new process before it installs its handlers.
+                comm::Error::Lost(_) if INTERRUPTED.load(Ordering::Relaxed) && !has_begun() => {
+                    Error::Interrupted("interrupted before training began; no progress was lost".into())
+                }
+                comm::Error::Failed { status: comm::Lost::INTERRUPTED, .. } if job.is_restart => {
+                    let hint =
+                        run.out.as_ref().map(|out| format!("; resume with --out {} --resume", out.display()));
+                    Error::Interrupted(format!(
+                        "interrupted while the ranks were reconnecting{}",
+                        hint.unwrap_or_default()
+                    ))
+                }
+                comm::Error::Lost(lost)
+                    if lost.rank == 0 && job.controller.is_none() && matches!(cluster, Cluster::Hosts(_)) =>
+                {
+                    let cause =
+                        format!("{}; to resume, run the same command with --resume on all hosts", lost.cause);
+                    comm::Error::Lost(comm::Lost { cause, ..lost }).into()
+                }
+                error => error.into(),
+            });
+        }
+    }
+
+    fn notify(&self, action: impl FnOnce(&mut AdmissionController)) {
+        if let Some(controller) = &self.controller {
+            action(&mut controller.lock().unwrap_or_else(PoisonError::into_inner));
+        }
+    }
+
+    /// Returns the data for this attempt, reusing what is already in memory where possible.
+    fn source(&self, run: &Run, comm: &mut Comm) -> Result<Arc<Source>> {
+        if let Some(source) = &self.source {
+            return Ok(source.clone());
+        }
+        // Keep the recovery state until training starts, because another rank may fail before then.
+        let recovery_state = recovery_state().clone().filter(|_| self.is_restart);
+        let is_loaded =
+            recovery_state.as_ref().is_some_and(|recovery_state| recovery_state.has_lanes(run, comm.rank()));
+        let log_format = comm.rank() == 0 && !self.quiet && !self.is_restart;
+        comm.describe("nothing yet: it was reading the data");
+        let load = |staged: Option<Brought>, rank: usize| match recovery_state.clone().filter(|_| is_loaded) {
+            Some(recovery_state) => Ok(recovery_state),
+            None => Self::read(
+                staged.as_ref().map_or(run, |staged| &staged.run),
+                recovery_state,
+                rank == 0,
+                log_format,
+            ),
+        };
+        let Some(validation) = &self.validation else { return load(None, comm.rank()) };
+        validation.check_configuration(comm, run)?;
+        let staged = bring(comm, run, !is_loaded, |what| {
+            if log_format {
+                log_line(&format!("dunlin: {what}"));
+            }
+        });
+        let staged = staged.map_err(|error| validation.reject(comm, error))?;
+        let loaded = load(staged, comm.rank());
+        validation.check_data(comm, run, loaded)
+    }
+
+    /// Reads the data, and carries over the `recovery_state` of the previous attempt.
+    fn read(
+        run: &Run,
+        recovery_state: Option<Arc<Source>>,
+        log_warnings: bool,
+        log_format: bool,
+    ) -> Result<Arc<Source>> {
+        if let Some(recovery_state) = &recovery_state {
+            recovery_state.forget_lanes();
+        }
+        let read = load_source(run, log_warnings, log_format)?;
+        Ok(Arc::new(match recovery_state {
+            Some(recovery_state) => read.go_on_from(&recovery_state),
+            None => read,
+        }))
+    }
+
+    fn train(&self, comm: &mut Comm) -> Result<Outcome> {
+        let run: Run = serde_json::from_str(&self.run).map_err(|error| Error::Usage(error.to_string()))?;
+        // In a dynamic cluster, the size of the run is the number of ranks that joined.
+        let workers = comm.size().saturating_sub(run.servers).max(1);
+        let run = Run { workers, servers: comm.size() - workers, ..run };
+        let model = dunlin_models::find(&run.model)?;
+        // A worker may leave only if workers can also join at any time.
+        let can_drain = comm.rank() > 0 && run.cluster.starts_with("join") && run.out.is_some();
+        signals::set_can_drain(can_drain);
+        comm.waits.warn = Some(Box::new(|text| log_line(&format!("dunlin: warning: {text}"))));
+        let shared = self.source(&run, comm)?;
+        let source = &*shared;
+        let fits = model.check_copies(&run, source.shape(), source.names());
+        match &self.validation {
+            Some(validation) => validation.finish(comm, fits)?,
+            None => fits?,
+        }
+        if run.memory.is_some() {
+            let estimate = model.check_budget(
+                &run,
+                (source.shape(), source.names()),
+                source.largest_block().unwrap_or(0),
+            )?;
+            if comm.rank() == 0 && !self.quiet {
+                log_line(&format!("dunlin: estimated memory per worker: {}", estimate.words()));
+            }
+        }
+        let mut observer = EventSink {
+            console: (comm.rank() == 0 && !self.quiet).then(ProgressPrinter::new),
+            controller: self.controller.clone(),
+            prints_events: comm.rank() == 0 && self.events,
+            run_dir: match &run.out {
+                Some(out) if comm.rank() == 0 => {
+                    Some(RunDir::open(out, &run, source).map_err(|error| invalid_out_dir(out, error))?)
+                }
+                _ => None,
+            },
+        };
+        if let (Some(order), 0) = (&run.log_order, comm.rank()) {
+            check_file("--log-order", order)?; // the file may be inside the run directory, which exists only now
+        }
+        let outcome = model.train(&run, source, comm, &mut observer);
+        if let Err(error) = &outcome {
+            *recovery_state() = Some(shared).filter(|_| !comm.place().is_one_process());
+            observer.event(&Event::Failed { text: error.to_string() });
+            observer.run_dir.iter_mut().for_each(|run_dir| run_dir.failed(error));
+        }
+        if outcome.as_ref().is_ok_and(|outcome| outcome.reason == "interrupted") {
+            signals::mark_interrupted();
+        }
+        outcome
+    }
+}
+
+impl Job for TrainJob {
+    const NAME: &'static str = "train";
+    type Out = Outcome;
+
+    fn body(&self, comm: &mut Comm) -> comm::Result<Outcome> {
+        Ok(self.train(comm)?)
+    }
+}
+
+/// An observer that forwards events to the console, standard output, the run directory and the admission
+/// controller.
+struct EventSink {
+    console: Option<ProgressPrinter>,
+    /// Whether to print events as JSON for a parent process.
+    prints_events: bool,
+    run_dir: Option<RunDir>,
+    controller: Option<Arc<Mutex<AdmissionController>>>,
+}
+
+impl Observer for EventSink {
+    fn event(&mut self, event: &Event) {
+        if let Event::Warning { text } = event {
+            log_line(&format!("dunlin: warning: {text}"));
+        }
+        let line = || serde_json::to_string(event).unwrap_or_default();
+        if self.prints_events && print_line(&line()).is_err() {
+            INTERRUPTED.store(true, Ordering::Relaxed); // the parent process has closed the pipe
+        }
+        self.console.iter_mut().for_each(|console| console.event(event));
+        self.run_dir.iter_mut().for_each(|run_dir| run_dir.event(event));
+        if let Some(controller) = &self.controller {
+            controller.lock().unwrap_or_else(PoisonError::into_inner).event(event);
+        }
+    }
+
+    fn check(&mut self) -> Result<()> {
+        self.run_dir.as_ref().map_or(Ok(()), RunDir::check)
+    }
+
+    fn wants_model(&self) -> bool {
+        self.run_dir.is_some()
+    }
+
+    fn finished(&mut self, params: Option<&Params>, source: &Source) -> Result<()> {
+        self.run_dir.iter_mut().try_for_each(|run_dir| run_dir.finished(params, source))
+    }
+}

@@ -1,0 +1,174 @@
+//! Progress output: a status line that updates in place on a terminal, and one line per evaluation.
+
+use crate::console::log_line;
+use dunlin::event::{EPOCHS_USED_UP, Event, Outcome};
+use dunlin::run::Run;
+use dunlin::strategy::{Report, mean_and_variance};
+use dunlin::train::INTERRUPTED;
+use dunlin_report::format::{duration, epoch_structure, figure, lane_migration, plural, quantity};
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::io::{IsTerminal, Write as _};
+use std::sync::atomic::Ordering;
+
+/// A printer for training events on standard error.
+pub(crate) struct ProgressPrinter {
+    is_terminal: bool,
+    epochs: usize,
+    /// The model's `tolerance` setting, if it has one.
+    tolerance: Option<f64>,
+    lanes: usize,
+    /// Whether to log checkpoints, which is the case if the user requested them.
+    logs_checkpoints: bool,
+    last_metrics: String,
+    /// The test RMSE of the last evaluation, or infinity before the first.
+    test_rmse: f64,
+    /// Whether the last evaluation improved the test RMSE by more than 0.02%.
+    is_falling: bool,
+}
+
+impl ProgressPrinter {
+    pub(crate) fn new() -> ProgressPrinter {
+        ProgressPrinter {
+            is_terminal: std::io::stderr().is_terminal(),
+            epochs: 0,
+            tolerance: None,
+            lanes: 1,
+            logs_checkpoints: false,
+            last_metrics: String::new(),
+            test_rmse: f64::INFINITY,
+            is_falling: false,
+        }
+    }
+
+    pub(crate) fn event(&mut self, event: &Event) {
+        match event {
+            Event::Started { run, isa, clocks_per_epoch, samples, resumed_epochs, .. } => {
+                self.started(run, isa, *clocks_per_epoch, *samples);
+                if *resumed_epochs > 0 {
+                    self.line(&format!("resuming after epoch {resumed_epochs}"));
+                }
+                self.hints(run);
+            }
+            Event::Progress { seconds, epochs, samples_per_second } => {
+                let remaining = (self.epochs as f64 - epochs) * seconds / epochs.max(1e-9);
+                let rate = quantity(*samples_per_second);
+                self.status(&format!(
+                    "{} epoch {epochs:.1}/{}  {rate} samples/s  {} left",
+                    self.last_metrics,
+                    self.epochs,
+                    duration(remaining)
+                ));
+            }
+            Event::Evaluated { seconds, epochs, metrics, report, .. } => {
+                self.evaluated(*seconds, *epochs, metrics, report);
+            }
+            Event::Checkpoint { .. } if !self.logs_checkpoints && !INTERRUPTED.load(Ordering::Relaxed) => {}
+            Event::Checkpoint { folder, seconds, .. } => {
+                self.line(&format!("checkpoint {folder} in {seconds:.2} s"))
+            }
+            Event::Rehosted { worker, slower, had, lanes, cuts, .. } => {
+                self.line(&format!(
+                    "rebalanced lanes: {}",
+                    lane_migration(*worker, *slower, *had, *lanes, cuts)
+                ));
+            }
+            Event::Remark { text } => self.line(text),
+            Event::Warning { .. } => {} // the job logs warnings, even with --quiet
+            Event::Ended { outcome, .. } if outcome.reason == EPOCHS_USED_UP => {
+                self.line(&not_converged_warning(outcome, self.tolerance, self.lanes));
+            }
+            Event::Ended { outcome, .. } if outcome.metrics.contains_key("objective_of_zero_weights") => {
+                self.line(
+                    "the model is worse than all-zero weights: train_objective exceeds \
+                 objective_of_zero_weights; lower `rate`, scale the features, or use another solver",
+                );
+            }
+            Event::Ended { outcome, .. } if outcome.reason == "epochs" && self.is_falling => {
+                let epochs = plural(outcome.epochs, "epoch");
+                self.line(&format!(
+                    "test_rmse was still falling after {epochs}; increasing --epochs may improve it \
+                     further"
+                ));
+            }
+            Event::Ended { .. } | Event::Failed { .. } => self.status(""), // the caller prints the error last
+        }
+    }
+
+    fn started(&mut self, run: &Run, isa: &str, clocks_per_epoch: usize, samples: usize) {
+        self.epochs = run.stop.epochs;
+        self.logs_checkpoints = run.checkpoint.is_asked();
+        self.tolerance = run.settings.get("tolerance").and_then(|value| value.as_f64());
+        self.lanes = run.lanes;
+        let (workers, lanes) = (run.workers, run.lanes);
+        self.line(&format!(
+            "training {} on {} {}, {lanes} {}{}, {}, {}, {samples} samples, {isa}",
+            run.model,
+            run.cluster,
+            plural(workers, "worker"),
+            if lanes == 1 { "lane" } else { "lanes" },
+            if lanes == 1 || run.strategy.repeats() { " (reproducible for the same --lanes)" } else { "" },
+            run.strategy,
+            epoch_structure(run, clocks_per_epoch),
+        ));
+    }
+
+    fn evaluated(&mut self, seconds: f64, epochs: usize, metrics: &BTreeMap<String, f64>, report: &Report) {
+        let stale = report.staleness.values().filter_map(mean_and_variance).map(|(mean, _)| mean);
+        let stale = stale.fold(0.0f64, |a, b| if b.abs() > a.abs() { b } else { a });
+        let mut line = format!("epoch {epochs:>4}  {seconds:>8.3} s  {}", format_metrics(metrics));
+        if stale != 0.0 {
+            let _ = write!(line, "  staleness {stale:.2}"); // writing to a String cannot fail
+        }
+        self.last_metrics = format_metrics(metrics);
+        if let Some(rmse) = metrics.get("test_rmse") {
+            self.is_falling = *rmse < 0.9998 * self.test_rmse;
+            self.test_rmse = *rmse;
+        }
+        self.line(&line);
+    }
+
+    /// Prints hints for settings that still have their default values.
+    fn hints(&self, run: &Run) {
+        let Ok(model) = dunlin_models::find(&run.model) else { return };
+        let defaults = (model.defaults)();
+        for setting in model.details.settings {
+            if let Some(hint) = setting.hint
+                && run.settings[setting.name] == defaults[setting.name]
+            {
+                self.line(&format!("{}: {hint}", setting.name));
+            }
+        }
+    }
+
+    fn line(&self, text: &str) {
+        let clear = if self.is_terminal { "\r\x1b[K" } else { "" };
+        log_line(&format!("{clear}{text}"));
+    }
+
+    fn status(&self, text: &str) {
+        if self.is_terminal {
+            let _ = write!(std::io::stderr(), "\r\x1b[K{text}"); // the status line is optional
+        }
+    }
+}
+
+/// Returns the warning for a model that used all its epochs without converging.
+fn not_converged_warning(outcome: &Outcome, tolerance: Option<f64>, lanes: usize) -> String {
+    let gap = match (outcome.metrics.get("relative_gap"), tolerance) {
+        (Some(gap), Some(tolerance)) => format!(": relative_gap {gap:.2e}, tolerance {tolerance:.0e}"),
+        _ => String::new(),
+    };
+    // If the gap has barely narrowed after this many epochs, doubling them will not close it.
+    let is_stuck = outcome.epochs >= 100 && outcome.metrics.get("relative_gap").is_some_and(|gap| *gap > 0.5);
+    let advice = match (is_stuck, lanes) {
+        (false, _) => "increase --epochs",
+        (true, 1) => "scale the features, or increase --epochs substantially",
+        (true, _) => "use fewer --lanes, scale the features, or increase --epochs substantially",
+    };
+    format!("not converged after {}{gap}; {advice}", plural(outcome.epochs, "epoch"))
+}
+
+fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {
+    metrics.iter().map(|(name, value)| format!("{name} {}", figure(*value))).collect::<Vec<_>>().join("  ")
+}
