@@ -172,9 +172,11 @@ impl Stragglers {
     /// Returns [`Error::Launch`], naming the invalid item and the expected syntax.
     ///
     /// # Examples
-    /// ``` use dunlin_comm::link::sim::Stragglers; assert_eq!(Stragglers::parse("0.1:5x").unwrap(),
-    /// Stragglers::Random { probability: 0.1, factor: 5.0 });
-    /// assert_eq!(Stragglers::parse("rank3:2x").unwrap(), Stragglers::Fixed(vec![(3, 2.0)])); ```
+    /// ```
+    /// use dunlin_comm::link::sim::Stragglers;
+    /// assert_eq!(Stragglers::parse("0.1:5x").unwrap(), Stragglers::Random { probability: 0.1, factor: 5.0 });
+    /// assert_eq!(Stragglers::parse("rank3:2x").unwrap(), Stragglers::Fixed(vec![(3, 2.0)]));
+    /// ```
     pub fn parse(text: &str) -> Result<Stragglers> {
         const EXPECTED: &str =
             "expected none, 0.1:5x (probability:factor), rotating:4x or rank3:2x,rank5:10x";
