@@ -1,6 +1,6 @@
-# Four workers that train one model. They find each other by the names that the Service gives to the pods of the Job.
-# Change the image, which has the program `dunlin`, the claim of a disk for data and run folder, and what is trained. All pods mount that
-# disk: the claim is ReadWriteMany.
+# Trains one model on four workers. The headless Service gives the Job's pods the DNS names that they use to find each other.
+# Replace the image, which must contain `dunlin`, the training command and the volume claim. The volume holds the data and the run
+# directory. All pods mount it, so the claim must be ReadWriteMany.
 apiVersion: v1
 kind: Service
 metadata:

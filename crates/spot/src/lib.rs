@@ -38,5 +38,5 @@ pub fn fingerprint(bytes: &[u8]) -> u64 {
 
 /// The program of the documentation.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/spot.md")]
+#[doc = include_str!("../../../docs/concepts/spot-planner.md")]
 struct Documentation;

@@ -363,9 +363,10 @@ def test_bad_arguments(model, options, message):
 
 
 def run_manual():
-    page = Path(__file__).parents[3] / "docs/pytorch.md"
+    page = (Path(__file__).parents[3] / "docs/guides/pytorch.md").read_text()
+    section, _ = page.split("## Pipeline-parallel training")
     names = {}
-    for example in re.findall(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL):
+    for example in re.findall(r"^```python\n(.*?)^```", section, re.MULTILINE | re.DOTALL):
         exec(example, names)
     return names["model"].state_dict()
 

@@ -1,4 +1,4 @@
-"""The examples of the manual run, one after the other."""
+"""Runs the Python code blocks of the documentation in order."""
 
 import re
 from pathlib import Path
@@ -9,8 +9,8 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/python.md"])
-def test_examples_run(page: str, tmp_path: Path, monkeypatch: Any) -> None:
+@pytest.mark.parametrize("page", ["README.md", "docs/reference/python.md"])
+def test_code_blocks_run(page: str, tmp_path: Path, monkeypatch: Any) -> None:
     examples = re.findall(r"^```python\n(.*?)^```", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)
     assert examples
     monkeypatch.chdir(tmp_path)
