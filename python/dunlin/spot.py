@@ -1,8 +1,8 @@
-"""Trains PyTorch networks on machines that may be taken away.
+"""Trains PyTorch models on spot or preemptible instances.
 
-The network is a row of layers. It is cut into pipelines over the machines that are there, and moves when they change.
-No sample is lost or trained on twice, and the result has the bits that one machine would give. Start it by
-``dunlin spot run -- python train.py``.
+The model is a sequence of layers. Dunlin partitions it into pipelines over the available workers, and repartitions it
+when workers join or fail. No sample is lost or used twice, and the result is bitwise identical to that of a single
+process. Launch the script with ``dunlin spot run -- python train.py``.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ if TYPE_CHECKING:
 
 __all__ = ["SGD", "Adam", "AdamW", "Result", "train"]
 
-#: Makes an optimiser for the parameters of a layer.
+#: A function that creates the optimizer for the parameters of one layer.
 Make = Callable[[list[Any]], "Optimizer"]
 
-#: Not empty once this process has led a run for others.
-_LED: list[bool] = []
+#: Set once this process has been the leader of a distributed run.
+_HAS_LED = threading.Event()
 
-#: Seconds from one line of progress to the next.
-_LINE = 2.0
+#: The time between progress lines.
+_PROGRESS_SECONDS = 2.0
 
 #: Prefixes of the remarks that are reported even if the run is not verbose.
 _WARNINGS = ("skipped damaged checkpoint", "rejected a worker", "the leader rejected", "what was learned is not saved")
@@ -46,11 +46,11 @@ _WARNINGS = ("skipped damaged checkpoint", "rejected a worker", "the leader reje
 
 @dataclass
 class Result:
-    """What a run has come to."""
+    """The outcome of a run."""
 
-    #: Steps that were done.
+    #: The total number of completed steps, including those before a resume.
     steps: int
-    #: Mean loss of each step that was done here.
+    #: The loss of each step that this call completed.
     losses: list[float] = field(default_factory=list)
 
 
@@ -77,54 +77,58 @@ def train(
     verbose: bool | None = None,
     strict: bool = True,
 ) -> Result:
-    """Trains `layers`, one after the other, on all machines that are there; they have learned when this returns.
+    """Trains `layers` in place, as a sequential model, on all available workers.
 
     ```python
     layers = [Embedding(...), *[Block(...) for _ in range(6)], Head(...)]
     dunlin.spot.train(layers, loss, dataset, optimizer=dunlin.spot.AdamW(lr=3e-4), global_batch=256, out="run")
     ```
 
-    It returns in the process that leads; the others end here. Alone, as by ``python train.py``, one process does it
-    all, with the same result. If there is a run in `out`, it goes on.
+    The call returns only in the leader; workers exit inside it. Without ``dunlin spot run``, one process does all the
+    work and gets the same result. If `out` contains a run, training resumes from its latest checkpoint.
 
     Parameters
     ----------
     layers
-        Modules of which each takes what the one before gives.
+        Modules, each of which takes the output of the previous one.
     loss
-        Takes the last layer's output and the targets, and returns a mean over samples or tokens. Class weights,
-        ignored targets and masks are normalized over the global batch.
+        Takes the last layer's output and the targets, and returns a scalar. Each step minimizes its value on the
+        global batch. Means over samples or tokens are fastest; other losses need a second forward pass.
     dataset
         A map-style dataset of (input, target) pairs, identical on all hosts. Either may be a tensor, tuple or dict.
     optimizer
-        Makes one for a list of parameters: `AdamW`, `Adam` or `SGD` of this module, or a function of yours.
-        ``AdamW(lr=3e-4)`` if left out.
+        Creates an optimizer from a list of parameters, once per layer: `AdamW`, `Adam` or `SGD` from this module, or
+        your own function. The default is ``AdamW(lr=3e-4)``.
     global_batch
-        Samples of a step, whatever machines there are.
+        The number of samples per step, regardless of the number of workers.
     micro_batches
-        Into how many parts a step is cut. Machines take these in turns; their number decides the bits.
+        The number of parts into which each batch is split. Unlike the number of workers, it affects rounding, dropout
+        and batch normalization.
     stages
-        Into how many stages the network is cut on several machines. What is fastest, if left out.
+        The number of pipeline stages. By default, the planner chooses the fastest layout.
     epochs, steps
-        How long it trains: times through the data set, or steps.
+        The length of the run, in passes over the dataset or in steps. `steps` takes precedence.
     out
-        The run folder: `dunlin show` and `dunlin audit` read it, and a run goes on from it.
+        The run directory, which holds checkpoints and the ledger that `dunlin show` and `dunlin audit` read.
     schedule
-        The learning rate of a step, from 0, is that of the optimiser times ``schedule(step)``.
+        Returns the learning rate multiplier for a zero-based step, as in `LambdaLR`. It may be called several times
+        per step, so it must depend only on its argument.
     clip
-        The largest norm of a gradient; larger ones are scaled down.
-    seed, shuffle
-        Of the order of samples, and of what layers draw.
+        The maximum norm of the global gradient, as in `clip_grad_norm_`.
+    seed
+        The seed for shuffling, and for random numbers in the dataset, the layers and the loss.
+    shuffle
+        Whether to shuffle the samples in each epoch.
     exact
-        Refuses layers that do not give the same bits twice.
+        Whether to reject layers whose results are not bitwise reproducible.
     interval
-        Seconds from one decision on the layout to the next, apart from those that a loss asks for.
+        The time between layout decisions, in seconds. A worker failure triggers one immediately.
     save_every
-        Seconds from one time that all is saved in `out` to the next.
+        The time between checkpoints, in seconds.
     memory
-        GiB that a machine can hold. What is there, if left out.
+        The memory available to each worker, in GiB. By default, it is detected.
     verbose
-        Whether to tell of progress. It does under ``dunlin spot run``.
+        Whether to print progress. The default is true under ``dunlin spot run``.
     strict
         One step is compared with plain PyTorch at startup. A difference raises `ValueError`, or only a warning if this
         is false.
@@ -135,35 +139,40 @@ def train(
     from ._spot.replica import Replica
     from ._spot.startup import prepare
 
-    if global_batch < 1 or micro_batches < 1 or epochs < 1 or (stages is not None and stages < 1):
-        raise ValueError("global_batch, micro_batches, stages and epochs are at least 1")
-    if not hasattr(dataset, "__getitem__") or not hasattr(dataset, "__len__"):
+    counts = {"global_batch": global_batch, "micro_batches": micro_batches, "epochs": epochs, "stages": stages}
+    for name, count in counts.items():
+        if count is not None and count < 1:
+            raise ValueError(f"{name} must be at least 1, got {count}")
+    if clip is not None and not clip >= 0:
+        raise ValueError(f"clip must be a non-negative gradient norm or None, got {clip}")
+    if schedule is not None and not callable(schedule):
         raise TypeError(
-            f"dataset: a {type(dataset).__name__}; wanted is what has a length and gives a pair for a number"
+            f"schedule must be a function from the step to a learning rate multiplier, got {type(schedule).__name__}"
         )
+    if not hasattr(dataset, "__getitem__") or not hasattr(dataset, "__len__"):
+        raise TypeError(f"dataset must be map-style, with __len__ and __getitem__, got {type(dataset).__name__}")
     if optimizer is not None and not callable(optimizer):
-        raise TypeError("optimizer: wanted is dunlin.spot.AdamW(lr=3e-4), or a function that makes one of parameters")
+        raise TypeError(
+            "optimizer must be a function that creates an optimizer from a list of parameters, such as "
+            f"dunlin.spot.AdamW(lr=3e-4), got {type(optimizer).__name__}"
+        )
     samples = len(dataset)
     if samples < 1:
-        raise ValueError("the data set has no sample")
+        raise ValueError("the dataset is empty")
     run_directory = None if out is None else Path(local_path(out, "out"))
-    here = os.environ
-    place = (
-        (here["DUNLIN_SPOT"], here.get("DUNLIN_TOKEN", ""), "DUNLIN_INSECURE" in here)
-        if "DUNLIN_SPOT" in here
-        else None
+    env = os.environ
+    rendezvous = (
+        (env["DUNLIN_SPOT"], env.get("DUNLIN_TOKEN", ""), "DUNLIN_INSECURE" in env) if "DUNLIN_SPOT" in env else None
     )
-    host = here.get("DUNLIN_HOST") or socket.gethostname()
-    works = here.get("DUNLIN_SPOT_ROLE") == "work"
-    if "DUNLIN_SPOT_NOTICE" in here:
-        Path(here["DUNLIN_SPOT_NOTICE"]).with_name("called").touch()  # whoever has started this process looks for it
-    if place is not None and not works:
-        if _LED:
-            raise RuntimeError(
-                "a program that `dunlin spot run` has started calls train() once: its workers have ended"
-            )
-        _LED.append(True)
-    watch = _Watch(works, "DUNLIN_SPOT" in here if verbose is None else verbose)
+    host = env.get("DUNLIN_HOST") or socket.gethostname()
+    is_worker = env.get("DUNLIN_SPOT_ROLE") == "work"
+    if "DUNLIN_SPOT_NOTICE" in env:
+        Path(env["DUNLIN_SPOT_NOTICE"]).with_name("called").touch()  # the launcher checks that `train` was called
+    if rendezvous is not None and not is_worker:
+        if _HAS_LED.is_set():
+            raise RuntimeError("train() can be called only once under `dunlin spot run`, because it ends the workers")
+        _HAS_LED.set()
+    hooks = _RunHooks(is_worker, "DUNLIN_SPOT" in env if verbose is None else verbose)
     batch = min(global_batch, samples)
     micro_batch = -(-batch // micro_batches)
     settings = {
@@ -174,15 +183,15 @@ def train(
         "shuffle": shuffle,
         "exact": exact,
     }
-    with watch, ExitStack() as cleanup:
+    with hooks, ExitStack() as cleanup:
         model = Model(layers, loss, dataset, optimizer or AdamW(lr=3e-4), seed)
         cleanup.callback(model.ties.restore)
         replica = partial(Replica, model, schedule=schedule, clip=clip, exact=exact)
-        if works and place:
-            machine = host, here.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in here
-            worker = replica(identity=take_fingerprint(model, micro_batch, settings, is_worker=True))
-            sys.exit(spot_work(worker, watch, place, machine, checkpoint_digest(model)))
-        workers = int(here.get("DUNLIN_SPOT_WORKERS", "1"))
+        if is_worker and rendezvous:
+            machine = host, env.get("DUNLIN_ZONE"), "DUNLIN_STAYS" in env
+            worker = replica(identity=take_fingerprint(model, micro_batch, settings))
+            sys.exit(spot_work(worker, hooks, rendezvous, machine, checkpoint_digest(model)))
+        workers = int(env.get("DUNLIN_SPOT_WORKERS", "1"))
         plan = prepare(
             model,
             layers,
@@ -191,17 +200,17 @@ def train(
             stages=stages,
             exact=exact,
             strict=strict,
-            is_distributed=place is not None,
+            is_distributed=rendezvous is not None,
         )
-        identity = take_fingerprint(model, micro_batch, settings, is_worker=False) if place else None
+        identity = take_fingerprint(model, micro_batch, settings) if rendezvous else None
         if identity and (scanned := max(identity.digests)) < samples:
-            watch.log(
+            hooks.log(
                 f"the dataset is slow to read; workers are compared on at most {scanned} of its {samples} samples"
             )
-        done, wanted = spot_lead(
-            replica(normalize=plan.normalize, identity=identity),
-            watch,
-            place=place,
+        completed, total = spot_lead(
+            replica(policy=plan.policy, identity=identity),
+            hooks,
+            place=rendezvous,
             host=host,
             wanted=workers,
             samples=samples,
@@ -213,55 +222,55 @@ def train(
             data=checkpoint_digest(model),
             layers=list(plan.profiles),
             hidden=plan.width,
-            memory_gib=memory or _memory(workers),
+            memory_gib=memory or _memory_per_worker(workers),
             name=Path(sys.argv[0]).stem or "network",
             stages=plan.stages,
             interval=interval,
             save_every=save_every,
             out=run_directory,
-            terms=here.get("DUNLIN_SPOT_TERMS", "{}"),
+            terms=env.get("DUNLIN_SPOT_TERMS", "{}"),
         )
-    if done is None:
-        print("dunlin: the run has ended meanwhile; the same again gives what it has learned", file=sys.stderr)
+    if completed is None:
+        print("dunlin: another leader has finished the run; rerun the command to load the model", file=sys.stderr)
         sys.exit(0)
-    if done < wanted:
-        if watch.has_resigned:
+    if completed < total:
+        if hooks.has_resigned:
             sys.exit(0)
-        words = f"stopped after {done} of {wanted} steps" + ("; the same again goes on" if out else "")
-        if place is None:
-            raise KeyboardInterrupt(words)
-        print(f"dunlin: {words}", file=sys.stderr)
+        text = f"stopped after {completed} of {total} steps" + ("; rerun the command to resume" if out else "")
+        if rendezvous is None:
+            raise KeyboardInterrupt(text)
+        print(f"dunlin: {text}", file=sys.stderr)
         sys.exit(3)
-    if not watch.losses:
-        text = f"{out}: its {done} steps were done before, and nothing was trained; name another folder to begin anew"
+    if not hooks.losses:
+        text = f"{out} already has {completed} completed steps, so nothing was trained; choose another `out` to restart"
         warnings.warn(text, stacklevel=2)
-    return Result(done, watch.losses)
+    return Result(completed, hooks.losses)
 
 
 def AdamW(**settings: Any) -> Make:
-    """`torch.optim.AdamW` with these settings, such as ``lr=3e-4``."""
+    """Returns a factory for `torch.optim.AdamW` with these settings, such as ``lr=3e-4``."""
     return partial(_optimizer, "AdamW", settings)
 
 
 def Adam(**settings: Any) -> Make:
-    """`torch.optim.Adam` with these settings."""
+    """Returns a factory for `torch.optim.Adam` with these settings."""
     return partial(_optimizer, "Adam", settings)
 
 
 def SGD(**settings: Any) -> Make:
-    """`torch.optim.SGD` with these settings."""
+    """Returns a factory for `torch.optim.SGD` with these settings."""
     return partial(_optimizer, "SGD", settings)
 
 
 def _optimizer(name: str, settings: dict[str, Any], parameters: list[Any]) -> Optimizer:
     import torch
 
-    made: Optimizer = getattr(torch.optim, name)(parameters, **settings)
-    return made
+    optimizer: Optimizer = getattr(torch.optim, name)(parameters, **settings)
+    return optimizer
 
 
-def _memory(workers: int) -> float:
-    """GiB that a worker can have, if the others are like this machine."""
+def _memory_per_worker(workers: int) -> float:
+    """Returns the memory of a worker in GiB, assuming that all hosts are like this one."""
     import torch
 
     if torch.cuda.is_available():
@@ -269,82 +278,84 @@ def _memory(workers: int) -> float:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30 / max(workers, 1)
 
 
-class _Watch:
-    """Tells of a run, and hears signals while it goes on."""
+class _RunHooks:
+    """The receiver of a run's events, and the source of its control requests. Handles signals while it is entered."""
 
-    def __init__(self, works: bool, verbose: bool) -> None:
-        self._works, self._verbose = works, verbose
+    def __init__(self, is_worker: bool, verbose: bool) -> None:
+        self._is_worker, self._verbose = is_worker, verbose
         self.losses: list[float] = []
         self.has_resigned = False
-        # Where whoever has started this process writes who leads, if that may change.
-        self._chair = os.environ.get("DUNLIN_SPOT_CHAIR")
-        self._asked: list[tuple[str, float | None]] = []
-        self._before: dict[int, Any] = {}
-        self._said, self._samples, self._steps, self._layout = time.monotonic(), 0, 0, ""
-        # Where whoever has started this process wants to read what happens.
+        # With leader election, the file in which the launcher writes the leader's address.
+        self._leader_file = os.environ.get("DUNLIN_SPOT_CHAIR")
+        self._requests: list[tuple[str, float | None]] = []
+        self._previous_handlers: dict[int, Any] = {}
+        self._last_progress, self._samples, self._total_steps, self._layout = time.monotonic(), 0, 0, ""
+        # The file from which the launcher reads events.
         events = os.environ.get("DUNLIN_SPOT_EVENTS")
-        self._events = None if works or events is None else Path(events)
+        self._events_file = None if is_worker or events is None else Path(events)
 
     def __enter__(self) -> None:
         if threading.current_thread() is threading.main_thread():
             for number in (signal.SIGTERM, signal.SIGINT):
-                self._before[number] = signal.signal(number, self._hear)
-            # Slurm sends it to all processes; whoever has started this one tells what it means.
-            self._before[signal.SIGUSR1] = signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+                self._previous_handlers[number] = signal.signal(number, self._handle_signal)
+            # Slurm sends this signal to every process, but only the launcher acts on it.
+            self._previous_handlers[signal.SIGUSR1] = signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
     def __exit__(self, *_: object) -> None:
-        for number, before in self._before.items():
-            signal.signal(number, before)
+        for number, handler in self._previous_handlers.items():
+            signal.signal(number, handler)
 
-    def _hear(self, number: int, _: object) -> None:
-        if not self._works:
-            self.has_resigned = self._chair is not None and number == signal.SIGTERM
-            self._asked.append(("leave" if self.has_resigned else "stop", None))
-        elif number == signal.SIGTERM:  # a Ctrl-C is for whoever leads
-            self._asked.append(_notice())
+    def _handle_signal(self, number: int, _: object) -> None:
+        if not self._is_worker:
+            self.has_resigned = self._leader_file is not None and number == signal.SIGTERM
+            self._requests.append(("leave" if self.has_resigned else "stop", None))
+        elif number == signal.SIGTERM:  # only the leader acts on Ctrl-C
+            self._requests.append(_read_preemption_notice())
 
-    def wish(self) -> tuple[str, float | None] | None:
-        """What is asked of this process."""
-        return self._asked.pop(0) if self._asked else None
+    def next_request(self) -> tuple[str, float | None] | None:
+        """Returns the oldest pending control request, if any."""
+        return self._requests.pop(0) if self._requests else None
 
-    def lead(self) -> str | None:
-        """Where whoever leads is, as far as that is known. Has it looked up again: it is missed here."""
-        if self._chair is None:
+    def find_leader(self) -> str | None:
+        """Returns the leader's last known address, and asks the launcher to look it up again."""
+        if self._leader_file is None:
             return None
-        chair = Path(self._chair)
-        chair.with_suffix(".missed").touch()
-        return chair.read_text() if chair.exists() else None
+        path = Path(self._leader_file)
+        path.with_suffix(".missed").touch()
+        return path.read_text() if path.exists() else None
 
-    def tell(self, text: str) -> None:
-        """Something has happened."""
-        event = json.loads(text)
+    def on_event(self, encoded: str) -> None:
+        """Handles a ledger event in JSON."""
+        event = json.loads(encoded)
         if event["event"] == "step":
-            return self._step(event)
+            return self._on_step(event)
         if event["event"] == "begun":
-            self._steps = event["steps"]
-        words = _words(event)
-        if words is None:
+            self._total_steps = event["steps"]
+        text = _format_event(event)
+        if text is None:
             return None
         if event["event"] == "layout":
             self._layout = f" · {event['pipelines']}x{event['stages']}" if event["workers"] else ""
-        if self._events is not None:
-            with self._events.open("a") as file:
-                file.write(json.dumps({**event, "text": words}) + "\n")
-        if words.startswith(_WARNINGS) and not self._verbose:
-            warnings.warn(words, stacklevel=3)
-        return self.log(words)
+        if self._events_file is not None:
+            with self._events_file.open("a") as file:
+                file.write(json.dumps({**event, "text": text}) + "\n")
+        if text.startswith(_WARNINGS) and not self._verbose:
+            warnings.warn(text, stacklevel=3)
+        return self.log(text)
 
-    def _step(self, event: dict[str, Any]) -> None:
-        """A line of progress now and then."""
-        if not self.losses:
-            self._said = time.monotonic() - event["seconds"]  # the wait for the first machines is no slowness
+    tell, wish, lead = on_event, next_request, find_leader  # TEMPORARY
+
+    def _on_step(self, event: dict[str, Any]) -> None:
+        """Records the loss, and prints progress periodically."""
+        if not self.losses:  # exclude the wait for the first workers from the throughput
+            self._last_progress = time.monotonic() - event["seconds"]
         self.losses.append(event["loss"])
         self._samples += event["samples"]
-        now, done = time.monotonic(), event["step"] + 1
-        if now - self._said >= _LINE or done == self._steps:
-            rate = self._samples / max(now - self._said, 1e-9)
-            self.log(f"step {done} of {self._steps} · loss {event['loss']:.4f} · {rate:.0f} samples/s{self._layout}")
-            self._said, self._samples = now, 0
+        now, step, total = time.monotonic(), event["step"] + 1, self._total_steps
+        if now - self._last_progress >= _PROGRESS_SECONDS or step == total:
+            rate = self._samples / max(now - self._last_progress, 1e-9)
+            self.log(f"step {step} of {total} · loss {event['loss']:.4f} · {rate:.0f} samples/s{self._layout}")
+            self._last_progress, self._samples = now, 0
 
     def log(self, text: str) -> None:
         """Prints a line of progress, if the run is verbose."""
@@ -352,34 +363,34 @@ class _Watch:
             print(f"dunlin: {text}", file=sys.stderr, flush=True)
 
 
-def _words(event: dict[str, Any]) -> str | None:
-    """What has happened, for people; nothing for what only the ledger is interested in."""
-    machine = f"machine {event.get('worker')}"
+def _format_event(event: dict[str, Any]) -> str | None:
+    """Returns the log message for an event, or `None` if the event belongs only in the ledger."""
+    worker = f"worker {event.get('worker')}"
     match event["event"]:
         case "came":
-            return f"{machine} is there ({event['host']})"
+            return f"{worker} joined ({event['host']})"
         case "noticed":
             within = event.get("within")
-            return f"{machine} will be taken away" + (f" within {within:.0f} s" if within else "")
+            return f"{worker} will be preempted" + (f" within {within:.0f} s" if within else "")
         case "gone":
-            return f"{machine} is gone: {event['why']}"
+            return f"{worker} left: {event['why']}"
         case "layout" if event["workers"]:
-            many = "1 pipeline" if event["pipelines"] == 1 else f"{event['pipelines']} pipelines"
+            pipelines = "1 pipeline" if event["pipelines"] == 1 else f"{event['pipelines']} pipelines"
             stages = "1 stage" if event["stages"] == 1 else f"{event['stages']} stages"
             pause = f", after {event['paused_seconds']:.2f} s" if event["view"] > 1 else ""
-            kept = f"; of the step's micro-batches {event['kept_lanes']} kept" if event["kept_lanes"] else ""
-            return f"{many} of {stages}{pause}: {event['why']}{kept}"
+            kept = f"; kept {event['kept_lanes']} of the step's micro-batches" if event["kept_lanes"] else ""
+            return f"{pipelines} of {stages}{pause}: {event['why']}{kept}"
         case "layout":
-            return f"waiting for machines: {event['why']}"
+            return f"waiting for workers: {event['why']}"
         case "due" | "wired" | "priced" | "released" | "wanted" | "remark" | "ended":
             return str(event["text"])
     return None
 
 
-def _notice() -> tuple[str, float | None]:
-    """What whoever has started this process knows of why it is to end."""
+def _read_preemption_notice() -> tuple[str, float | None]:
+    """Returns the control request for SIGTERM: a drain with the launcher's deadline, or its cancellation."""
     try:
-        known = json.loads(Path(os.environ["DUNLIN_SPOT_NOTICE"]).read_text())
+        notice = json.loads(Path(os.environ["DUNLIN_SPOT_NOTICE"]).read_text())
     except (KeyError, OSError, ValueError):
         return "leave", None
-    return ("stay", None) if known.get("stays") else ("leave", known.get("within"))
+    return ("stay", None) if notice.get("stays") else ("leave", notice.get("within"))

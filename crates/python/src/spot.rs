@@ -1,4 +1,4 @@
-//! Networks of Python's that are cut into pipelines, for `dunlin.spot`.
+//! Bindings for `dunlin.spot`: runs a model written in Python on `dunlin_pipeline`.
 
 use crate::errors::raise;
 use dunlin::Error;
@@ -16,14 +16,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long those that work wait for one that leads.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// How long a worker waits for a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// An object of Python's that has a method for each of the trait's, with arrays for buffers; and one that watches.
+/// A Python object with the methods of [`Network`], which take arrays in place of buffers, and the run's hooks.
 struct Python {
     object: Py<PyAny>,
     watch: Py<PyAny>,
-    /// What it has raised.
+    /// The exception that the object raised, if any.
     raised: Option<PyErr>,
 }
 
@@ -39,7 +39,7 @@ fn buffer(array: &Bytes) -> PyResult<Buffer> {
 }
 
 impl Python {
-    /// Does `work` with the object. What it raises ends the run, and is raised again in the end.
+    /// Calls `work` with the object. An exception ends the run and is raised again afterward.
     fn with<T>(
         &mut self,
         work: impl for<'py> FnOnce(pyo3::Python<'py>, &Bound<'py, PyAny>) -> PyResult<T>,
@@ -132,7 +132,7 @@ impl Network for Python {
     }
 
     fn keep(&mut self, layers: Range<u32>) {
-        // What it raises is raised again when the layers are used.
+        // An exception here recurs when the layers are used.
         let _ = self.with(|_, object| object.call_method1("keep", (layers.start, layers.end)).map(|_| ()));
     }
 
@@ -180,14 +180,14 @@ impl Network for Python {
     }
 }
 
-/// The other object, which is told events as JSON.
+/// The Python hooks object, which receives events as JSON.
 struct Watcher(Py<PyAny>);
 
 impl Watch for Watcher {
     fn tell(&mut self, event: &Event) {
         let text = event.told().to_string();
         pyo3::Python::attach(|py| {
-            if let Err(error) = self.0.bind(py).call_method1("tell", (text,)) {
+            if let Err(error) = self.0.bind(py).call_method1("on_event", (text,)) {
                 error.write_unraisable(py, None);
             }
         });
@@ -196,7 +196,7 @@ impl Watch for Watcher {
     fn wish(&mut self) -> comm::Result<Option<Wish>> {
         let asked = pyo3::Python::attach(|py| {
             py.check_signals()?;
-            self.0.bind(py).call_method0("wish")?.extract::<Option<(String, Option<f64>)>>()
+            self.0.bind(py).call_method0("next_request")?.extract::<Option<(String, Option<f64>)>>()
         });
         let asked = asked.map_err(|error| comm::Error::Failed { status: 3, text: error.to_string() })?;
         Ok(asked.map(|(word, within)| match word.as_str() {
@@ -207,7 +207,7 @@ impl Watch for Watcher {
     }
 }
 
-/// Does `work` while other threads of Python go on; what the network has raised comes before what was made of it.
+/// Runs `work` without the GIL. An exception from the model takes precedence over the error that it caused.
 fn run<T: Send>(
     py: pyo3::Python,
     (network, watch): (Py<PyAny>, Py<PyAny>),
@@ -218,7 +218,7 @@ fn run<T: Send>(
     let outcome = py.detach(|| work(&mut network, &mut watcher));
     outcome.map_err(|error| match network.raised.take() {
         Some(raised) => raised,
-        // By this status `dunlin spot run` knows that another lead can go on from what was saved.
+        // This exit code tells `dunlin spot run` that a new leader can resume from the checkpoint.
         None if error.status() == comm::Lost::GONE => {
             watcher.tell(&Event::Remark { text: error.to_string() });
             PySystemExit::new_err(comm::Lost::GONE)
@@ -227,17 +227,19 @@ fn run<T: Send>(
     })
 }
 
-/// Where all meet: address, token, and whether connections beyond this host may be in the clear.
+/// The rendezvous address, the token, and whether connections to other hosts may be unencrypted.
 type Place = (String, String, bool);
 
 fn hosts((address, token, insecure): Place) -> Hosts {
-    Hosts { token, insecure, patience: PATIENCE, ..Hosts::meet(address, comm::launch::MAX_RANKS) }
+    Hosts { token, insecure, patience: LEADER_TIMEOUT, ..Hosts::meet(address, comm::launch::MAX_RANKS) }
 }
 
-/// Name, milliseconds forth and back for a lane, MiB that are kept between, parameters, bytes of the state.
+/// A layer's name, forward and backward milliseconds per lane, activation MiB, parameter count and state bytes.
 type Measured = (String, f64, f64, f64, f64, f64);
 
-/// Leads a run; alone without a `place`. Gives the steps that were done, unless another has ended it, and those that were to be.
+/// Runs the leader, in a single process if `place` is `None`.
+///
+/// Returns the completed steps (`None` if another leader finished the run) and the total steps.
 #[pyfunction]
 #[expect(clippy::too_many_arguments, reason = "Python calls it by name")]
 #[pyo3(signature = (network, watch, *, place, host, wanted, samples, batch, lanes, epochs, steps, seed, data, layers, hidden, memory_gib, name, stages, interval, save_every, out, terms))]
@@ -301,7 +303,7 @@ pub(crate) fn spot_lead(
     })
 }
 
-/// Works in the run that is led at `place` or where `watch.lead()` says, until that is over or this machine may go. Gives the exit status.
+/// Runs a worker for the leader at `place` or `watch.find_leader()`, until the run ends or the worker has drained. Returns the exit code.
 #[pyfunction]
 pub(crate) fn spot_work(
     py: pyo3::Python,
@@ -314,8 +316,9 @@ pub(crate) fn spot_work(
     let (host, zone, stays) = machine;
     let machine = Machine { host, zone, stays };
     let asked = watch.clone_ref(py);
-    let chair =
-        move |_: &str| pyo3::Python::attach(|py| asked.bind(py).call_method0("lead").ok()?.extract().ok());
+    let chair = move |_: &str| {
+        pyo3::Python::attach(|py| asked.bind(py).call_method0("find_leader").ok()?.extract().ok())
+    };
     let hosts = Hosts { chair: Some(Arc::new(chair)), ..hosts(place) };
     run(py, (network, watch), move |network, watch| {
         match dunlin_pipeline::work(&hosts, (machine, data), network, watch) {

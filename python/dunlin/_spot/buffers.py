@@ -36,7 +36,7 @@ def buffers_of(layer: nn.Module) -> Iterator[Buffer]:
 def identical(one: Tensor, other: Tensor) -> bool:
     """Returns whether two tensors are bitwise identical."""
     # Not with NumPy: that would make the storage non-resizable, and quantization observers resize their buffers.
-    return one.shape == other.shape and flat_bytes(one).equal(flat_bytes(other).to(one.device))
+    return one.shape == other.shape and bool(flat_bytes(one).equal(flat_bytes(other).to(one.device)))
 
 
 def overwrite(tensor: Tensor, value: Tensor) -> None:

@@ -12,6 +12,8 @@ from .model import Model
 from .nested import tensors
 
 _EVAL_MODULES = (nn.modules.batchnorm._BatchNorm, nn.modules.dropout._DropoutNd, nn.MultiheadAttention, nn.RReLU)
+#: TorchScript is being removed from PyTorch.
+_SCRIPT_MODULES = (torch.jit.ScriptModule,) if hasattr(torch.jit, "ScriptModule") else ()
 _NOISE = {"rand", "rand_like", "randn", "randn_like", "normal", "uniform", "bernoulli", "exponential"}
 #: Replaces all random values. It is within the usual range of the continuous distributions in `_NOISE`.
 _CONSTANT = 0.75
@@ -57,9 +59,7 @@ class ComparisonMode(Interceptor):
 def comparison_mode(model: Model) -> Iterator[ComparisonMode]:
     """Makes the standard layers of `model` deterministic and independent of the other samples in the batch."""
     modules = [module for layer in model.layers for module in layer.modules()]
-    training = [
-        each for each in modules if each.training and isinstance(each, (*_EVAL_MODULES, torch.jit.ScriptModule))
-    ]
+    training = [each for each in modules if each.training and isinstance(each, (*_EVAL_MODULES, *_SCRIPT_MODULES))]
     recurrent = {each: each.dropout for each in modules if isinstance(each, nn.RNNBase)}
     mode = ComparisonMode()
     try:

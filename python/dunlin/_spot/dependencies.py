@@ -74,7 +74,7 @@ class _Tracker(Interceptor):
                     value = model.run_layer(index, value)
                 else:
                     value = model.run_loss(map_tensors(torch.clone, value), detached(target))
-            for leaf in _graph_leaves(value):
+            for leaf in graph_leaves(value):
                 self._use(leaf)
                 if not self._owners_of(leaf):
                     self.external_leaves[leaf] = index
@@ -104,7 +104,7 @@ class _Tracker(Interceptor):
             self.cross_layer = f"{self._model.label(self._index)} uses a tensor of layer {min(owners)} directly"
 
 
-def _graph_leaves(value: Any) -> Iterator[Tensor]:
+def graph_leaves(value: Any) -> Iterator[Tensor]:
     """Yields the tensors in which a backward pass from `value` would accumulate gradients."""
     pending: list[Any] = [tensor.grad_fn for tensor in differentiable(value)]
     seen = set()

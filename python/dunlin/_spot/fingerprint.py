@@ -4,7 +4,8 @@ Scripts are compared by structure and behavior, so paths, logging and initial we
 each process evaluates its layers and loss on the same micro-batch with the same synthetic weights.
 """
 
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
@@ -19,6 +20,7 @@ from .codec import Bytes, unpack
 from .comparison_mode import comparison_mode
 from .dataset_digest import scan
 from .divergence import platform_of
+from .gradients import hooks
 from .loss_terms import trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, tensors
@@ -43,6 +45,8 @@ class Fingerprint:
     #: Summaries of computed tensors, which must be equal up to rounding.
     probes: dict[str, list[float]] = field(default_factory=dict)
     is_low_precision: bool = False
+    #: Whether another process on the same platform computes bitwise identical results.
+    is_exact_on_cpu: bool = False
 
     def compare(self, encoded: Bytes) -> str | None:
         """Describes the first difference between a worker's fingerprint and this one."""
@@ -63,16 +67,17 @@ class Fingerprint:
         if not common or any(self.digests[count] != worker.digests[count] for count in common):
             return "its dataset has different samples than the leader's (a random split needs a fixed seed)"
         tolerance = _SAME_PLATFORM if self.platform == worker.platform else _CROSS_PLATFORM
-        if self.is_low_precision or worker.is_low_precision:
+        is_reproducible = self.platform == worker.platform and self.is_exact_on_cpu
+        if (self.is_low_precision or worker.is_low_precision) and not is_reproducible:
             tolerance = _LOW_PRECISION
         for name, expected in self.probes.items():
-            if not dist(expected, worker.probes.get(name, [0, 0])) <= tolerance * hypot(*expected):
+            if not dist(expected, worker.probes.get(name, expected)) <= tolerance * hypot(*expected):
                 return f"{name} differs from the leader's for the same input and weights"
         return None
 
 
-def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], is_worker: bool) -> Fingerprint:
-    """Describes the model, the dataset and `settings`. Overwrites a worker's weights, which the leader will send."""
+def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fingerprint:
+    """Describes the model, the dataset and `settings`."""
     facts = {"the dataset length": len(model.dataset), "the number of layers": len(model), **settings}
     for index, layer in enumerate(model.layers):
         facts[f"layer {index}"] = " ".join(map(_describe_module, layer.modules()))
@@ -80,22 +85,28 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], is_wo
             facts[f"the optimizer of layer {index}"] = _describe_optimizer(model, index)
     facts["the list of shared parameters"] = model.ties.groups
     result = Fingerprint(platform_of(model.device), scan(model), {name: str(each) for name, each in facts.items()})
-    with nullcontext() if is_worker else model.trial(), torch.enable_grad():
+    result.is_exact_on_cpu = settings["exact"] and model.device.type == "cpu"
+    with model.trial():
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.
         value, target = model.load(0, 0, list(range(samples)))
         for index in range(len(model)):
             value = model.run_layer(index, detached(value))
         model.run_loss(value, target)
-        _fill_synthetic(model)
-        _probe(model, samples, result)
-    if not settings["exact"]:
-        result.probes.clear()
+        with _synthetic_state(model):
+            _probe(model, samples, result)
+            if not settings["exact"]:  # only results that this process can reproduce are comparable
+                again = Fingerprint(result.platform, {}, {})
+                _probe(model, samples, again)
+                for name, expected in list(result.probes.items()):
+                    if not dist(expected, again.probes.get(name, [0, 0])) <= _SAME_PLATFORM * hypot(*expected):
+                        del result.probes[name]
     return result
 
 
 def _describe_module(module: nn.Module) -> str:
     words = [
         f"{name}: {each.dtype}{list(each.shape)}{'' if each.requires_grad else ' frozen'}"
+        + " hooked" * bool(hooks(each))
         for name, each in module.named_parameters(recurse=False)
     ]
     words += module._buffers.keys()
@@ -104,9 +115,11 @@ def _describe_module(module: nn.Module) -> str:
 
 
 def _describe_optimizer(model: Model, index: int) -> str:
-    optimizer, words = model.optimizer_factory(list(model.parameters[index])), []
+    with model.ties.originals(model.parameters[index]) as parameters:
+        optimizer, words = model.optimizer_factory(parameters), []
     for group in optimizer.param_groups:
         for name, value in group.items():
+            value = map_tensors(lambda tensor: tensor.item() if tensor.numel() == 1 else tensor, value)
             if name not in _IGNORED_OPTIONS and all(isinstance(leaf, int | float | str) for leaf in leaves(value)):
                 words.append(f"{name}={value}")
         words.append(f"{len(group['params'])} tensors")
@@ -119,19 +132,26 @@ def _pattern(like: Tensor, seed: int = 0) -> Tensor:
     return torch.from_numpy(values).reshape(like.shape).to(like.device, like.dtype)
 
 
-def _fill_synthetic(model: Model) -> None:
-    for layer in model.layers:
-        for seed, (name, tensor) in enumerate([*layer.named_parameters(), *layer.named_buffers()], 1):
-            if tensor.layout != torch.strided:
-                continue
-            if not tensor.is_floating_point():
-                tensor.data.zero_()
-            elif 0 in tensor.stride():  # an expanded tensor cannot hold distinct values
-                tensor.data.fill_(1)
-            elif tensor.ndim > 1:
-                tensor.data.copy_(_pattern(tensor, seed) * (3 / max(prod(tensor.shape[1:]), 1)) ** 0.5)
-            else:  # scales and variances must be positive
-                tensor.data.copy_(_pattern(tensor, seed) / 4 + (0 if "bias" in name or "mean" in name else 1))
+@contextmanager
+def _synthetic_state(model: Model) -> Iterator[None]:
+    """Replaces parameters and buffers without writing to their memory, which the dataset or the loss may share."""
+    saved: dict[Tensor, Tensor] = {}
+    try:
+        for layer in model.layers:
+            for seed, (name, tensor) in enumerate([*layer.named_parameters(), *layer.named_buffers()], 1):
+                if tensor.layout != torch.strided:
+                    continue
+                saved.setdefault(tensor, tensor.data)
+                if not tensor.is_floating_point():
+                    tensor.data = torch.zeros_like(tensor)
+                elif tensor.ndim > 1:
+                    tensor.data = _pattern(tensor, seed) * (3 / max(prod(tensor.shape[1:]), 1)) ** 0.5
+                else:  # scales and variances must be positive
+                    tensor.data = _pattern(tensor, seed) / 4 + (0 if "bias" in name or "mean" in name else 1)
+        yield
+    finally:
+        for tensor, data in saved.items():
+            tensor.data = data
 
 
 def _probe(model: Model, samples: int, result: Fingerprint) -> None:

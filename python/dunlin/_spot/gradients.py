@@ -3,9 +3,14 @@
 Each parameter has a slot: its dense gradient, then the number of micro-batches that produced a dense gradient. The slot
 of a sparse embedding also counts the sparse gradients and the uses of each row. The counts preserve `None` and sparse
 gradients, which optimizers treat differently from zeros.
+
+Hooks on parameters, such as gradient clamping, run once per step on the leader, with the gradient of the global batch.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import torch
@@ -60,6 +65,11 @@ class Slot:
         return gradient.to(self.parameter)
 
 
+def hooks(parameter: Tensor) -> dict[Any, Any]:
+    """Returns the registry of `parameter.register_hook`."""
+    return parameter._backward_hooks or {}
+
+
 class GradientLayout:
     """The slots of all layers."""
 
@@ -76,19 +86,40 @@ class GradientLayout:
             for each in parameters:
                 slots.append(Slot(each, end, each.numel(), 2 + len(each) if each in sparse else 1))
                 end = slots[-1].end
-        self._ties = [[self._layers[layer][position] for layer, position in group] for group in model.ties.groups]
+        #: The slots of each parameter whose gradient the leader completes. The first slot holds the original.
+        self._shared = [[self._layers[layer][position] for layer, position in group] for group in model.ties.groups]
+        tied = {slot.start for slots in self._shared for slot in slots}
+        self._hooked = [slot for slot in self._slots(0, len(model)) if hooks(slot.parameter) and slot.counters == 1]
+        self._shared += [[slot] for slot in self._hooked if slot.start not in tied]
+
+    @contextmanager
+    def hooks_deferred(self) -> Iterator[None]:
+        """Disables the parameter hooks that `finish` runs."""
+        saved = [(hooks(slot.parameter), hooks(slot.parameter).copy()) for slot in self._hooked]
+        for registered, _ in saved:
+            registered.clear()
+        try:
+            yield
+        finally:
+            for registered, contents in saved:
+                registered.update(contents)
 
     def take(self, first: int, last: int) -> list[Floats]:
         """Removes the gradients of a range of layers and returns their part of the vector, in chunks."""
         return [chunk for slot in self._slots(first, last) for chunk in slot.take()]
 
-    def merge_tied(self, vector: Floats) -> list[Tensor]:
-        """Moves the gradients of each shared parameter into its first slot, and returns those slots."""
-        for first, *others in self._ties:
+    def finish(self, vector: Floats, scale: float) -> list[Tensor]:
+        """Sums each tied parameter's gradients in its first slot and runs hooks. Returns the slots that changed."""
+        for first, *others in self._shared:
             for other in others:
                 vector[first.start : first.end] += vector[other.start : other.end]
                 vector[other.start : other.end] = 0
-        return [torch.from_numpy(vector[first.start : first.end]) for first, *_ in self._ties]
+        for slot in self._hooked:
+            if (gradient := slot.decode(vector[slot.start : slot.end].copy(), scale)) is not None:
+                for hook in list(hooks(slot.parameter).values()):
+                    gradient = gradient if (result := hook(gradient)) is None else result
+                vector[slot.start : slot.start + slot.elements] = gradient.float().cpu().numpy().ravel() / scale
+        return [torch.from_numpy(vector[first.start : first.end]) for first, *_ in self._shared]
 
     def norm(self, vector: Floats) -> float:
         """Returns the Euclidean norm of the gradient, without the counts."""
@@ -97,8 +128,8 @@ class GradientLayout:
         return float(sum(float(torch.linalg.vector_norm(part, dtype=torch.float64)) ** 2 for part in parts) ** 0.5)
 
     def assign(self, first: int, last: int, part: Floats, tied: list[Tensor], scale: float) -> None:
-        """Sets the gradients of a range of layers from their `part` of the vector and the result of `merge_tied`."""
-        shared = {slot.start: total for slots, total in zip(self._ties, tied, strict=True) for slot in slots}
+        """Sets the gradients of a range of layers from their `part` of the vector and the result of `finish`."""
+        shared = {slot.start: total for slots, total in zip(self._shared, tied, strict=True) for slot in slots}
         for slot in self._slots(first, last):
             contents, part = part[: slot.end - slot.start], part[slot.end - slot.start :]
             if slot.start in shared:

@@ -162,7 +162,7 @@ class _Tracer(Interceptor):
         )
         size, full_size = _denominator(name, args, kwargs) if is_mean else (1.0, 1.0)
         if size == 0 and is_loss:
-            legacy = {key: None for key in ("size_average", "reduce") if key in kwargs}
+            legacy: dict[str, Any] = {key: None for key in ("size_average", "reduce") if key in kwargs}
             result = function(*args, **{**kwargs, **legacy, "reduction": "sum"})
         elif size == 0:
             result = args[0].nansum()

@@ -37,7 +37,7 @@ class Model:
     ) -> None:
         self.layers = list(layers)
         if not self.layers:
-            raise ValueError("there is no layer")
+            raise ValueError("layers is empty")
         for index, layer in enumerate(self.layers):
             if not isinstance(layer, nn.Module):
                 raise TypeError(f"{self.label(index)} is not a torch.nn.Module; wrap it in one")
@@ -52,6 +52,12 @@ class Model:
         self.ties = Ties(self.layers)
         #: The trainable parameters of each layer.
         self.parameters = [trainable(layer) for layer in self.layers]
+        self._frozen = [
+            (index, name, each)
+            for index, layer in enumerate(self.layers)
+            for name, each in layer.named_parameters()
+            if not each.requires_grad
+        ]
         #: The names of each layer's buffers that changed during profiling.
         self.mutable_buffers: list[list[str]] = [[] for _ in self.layers]
         #: Whether each micro-batch has its own random streams.
@@ -126,9 +132,9 @@ class Model:
         return value
 
     def make_optimizer(self, index: int) -> Optimizer:
-        """Creates the optimizer of a layer."""
-        optimizer = self.optimizer_factory(list(self.parameters[index]))
-        own = set(self.parameters[index])
+        """Creates the optimizer of a layer. Call its `step` within `ties.originals`."""
+        with self.ties.originals(self.parameters[index]) as parameters:
+            own, optimizer = set(parameters), self.optimizer_factory(parameters)
         for group in optimizer.param_groups:
             if any(each.requires_grad and each not in own for each in group["params"]):
                 raise ValueError(
@@ -137,6 +143,15 @@ class Model:
                 )
             group.setdefault("initial_lr", group["lr"])
         return optimizer
+
+    def check_frozen(self) -> None:
+        """Raises `ValueError` if a parameter that has no optimizer now requires a gradient."""
+        for index, name, parameter in self._frozen:
+            if parameter.requires_grad:
+                raise ValueError(
+                    f"parameter {name} of {self.label(index)} was frozen at the start and cannot be unfrozen during "
+                    "training; train each phase in a separate run"
+                )
 
     def zero_grad(self) -> None:
         """Sets all gradients to `None`."""

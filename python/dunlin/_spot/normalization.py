@@ -42,6 +42,11 @@ class LaneLoss:
     has_remainder: bool
     terms: list[Term]
 
+    def normalized(self, value: float, factors: list[float]) -> float:
+        """Returns what the loss `value` becomes when each term is multiplied by its factor."""
+        pairs = zip(self.terms, factors, strict=True)
+        return value + sum((factor - 1) * term.coefficient * term.value for term, factor in pairs)
+
     def encode(self) -> list[Any]:
         """Returns the fields as plain data."""
         return [self.share, self.weight, self.has_remainder, [list(vars(term).values()) for term in self.terms]]
@@ -77,18 +82,22 @@ def second_attempt(loss: Callable[[], Tensor], samples: int, factors: list[float
     return value
 
 
-def resolve(lanes: list[LaneLoss], normalize: bool) -> float | list[list[float]]:
-    """Returns the scale that corrects the first attempt or, if there is none, each lane's factors for a second."""
+def global_factors(lanes: list[LaneLoss], normalize: bool) -> list[list[float]]:
+    """Returns the factor that each term of each lane needs."""
     factors = _factors(lanes) if normalize and len(lanes) > 1 else {}
-    by_lane = [[factors.get(id(term), 1.0) for term in lane.terms] for lane in lanes]
+    return [[factors.get(id(term), 1.0) for term in lane.terms] for lane in lanes]
+
+
+def common_scale(lanes: list[LaneLoss], factors: list[list[float]]) -> float | None:
+    """Returns the scale that corrects the first attempt, or `None` if a second attempt is needed."""
     scales = [1 / lane.weight for lane in lanes if lane.has_remainder]
-    for lane, own in zip(lanes, by_lane, strict=True):
+    for lane, own in zip(lanes, factors, strict=True):
         pairs = zip(lane.terms, own, strict=True)
         scales += [factor / lane.weight for term, factor in pairs if term.value != 0 or not term.is_empty]
     for candidate in [1.0, *scales[:1]]:
         if all(isclose(scale, candidate, rel_tol=_TOLERANCE) for scale in scales):
             return candidate
-    return by_lane
+    return None
 
 
 def _factors(lanes: list[LaneLoss]) -> dict[int, float]:

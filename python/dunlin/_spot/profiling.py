@@ -58,7 +58,7 @@ def _round(model: Model, samples: int, exact: bool) -> tuple[list[LayerProfile],
             )
         if exact and not all(identical(*pair) for pair in zip(*results, strict=True)):
             raise ValueError(
-                f"{model.label(index)} gives other numbers for the same input and seed"
+                f"{model.label(index)} gives different results for the same input and seed"
                 f"{' (or the loss does)' if index + 1 == len(model) else ''}, so a repeated step would differ; "
                 "make it deterministic, or pass exact=False"
             )

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -11,13 +11,14 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .. import _torch_state
-from . import buffers, codec, normalization
+from . import buffers, codec
 from .codec import Bytes, pack, unpack
 from .divergence import Checksums
 from .fingerprint import Fingerprint
 from .gradients import Floats, GradientLayout
 from .model import OPTIMIZER_STREAM, Model
 from .nested import differentiable
+from .step_loss import LaneResult, LossPolicy, StepLoss
 
 #: Step, lane, sample indices, and the lane's share of the step's samples.
 MicroBatch = tuple[int, int, NDArray[np.uint32], float]
@@ -32,11 +33,7 @@ class _InFlight:
     output: Any = None
     snapshots: list[buffers.Snapshot] = field(default_factory=list)
     changed_buffers: dict[int, dict[str, Tensor]] = field(default_factory=dict)
-    loss: normalization.LaneLoss | None = None
-
-    @property
-    def weight(self) -> float:
-        return 1.0 if self.loss is None else self.loss.weight
+    loss: LaneResult | None = None
 
 
 class Replica:
@@ -49,18 +46,16 @@ class Replica:
         schedule: Callable[[int], float] | None = None,
         clip: float | None = None,
         exact: bool = True,
-        normalize: bool = True,
+        policy: LossPolicy | None = None,
         identity: Fingerprint | None = None,
     ) -> None:
-        self._model, self._schedule, self._clip, self._normalize = model, schedule, clip, normalize
-        self._identity = identity
+        self._model, self._schedule, self._clip, self._identity = model, schedule, clip, identity
+        self._loss = StepLoss(model, policy or LossPolicy())
         self._layout, self._checksums = GradientLayout(model), Checksums(model, exact)
         # Recorded now, because `keep` empties parameters.
         self._shapes = [{name: tuple(each.shape) for name, each in layer.named_parameters()} for layer in model.layers]
         self._optimizers: dict[int, Optimizer] = {}
         self._in_flight: dict[int, _InFlight] = {}
-        #: In the second attempt at a step, the factors of each lane's loss terms.
-        self._factors: list[list[float]] | None = None
         self._report: list[Any] = []
         # The results of `review`, for `settle`.
         self._scale = 1.0
@@ -68,7 +63,8 @@ class Replica:
 
     def begin_step(self, correction: Bytes) -> None:
         """Starts an attempt at a step."""
-        self._factors = unpack(correction) if len(correction) else None
+        self._model.check_frozen()
+        self._loss.begin(unpack(correction) if len(correction) else {})
         self._checksums.invalidate()
 
     def forward(self, batch: MicroBatch, first: int, last: int, received: Bytes | None, lean: bool) -> Bytes | float:
@@ -79,24 +75,16 @@ class Replica:
             value = unpack(received, model.device)
         flight = self._in_flight[lane] = _InFlight(value)
         flight.snapshots = [buffers.Snapshot(model.layers[at], model.mutable_buffers[at]) for at in range(first, last)]
-        # A last layer that computes the loss is traced with it, and is never recomputed.
-        is_traced = last == len(model) and model.last_layer_reduces
-
-        def loss() -> Tensor:
-            return model.run_loss(model.run_layer(last - 1, value, step, lane) if is_traced else value, target)
-
+        runs_last_layer = last == len(model) and self._loss.runs_last_layer
         with torch.enable_grad():
-            for index in range(first, last - is_traced):
+            for index in range(first, last - runs_last_layer):
                 value = model.run_layer(index, value, step, lane, lean)
                 if lean:
                     flight.recomputed.add(index)
             if last == len(model):
-                if self._factors is None:
-                    value, flight.loss = normalization.first_attempt(loss, len(samples), share)
-                else:
-                    value = normalization.second_attempt(loss, len(samples), self._factors[lane])
+                flight.loss = self._loss.evaluate((step, lane, len(samples), share), value, target)
         flight.output = value
-        result = float(value.detach()) * flight.weight if last == len(model) else pack(value)
+        result = pack(value) if flight.loss is None else flight.loss.value
         for index, snapshot in enumerate(flight.snapshots, first):
             if changed := snapshot.rewind():
                 flight.changed_buffers[index] = changed
@@ -108,19 +96,19 @@ class Replica:
         """Returns the gradients of the stage's input and of its parameters."""
         _, lane, share = batch
         flight = self._in_flight.pop(lane)
-        outputs = differentiable(flight.output)
-        if received is None:
-            gradients = [torch.full_like(loss, share * flight.weight) for loss in outputs]
+        if flight.loss is not None:
+            outputs, gradients = flight.loss.roots, flight.loss.gradients
         else:
-            gradients = unpack(received)
+            outputs, gradients = differentiable(flight.output), unpack(cast(Bytes, received))
         pairs = [(out, each.to(out.device)) for out, each in zip(outputs, gradients, strict=True) if each is not None]
         for index in flight.changed_buffers.keys() - flight.recomputed:  # recomputation repeats the changes itself
             flight.snapshots[index - first].replay()
         if pairs:
-            torch.autograd.backward([out for out, _ in pairs], [gradient for _, gradient in pairs])
+            with self._layout.hooks_deferred():
+                torch.autograd.backward([out for out, _ in pairs], [gradient for _, gradient in pairs])
         for index in flight.changed_buffers:
             flight.snapshots[index - first].rewind()
-        self._report = [lane, share, flight.changed_buffers, flight.loss and flight.loss.encode()]
+        self._report = [lane, share, flight.changed_buffers, flight.loss and flight.loss.report]
         upstream = pack([each.grad for each in differentiable(flight.inputs)]) if first > 0 else None
         return upstream, self._layout.take(first, last)
 
@@ -135,9 +123,9 @@ class Replica:
         for lane, share, changed, loss in sorted(map(unpack, reports), key=lambda report: report[0]):
             lanes.setdefault(lane, (share, {}))[1].update(changed)
             if loss is not None:
-                losses.append(normalization.LaneLoss.decode(loss))
-        outcome = normalization.resolve(losses, self._normalize) if self._factors is None else 1.0
-        if isinstance(outcome, list):
+                losses.append(loss)
+        outcome = self._loss.review(losses)
+        if isinstance(outcome, dict):
             return pack(outcome)
         self._scale, self._new_buffers = outcome, {}
         for index in sorted({index for _, changed in lanes.values() for index in changed}):
@@ -146,8 +134,8 @@ class Replica:
         return outcome
 
     def settle(self, _step: int, gradient: Floats) -> Bytes:
-        """Returns what every stage needs for its update: the gradient's scale, tied gradients and new buffers."""
-        tied, scale = self._layout.merge_tied(gradient), self._scale
+        """Returns what every stage needs for its update: the scale, tied or hooked gradients, and new buffers."""
+        tied, scale = self._layout.finish(gradient, self._scale), self._scale
         if self._clip is not None:
             scale *= min(1.0, self._clip / (scale * self._layout.norm(gradient) + 1e-6))
         return pack([float(scale), tied, self._new_buffers])
@@ -170,7 +158,8 @@ class Replica:
                 if self._schedule is not None:
                     for group in optimizer.param_groups:
                         group["lr"] = group["initial_lr"] * self._schedule(step)
-                optimizer.step()
+                with self._model.ties.originals(self._model.parameters[index]):
+                    optimizer.step()
         self._model.zero_grad()
 
     def state(self, index: int) -> Bytes:

@@ -10,6 +10,7 @@ from torch import nn
 from .dependencies import find_dependencies
 from .model import Model
 from .profiling import LayerProfile, profile
+from .step_loss import LossPolicy
 from .verification import verify
 
 
@@ -20,8 +21,7 @@ class Plan(NamedTuple):
     #: The maximum number of values per sample that pass between layers.
     width: int
     stages: int | None
-    #: See `verification.Findings.normalize`.
-    normalize: bool
+    policy: LossPolicy
 
 
 def prepare(
@@ -52,12 +52,26 @@ def prepare(
     if dependencies.external_state:
         _report(dependencies.external_state, strict)
     profiles, width = profile(model, micro_batch, exact, is_distributed)
-    findings = verify(model, container, micro_batch, lanes, sum(each.activation_mib for each in profiles))
+    findings = verify(model, container, micro_batch, lanes, exact, sum(each.activation_mib for each in profiles))
     for difference in findings.differences:
         _report(difference, strict)
     if findings.obstacles:
         warnings.warn(f"could not compare a training step with plain PyTorch: {findings.obstacles[0]}", stacklevel=3)
-    return Plan(profiles, width, stages, findings.normalize)
+    if lanes > 1 and (index := _first_batch_norm(model)) is not None:
+        warnings.warn(
+            f"{model.label(index)} computes batch normalization statistics per micro-batch (size {micro_batch}), so "
+            "training differs from plain PyTorch on the global batch; use micro_batches=1, LayerNorm or GroupNorm",
+            stacklevel=3,
+        )
+    return Plan(profiles, width, stages, findings.policy)
+
+
+def _first_batch_norm(model: Model) -> int | None:
+    for index, layer in enumerate(model.layers):
+        for module in layer.modules():
+            if isinstance(module, nn.modules.batchnorm._BatchNorm) and (module.training or module.running_mean is None):
+                return index
+    return None
 
 
 def _check_optimizers(model: Model) -> None:

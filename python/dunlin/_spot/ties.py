@@ -14,12 +14,20 @@ def trainable(module: nn.Module) -> list[nn.Parameter]:
     return [parameter for parameter in module.parameters() if parameter.requires_grad]
 
 
+def _swap(one: nn.Parameter, other: nn.Parameter) -> None:
+    gradients, one.grad, other.grad = (other.grad, one.grad), None, None
+    one.data, other.data = other.data, one.data
+    one.grad, other.grad = gradients
+
+
 class Ties:
     """The reversible replacement of everything that `layers` share by copies."""
 
     def __init__(self, layers: list[nn.Module]) -> None:
         #: A setter, the shared object and its copy.
         self._edits: list[tuple[Callable[[Any], None], Any, Any]] = []
+        #: The shared parameter for each copy.
+        self._originals: dict[nn.Parameter, nn.Parameter] = {}
         seen: set[nn.Module] = set()
         for index, layer in enumerate(layers):
             self._copy_shared_modules(layer, partial(layers.__setitem__, index), seen)
@@ -48,6 +56,21 @@ class Ties:
             for assign, _, copy in self._edits:
                 assign(copy)
 
+    @contextmanager
+    def originals(self, parameters: list[nn.Parameter]) -> Iterator[list[nn.Parameter]]:
+        """Yields `parameters` with each copy replaced by the original, which holds the copy's values meanwhile.
+
+        Optimizers get the originals, because scripts choose parameter groups by identity.
+        """
+        pairs = [(each, self._originals[each]) for each in parameters if each in self._originals]
+        for pair in pairs:
+            _swap(*pair)
+        try:
+            yield [self._originals.get(each, each) for each in parameters]
+        finally:
+            for pair in pairs:
+                _swap(*pair)
+
     def _copy_shared_modules(self, module: nn.Module, assign: Callable[[Any], None], seen: set[nn.Module]) -> None:
         if module in seen:
             self._replace(assign, module, deepcopy(module, {id(each): each for each in module.parameters()}))
@@ -58,6 +81,7 @@ class Ties:
 
     def _copy_parameter(self, layer: nn.Module, shared: nn.Parameter) -> None:
         copy = deepcopy(shared)
+        self._originals[copy] = shared
         for module in layer.modules():
             for name, parameter in list(module._parameters.items()):
                 if parameter is shared:

@@ -2,39 +2,47 @@
 
 1. One micro-batch, with dropout and batch normalization enabled: loss, gradients and buffers.
 2. The update of the per-layer optimizers, against one optimizer with the same gradients.
-3. Several micro-batches against one batch, in `comparison_mode`.
+3. Several micro-batches against one batch, in `comparison_mode`. This selects the `LossPolicy`.
 
 Every comparison leaves the model unchanged.
 """
 
 import random
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from copy import copy, deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 from itertools import accumulate, pairwise
-from math import hypot, isclose, isfinite
+from math import hypot, isfinite
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from .buffers import buffers_of
 from .comparison_mode import ComparisonMode, comparison_mode
-from .model import DATA_STREAM, Model
+from .model import DATA_STREAM, OPTIMIZER_STREAM, Model
 from .nested import call, tensors
 from .normalization import UnalignedTerms
 from .replica import Replica
+from .step_loss import Gather, LossPolicy, can_check
 from .ties import trainable
 
 #: Bounds on the compared batch. Three samples are the fewest that can be split unevenly.
 _MIN_SAMPLES, _MAX_SAMPLES, _MAX_ACTIVATION_MIB = 3, 64, 256
-#: Relative tolerances. Rounding can flip a ReLU or a maximum, which changes gradients much more than values.
-_VALUE_TOLERANCE, _GRADIENT_TOLERANCE = 1e-4, 1e-2
+#: The largest output of a global batch that the leader gathers.
+_MAX_GATHERED_MIB = 256
+#: Relative tolerances for values, and for the gradient or the update of each layer.
+_VALUE_TOLERANCE, _GRADIENT_TOLERANCE = 1e-5, 1e-4
 _LOW_PRECISION_VALUE_TOLERANCE, _LOW_PRECISION_GRADIENT_TOLERANCE = 3e-2, 2e-1
-_ABSOLUTE_TOLERANCE = 1e-6
+_ABSOLUTE_TOLERANCE = 1e-7
+#: Rounding can have much larger effects, for example by flipping a ReLU. A difference therefore counts only if it is
+#: `_NOISE_MARGIN` times larger than the effect of changing the weights by the fraction `_JITTER`.
+_JITTER, _NOISE_MARGIN = 1e-5, 4
+#: The gradient scales of the compared optimizer steps. They expose thresholds and statistics over all parameters.
+_UPDATE_SCALES = (1.0, 1e3, 1e-3, 1.0)
 
 
 @dataclass
@@ -45,8 +53,7 @@ class Findings:
     differences: list[str] = field(default_factory=list)
     #: Why a comparison was impossible.
     obstacles: list[str] = field(default_factory=list)
-    #: Whether to normalize loss terms over the global batch, or only to average micro-batches by their sizes.
-    normalize: bool = True
+    policy: LossPolicy = field(default_factory=LossPolicy)
 
     @contextmanager
     def attempt(self) -> Iterator[None]:
@@ -64,6 +71,8 @@ class _Step:
     loss: float
     gradients: list[list[Tensor | None]]
     buffers: list[dict[str, Tensor]]
+    #: The size of the last layer's output and the target.
+    output_bytes: int = 0
 
 
 def _gradients(model: Model) -> list[list[Tensor | None]]:
@@ -77,7 +86,9 @@ def _buffers(model: Model) -> list[dict[str, Tensor]]:
     ]
 
 
-def verify(model: Model, container: Iterable[nn.Module], micro_batch: int, lanes: int, mib: float) -> Findings:
+def verify(
+    model: Model, container: Iterable[nn.Module], micro_batch: int, lanes: int, exact: bool, mib: float
+) -> Findings:
     """Runs all comparisons. A step has `lanes` micro-batches, each with `mib` MiB of activations."""
     findings = Findings()
     count = max(_MIN_SAMPLES, min(_MAX_SAMPLES, int(_MAX_ACTIVATION_MIB * micro_batch / max(mib, 1e-9))))
@@ -89,8 +100,12 @@ def verify(model: Model, container: Iterable[nn.Module], micro_batch: int, lanes
     single = min(micro_batch, count)
     with findings.attempt():
         findings.differences += _compare_container(model, container, single)
-        findings.differences += _compare_passes(model, [single], findings)
-        findings.differences += _compare_updates(model, _plain_step(model, single))
+        reference = _Reference(model, single, is_split=False)
+        if mismatch := reference.compare([single], findings):
+            findings.differences.append(
+                f"{mismatch}; check for modules or parameters that layers share, or a loss that reads tied weights"
+            )
+        findings.differences += _compare_updates(model, reference.step)
     if lanes == 1 or findings.differences:
         return findings
     # Unequal sizes expose a wrong weighting even if the data are uniform.
@@ -100,11 +115,72 @@ def verify(model: Model, container: Iterable[nn.Module], micro_batch: int, lanes
     if 2 * micro_batch <= count:
         splits.append([micro_batch] * min(lanes, count // micro_batch))
     with findings.attempt():
-        for sizes in splits:
-            if differences := _compare_passes(model, sizes, findings):
-                findings.differences, findings.normalize = differences, False
-                break
+        _compare_splits(model, splits, micro_batch * lanes, exact, findings)
     return findings
+
+
+class _Reference:
+    """A step of plain PyTorch on the first samples. With `is_split`, all steps run in `comparison_mode`."""
+
+    def __init__(self, model: Model, samples: int, is_split: bool) -> None:
+        self._model, self._samples, self._is_split = model, samples, is_split
+        with self._mode():
+            self.step = _plain_step(model, samples)
+
+    def compare(self, sizes: list[int], findings: Findings) -> str | None:
+        """Describes how micro-batches of the given sizes differ from this step, if that can be determined."""
+        if not isfinite(self.step.loss):
+            findings.obstacles.append(f"the loss of the compared batch is {self.step.loss}")
+            return None
+        try:
+            mismatch = self.mismatch(sizes, findings.policy)
+        except UnalignedTerms:  # typically a loop over samples, whose means are meant to be per sample
+            findings.policy = replace(findings.policy, normalize=False)
+            mismatch = self.mismatch(sizes, findings.policy)
+        if mismatch and self.is_random:
+            findings.obstacles.append("the model or the loss uses randomness that cannot be disabled")
+            return None
+        return mismatch
+
+    def mismatch(self, sizes: list[int], policy: LossPolicy) -> str | None:
+        """Describes how a pipeline step differs from this step by more than rounding."""
+        with self._mode():
+            return self.difference(_pipeline_step(self._model, sizes, policy))
+
+    def difference(self, found: _Step) -> str | None:
+        """Describes how `found` differs from this step by more than rounding."""
+        if not _mismatch(self._model, self.step, found):
+            return None
+        return _mismatch(self._model, self.step, found, self._jittered, self.is_low_precision)
+
+    @cached_property
+    def is_random(self) -> bool:
+        """Whether plain PyTorch disagrees with itself when it runs again, with other seeds if they vary."""
+        reseeded = copy(self._model)
+        for offset in [1, 2] if self._is_split else [0]:
+            reseeded.seed = self._model.seed + offset
+            with self._mode():
+                found = _plain_step(reseeded, self._samples)
+            if _mismatch(self._model, self.step, found, is_low_precision=self._model.device.type != "cpu"):
+                return True
+        return False
+
+    @cached_property
+    def is_low_precision(self) -> bool:
+        """Whether any operation uses fewer than 24 significant bits."""
+        with comparison_mode(self._model) as mode:
+            _plain_step(self._model, self._samples)
+        return bool(mode.is_low_precision)
+
+    @cached_property
+    def _jittered(self) -> list[_Step]:
+        if self.is_random:  # randomness must not pass for rounding
+            return []
+        with self._mode():
+            return [_plain_step(self._model, self._samples, jitter=each) for each in (_JITTER, -_JITTER)]
+
+    def _mode(self) -> AbstractContextManager[object]:
+        return comparison_mode(self._model) if self._is_split else nullcontext()
 
 
 def _compare_container(model: Model, container: Iterable[nn.Module], samples: int) -> list[str]:
@@ -114,63 +190,74 @@ def _compare_container(model: Model, container: Iterable[nn.Module], samples: in
     has_hooks = container._forward_hooks or container._forward_pre_hooks
     if type(container).forward in (nn.Sequential.forward, nn.Module.forward) and not has_hooks:
         return []
-    with comparison_mode(model) as mode:
-        whole, chained = _plain_step(model, samples, [container]), _plain_step(model, samples)
-        if not _mismatch(model, whole, chained, mode.is_low_precision) or _is_random(model, samples, [1, 2]):
-            return []
+    chained = _Reference(model, samples, is_split=True)
+    with comparison_mode(model):
+        whole = _plain_step(model, samples, [container])
+    if not chained.difference(whole) or chained.is_random:
+        return []
     name = type(container).__name__
     return [f"`layers` is a {name} whose own forward method or hooks would be skipped; move that code into a layer"]
 
 
-def _compare_passes(model: Model, sizes: list[int], findings: Findings) -> list[str]:
-    """Compares micro-batches of the given sizes with one batch."""
-    is_split, samples = len(sizes) > 1, sum(sizes)
-    with comparison_mode(model) if is_split else nullcontext():
-        expected = _plain_step(model, samples)
-        try:
-            found = _pipeline_step(model, sizes, findings.normalize)
-        except UnalignedTerms:  # typically a loop over samples, whose means are meant to be per sample
-            findings.normalize = False
-            found = _pipeline_step(model, sizes, False)
-        if not isfinite(expected.loss):
-            findings.obstacles.append(f"the loss of the compared batch is {expected.loss}")
-            return []
-        if not _mismatch(model, expected, found, False):
-            return []
-        with comparison_mode(model) as mode:
-            _plain_step(model, samples)
-        if not (mismatch := _mismatch(model, expected, found, mode.is_low_precision)):
-            return []
-        if _is_random(model, samples, [1, 2] if is_split else [0]):
-            findings.obstacles.append("the model or the loss uses randomness that cannot be disabled")
-            return []
-        if not is_split:
-            return [f"{mismatch}; check for modules or parameters that several layers or the loss share"]
-        index = _first_batch_dependent_layer(model, sizes, mode.is_low_precision)
-    if index is not None:
-        return [f"{model.label(index)} combines the samples of a batch, so {mismatch}; use micro_batches=1"]
-    return [
-        f"with micro-batches, {mismatch}. The loss and buffer updates must be means over samples or tokens, not sums "
-        "(reduction='sum') or functions of the whole batch; otherwise use micro_batches=1"
-    ]
+def _compare_splits(model: Model, splits: list[list[int]], batch: int, exact: bool, findings: Findings) -> None:
+    """Selects a policy with which all `splits` match plain PyTorch, or records a difference."""
+    references = {total: _Reference(model, total, is_split=True) for total in set(map(sum, splits))}
+    first = references[sum(splits[0])]
+    # A repeated forward pass must reproduce the outputs that the leader has differentiated.
+    obstacle = None if exact else "with exact=False"
+    if first.step.output_bytes / sum(splits[0]) * batch > _MAX_GATHERED_MIB * 2**20:
+        obstacle = f"for outputs above {_MAX_GATHERED_MIB} MiB per global batch"
+
+    def can_gather(sizes: list[int]) -> bool:
+        with suppress(Exception):  # for example, the batch is not the first dimension of the output
+            return not obstacle and not references[sum(sizes)].mismatch(sizes, LossPolicy(gather=Gather.ALWAYS))
+        return False
+
+    for sizes in splits:
+        if not (mismatch := references[sum(sizes)].compare(sizes, findings)):
+            continue
+        if all(map(can_gather, splits)):
+            findings.policy = LossPolicy(gather=Gather.ALWAYS)
+            return
+        findings.policy = LossPolicy(normalize=False)
+        if (index := _first_batch_dependent_layer(model, sizes, first.is_low_precision)) is not None:
+            cause = f"{model.label(index)} combines the samples of a batch, so {mismatch}; use micro_batches=1"
+        else:
+            obstacle = obstacle or "if it uses parameters directly, or if the batch is not the output's first dimension"
+            cause = (
+                f"with micro-batches, {mismatch}. Layers and buffer updates must treat samples independently. A loss "
+                f"that is a sum (reduction='sum') or a function of the whole batch is not supported {obstacle}. "
+                "Use a mean over samples or tokens, or micro_batches=1"
+            )
+        findings.differences.append(cause)
+        return
+    if can_check(model) and isfinite(first.step.loss) and can_gather(splits[0]):
+        findings.policy = replace(findings.policy, gather=Gather.IF_NEEDED)
 
 
-def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = None) -> _Step:
+def _plain_step(model: Model, samples: int, layers: list[nn.Module] | None = None, jitter: float = 0) -> _Step:
+    """Runs plain PyTorch. With `jitter`, each weight first changes by up to that fraction, as if by rounding."""
     with model.trial(), model.ties.restored():
+        generator = torch.Generator().manual_seed(0)
+        for parameter in nn.ModuleList(model.layers).parameters() if jitter else []:
+            if parameter.is_floating_point():  # `randint`, because `comparison_mode` replaces continuous noise
+                signs = torch.randint(-1, 2, parameter.shape, generator=generator).to(parameter)
+                parameter.data.mul_(1 + jitter * signs)
         value, target = model.load(0, 0, list(range(samples)))
         for index, layer in enumerate(layers or model.layers):
             model.reseed(0, 0, index)
             value = call(layer, value)
+        size = sum(each.numel() * each.element_size() for each in tensors([value, target]))
         loss = model.run_loss(value, target)
         buffers = _buffers(model)  # activation checkpointing would update them a second time
         if loss.requires_grad:
             loss.backward()
-        return _Step(float(loss.detach()), _gradients(model), buffers)
+        return _Step(float(loss.detach()), _gradients(model), buffers, size)
 
 
-def _pipeline_step(model: Model, sizes: list[int], normalize: bool) -> _Step:
+def _pipeline_step(model: Model, sizes: list[int], policy: LossPolicy) -> _Step:
     """Drives a replica through one step as `crates/pipeline` does, up to the optimizer."""
-    replica = Replica(model, normalize=normalize)
+    replica = Replica(model, policy=policy)
     outcome: Any = np.zeros(0, np.uint8)
     with model.trial():
         while isinstance(outcome, np.ndarray):
@@ -188,29 +275,37 @@ def _pipeline_step(model: Model, sizes: list[int], normalize: bool) -> _Step:
         return _Step(loss * outcome, _gradients(model), _buffers(model))
 
 
-def _is_random(model: Model, samples: int, seed_offsets: list[int]) -> bool:
-    """Returns whether plain PyTorch disagrees with itself when it runs again with these seeds."""
-    expected, reseeded = _plain_step(model, samples), copy(model)
-    for offset in seed_offsets:
-        reseeded.seed = model.seed + offset
-        found = _plain_step(reseeded, samples)
-        if not isclose(expected.loss, found.loss, rel_tol=1e-6) or _mismatch(model, expected, found, False):
-            return True
-    return False
+def _mismatch(
+    model: Model, expected: _Step, found: _Step, jittered: Sequence[_Step] = (), is_low_precision: bool = False
+) -> str | None:
+    """Describes the first difference that exceeds both the tolerance and the deviation of the `jittered` steps."""
 
+    def exceeds(select: Callable[[_Step], list[Any]], limit: float) -> bool:
+        error, *noise = (hypot(*map(_distance, select(expected), select(each))) for each in [found, *jittered])
+        return error > limit + _NOISE_MARGIN * max(noise, default=0) + _ABSOLUTE_TOLERANCE
 
-def _mismatch(model: Model, expected: _Step, found: _Step, is_low_precision: bool) -> str | None:
+    def buffer(index: int, name: str, step: _Step) -> list[Any]:
+        return [step.buffers[index].get(name)]
+
+    def gradient(index: int, step: _Step) -> list[Any]:
+        return step.gradients[index]
+
     tolerance = _LOW_PRECISION_VALUE_TOLERANCE if is_low_precision else _VALUE_TOLERANCE
     for index, buffers in enumerate(expected.buffers):
         for name, value in buffers.items():
-            if _distance(value, found.buffers[index].get(name)) > tolerance * _norm(value) + _ABSOLUTE_TOLERANCE:
+            if exceeds(partial(buffer, index, name), tolerance * _norm(value)):
                 return f"buffer {name} of {model.label(index)} gets a different value"
-    if not isclose(expected.loss, found.loss, rel_tol=tolerance, abs_tol=_ABSOLUTE_TOLERANCE):
-        return f"the loss is {found.loss:.6g} instead of {expected.loss:.6g}"
-    tolerance = _LOW_PRECISION_GRADIENT_TOLERANCE if is_low_precision else _GRADIENT_TOLERANCE
-    errors = [hypot(*map(_distance, *pair)) for pair in zip(expected.gradients, found.gradients, strict=True)]
-    if hypot(*errors) > tolerance * hypot(*map(_norm, tensors(expected.gradients))) + _ABSOLUTE_TOLERANCE:
-        return f"the gradient of {model.label(errors.index(max(errors)))} differs"
+    is_off = exceeds(lambda step: [torch.tensor(step.loss, dtype=torch.float64)], tolerance * abs(expected.loss))
+    if is_off or isfinite(found.loss) != isfinite(expected.loss):
+        return f"the loss is {found.loss:.7g} instead of {expected.loss:.7g}"
+    total = hypot(*map(_norm, tensors(expected.gradients)))
+    for index in reversed(range(len(model))):
+        own = hypot(*map(_norm, tensors(expected.gradients[index])))
+        limit = (
+            _LOW_PRECISION_GRADIENT_TOLERANCE * total if is_low_precision else _GRADIENT_TOLERANCE * (own + total / 100)
+        )
+        if exceeds(partial(gradient, index), limit):
+            return f"the gradient of {model.label(index)} differs"
     return None
 
 
@@ -229,17 +324,19 @@ def _first_batch_dependent_layer(model: Model, sizes: list[int], is_low_precisio
 
     def outputs(start: int, end: int) -> list[list[Tensor]]:
         value, by_layer = model.load(0, 0, list(range(start, end)))[0], []
-        with model.trial():
+        with model.trial(), comparison_mode(model):
             for index in range(len(model)):
                 value = model.run_layer(index, value)
                 by_layer.append([each.detach().real.flatten().float().clone() for each in tensors(value)])
         return by_layer
 
-    tolerance = _LOW_PRECISION_VALUE_TOLERANCE if is_low_precision else _VALUE_TOLERANCE
+    tolerance = _LOW_PRECISION_VALUE_TOLERANCE if is_low_precision else _GRADIENT_TOLERANCE
     lanes = [outputs(*bounds) for bounds in pairwise(accumulate(sizes, initial=0))]
     for index, expected in enumerate(outputs(0, sum(sizes))):
         for whole, *parts in zip(expected, *(lane[index] for lane in lanes), strict=False):
             joined = torch.cat(parts)
+            if len(whole) == 1 and len(joined) == len(sizes):  # a mean, such as an auxiliary loss
+                joined = (joined * joined.new_tensor(sizes)).sum(0, keepdim=True) / sum(sizes)
             if len(joined) == len(whole) and _distance(joined.sort()[0], whole.sort()[0]) > tolerance * _norm(whole):
                 return index
     return None
@@ -248,24 +345,41 @@ def _first_batch_dependent_layer(model: Model, sizes: list[int], is_low_precisio
 def _compare_updates(model: Model, step: _Step) -> list[str]:
     """Compares the optimizers on identical gradients, because Adam would amplify rounding differences."""
 
-    def update(optimizers: Callable[[], Iterable[Optimizer]]) -> list[list[Tensor]]:
-        with model.trial() as saved, ComparisonMode().active():
-            for layer, gradients in zip(model.layers, step.gradients, strict=True):
-                for parameter, gradient in zip(trainable(layer), gradients, strict=True):
-                    parameter.grad = None if gradient is None else gradient.clone()
-            for optimizer in optimizers():
-                state = deepcopy(optimizer.state_dict())  # the factory may return the same object again
-                optimizer.step()
-                optimizer.load_state_dict(state)
+    def update(is_per_layer: bool, seed: int = 0) -> list[list[Tensor]]:
+        with (
+            model.trial() as saved,
+            nullcontext() if is_per_layer else model.ties.restored(),
+            ComparisonMode().active(),
+        ):
+            model.reseed(seed, OPTIMIZER_STREAM, 0)
+            if is_per_layer:
+                optimizers = [(model.make_optimizer(at), own) for at, own in enumerate(model.parameters) if own]
+            else:
+                optimizers = [(model.optimizer_factory(trainable(nn.ModuleList(model.layers))), [])]
+            states = [deepcopy(optimizer.state_dict()) for optimizer, _ in optimizers]
+            for scale in _UPDATE_SCALES:
+                for layer, gradients in zip(model.layers, step.gradients, strict=True):
+                    for parameter, gradient in zip(trainable(layer), gradients, strict=True):
+                        parameter.grad = None if gradient is None else gradient * scale
+                for optimizer, parameters in optimizers:
+                    with model.ties.originals(parameters):
+                        optimizer.step()
+            for (optimizer, _), state in zip(optimizers, states, strict=True):
+                optimizer.load_state_dict(state)  # the factory may return the same object again
             return [[each.detach().cpu() - saved[each] for each in trainable(layer)] for layer in model.layers]
 
-    with model.ties.restored():
-        expected = update(lambda: [model.optimizer_factory(trainable(nn.ModuleList(model.layers)))])
-    found = update(lambda: (model.make_optimizer(index) for index in range(len(model)) if model.parameters[index]))
-    for index, (wanted, actual) in enumerate(zip(expected, found, strict=True)):
-        if hypot(*map(_distance, wanted, actual)) > _GRADIENT_TOLERANCE * hypot(*map(_norm, wanted)):
-            return [
-                f"the optimizer updates {model.label(index)} differently when it is created per layer; it must treat "
-                "each parameter independently of the others (use `clip` to limit the global gradient norm)"
-            ]
-    return []
+    def first_difference(expected: list[list[Tensor]], found: list[list[Tensor]]) -> int | None:
+        for index, (wanted, actual) in enumerate(zip(expected, found, strict=True)):
+            if hypot(*map(_distance, wanted, actual)) > _GRADIENT_TOLERANCE * hypot(*map(_norm, wanted)):
+                return index
+        return None
+
+    expected = update(is_per_layer=False)
+    index = first_difference(expected, update(is_per_layer=True))
+    # An optimizer with stochastic rounding also disagrees with itself.
+    if index is None or first_difference(expected, update(is_per_layer=False, seed=1)) is not None:
+        return []
+    return [
+        f"the optimizer updates {model.label(index)} differently when it is created per layer; it must treat "
+        "each parameter independently of the others (use `clip` to limit the global gradient norm)"
+    ]

@@ -28,7 +28,7 @@ IS_WORKER = os.environ.get("DUNLIN_SPOT_ROLE") == "work"
 
 
 class Points:
-    """Pairs of points and classes, which notice who asks for them."""
+    """A dataset of points and classes that injects faults as it is read."""
 
     def __init__(self, out: Path, faults: dict[str, int]) -> None:
         torch.manual_seed(5)
@@ -42,10 +42,10 @@ class Points:
     def __len__(self) -> int:
         return SAMPLES
 
-    def __getitem__(self, at: int) -> Any:
+    def __getitem__(self, index: int) -> Any:
         self.seen += self.is_training
-        self.meet("work", self.seen)
-        return self.points[at], self.classes[at]
+        self.inject("work", self.seen)
+        return self.points[index], self.classes[index]
 
     def claim(self, fault: str) -> bool:
         """Returns whether this process is the first to reach a fault."""
@@ -55,8 +55,8 @@ class Points:
             return False
         return True
 
-    def meet(self, role: str, count: int) -> None:
-        """Does what is to happen to a process of this role now."""
+    def inject(self, role: str, count: int) -> None:
+        """Triggers the faults that are due for a process with this role."""
         if os.environ.get("DUNLIN_SPOT_ROLE") != role:
             return
         for fault, after in self.faults.items():
@@ -65,7 +65,7 @@ class Points:
 
 
 class Head(nn.Module):
-    """Has its weights from another layer."""
+    """An output layer that shares weights with another layer."""
 
     def __init__(self, other: nn.Linear) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ class Head(nn.Module):
         self.last = nn.Linear(6, 4)
 
     def forward(self, x: torch.Tensor) -> Any:
-        """Of samples x numbers."""
+        """Returns the class scores."""
         return self.last(x @ self.other.weight)
 
 
@@ -82,7 +82,7 @@ def main() -> None:
     faults = {word.split("=")[0]: int(word.split("=")[1]) for word in sys.argv[2:]}
     memory = faults.pop("memory", 0) / 2**30
     if IS_WORKER:
-        torch.manual_seed(os.getpid())  # nobody has to begin like the others
+        torch.manual_seed(os.getpid())  # initial weights may differ between workers
     else:
         torch.manual_seed(1)
     first = nn.Linear(6, 32)
@@ -96,7 +96,7 @@ def main() -> None:
 
     def rate(step: int) -> float:
         points.is_training = True
-        points.meet("lead", step)
+        points.inject("lead", step)
         if IS_WORKER and step == faults.get("diverge") and points.claim("diverge"):
             return 2.0
         if (out / "slow").exists():
@@ -120,7 +120,7 @@ def main() -> None:
     )
     state = [each for layer in layers for each in layer.state_dict().values()]
     digest = hashlib.md5(b"".join(each.numpy().tobytes() for each in state)).hexdigest()
-    assert layers[3].other.weight is first.weight, "what was shared is shared again"
+    assert layers[3].other.weight is first.weight, "tied weights must be restored"
     # The last step of an epoch has few samples.
     losses = done.losses or [1.0]
     print(done.steps, losses[-1].hex(), digest, sum(losses[:4]) / sum(losses[-5:-1] or [1.0]))

@@ -71,6 +71,27 @@ LOSSES = {
 }
 
 
+def contrastive(logits, _):
+    features = F.normalize(logits.flatten(1) + 0.1)
+    return F.cross_entropy(features @ features.T, torch.arange(len(features)))
+
+
+def dice(logits, y):
+    scores, truth = logits.softmax(1), F.one_hot(y.relu(), CLASSES).mT
+    return 1 - (2 * (scores * truth).sum((0, 2)) / (scores + truth).sum((0, 2))).mean()
+
+
+#: Losses that are not sums of means.
+BATCH_LOSSES = {
+    "sum": lambda x, y: 0.05 * F.cross_entropy(x, y, reduction="sum"),
+    "rmse": lambda x, y: F.mse_loss(x[:, 0], y.relu() / 10).sqrt(),
+    "contrastive": contrastive,
+    "small_dice_term": lambda x, y: F.cross_entropy(x, y) + 0.01 * dice(x, y),
+    "hard_examples": lambda x, y: token_losses(x, y).flatten().topk(len(y))[0].mean(),
+    "batch_class_weights": lambda x, y: F.cross_entropy(x, y, 1 / (1 + y[y >= 0].bincount(minlength=CLASSES))),
+}
+
+
 class Masked(NamedTuple):
     """Values and their padding mask."""
 
@@ -133,7 +154,7 @@ def random_program(seed, loss=None):
     optimizers = [spot.SGD(lr=0.05), spot.SGD(lr=0.02, momentum=0.9)]
     if not is_sparse:
         optimizers += [spot.SGD(lr=0.05, weight_decay=0.1), spot.AdamW(lr=0.01, weight_decay=0.5, eps=1e-3)]
-    function = LOSSES[loss or rng.choice(list(LOSSES))]
+    function = (LOSSES | BATCH_LOSSES)[loss or rng.choice(list(LOSSES))]
     return Program(
         model,
         lambda logits, target: function(logits, target["labels"]),

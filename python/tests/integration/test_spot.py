@@ -6,7 +6,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-import torch
 from spot_support import SCRIPT, fault_free_result, launch
 
 
@@ -21,9 +20,9 @@ def test_one_process_learns(alone: list[str]) -> None:
 
 
 @pytest.mark.parametrize("faults", [("lead-1=15",), ("work-1=60", "work-2=150", "work-notice=200")])
-def test_machines_come_and_go_and_the_bits_stay(tmp_path: Path, alone: list[str], faults: tuple[str, ...]) -> None:
+def test_failures_leave_the_result_bitwise_identical(tmp_path: Path, alone: list[str], faults: tuple[str, ...]) -> None:
     found = launch(SCRIPT, tmp_path, *faults, workers=3).stdout.split()
-    # Whoever leads after another has not seen all losses.
+    # A restarted leader has not seen all losses.
     assert found[:3] == alone[:3]
     assert all((tmp_path / f"{fault.split('=')[0]}.done").exists() for fault in faults)
     audit = subprocess.run(
@@ -38,17 +37,17 @@ def test_machines_come_and_go_and_the_bits_stay(tmp_path: Path, alone: list[str]
         assert [event for event in events if event["event"] == "gone" and event["handed_over"]]
 
 
-def test_a_network_that_no_machine_can_hold_learns_in_stages(tmp_path: Path, alone: list[str]) -> None:
+def test_a_model_too_large_for_one_worker_trains_in_stages(tmp_path: Path, alone: list[str]) -> None:
     assert launch(SCRIPT, tmp_path, "memory=24000", "work-1=60", workers=3).stdout.split()[:3] == alone[:3]
     events = [json.loads(line) for line in (tmp_path / "run" / "ledger.jsonl").read_text().splitlines()]
     assert min(event["stages"] for event in events if event["event"] == "layout" and event["workers"]) > 1
 
 
 def test_the_example_of_the_manual_runs(tmp_path, monkeypatch):
-    page = (Path(__file__).parents[3] / "docs" / "preemptible.md").read_text()
-    dataset = torch.utils.data.TensorDataset(torch.randint(65, (600, 8)), torch.randint(65, (600,)))
+    page = (Path(__file__).parents[3] / "docs/guides/pytorch.md").read_text()
+    _, section = page.split("## Pipeline-parallel training")
     monkeypatch.chdir(tmp_path)
-    exec(page.split("```python\n")[1].split("```")[0], {"dataset": dataset})
+    exec(section.split("```python\n")[1].split("```")[0], {})
     assert (tmp_path / "model.pt").exists()
 
 

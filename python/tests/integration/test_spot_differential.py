@@ -6,7 +6,7 @@ import pytest
 import spot_programs
 import torch
 from dunlin import spot
-from spot_programs import LOSSES, Masked, as_dict, random_program
+from spot_programs import BATCH_LOSSES, LOSSES, Masked, as_dict, random_program
 from spot_support import Program, assert_matches_plain, classifier, launch, ledger
 from torch import nn
 from torch.ao import quantization
@@ -21,12 +21,12 @@ def test_random_feature_combinations(seed):
     assert_matches_plain(lambda: random_program(seed))
 
 
-@pytest.mark.parametrize(("seed", "loss"), list(enumerate(LOSSES, 100)))
+@pytest.mark.parametrize(("seed", "loss"), list(enumerate(LOSSES | BATCH_LOSSES, 100)))
 def test_losses_are_normalized_over_the_global_batch(seed, loss):
     assert_matches_plain(lambda: random_program(seed, loss))
 
 
-@pytest.mark.parametrize(("seed", "loss", "stages"), [(1, "two_heads", 2), (2, "masked_sum", 1)])
+@pytest.mark.parametrize(("seed", "loss", "stages"), [(1, "two_heads", 2), (2, "masked_sum", 1), (3, "contrastive", 2)])
 def test_workers_are_bitwise_identical_to_one_process(seed, loss, stages, tmp_path):
     launch(spot_programs.__file__, seed, loss, stages, tmp_path, workers=2)
     program = random_program(seed, loss)
@@ -45,6 +45,77 @@ def test_a_single_denominator_needs_no_second_attempt(loss):
         return sum(sizes)
 
     assert samples_processed(2) - samples_processed(1) == len(random_program(0, loss).data)
+
+
+def per_sample(x, y):
+    return F.cross_entropy(x, y, reduction="none")
+
+
+RARE_PADDING = {
+    "reciprocal": lambda x, y: per_sample(x, y).sum() * (y >= 0).sum().float().reciprocal(),
+    "python_count": lambda x, y: per_sample(x, y).sum() / sum(1 for label in y if label >= 0),
+    "keepdim": lambda x, y: (per_sample(x, y).sum(0, keepdim=True) / (y >= 0).sum(0, keepdim=True)).squeeze(),
+    "branches": lambda x, y: per_sample(x, y)[y >= 0].mean() if (y < 0).any() else F.cross_entropy(x, y),
+}
+
+
+@pytest.mark.parametrize("loss", RARE_PADDING)
+def test_padding_that_the_startup_comparison_does_not_see(loss):
+    class PaddedLater(list):
+        is_training = False
+
+        def __getitem__(self, index):
+            x, y = super().__getitem__(index)
+            return x, torch.tensor(-100) if self.is_training and index >= 12 and index % 5 == 0 else y
+
+    def make():
+        data = PaddedLater(classifier().data)
+
+        def schedule(_step):
+            data.is_training = True
+            return 1
+
+        return replace(classifier(loss=RARE_PADDING[loss], schedule=schedule), data=data)
+
+    assert_matches_plain(make)
+
+
+def test_the_leader_does_not_evaluate_a_loss_that_depends_on_the_last_forward_pass():
+    def make():
+        program, state = classifier(), {"step": 0}
+        program.model[0].register_forward_pre_hook(lambda _, inputs: state.update(mean=inputs[0].mean().item()))
+        return replace(
+            program,
+            loss=lambda x, y: F.cross_entropy(x, y) + min(state["step"], 1) * state["mean"],
+            schedule=lambda step: state.update(step=step) or 1,
+        )
+
+    # The schedules run at different times in the first two steps.
+    torch.testing.assert_close(make().train()[2:], make().plain()[2:], rtol=1e-5, atol=1e-5)
+
+
+def test_parameter_hooks_receive_the_gradient_of_the_global_batch():
+    def make():
+        program = classifier(loss=nn.CrossEntropyLoss(ignore_index=0), clip=0.2)
+        for parameter in program.model.parameters():
+            parameter.register_hook(lambda gradient: gradient.clamp(-0.05, 0.05))
+        return program
+
+    assert_matches_plain(make)
+
+
+def test_parameter_groups_chosen_by_identity_include_tied_weights():
+    def make():
+        program = classifier(nn.Linear(8, 8), nn.Linear(8, 8))
+        shared = program.model[2].weight = program.model[1].weight
+
+        def optimizer(parameters):
+            groups = [{"params": [each], "weight_decay": 0.1 * (each is shared)} for each in parameters]
+            return torch.optim.AdamW(groups, lr=0.01, eps=1e-3)
+
+        return replace(program, optimizer=optimizer)
+
+    assert_matches_plain(make)
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.SparseAdam, torch.optim.Adagrad])

@@ -1,4 +1,4 @@
-"""Runs of several launchers, each of which stands for a machine: who leads them, and which are worth their price."""
+"""Runs with one launcher per simulated host: leader failover, waiting for workers, and prices."""
 
 import contextlib
 import json
@@ -17,75 +17,87 @@ import pytest
 from spot_support import SCRIPT, fault_free_result
 
 
-class Machines:
-    """Processes that end with the test. They train slowly until `finish`."""
+class Hosts:
+    """Processes that are killed when the test ends. Training is slowed down until `finish`."""
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self.all: dict[str, subprocess.Popen[str]] = {}
-        (folder / "slow").touch()
+        (directory / "slow").touch()
 
     def start(self, name: str, *command: str | Path) -> None:
-        """Any program."""
-        with (self.folder / f"{name}.said").open("w") as said:
+        """Starts a program."""
+        with (self.directory / f"{name}.log").open("w") as log:
             self.all[name] = subprocess.Popen(
                 command,
-                cwd=self.folder,
+                cwd=self.directory,
                 stdout=subprocess.PIPE,
-                stderr=said,
+                stderr=log,
                 text=True,
                 start_new_session=True,
             )
 
     def launch(self, name: str, *flags: str) -> None:
-        """A machine with one worker."""
+        """Starts a launcher with one worker."""
         self.start(
-            name, "dunlin", "spot", "run", "-n", "1", "--name", name, *flags, "--", sys.executable, SCRIPT, self.folder
+            name,
+            "dunlin",
+            "spot",
+            "run",
+            "-n",
+            "1",
+            "--name",
+            name,
+            *flags,
+            "--",
+            sys.executable,
+            SCRIPT,
+            self.directory,
         )
 
-    def said(self, name: str) -> str:
-        """So far."""
-        return (self.folder / f"{name}.said").read_text()
+    def log(self, name: str) -> str:
+        """Returns the standard error of a process so far."""
+        return (self.directory / f"{name}.log").read_text()
 
     def events(self, kind: str, file: str = "run/ledger.jsonl") -> list[dict[str, Any]]:
-        """Those of a kind in a file of them."""
-        path = self.folder / file
+        """Returns the events of one kind in a JSON Lines file."""
+        path = self.directory / file
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
         return [event for event in map(json.loads, lines) if event["event"] == kind]
 
     def until(self, what: str, find: Callable[[], Any]) -> Any:
-        """What is found, once something is."""
+        """Polls `find` until its result is true, and returns that result."""
         end = time.monotonic() + 120
         while not (found := find()):
-            assert time.monotonic() < end, f"no {what}:\n" + "\n".join(map(self.said, self.all))
+            assert time.monotonic() < end, f"no {what}:\n" + "\n".join(map(self.log, self.all))
             time.sleep(0.05)
         return found
 
     def finish(self, name: str) -> list[str]:
-        """What the machine prints that leads the run to its end."""
-        (self.folder / "slow").unlink()
-        words = self.all[name].communicate(timeout=120)[0].split()
-        assert self.all[name].returncode == 0, self.said(name)
-        return words
+        """Lets the run finish at full speed, and returns the output of its leader."""
+        (self.directory / "slow").unlink()
+        output = self.all[name].communicate(timeout=120)[0].split()
+        assert self.all[name].returncode == 0, self.log(name)
+        return output
 
     def audit(self) -> subprocess.CompletedProcess[str]:
-        """With every decision made again."""
+        """Audits the run and replays every decision."""
         command = ["dunlin", "audit", "run", "--replay", "--json"]
-        return subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
+        return subprocess.run(command, cwd=self.directory, capture_output=True, text=True, check=False)
 
 
 @pytest.fixture
-def machines(tmp_path: Path) -> Iterator[Machines]:
-    made = Machines(tmp_path)
-    yield made
-    for process in made.all.values():
+def hosts(tmp_path: Path) -> Iterator[Hosts]:
+    started = Hosts(tmp_path)
+    yield started
+    for process in started.all.values():
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
 
 @pytest.fixture(scope="module")
-def bits() -> list[str]:
+def expected() -> list[str]:
     return fault_free_result()[:3]
 
 
@@ -95,67 +107,67 @@ def address() -> str:
 
 
 @pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed (Debian: etcd-server)")
-def test_another_machine_leads_after_a_kill_and_after_a_notice(machines: Machines, bits: list[str]) -> None:
+def test_the_leader_fails_over_after_a_kill_and_after_a_notice(hosts: Hosts, expected: list[str]) -> None:
     etcd = address()
     urls = [f"--{flag}-client-urls=http://{etcd}" for flag in ("listen", "advertise")]
-    machines.start("etcd", "etcd", *urls, f"--listen-peer-urls=http://{address()}")
-    left = ["a", "b", "c", "d"]
-    for name in left:
-        machines.launch(name, "--coordinator", f"etcd://{etcd}/test", "--listen", address())
+    hosts.start("etcd", "etcd", *urls, f"--listen-peer-urls=http://{address()}")
+    survivors = ["a", "b", "c", "d"]
+    for name in survivors:
+        hosts.launch(name, "--coordinator", f"etcd://{etcd}/test", "--listen", address())
 
     def leader() -> str:
-        """Who leads, once all that are left have come to it and it has counted a step."""
-        (name,) = machines.until("lead", lambda: [one for one in left if "this machine leads" in machines.said(one)])
-        machines.until("workers", lambda: machines.said(name).count("is there") >= len(left))
-        steps = len(machines.events("step"))
-        machines.until("step", lambda: len(machines.events("step")) > steps)
-        left.remove(name)
+        """Returns the leader once all surviving workers have joined it and it has completed a step."""
+        (name,) = hosts.until("lead", lambda: [one for one in survivors if "this machine leads" in hosts.log(one)])
+        hosts.until("workers", lambda: hosts.log(name).count(" joined (") >= len(survivors))
+        steps = len(hosts.events("step"))
+        hosts.until("step", lambda: len(hosts.events("step")) > steps)
+        survivors.remove(name)
         return str(name)
 
-    os.killpg(machines.all[leader()].pid, signal.SIGKILL)
-    noticed = machines.all[leader()]
+    os.killpg(hosts.all[leader()].pid, signal.SIGKILL)
+    noticed = hosts.all[leader()]
     noticed.terminate()
     assert (noticed.communicate(timeout=120)[0], noticed.returncode) == ("", 0)
-    assert machines.finish(leader())[:3] == bits
-    last = machines.all[left[0]]
-    assert (last.communicate(timeout=120)[0], last.returncode) == ("", 0), "nobody takes over a run that has ended"
-    assert len(machines.events("begun")) == 3
-    assert len(machines.events("step")) <= 41
-    assert machines.audit().returncode == 0
+    assert hosts.finish(leader())[:3] == expected
+    last = hosts.all[survivors[0]]
+    assert (last.communicate(timeout=120)[0], last.returncode) == ("", 0), "a finished run needs no new leader"
+    assert len(hosts.events("begun")) == 3
+    assert len(hosts.events("step")) <= 41
+    assert hosts.audit().returncode == 0
 
 
-def test_a_dear_machine_is_let_go_and_the_bill_has_its_price(machines: Machines, bits: list[str]) -> None:
-    (machines.folder / "prices.csv").write_text("seconds;dollars_per_hour\r\n0;0,36\r\n")
-    place, money = address(), ["--deadline", "4m", "--price-file", "prices.csv", "--on-demand-price", "36"]
-    machines.launch("cheap", "--listen", place, *money, "--on-event", "cat >> told")
-    machines.launch("dear", "--join", place, "--stays")
-    (released,) = machines.until("release", lambda: machines.events("released", "told"))
-    assert (released["host"], released["whole_host"], released["dollars_per_hour"]) == ("dear", True, 36)
-    machines.all["dear"].terminate()
-    assert machines.all["dear"].wait(120) == 0
-    assert machines.finish("cheap")[:3] == bits
-    assert machines.events("due", "told")
-    assert " the deadline" in machines.events("remark")[-1]["text"]
-    assert machines.events("wired")[0]["wire"]["bytes_per_second"] > 0
-    done = machines.audit()
+def test_an_expensive_worker_is_released_and_billed(hosts: Hosts, expected: list[str]) -> None:
+    (hosts.directory / "prices.csv").write_text("seconds;dollars_per_hour\r\n0;0,36\r\n")
+    leader_address, prices = address(), ["--deadline", "4m", "--price-file", "prices.csv", "--on-demand-price", "36"]
+    hosts.launch("cheap", "--listen", leader_address, *prices, "--on-event", "cat >> events")
+    hosts.launch("expensive", "--join", leader_address, "--stays")
+    (released,) = hosts.until("release", lambda: hosts.events("released", "events"))
+    assert (released["host"], released["whole_host"], released["dollars_per_hour"]) == ("expensive", True, 36)
+    hosts.all["expensive"].terminate()
+    assert hosts.all["expensive"].wait(120) == 0
+    assert hosts.finish("cheap")[:3] == expected
+    assert hosts.events("due", "events")
+    assert " the deadline" in hosts.events("remark")[-1]["text"]
+    assert hosts.events("wired")[0]["wire"]["bytes_per_second"] > 0
+    done = hosts.audit()
     assert done.returncode == 0, done.stderr
     audit = json.loads(done.stdout)
     seconds = {machine["stays"]: machine["to"] - machine["from"] for machine in audit["machines"]}
     assert audit["dollars"] == pytest.approx({"spot": seconds[False] * 1e-4, "on_demand": seconds[True] * 1e-2})
 
-    ledger = machines.folder / "run" / "ledger.jsonl"
+    ledger = hosts.directory / "run" / "ledger.jsonl"
     ledger.write_text(ledger.read_text().replace('"to":"1x1"', '"to":"7x1"'))
-    forged = machines.audit()
+    forged = hosts.audit()
     assert forged.returncode == 1
     assert "has a decision for 7x1" in forged.stderr
 
 
-def test_a_machine_that_only_leads_waits_for_others(machines: Machines, bits: list[str]) -> None:
-    place, script = address(), ["--", sys.executable, str(SCRIPT), str(machines.folder)]
-    machines.start("lead", "dunlin", "spot", "run", "--workers", "0", "--listen", place, *script)
-    machines.launch("first", "--join", place)
-    machines.until("step", lambda: machines.events("step"))
-    os.killpg(machines.all["first"].pid, signal.SIGKILL)
-    machines.until("word of it", lambda: "waiting for machines: there is none" in machines.said("lead"))
-    machines.launch("second", "--join", place)
-    assert machines.finish("lead")[:3] == bits
+def test_a_leader_without_workers_waits_for_them(hosts: Hosts, expected: list[str]) -> None:
+    leader_address, script = address(), ["--", sys.executable, str(SCRIPT), str(hosts.directory)]
+    hosts.start("lead", "dunlin", "spot", "run", "--workers", "0", "--listen", leader_address, *script)
+    hosts.launch("first", "--join", leader_address)
+    hosts.until("step", lambda: hosts.events("step"))
+    os.killpg(hosts.all["first"].pid, signal.SIGKILL)
+    hosts.until("log message", lambda: "waiting for workers" in hosts.log("lead"))
+    hosts.launch("second", "--join", leader_address)
+    assert hosts.finish("lead")[:3] == expected

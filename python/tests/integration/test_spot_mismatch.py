@@ -13,13 +13,13 @@ from spot_support import SCRIPT, classifier, fault_free_result, launch, ledger
 from torch import nn
 
 
-def replica(program):
+def replica(program, exact=True):
     model = Model(program.model, program.loss, program.data, program.optimizer, 0)
-    return Replica(model, identity=take_fingerprint(model, 3, {"exact": True}, is_worker=False))
+    return Replica(model, identity=take_fingerprint(model, 3, {"exact": exact}))
 
 
-def rejection(leader, worker):
-    return replica(leader).compare_fingerprint(replica(worker).fingerprint())
+def rejection(leader, worker, exact=True):
+    return replica(leader, exact).compare_fingerprint(replica(worker, exact).fingerprint())
 
 
 VARIANTS = {
@@ -32,11 +32,12 @@ VARIANTS = {
 }
 
 
+@pytest.mark.parametrize("exact", [True, False])
 @pytest.mark.parametrize("message", VARIANTS)
-def test_a_different_script_is_described(message):
+def test_a_different_script_is_described(message, exact):
     make = VARIANTS[message]
-    assert rejection(make(0.1), make(0.1)) is None
-    assert message in rejection(make(0.1), make(0.2))
+    assert rejection(make(0.1), make(0.1), exact) is None
+    assert message in rejection(make(0.1), make(0.2), exact)
 
 
 @pytest.mark.parametrize("convert", [list, lambda data: data])
@@ -52,6 +53,15 @@ def test_any_single_changed_label_is_detected(convert):
 def test_initial_weights_and_buffers_may_differ():
     layers = [nn.utils.parametrizations.spectral_norm(nn.Linear(8, 8)) for _ in range(2)]
     assert rejection(*map(classifier, layers)) is None
+
+
+def test_a_small_difference_is_detected_with_16_bit_layers():
+    def make(slope):
+        program = classifier(nn.LeakyReLU(slope))
+        return replace(program, model=program.model.bfloat16(), data=[(x.bfloat16(), y) for x, y in program.data])
+
+    assert rejection(make(0.1), make(0.1)) is None
+    assert "the output of layer 1" in rejection(make(0.1), make(0.12))
 
 
 def test_a_malformed_fingerprint_is_rejected():

@@ -3,6 +3,7 @@
 import itertools
 import random
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -32,9 +33,9 @@ def whole_model_optimizer():
     return replace(program, optimizer=lambda _: torch.optim.SGD(program.model.parameters(), lr=0.1))
 
 
-def clipping_optimizer(parameters):
+def clipping_optimizer(parameters, limit=0.01):
     def clip(*_):
-        nn.utils.clip_grad_norm_(parameters, 0.01)
+        nn.utils.clip_grad_norm_(parameters, limit)
 
     optimizer = torch.optim.SGD(parameters, lr=0.1)
     optimizer.register_step_pre_hook(clip)
@@ -49,11 +50,24 @@ def custom_forward():
     return replace(classifier(), model=Doubled(*classifier().model))
 
 
+def sum_with_penalty():
+    program = classifier()
+    weight = program.model[0].weight
+    return replace(program, loss=lambda x, y: F.cross_entropy(x, y, reduction="sum") + 1e-6 * weight.square().sum())
+
+
+def balanced_router():
+    """Returns a program whose last layer computes a small auxiliary loss from batch statistics."""
+    program = classifier(loss=lambda output, y: F.cross_entropy(output[0], y) + 0.01 * output[1])
+    program.model.append(Apply(lambda x: (x, 4 * x.softmax(1).mean(0).square().sum())))
+    return program
+
+
 STRAY = nn.Parameter(torch.ones(()))
 REJECTED = {
-    "reduction='sum'": lambda: classifier(nn.Dropout(), nn.BatchNorm1d(8), loss=nn.CrossEntropyLoss(reduction="sum")),
-    "functions of the whole batch": lambda: classifier(loss=lambda x, y: F.mse_loss(x[:, 0], y.float()).sqrt()),
-    "the loss is": lambda: classifier(loss=lambda x, _: F.cross_entropy(x @ x.T, torch.arange(len(x)))),
+    "if it uses parameters directly": sum_with_penalty,
+    "layer 3, Apply, combines the samples": balanced_router,
+    "differently when it is created per layer": lambda: classifier(optimizer=partial(clipping_optimizer, limit=50)),
     "the loss uses a parameter": lambda: classifier(loss=lambda x, y: F.cross_entropy(x * STRAY, y)),
     "the loss must return a scalar": lambda: classifier(loss=nn.CrossEntropyLoss(reduction="none")),
     "layer 1, Apply, uses a parameter": lambda: classifier(Apply(lambda x: x * STRAY)),
@@ -121,13 +135,37 @@ def test_an_impossible_comparison_is_a_warning(function):
 
 def test_a_difference_is_a_warning_without_strict():
     with pytest.warns(UserWarning, match="would differ from plain PyTorch"):
-        assert len(REJECTED["the loss is"]().train(strict=False)) == 4
+        assert len(REJECTED["layer 3, Apply, combines the samples"]().train(strict=False)) == 4
+
+
+def test_batch_normalization_per_micro_batch_is_a_warning():
+    with pytest.warns(UserWarning, match="layer 1, BatchNorm1d, computes batch normalization statistics per micro"):
+        classifier(nn.BatchNorm1d(8)).train(steps=1)
+
+
+def test_rounding_in_an_ill_conditioned_model_is_not_a_difference():
+    # The offset cancels, but rounds the activations differently for each batch size.
+    layer = Apply(lambda x: ((x + 1e3 + len(x) / 7) - (1e3 + len(x) / 7)).relu())
+    assert len(classifier(layer).train()) == 4
+
+
+def test_a_sum_over_the_batch_needs_exact():
+    with pytest.raises(ValueError, match=r"reduction='sum'.*with exact=False"):
+        classifier(loss=nn.CrossEntropyLoss(reduction="sum")).train(exact=False)
+
+
+def test_unfreezing_a_parameter_during_training_is_an_error():
+    program = classifier()
+    program.model[0].requires_grad_(False)
+    program.schedule = lambda _: program.model[0].requires_grad_(True) and 1
+    with pytest.raises(ValueError, match="parameter weight of layer 0, Linear, was frozen"):
+        program.train()
 
 
 def test_a_nondeterministic_layer_needs_exact_false():
     calls = itertools.count()
     program = classifier(Apply(lambda x: x + next(calls) / 20))
-    with pytest.raises(ValueError, match="layer 1, Apply, gives other numbers"):
+    with pytest.raises(ValueError, match="layer 1, Apply, gives different results"):
         program.train()
     with pytest.warns(UserWarning, match="could not compare"):
         program.train(exact=False)

@@ -1,0 +1,251 @@
+"""Makes the micro-batches of a step add up to the loss of the global batch.
+
+Most losses are sums of means, which `normalization` handles without moving any activations. For all others, the leader
+*gathers* the outputs and targets of the step and evaluates the loss on the global batch. The step is then repeated, and
+each micro-batch backpropagates its part of the leader's gradient.
+
+Small outputs accompany every report, so that the leader can check the normalized loss in every step.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+from math import isclose, isfinite, isnan
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from . import normalization
+from .dependencies import graph_leaves
+from .loss_terms import trace
+from .model import Model
+from .nested import detached, differentiable, leaves, map_tensors, rebuild, tensors
+from .normalization import LaneLoss, UnalignedTerms
+
+#: The largest output and target of a micro-batch that are sent to the leader unrequested.
+_MAX_CHECKED_BYTES = 1 << 18
+#: The relative rounding error of a loss value, with 32 bits and with 16 bits.
+_TOLERANCE, _LOW_PRECISION_TOLERANCE = 1e-5, 3e-2
+#: Widens the tolerance where a difference would end the run, because the leader may have other hardware.
+_FATAL_SLACK = 20
+
+#: Step, lane, number of samples, and the lane's share of the step's samples.
+LaneInfo = tuple[int, int, int, float]
+
+
+class Gather(Enum):
+    """When the leader evaluates the loss on the global batch."""
+
+    NEVER = auto()
+    IF_NEEDED = auto()
+    ALWAYS = auto()
+
+
+@dataclass(frozen=True)
+class LossPolicy:
+    """How the leader combines micro-batches. `verification` selects it."""
+
+    #: Whether to normalize loss terms over the global batch, or only to average micro-batches by their sizes.
+    normalize: bool = True
+    gather: Gather = Gather.NEVER
+
+
+@dataclass
+class LaneResult:
+    """The outcome of a forward pass in the last stage."""
+
+    #: The loss to report for the micro-batch.
+    value: float
+    #: The tensors at which the backward pass starts, and their gradients.
+    roots: list[Tensor]
+    gradients: Sequence[Tensor | None]
+    #: The fields of a `_Report`, unless this is the final attempt at the step.
+    report: list[Any] | None = None
+
+
+@dataclass
+class _Report:
+    """What the leader receives about the loss of one micro-batch."""
+
+    info: LaneInfo
+    value: float
+    tolerance: float
+    #: `None` if the micro-batch skipped its backward pass.
+    loss: LaneLoss | None
+    #: The output of the last layer and the target, if they were sent.
+    arguments: Any
+
+
+class StepLoss:
+    """The workers' and the leader's parts of the exchange. A correction tells workers how to repeat a step."""
+
+    def __init__(self, model: Model, policy: LossPolicy) -> None:
+        self._model, self._policy = model, policy
+        self._correction: dict[str, Any] = {}
+        #: Whether the leader gathers in every step, so that the first backward pass can be skipped.
+        self._expects_gather = False
+
+    def begin(self, correction: dict[str, Any]) -> None:
+        """Starts an attempt at a step. The correction is empty in the first attempt."""
+        self._correction = correction
+        self._expects_gather = correction.get("always", self._expects_gather)
+
+    @property
+    def runs_last_layer(self) -> bool:
+        """Whether `evaluate` expects the input of the last layer, which computes part of the loss and is traced too."""
+        return self._model.last_layer_reduces and not self._is_gathering
+
+    @property
+    def _is_gathering(self) -> bool:
+        return "always" in self._correction or (self._expects_gather and not self._correction)
+
+    def evaluate(self, info: LaneInfo, value: Any, target: Any) -> LaneResult:
+        """Computes the loss of a micro-batch."""
+        model, (step, lane, samples, share) = self._model, info
+        if "gradients" in self._correction:
+            return LaneResult(self._correction["loss"], differentiable(value), self._correction["gradients"][lane])
+        if self._is_gathering:
+            loss = self._lane_loss(info, [value, target])
+            return LaneResult(
+                loss.item(), [], [], [info, loss.item(), _tolerance([loss, value]), None, [value, target]]
+            )
+
+        def compute() -> Tensor:
+            output = model.run_layer(len(model) - 1, value, step, lane) if model.last_layer_reduces else value
+            return model.run_loss(output, target)
+
+        weight, report = 1.0, None
+        if "factors" in self._correction:
+            loss = normalization.second_attempt(compute, samples, self._correction["factors"][lane])
+        else:
+            is_checked = share < 1 and can_check(model) and _is_small([value, target])
+            arguments = _copy(detached([value, target])) if is_checked else None
+            loss, terms = normalization.first_attempt(compute, samples, share)
+            weight, report = terms.weight, [info, loss.item(), _tolerance([loss, value]), terms.encode(), arguments]
+        roots = differentiable(loss)
+        return LaneResult(
+            loss.item() * weight, roots, [torch.full_like(each, share * weight) for each in roots], report
+        )
+
+    def review(self, encoded: list[list[Any]]) -> float | dict[str, Any]:
+        """Returns the scale of the step's loss and gradient, or the correction with which to repeat the step."""
+        if not encoded:
+            return 1.0
+        reports = [
+            _Report(info, value, tolerance, loss and LaneLoss.decode(loss), arguments)
+            for info, value, tolerance, loss, arguments in encoded
+        ]
+        losses = [report.loss for report in reports if report.loss is not None]
+        request = {"always": self._policy.gather is Gather.ALWAYS}
+        if not losses:
+            if not self._is_reproducible(reports, _FATAL_SLACK):
+                raise ValueError(
+                    "the loss is a function of the whole batch, but also depends on state that the layers set in the "
+                    "forward pass; pass that state through the layers' outputs, or use micro_batches=1"
+                )
+            return request | self._differentiate(reports)
+        if request["always"] or len(losses) < len(reports):
+            return request
+        try:
+            factors = normalization.global_factors(losses, self._policy.normalize)
+        except UnalignedTerms:
+            if self._policy.gather is Gather.NEVER:
+                raise
+            return request
+        if self._policy.gather is Gather.IF_NEEDED and self._differs(reports, losses, factors):
+            return request | self._differentiate(reports)
+        scale = normalization.common_scale(losses, factors)
+        return {"factors": factors} if scale is None else scale
+
+    def _differs(self, reports: list[_Report], losses: list[LaneLoss], factors: list[list[float]]) -> bool:
+        """Returns whether the normalized loss is known to differ from the loss of the global batch."""
+        if any(report.arguments is None for report in reports):
+            return False
+        parts = [
+            loss.share * loss.normalized(report.value, own)
+            for report, loss, own in zip(reports, losses, factors, strict=True)
+        ]
+        try:
+            expected = self._global_loss(reports).item()
+        except Exception:  # a valid loss may support only the micro-batch size
+            return False
+        # Terms that cancel, as in `1 - similarity.mean()`, leave their rounding errors behind.
+        terms = [loss.share * term.coefficient * term.value for loss in losses for term in loss.terms]
+        limit = reports[0].tolerance * max(sum(map(abs, parts)), sum(map(abs, terms)))
+        is_close = isfinite(limit) and abs(sum(parts) - expected) <= limit
+        return isfinite(expected) and not is_close and self._is_reproducible(reports)
+
+    def _is_reproducible(self, reports: list[_Report], slack: float = 1) -> bool:
+        """Returns whether the leader gets each micro-batch's loss from its output and target alone."""
+        for report in reports:
+            value = self._lane_loss(report.info, report.arguments).item()
+            is_close = isclose(value, report.value, rel_tol=slack * report.tolerance, abs_tol=slack * 1e-7)
+            if not is_close and not (isnan(value) and isnan(report.value)):
+                return False
+        return True
+
+    def _lane_loss(self, info: LaneInfo, arguments: Any) -> Tensor:
+        step, lane, samples, _ = info
+        self._model.reseed(step, lane, len(self._model))
+        with torch.enable_grad():
+            return trace(partial(self._model.run_loss, *self._to_device(_copy(arguments))), samples)[0]
+
+    def _global_loss(self, reports: list[_Report]) -> Tensor:
+        self._model.reseed(reports[0].info[0], 0, len(self._model))
+        with torch.enable_grad():
+            joined = _join([report.arguments for report in reports], [report.info[3] for report in reports])
+            return self._model.run_loss(*self._to_device(joined))
+
+    def _differentiate(self, reports: list[_Report]) -> dict[str, Any]:
+        """Returns the loss of the global batch, and its gradient with respect to each micro-batch's output."""
+        loss, outputs = self._global_loss(reports), [differentiable(report.arguments[0]) for report in reports]
+        if not set(graph_leaves(loss)) <= set(tensors([report.arguments for report in reports])):
+            raise ValueError(
+                "the loss is a function of the whole batch, but also uses parameters directly; return them from the "
+                "last layer, use the optimizer's weight_decay for a penalty, or use micro_batches=1"
+            )
+        if loss.requires_grad:
+            loss.backward()
+        return {"loss": loss.item(), "gradients": [[each.grad for each in lane] for lane in outputs]}
+
+    def _to_device(self, value: Any) -> Any:
+        return map_tensors(lambda tensor: tensor.to(self._model.device), value)
+
+
+def can_check(model: Model) -> bool:
+    """Returns whether evaluating the loss on the global batch could reveal an error in its normalization."""
+    is_builtin = str(getattr(model.loss, "__module__", "")).startswith("torch.")
+    return not is_builtin and not model.last_layer_reduces
+
+
+def _is_small(value: Any) -> bool:
+    is_sendable = all(isinstance(leaf, Tensor | int | float | str | None) for leaf in leaves(value))
+    return is_sendable and sum(each.numel() * each.element_size() for each in tensors(value)) <= _MAX_CHECKED_BYTES
+
+
+def _copy(value: Any) -> Any:
+    """Clones the arguments of a loss, which may modify them in place."""
+    return map_tensors(torch.clone, value)
+
+
+def _tolerance(value: Any) -> float:
+    is_half = any(each.is_floating_point() and each.element_size() < 4 for each in tensors(value))
+    return _LOW_PRECISION_TOLERANCE if is_half else _TOLERANCE
+
+
+def _join(parts: Sequence[Any], shares: list[float]) -> Any:
+    """Concatenates micro-batches along their first dimension, and averages scalars."""
+    first = parts[0]
+    if isinstance(first, Tensor) and first.ndim > 0:
+        return torch.cat(list(parts))
+    if isinstance(first, Tensor) and first.is_floating_point():
+        return sum(share * part for share, part in zip(shares, parts, strict=True))
+    if isinstance(first, Mapping):
+        return rebuild(type(first), {key: _join([part[key] for part in parts], shares) for key in first})
+    if isinstance(first, list | tuple):
+        return rebuild(type(first), [_join(items, shares) for items in zip(*parts, strict=True)])
+    if any(part != first for part in parts):
+        raise ValueError(f"cannot combine the micro-batches for the loss: a {type(first).__name__} differs among them")
+    return first
