@@ -103,6 +103,7 @@ def test_classifiers(name, arguments):
         ("LogisticRegression", {"l1_ratio": 1}, "'l1' penalty.*OneVsRestClassifier"),
         ("LogisticRegression", {"solver": "adam"}, "'solver' parameter"),
         ("LogisticRegression", {"C": 0}, "'C' parameter"),
+        ("LogisticRegression", {"max_iter": 1e4}, "'max_iter' parameter"),
         ("LinearSVC", {"penalty": "l1"}, "'penalty' parameter"),
         ("LinearSVC", {"multi_class": "crammer_singer"}, "'multi_class' parameter"),
         ("Lasso", {"alpha": None}, "'alpha' parameter"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import os
 import warnings
+from numbers import Integral
 from typing import Any
 
 import numpy as np
@@ -71,6 +72,11 @@ class Estimator(BaseEstimator):
         callbacks: tuple[Callback, ...] = (),
         eval_every: int = 1,
     ) -> Model:
+        max_iter: object = self.max_iter
+        if not (max_iter is None or isinstance(max_iter, Integral)):
+            raise ValueError(
+                f"The 'max_iter' parameter of {type(self).__name__} must be an int. Got {max_iter!r} instead."
+            )
         run = fit(
             model,
             data,
