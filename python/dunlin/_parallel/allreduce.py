@@ -47,6 +47,9 @@ class AllReduce(Strategy):
         self._order: list[Slot] = []
         self._earlier_orders: dict[Slot, list[Slot]] = {}
         self._overlap: Overlap | None = None
+        self._passes_since_step = 0
+        #: The weights of the backward passes since a closure was last called, and whether each was uneven.
+        self._closure_weights: set[tuple[float, bool]] = set()
         #: Parameter checksums for the next round, and the step after which they are next computed.
         self._checksums: dict[str, int] = {}
         self._next_check = 0
@@ -74,7 +77,8 @@ class AllReduce(Strategy):
         if epoch not in self.sampler.current:
             return
         # Finish an accumulation while the samples of a failed worker can still be reassigned.
-        if not epoch.cursor.batches_left(len(self.sampler.members)) and (pending := self._pending()):
+        is_over = not epoch.cursor.batches_left(len(self.sampler.members))
+        if is_over and epoch.in_flight and (pending := self._pending()):
             self._average(pending)
         if self._is_admission_due and self._is_between_steps:
             self._is_admission_due = False
@@ -86,10 +90,13 @@ class AllReduce(Strategy):
     def begin_backward(self) -> float:
         self._finish_overlap()  # The previous pass may have raised.
         self._order = []
+        self._passes_since_step += 1
         self.sampler.begin_backward()
+        self._closure_weights.add((self.sampler.weight, self.sampler.is_uneven))
         return self.sampler.weight
 
     def gradient_ready(self, slot: Slot) -> None:
+        slot.returned = None
         if slot.parameter.grad is None or self.is_catching_up:
             return
         slot.local_version = slot.parameter.grad._version
@@ -129,17 +136,18 @@ class AllReduce(Strategy):
             return None
 
         def global_closure() -> Any:
+            self._closure_weights.clear()
             loss = closure()
             self._average_remaining(optimizer)
-            return self._average_loss(loss)
+            return self._average_loss(loss, self._loss_weight(optimizer))
 
         return eager(global_closure)
 
     def after_step(self, optimizer: Optimizer) -> None:
         self.steps += 1
-        self._is_between_steps = True
+        self._is_between_steps, self._passes_since_step = True, 0
         for slot in self.replica.slots_of(optimizer):
-            slot.is_averaged = False
+            slot.is_averaged, slot.returned = False, None
         if self.steps >= self._next_check:
             self._compute_checksums()
 
@@ -179,8 +187,15 @@ class AllReduce(Strategy):
             if slot.parameter.grad is None:
                 continue
             if slot.local_version is None:
-                if not slot.is_averaged:
-                    assigned.append(slot)
+                if slot.is_averaged:
+                    continue
+                if slot.returned is not None and slot.returned[0]._version != slot.returned[1]:
+                    self.group.fail(
+                        f"the gradient of {slot.name} from torch.autograd.grad was clipped or otherwise modified "
+                        "before it was averaged; call torch.autograd.backward(parameters, gradients) instead of "
+                        "assigning .grad"
+                    )
+                assigned.append(slot)
             elif slot.local_version == slot.parameter.grad._version:
                 accumulated.append(slot)
             else:
@@ -195,12 +210,14 @@ class AllReduce(Strategy):
             self._average(assigned + accumulated)
 
     def _average(self, pending: list[Slot], summed: dict[Slot, Tensor] | None = None) -> None:
+        is_accumulated = self._passes_since_step > 1 or any(slot.is_averaged for slot in pending)
         headers = self._round(
             _BACKWARD,
             summed,
             summed_in=self.group.generation if summed else None,
             batches=self.sampler.describe_batches(),
             is_weighted=self.sampler.is_uneven,
+            weight=None if is_accumulated else self.sampler.weight,
             admits=self.group.error is None and self._can_admit(),
             **gradients.describe(self.replica.slots, pending, quantizes=self.options.transfer != "f32"),
             **self._describe_replica(),
@@ -208,15 +225,34 @@ class AllReduce(Strategy):
         self._is_admission_due, self._is_between_steps = headers[0]["admits"], False
         self.sampler.commit([header["rank"] for header in headers])
 
-    def _average_loss(self, loss: Any) -> Any:
+    def _loss_weight(self, optimizer: Optimizer) -> float:
+        """Return this worker's weight in the loss that a closure has just returned."""
+        if not self._closure_weights:
+            self.sampler.begin_backward()
+            return self.sampler.weight
+        if len(self._closure_weights) == 1:
+            return next(iter(self._closure_weights))[0]
+        if any(group.get("line_search_fn") for group in optimizer.param_groups):
+            self.group.fail(
+                "a line search is unsupported if the closure covers several batches and one is split unevenly; "
+                "use one batch, drop_last=True, or a dataset whose length is a multiple of the number of processes"
+            )
+        return 1.0
+
+    def _average_loss(self, loss: Any, weight: float) -> Any:
         """Return the loss of the global batch, on which optimizers such as L-BFGS base their decisions."""
         value = loss.item() if isinstance(loss, Tensor) and loss.numel() == 1 else loss
-        weighted = (value * self.sampler.weight if self.sampler.weight else 0.0) if isinstance(value, float) else None
+        weighted = (value * weight if weight else 0.0) if isinstance(value, float) else None
         losses = [header["loss"] for header in self._round(_CLOSURE, loss=weighted)]
         if None in losses:
             return loss
         mean = sum(losses) / len(losses)
-        return torch.full_like(loss, mean) if isinstance(loss, Tensor) else mean
+        if not isinstance(loss, Tensor):
+            return mean
+        with torch.enable_grad():
+            result = loss.clone()  # Some optimizers call backward() on it.
+        result.data.fill_(mean)
+        return result
 
     def _compute_checksums(self) -> None:
         if self.options.check_every:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -63,6 +64,7 @@ class Group:
         self.member = member
         self.rank = member.id()
         self.error: str | None = None
+        self.members: list[int] = []
         self.refresh()
         #: The participants of the latest transaction. All workers agree on them, whereas a worker that was slow to
         #: commit may already see the next change in `members`.
@@ -79,7 +81,13 @@ class Group:
         """Read the membership, which any communication may have changed."""
         step, views = self.member.views()
         self.generation = len(views)
-        self.members = views[-1][1]
+        failed, self.members = sorted(set(self.members) - set(views[-1][1])), views[-1][1]
+        for rank in failed if self.rank == 0 else []:
+            logging.getLogger("dunlin").warning(
+                "dunlin.join: rank %d failed or exited without leave(); training continues without it. "
+                "Its remaining samples are skipped unless they come from flock.loader",
+                rank,
+            )
         self.late_joiners = {rank for _, members in views for rank in members} - set(views[0][1])
         # Workers that do not communicate at every step apply a change at an agreed later step.
         self.members_at_step = [members for since, members in views if since <= step][-1]

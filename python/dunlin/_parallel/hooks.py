@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 import torch
 from torch.optim import Optimizer
+from torch.utils.hooks import unserializable_hook
 
 from .replica import Slot
 
@@ -69,6 +70,9 @@ class BackwardHooks:
             self._begin()
             self._listener.gradient_ready(slot)
 
+        def computed(gradient: torch.Tensor | None) -> None:
+            slot.returned = None if gradient is None else (gradient.detach(), gradient._version)
+
         parameter: Any = slot.parameter
         requires_grad = parameter.requires_grad
         with torch.inference_mode(False), torch.enable_grad():
@@ -76,6 +80,8 @@ class BackwardHooks:
         # The tensor's hook (PyTorch 2.1) also outlives a replaced accumulator.
         register = getattr(parameter, "register_post_accumulate_grad_hook", accumulator.register_hook)
         handles = [accumulator.register_prehook(eager(self._scale)), register(eager(ready))]
+        # Unlike the other hooks, this one also runs in torch.autograd.grad.
+        handles.append(parameter.register_hook(unserializable_hook(eager(computed))))
         parameter.requires_grad_(requires_grad)
         self._installed[slot] = (kind, accumulator, handles)
 

@@ -129,13 +129,14 @@ class Loader:
 
     def _start_epoch(self) -> Epoch:
         counters = self._session.sampler.next_epoch
-        if torch.is_grad_enabled() or self._upcoming is not None:
+        if torch.is_grad_enabled():
             epoch = self._latest = self._next_epoch()
             self._upcoming = None
         else:
             # Evaluations must not change the training order, since only some ranks may run them.
             stream = f"{self._stream()}, without gradients"
-            epoch = Epoch(stream, 0, counters.get(stream, 0), self._new_cursor())
+            number = counters.get(stream, 0) if self._upcoming is None else self._upcoming.number
+            epoch = Epoch(stream, 0, number, self._new_cursor())
         counters[epoch.stream] = max(counters.get(epoch.stream, 0), epoch.number + 1)
         self._session.begin_epoch(epoch)
         self.batch_size = epoch.cursor.batch  # A late joiner adopts the batch size of the others.
@@ -192,7 +193,8 @@ class _Reader:
 
     def read(self, plan: Callable[[], Iterator[list[int]]]) -> Iterator[Any]:
         self._sampler.plan = plan
-        return iter(self._loader)
+        batches: Iterator[Any] = iter(self._loader)
+        return batches
 
 
 def _plan(start: Cursor, members: list[int], rank: int, order: NDArray[Any]) -> Iterator[list[int]]:

@@ -25,6 +25,8 @@ class Slot:
     local_version: int | None = None
     #: Whether the gradient has been averaged since the parameter's last optimizer step.
     is_averaged: bool = False
+    #: The latest gradient that ``torch.autograd.grad`` has returned in this step, and its version counter then.
+    returned: tuple[Tensor, int] | None = None
     #: The quantization error that is added to the next gradient.
     residual: Any = None
 
@@ -120,8 +122,15 @@ class Replica:
         return not slot.models.isdisjoint(self._paused)
 
 
-def check_supported(model: nn.Module) -> None:
-    """Reject a model whose parameters cannot be replicated."""
+def check_supported(model: nn.Module, optimizer: Optimizer) -> None:
+    """Reject arguments of the wrong type, and a model whose parameters cannot be replicated."""
+    if not isinstance(model, nn.Module):
+        raise TypeError(f"join: model is a {type(model).__name__}; expected an nn.Module, such as an nn.ModuleList")
+    if not (hasattr(optimizer, "step") and hasattr(optimizer, "param_groups")):
+        raise TypeError(
+            f"join: optimizer is a {type(optimizer).__name__}; expected one optimizer of the model. "
+            "Further optimizers are detected when they step"
+        )
     for name, parameter in model.named_parameters():
         if isinstance(parameter, nn.UninitializedParameter) or parameter.is_meta:
             raise ValueError(
@@ -130,6 +139,27 @@ def check_supported(model: nn.Module) -> None:
             )
         if parameter.layout != torch.strided or hasattr(parameter, "device_mesh"):
             raise ValueError(f"join: parameter {name} is sparse or sharded; only dense, whole parameters are supported")
+
+
+def check_batch_norm(model: nn.Module) -> None:
+    """Reject ``SyncBatchNorm`` without a process group, where it would silently use the local batch."""
+    for name, module in model.named_modules():
+        if isinstance(module, nn.SyncBatchNorm) and torch_world_size() == 1:
+            raise ValueError(
+                f"join: layer {name} is a SyncBatchNorm, which is unsupported without torch.distributed; "
+                "call torch.distributed.init_process_group() first, or use BatchNorm or GroupNorm"
+            )
+
+
+def has_module_parameters(optimizer: Optimizer) -> bool:
+    """Return whether `optimizer` trains an ``nn.Parameter``, rather than only plain tensors."""
+    return any(isinstance(each, nn.Parameter) for each in _parameters(optimizer))
+
+
+def torch_world_size() -> int:
+    """Return the size of the default process group of ``torch.distributed``, or 1 if there is none."""
+    distributed = torch.distributed
+    return distributed.get_world_size() if distributed.is_available() and distributed.is_initialized() else 1
 
 
 def checksum(tensor: Tensor) -> int:

@@ -107,7 +107,10 @@ class Sampler:
         self._lookahead: dict[str, int] = {}
 
     def open(self, epoch: Epoch) -> None:
-        """Start tracking `epoch`."""
+        """Start tracking `epoch`. Batches of an earlier iteration, such as a preview, were not fetched ahead."""
+        for other in self._open.values():
+            if other.stream == epoch.stream:
+                other.fetched = min(other.fetched, 1)
         self._open[id(epoch)] = epoch
 
     def close(self, epoch: Epoch) -> None:
@@ -125,6 +128,8 @@ class Sampler:
         for epoch in self.current:
             self._lookahead.setdefault(epoch.stream, 0 if accumulates else epoch.fetched - 1)
             self.trained.add(epoch.key)
+            if epoch.fetched > 1 and not accumulates:
+                epoch.weights = dict.fromkeys(epoch.weights, 1.0)
             epoch.fetched = 0
         self.weight, self.is_uneven = 1.0, False
         if self.is_position_known and all(epoch.weights == self.current[0].weights for epoch in self.current):

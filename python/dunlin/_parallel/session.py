@@ -6,6 +6,7 @@ rank 0's snapshot when it reaches the epoch that they are in.
 
 from __future__ import annotations
 
+import warnings
 from typing import ClassVar
 
 from torch import nn
@@ -34,12 +35,18 @@ class Session:
         self.options = options
         self.replica = replica.Replica()
         self._strategy: Strategy | None = None
+        self._has_warned = False
         # On a late joiner: rank 0's state, the epochs to skip, and the epochs to resume.
         self._snapshot: state.State = {}
         self._skipped: set[str] = set()
         self._cursors: dict[str, state.State] = {}
         group = Group.connect(options, self._take_snapshot)
         if group is None:
+            if (size := replica.torch_world_size()) > 1:
+                raise RuntimeError(
+                    f"dunlin.join: torch.distributed has {size} processes, but no launcher was detected, so each "
+                    "would train alone; set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT in every process"
+                )
             self.sampler = Sampler(0, [0])
             return
         self.sampler = Sampler(group.rank, group.members_at_step if options.splits_batches else group.members)
@@ -57,7 +64,7 @@ class Session:
     @classmethod
     def join(cls, model: nn.Module, optimizer: Optimizer, options: Options) -> tuple[Session, int]:
         """Add `model` to this process's session, connecting if necessary. Return the session and the model's ID."""
-        replica.check_supported(model)
+        replica.check_supported(model, optimizer)
         if options.strategy != "allreduce":
             averaging.check_supported(model, options.strategy)
         if cls._connected is not None and cls._connected._has_failed:
@@ -133,6 +140,8 @@ class Session:
                 raise ValueError(f"join: {name}={second!r}, but an earlier join() has {first!r}; pass the same value")
 
     def _add(self, model: nn.Module, optimizer: Optimizer) -> int:
+        if self.size > 1:
+            replica.check_batch_norm(model)
         model_id = self.replica.add(model, optimizer)
         if self._strategy is not None:
             self._step_hooks.cover(optimizer)
@@ -154,7 +163,10 @@ class Session:
         self._strategy = Session._connected = None
 
     def _before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
-        if self._strategy is None or not self.replica.track(optimizer):
+        if self._strategy is None:
+            return closure
+        if not self.replica.track(optimizer):
+            self._warn_about_local_optimizer(optimizer)
             return closure
         if not self._strategy.is_catching_up:
             return self._strategy.before_step(optimizer, closure)
@@ -162,6 +174,17 @@ class Session:
         if self.sampler.current:
             self._strategy.group.fail(_POSITION_NOT_FOUND)
         return closure
+
+    def _warn_about_local_optimizer(self, optimizer: Optimizer) -> None:
+        """Warn once about training a model that was never joined, such as a copy. Optimizing inputs is normal."""
+        if self.size > 1 and not self._has_warned and replica.has_module_parameters(optimizer):
+            self._has_warned = True
+            warnings.warn(
+                f"dunlin.join: this {type(optimizer).__name__} optimizer has no parameter of a joined model, so each "
+                "process trains its parameters separately; to synchronize them, call dunlin.join() for their module",
+                RuntimeWarning,
+                stacklevel=1,
+            )
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._strategy is not None and not self._strategy.is_catching_up and self.replica.slots_of(optimizer):

@@ -21,7 +21,7 @@ TIMEOUT = 600
 REMOTE = "127.0.0.2"
 
 CONTEXT = multiprocessing.get_context("forkserver")
-CONTEXT.set_forkserver_preload(["torch", "torch._dynamo", "dunlin", "pytest"])
+CONTEXT.set_forkserver_preload(["torch", "torch._dynamo", "dunlin._parallel.loader", "pytest"])
 
 
 class Failure(str):

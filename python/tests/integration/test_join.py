@@ -1,8 +1,12 @@
 """Individual features of `dunlin.join` against plain PyTorch, and the errors for unsupported scripts."""
 
+import os
 import re
 import time
 from contextlib import suppress
+from copy import deepcopy
+from functools import partial
+from itertools import chain, pairwise
 from pathlib import Path
 
 import dunlin
@@ -35,6 +39,59 @@ def assigned_gradients(flock, model, optimizer, batches):
         for parameter, gradient in zip(model.parameters(), gradients, strict=True):
             parameter.grad = gradient
         optimizer.step()
+
+
+def clipped_after_autograd_grad(flock, model, optimizer, batches, assigns=False):
+    parameters = list(model.parameters())
+    for points, labels, _ in batches:
+        optimizer.zero_grad()
+        gradients = torch.autograd.grad(cross_entropy(model(points), labels), parameters)
+        if assigns:
+            for parameter, gradient in zip(parameters, gradients, strict=True):
+                parameter.grad = gradient
+        else:
+            torch.autograd.backward(parameters, gradients)
+        nn.utils.clip_grad_norm_(parameters, 0.1)
+        optimizer.step()
+
+
+class DifferentiatingSgd(torch.optim.SGD):
+    """An optimizer whose closure only computes the loss, which also sets the step size."""
+
+    def step(self, closure):
+        """Differentiate the result of `closure`."""
+        self.zero_grad()
+        loss = closure()
+        loss.backward()
+        for parameter in self.param_groups[0]["params"]:
+            parameter.data -= 0.1 * loss.item() * parameter.grad
+
+
+def closure_without_backward(flock, model, _, batches):
+    optimizer = DifferentiatingSgd(model.parameters(), lr=0)
+    for points, labels, _ in batches:
+        optimizer.step(lambda points=points, labels=labels: cross_entropy(model(points), labels))
+
+
+def lbfgs_over_an_epoch(flock, model, _, batches, batch=56):
+    optimizer = torch.optim.LBFGS(model.double().parameters(), max_iter=4, line_search_fn="strong_wolfe")
+
+    def closure():
+        optimizer.zero_grad()
+        total = 0.0
+        for points, labels, _ in flock.loader(batches.dataset, batch // flock.size, shuffle=False):
+            loss = cross_entropy(model(points.double()), labels)
+            loss.backward()
+            total += loss.item()
+        return total
+
+    optimizer.step(closure)
+
+
+def previewed_batches(flock, model, optimizer, batches):
+    preview = iter(batches)
+    next(preview), next(preview)
+    train(model, optimizer, batches)
 
 
 def manual_updates(flock, model, _, batches):
@@ -102,7 +159,7 @@ def backward_that_raises(flock, model, optimizer, batches):
 
 
 def saliency_on_one_rank(flock, model, optimizer, batches):
-    for batch in batches:
+    for batch in chain(batches, batches):
         train(model, optimizer, [batch])
         if flock.rank == 0:
             with flock.no_sync():
@@ -129,6 +186,10 @@ def run_loop(loop, join=dunlin.join, options=None):
     [
         lbfgs,
         assigned_gradients,
+        clipped_after_autograd_grad,
+        closure_without_backward,
+        lbfgs_over_an_epoch,
+        previewed_batches,
         manual_updates,
         always_no_sync,
         compiled,
@@ -209,6 +270,29 @@ def listed(flock, model, optimizer, batches):
 
 def test_prefetching_does_not_apply_the_weights_of_another_batch():
     assert_identical([launch(run_loop, loop)[0] for loop in (prefetching, listed)])
+
+
+def summed_losses(flock, model, optimizer, batches):
+    loss = 0
+    for index, (points, labels, _) in enumerate(batches):
+        loss += cross_entropy(model(points), labels)
+        if index % 2 == 0:
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            loss = 0
+
+
+def test_losses_of_differently_split_batches_count_equally():
+    model, data = mlp(), classification(55)
+    optimizer = sgd(model)
+    for cuts in ([0, 6, 12], [12, 18, 24, 30, 36], [36, 42, 48, 51, 55]):
+        optimizer.zero_grad()
+        for start, end in pairwise(cuts):
+            points, labels, _ = data[start:end]
+            (cross_entropy(model(points), labels) / 2).backward()
+        optimizer.step()
+    torch.testing.assert_close(launch(run_loop, summed_losses)[0], model.state_dict())
 
 
 def wide_model(is_irregular):
@@ -296,6 +380,11 @@ def different_models(flock, *_):
     dunlin.join(model, sgd(model), check_every=2)
 
 
+def synchronized_batch_norm(flock, *_):
+    model = mlp(nn.SyncBatchNorm(16))
+    dunlin.join(model, sgd(model), check_every=2)
+
+
 def clipped_inside_no_sync(flock, model, optimizer, _):
     with flock.no_sync():
         model(torch.ones(6)).sum().backward()
@@ -313,11 +402,37 @@ def clipped_inside_no_sync(flock, model, optimizer, _):
         (different_datasets, "needs the same dataset"),
         (different_models, "rank 1 has 0.weight of model 2 [5, 6]"),
         (clipped_inside_no_sync, "modified before it was averaged"),
+        (partial(clipped_after_autograd_grad, assigns=True), "from torch.autograd.grad was clipped"),
+        (partial(lbfgs_over_an_epoch, batch=12), "a line search is unsupported"),
+        (synchronized_batch_norm, "layer 1 is a SyncBatchNorm"),
     ],
 )
 def test_unsupported_loop_fails_on_every_rank(loop, message):
     for failure in launch(run_loop, loop, dunlin.join, {"check_every": 2}, may_fail=True):
         assert message in failure
+
+
+def trained_copy(flock, model, _, batches):
+    copy = deepcopy(model)
+    with pytest.warns(RuntimeWarning, match="no parameter of a joined model") as warned:
+        train(copy, sgd(copy), batches)
+    assert len(warned) == 1
+
+
+def test_training_a_model_that_was_not_joined_warns():
+    assert all(launch(run_loop, trained_copy))
+
+
+def spawned_without_a_launcher():
+    rank, size = int(os.environ.pop("RANK")), int(os.environ.pop("WORLD_SIZE"))
+    torch.distributed.init_process_group("gloo", rank=rank, world_size=size)
+    torch.distributed.barrier()
+    run_loop(ten_epochs)
+
+
+def test_processes_of_torch_distributed_do_not_train_alone():
+    for failure in launch(spawned_without_a_launcher, may_fail=True):
+        assert "each would train alone" in failure
 
 
 def longer_on_rank_1(flock, model, optimizer, _):
@@ -360,6 +475,12 @@ def test_timeout_names_the_stalled_rank(tmp_path):
 def test_bad_arguments(model, options, message):
     with pytest.raises(ValueError, match=message):
         dunlin.join(model, sgd(model), **options)
+
+
+def test_a_list_of_optimizers_is_rejected():
+    model = mlp()
+    with pytest.raises(TypeError, match="optimizer is a list"):
+        dunlin.join(model, [sgd(model)])
 
 
 def run_manual():

@@ -1,5 +1,7 @@
 """The strategies of `dunlin.join`, with workers that fail and workers that join late."""
 
+import io
+import logging
 import random
 import threading
 from collections import defaultdict
@@ -191,6 +193,27 @@ def double_failure():
 
 def test_training_survives_simultaneous_failures():
     assert sorted(launch(double_failure, ranks=3)[0]) == list(range(96))
+
+
+def failure_in_an_uneven_batch():
+    logging.getLogger("dunlin").addHandler(logging.StreamHandler(log := io.StringIO()))
+    model = mlp()
+    optimizer = sgd(model)
+    flock = dunlin.join(model, optimizer)
+    for step, batch in enumerate(flock.loader(classification(19), 4, shuffle=False)):
+        if (flock.rank, step) == (1, 1):
+            die()
+        train(model, optimizer, [batch])
+    flock.leave()
+    return model.state_dict(), log.getvalue()
+
+
+def test_a_failure_in_an_uneven_batch_is_logged_and_matches_a_single_process():
+    state, log = launch(failure_in_an_uneven_batch, ranks=3)[0]
+    assert log.count("rank 1 failed") == 1
+    model, data = mlp(), classification(19)
+    train(model, sgd(model), [data[:12], data[[12, 13, 16, 17, 18]], data[14:16]])
+    torch.testing.assert_close(state, model.state_dict())
 
 
 def count_samples(seed, width, workers):

@@ -70,6 +70,8 @@ def test_state_resumes_on_another_number_of_processes(strategy):
         loader = join(strategy).loader(range(30), 4)
         loader.load_state_dict(state)
         loader.set_epoch(1)
+        with torch.no_grad():
+            assert sorted(flatten(loader)) == list(range(30))
         assert [flatten(loader), flatten(loader)] == [order(1)[position:], order(2)]
     with pytest.raises(ValueError, match="this loader has 31 samples"):
         join().loader(range(31)).load_state_dict(state)
