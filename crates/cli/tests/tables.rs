@@ -1,6 +1,7 @@
 //! Spreadsheets' files through the program: what is understood is told, new rows need no label, names stay those of the file.
 
 mod corrections;
+mod exports;
 mod precision;
 mod schema;
 

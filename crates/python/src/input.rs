@@ -125,17 +125,21 @@ pub(crate) fn read(
 /// Passes an in-memory table through the reader for files.
 fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose) -> PyResult<Dataset> {
     let (name, mut options) = (&table.name, with_flags(options.clone(), &table.flags).map_err(raise)?);
-    let (training_label, training_comma) = match purpose {
+    let (training_label, schema) = match purpose {
         Purpose::Training => (None, None),
         Purpose::Evaluation(like, schema) | Purpose::Prediction(like, schema) => {
-            (like.names.label.as_ref(), schema.decimal_comma())
+            (like.names.label.as_ref(), Some(schema))
         }
     };
     // The reader may infer the decimal separator of text, but not that of the numbers written here.
     if table.has_fractions() {
-        options.decimal_comma = options.decimal_comma.or(training_comma).or(Some(false));
+        options.decimal_comma =
+            options.decimal_comma.or(schema.and_then(Schema::decimal_comma)).or(Some(false));
     }
-    let (csv, lines) = table.to_csv(py, options.decimal_comma == Some(true))?;
+    let decimal_comma = |column: &str| {
+        schema.and_then(|schema| schema.column_decimal_comma(column)).or(options.decimal_comma) == Some(true)
+    };
+    let (csv, lines) = table.to_csv(py, decimal_comma)?;
     let loaded =
         py.detach(|| purpose.reader(&options).read_frame(name, csv)).map_err(|error| match error {
             Error::Data(message) | Error::Usage(message) => raise(Error::Data(lines.rewrite(&message))),

@@ -103,11 +103,15 @@ impl Table<'_> {
         })
     }
 
-    /// Returns the table as CSV, and the map from its lines to rows.
-    pub(crate) fn to_csv(&self, py: Python, decimal_comma: bool) -> PyResult<(Vec<u8>, LineMap)> {
+    /// Returns the table as CSV, and the map from its lines to rows. `decimal_comma` selects the decimal mark of a column by name.
+    pub(crate) fn to_csv(
+        &self,
+        py: Python,
+        decimal_comma: impl Fn(&str) -> bool,
+    ) -> PyResult<(Vec<u8>, LineMap)> {
         let (mut writers, mut rows) = (Vec::new(), None);
         for (name, values) in &self.columns {
-            let (length, writer) = values.writer(decimal_comma)?;
+            let (length, writer) = values.writer(decimal_comma(name))?;
             let rows = *rows.get_or_insert(length);
             if length != rows {
                 let message = format!("{}: {rows} rows, but {length} values of {name:?}", self.name);

@@ -160,7 +160,7 @@ fn separator(head: &str) -> (Separator, Vec<Row>) {
         rows.remove(0);
         return (told, rows);
     }
-    let mut best = (0.0, SEPARATORS[0], None);
+    let mut best: (f64, Separator, Option<Vec<Row>>) = (0.0, SEPARATORS[0], None);
     let is_there = |separator: &Separator| match separator {
         Separator::Byte(byte) => {
             *separator == SEPARATORS[0] || memchr::memchr(*byte, head.as_bytes()).is_some()
@@ -176,12 +176,21 @@ fn separator(head: &str) -> (Separator, Vec<Row>) {
             && !first.contains(',')
             && matches!(separator, Separator::Byte(_))
             && score > 0.0
-            && rows.iter().all(|row| row.fields.len() == rows[0].fields.len());
-        if best.2.is_none() || score > best.0 + 1e-9 || has_decimal_commas {
+            && is_uniform(&rows);
+        // `950 €;a` has a greater share of numbers when it is cut at its space, but then the header has too few fields.
+        let splits_values = separator == Separator::Blanks
+            && best.0 > 0.0
+            && best.2.as_deref().is_some_and(is_uniform)
+            && !is_uniform(&rows);
+        if best.2.is_none() || score > best.0 + 1e-9 && !splits_values || has_decimal_commas {
             best = (score, separator, Some(rows));
         }
     }
     (best.1, best.2.unwrap_or_default())
+}
+
+fn is_uniform(rows: &[Row]) -> bool {
+    rows.iter().all(|row| row.fields.len() == rows[0].fields.len())
 }
 
 /// The separator that a first line `sep=;` tells spreadsheets.
@@ -285,8 +294,13 @@ fn names_columns(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool
     }
     let column =
         |at: usize| rest.iter().filter_map(move |row| row.fields.get(at)).filter(|field| !is_missing(field));
-    let is_numeric =
-        |at: usize| column(at).next().is_some() && column(at).all(|field| value(field).is_some());
+    // Concatenated files repeat their header.
+    let is_numeric = |at: usize| {
+        let others = rest.iter().filter(|row| !numbers.is_empty() || row.fields != first.fields);
+        let mut fields =
+            others.filter_map(|row| row.fields.get(at)).filter(|field| !is_missing(field)).peekable();
+        fields.peek().is_some() && fields.all(|field| value(field).is_some())
+    };
     let texts = || {
         let texts = first.fields.iter().enumerate();
         texts.filter(|(_, field)| !is_missing(field) && value(field).is_none())
@@ -346,7 +360,9 @@ pub const LABEL_NAMES: [&str; 3] = ["label", "target", "class"];
 pub fn is_missing(field: &str) -> bool {
     const WORDS: [&str; 14] =
         ["na", "n/a", "n.a.", "k.a.", "nan", "null", "none", "nil", "missing", "<na>", "-nan", "?", "-", "."];
-    let error = || field.len() > 3 && field.starts_with('#') && field.ends_with(['!', '?', 'A']);
+    let error = || {
+        field.len() > 3 && field.starts_with('#') && (field.ends_with(['!', '?']) || field.ends_with("N/A"))
+    };
     field.is_empty() || field.len() <= 7 && WORDS.contains(&field.to_ascii_lowercase().as_str()) || error()
 }
 

@@ -18,9 +18,10 @@ mod vocabulary;
 
 use super::input::Input;
 use super::reader::{Loaded, Reader, Replay};
+use super::{Fix, ReadOptions};
 use crate::{Error, Result};
 use columns::{Columns, Plan};
-use dunlin_text::{Cutter, Hints, Separator, number, rows, sniff};
+use dunlin_text::{Cutter, Hints, Separator, Unclear, number, rows, sniff};
 pub(super) use labels::is_missing_class;
 use layout::Layout;
 pub(super) use layout::{has_training_header, include_leading_rows};
@@ -46,10 +47,14 @@ pub(super) fn looks_like(lines: &[&[u8]]) -> bool {
 /// [`Error::Data`] with the file and line; [`Error::Usage`] for an option that names an unknown column.
 pub(super) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result<Loaded> {
     let head = input.first_lines()?;
-    let layout = Layout::detect(&head, reader).map_err(|unclear| input.whole_fault(unclear))?;
-    let sample: Vec<_> =
+    let layout = match Layout::detect(&head, reader) {
+        Ok(layout) => layout,
+        Err(unclear) => return Err(ask_about_header(&unclear, input, replay, reader)),
+    };
+    let mut sample: Vec<_> =
         rows(&head, &layout.form).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
-    let columns = Columns::new(input.name(), &layout.form, &sample, reader)?;
+    sample.retain(|row| layout.extra_line(row.fields.iter().map(String::as_bytes)).is_none());
+    let columns = Columns::new(input.name(), &layout.form, &sample, reader);
     let scan = |max_rows| Profile::scan(replay, &layout, max_rows).unwrap_or_else(|| columns.sample.clone());
     let mut plan = columns.plan(&columns.sample)?;
     if plan.needs_larger_sample {
@@ -83,6 +88,24 @@ pub(super) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result
     }
 }
 
+/// Returns the error for a first line that may be a header or a row, with everything else that the table needs if it is a header.
+fn ask_about_header(unclear: &Unclear, input: &mut Input, replay: &Replay, reader: Reader) -> Error {
+    let question = input.whole_fault(unclear);
+    if reader.options.header.is_some() {
+        return question;
+    }
+    let options = &ReadOptions { header: Some(true), ..reader.options.clone() };
+    let (problems, mut fix) = match read(input, replay, Reader { options, ..reader }) {
+        Ok(_) => (question.to_string(), Fix::default()),
+        Err(error) => match Fix::split(&error.to_string()) {
+            Some((problems, fix)) => (format!("{question}; with a header: {problems}"), fix),
+            None => return question,
+        },
+    };
+    fix.set("header", ["yes"]);
+    Error::Data(fix.append_to(&problems))
+}
+
 /// Parses all rows. The inner error is a problem that another plan or other options may resolve.
 fn parse<'a>(
     input: &mut Input,
@@ -102,9 +125,12 @@ fn parse<'a>(
         match separator {
             _ if !cutter.is_open() && line.iter().all(|byte| *byte == b' ') => table.blank_line()?,
             Separator::Byte(byte) if !cutter.is_open() && memchr::memchr(b'"', line).is_none() => {
-                table.plain_row(line, byte)?;
+                let fields = line.split(|other| *other == byte).map(<[u8]>::trim_ascii);
+                table.add_line(layout, fields, |table| table.plain_row(line, byte))?;
             }
-            _ if cutter.add(line)? => table.row(cutter.fields())?,
+            _ if cutter.add(line)? => {
+                table.add_line(layout, cutter.fields(), |table| table.row(cutter.fields()))?
+            }
             _ => {}
         }
         Ok(cutter.is_open())

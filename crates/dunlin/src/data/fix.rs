@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// The options that a [`Fix`] may set.
-const OPTIONS: [&str; 6] = ["label", "ignore", "categorical", "numeric", "missing", "decimal"];
+const OPTIONS: [&str; 7] = ["header", "label", "ignore", "categorical", "numeric", "missing", "decimal"];
 
 /// The text between an error message and its fix.
 const MARKER: &str = "; add";

@@ -41,6 +41,9 @@ const OTHER: u8 = 3;
 /// What is said of pairs of users and items to learn from.
 const NO_RATINGS: &str = "; `dunlin train implicit` learns from users and items alone";
 
+/// The error for a row to predict that has no values and is followed by other rows.
+const EMPTY_ROW: &str = "the row has no user and no item; add --missing drop";
+
 /// How the lines of a file are to be read.
 struct Plan {
     separator: Separator,
@@ -119,6 +122,8 @@ struct Table {
     missing: Missing,
     /// Whether a row of empty fields counts as a row, as it does for prediction.
     keeps_empty_rows: bool,
+    /// The number of such rows since the last complete row. They are an error unless they end the file.
+    trailing_empty_rows: u64,
     /// Rows that were left out, by their places among all, from 0.
     left_out: Vec<u64>,
     /// Pairs without a rating, which is to be predicted.
@@ -148,6 +153,7 @@ impl Table {
             places,
             missing,
             keeps_empty_rows: is_prediction,
+            trailing_empty_rows: 0,
             left_out: Vec::new(),
             unrated: 0,
             cutter,
@@ -168,6 +174,7 @@ impl Table {
             places,
             missing,
             keeps_empty_rows: false,
+            trailing_empty_rows: 0,
             left_out: Vec::new(),
             unrated: 0,
             cutter,
@@ -179,7 +186,9 @@ impl Table {
     #[inline(always)]
     fn line(&mut self, line: &[u8]) -> Parsed<()> {
         match self.plan.plain(line) {
-            Some((user, item, rating)) if !self.is_open && !self.lacks_id(user, item) => {
+            Some((user, item, rating))
+                if !self.is_open && self.trailing_empty_rows == 0 && !self.lacks_id(user, item) =>
+            {
                 self.gatherer.add(user, item, rating)
             }
             _ => self.odd_line(line),
@@ -208,6 +217,13 @@ impl Table {
         let is_empty = fields.iter().all(|field| field.is_empty());
         if self.is_open || (is_empty && !(self.keeps_empty_rows && fields.len() > 1)) {
             return Ok(());
+        }
+        if is_empty && self.missing != Missing::Drop {
+            self.trailing_empty_rows += 1;
+            return Ok(());
+        }
+        if self.trailing_empty_rows > 0 {
+            return Err(EMPTY_ROW.into());
         }
         let field = |role: usize| fields.get(self.places.of[role]).copied().unwrap_or_default();
         let (user, item, rating) = (field(0), self.plan.block.as_deref().unwrap_or(field(1)), field(2));
@@ -306,15 +322,32 @@ pub(super) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
         input.join(Some((&form, hints)));
         (Table::new(&form, places, reader, gatherer), schema, warning)
     };
-    input.each_row_line(|line| {
+    let mut lines_since_empty_row = 0;
+    let parsed = input.each_row_line(|line| {
         table.line(line)?;
+        lines_since_empty_row += u64::from(table.trailing_empty_rows > 0);
         Ok(table.is_open)
+    });
+    parsed.map_err(|error| match lines_since_empty_row {
+        0 => error,
+        lines => input.fault_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW),
     })?;
     let mut remarks: Vec<String> = table.places.remark.into_iter().chain(warning).collect();
     let left_out = table.left_out;
     remarks.extend(text::left_out(&left_out));
+    if table.trailing_empty_rows > 0 {
+        let rows = text::counted(table.trailing_empty_rows, "empty row");
+        remarks.push(format!("skipped {rows} at the end of the table"));
+    }
     let unlabelled = table.unrated;
     let (data, notes) = table.gatherer.finish(input.name(), options, like)?;
+    if like.is_none() {
+        for (role, ids) in [("user", &data.names.rows), ("item", &data.names.columns)] {
+            if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
+                remarks.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));
+            }
+        }
+    }
     let understood = Understood { header: schema.header, remarks, ..Understood::default() };
     Ok(Loaded { data, notes: Notes { unlabelled, left_out, understood, ..notes }, schema })
 }

@@ -20,6 +20,9 @@ pub struct Schema {
     pub(super) has_subheader: bool,
     /// Whether the decimal mark is a comma; `None` if the table does not show it.
     pub(super) decimal_comma: Option<bool>,
+    /// The same for each column that has a decimal mark of its own.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) column_decimal_comma: BTreeMap<String, bool>,
     /// The names of all columns in file order, including the label and ignored columns.
     pub(super) columns: Vec<String>,
     /// The unit, such as `$` or `%`, of each numeric column that has one.
@@ -32,6 +35,15 @@ impl Schema {
     /// Returns whether the training table has decimal commas, or `None` if it does not show it.
     pub fn decimal_comma(&self) -> Option<bool> {
         self.decimal_comma
+    }
+
+    /// Returns whether the column `name` has decimal commas, or `None` if it has no decimal mark of its own.
+    pub fn column_decimal_comma(&self, name: &str) -> Option<bool> {
+        let marks = &self.column_decimal_comma;
+        let ignoring_case =
+            || marks.iter().find(|(column, _)| column.to_lowercase() == name.trim().to_lowercase());
+        let is_exact = marks.is_empty() || self.columns.iter().any(|column| column == name);
+        if is_exact { marks.get(name).copied() } else { ignoring_case().map(|(_, comma)| *comma) }
     }
 
     /// Completes the schema from the explicit training options, which are all that older models store.

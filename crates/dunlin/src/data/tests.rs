@@ -326,7 +326,7 @@ fn bad_csv_is_refused_with_its_place() {
         ("a,b\nnan,2\n", "x.csv:2: value nan; it must be a finite number"),
         ("a,b\n1,\n", "x.csv:2: no label in column \"b\""),
         ("a\n1\n", "x.csv:1: one column"),
-        ("a,a\n1,2\n", "x.csv:1: two columns are called \"a\""),
+        ("a,a\n1,2\n", "x.csv:1: two columns are called \"a\"; rename"),
         ("a,b\n", "x.csv: no rows"),
         ("a,b\n\"1,2\n", "x.csv:2: a quote that does not end"),
     ] {

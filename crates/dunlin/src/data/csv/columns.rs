@@ -7,11 +7,12 @@ use super::numbers;
 use super::profile::{ColumnType, Profile};
 use super::units::variance;
 use crate::data::read::unknown;
+use crate::data::text::listed;
 use crate::data::{Category, Names, ReadOptions, Reader, Units};
 use crate::{Error, Result};
 use dunlin_text::{Decimals, Form, LABEL_NAMES, Row, number};
 pub(super) use matching::feature_columns;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 /// What a column is for.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -37,6 +38,8 @@ pub(super) struct NumberFormat {
     pub(super) unit: String,
     /// Whether the user declared the column numeric, so that other values count as missing.
     pub(super) is_declared: bool,
+    /// Whether the decimal mark is a comma; `None` if it is that of the table.
+    pub(super) decimal_comma: Option<bool>,
 }
 
 /// What all columns are for.
@@ -68,6 +71,8 @@ pub(super) struct Plan {
     pub(super) is_label_verbatim: bool,
     /// The ambiguity that the user must resolve with `--label`.
     pub(super) label_question: Option<String>,
+    /// Whether a decimal comma is the likelier answer to `decimal_question`.
+    pub(super) suggests_comma: bool,
     /// The ambiguity that the user must resolve with `--decimal`.
     pub(super) decimal_question: Option<String>,
     /// Whether a column type was inferred that more rows could change without causing a parse error.
@@ -75,12 +80,14 @@ pub(super) struct Plan {
 }
 
 impl Plan {
+    /// Returns the decimal mark of the table.
     pub(super) fn decimals(&self) -> Decimals {
-        match self.decimal_comma {
-            Some(true) => Decimals::Comma,
-            Some(false) => Decimals::Point,
-            None => Decimals::Plain,
-        }
+        to_decimals(self.decimal_comma)
+    }
+
+    /// Returns the decimal mark of the column at position `at`.
+    pub(super) fn column_decimals(&self, at: usize) -> Decimals {
+        to_decimals(self.formats[at].decimal_comma.or(self.decimal_comma))
     }
 
     /// Returns the position of the label column.
@@ -100,9 +107,33 @@ impl Plan {
 
     /// Parses a field of the numeric column at position `at`.
     pub(super) fn number(&self, at: usize, field: &str) -> Option<f64> {
-        numbers::parse(field, self.decimals(), &self.formats[at].unit)
+        numbers::parse(field, self.column_decimals(at), &self.formats[at].unit)
             .filter(|value| (*value as f32).is_finite())
     }
+}
+
+fn to_decimals(is_comma: Option<bool>) -> Decimals {
+    match is_comma {
+        Some(true) => Decimals::Comma,
+        Some(false) => Decimals::Point,
+        None => Decimals::Plain,
+    }
+}
+
+/// Renames repeated names to `a.1`, `a.2` and so on, as pandas does.
+pub(super) fn unique_names(names: &[String]) -> Vec<String> {
+    let taken: HashSet<&String> = names.iter().collect();
+    let mut counts: HashMap<&String, usize> = HashMap::new();
+    let mut unique = Vec::with_capacity(names.len());
+    for name in names {
+        let count = counts.entry(name).or_insert(0);
+        while *count > 0 && taken.contains(&format!("{name}.{count}")) {
+            *count += 1;
+        }
+        unique.push(if *count == 0 { name.clone() } else { format!("{name}.{count}") });
+        *count += 1;
+    }
+    unique
 }
 
 /// A table's columns with its first rows.
@@ -115,30 +146,55 @@ pub(super) struct Columns<'a> {
     /// The profile of `rows`.
     pub(super) sample: Profile,
     titles: Vec<String>,
+    /// The position and original name of each column that repeats the name of another.
+    renamed: Vec<(usize, String)>,
 }
 
 impl<'a> Columns<'a> {
-    /// # Errors
-    /// [`Error::Data`] if two columns have one name, or there is one column alone.
-    pub(super) fn new(
-        file: &str,
-        form: &'a Form,
-        rows: &'a [Row],
-        reader: Reader<'a>,
-    ) -> Result<Columns<'a>> {
+    pub(super) fn new(file: &str, form: &'a Form, rows: &'a [Row], reader: Reader<'a>) -> Columns<'a> {
         let title = |at: usize| match form.names.get(at) {
             Some(name) if !name.is_empty() => name.clone(),
             _ => at.to_string(),
         };
         let width = form.width.max(form.names.len());
         let from_schema = form.names.is_empty().then(|| matching::training_titles(reader, width)).flatten();
-        let titles = from_schema.unwrap_or_else(|| (0..width).map(title).collect());
+        let names: Vec<String> = from_schema.unwrap_or_else(|| (0..width).map(title).collect());
         let place = format!("{file}:{}", (form.first_line - 1).max(1));
-        let mut seen = HashSet::new();
-        if let Some(twice) = titles.iter().find(|title| !seen.insert(title.as_str())) {
-            return Err(Error::Data(format!("{place}: two columns are called {twice:?}")));
+        let titles = unique_names(&names);
+        let renamed = names.into_iter().enumerate().filter(|(at, name)| *name != titles[*at]).collect();
+        Columns { place, form, reader, rows, sample: Profile::of_rows(rows, width), titles, renamed }
+    }
+
+    /// Reports the renamed columns.
+    ///
+    /// # Errors
+    /// [`Error::Data`] if it is unclear which of two columns is the label or a column of the training data.
+    fn check_renamed(&self, plan: &mut Plan) -> Result<()> {
+        for (at, name) in &self.renamed {
+            let first = self.named(name).map_or(Use::Skip, |first| plan.uses[first]);
+            let uses = [first, plan.uses[*at]];
+            let is_unclear = match self.reader.like {
+                None => uses.contains(&Use::Label) && !uses.contains(&Use::Skip),
+                Some(_) => {
+                    first != Use::Skip
+                        && !self
+                            .reader
+                            .schema
+                            .is_some_and(|schema| schema.columns.contains(&self.titles[*at]))
+                }
+            };
+            if is_unclear {
+                return Err(Error::Data(format!(
+                    "{}: two columns are called {name:?}; rename or remove one",
+                    self.place
+                )));
+            }
         }
-        Ok(Columns { place, form, reader, rows, sample: Profile::of_rows(rows, width), titles })
+        if !self.renamed.is_empty() && self.reader.like.is_none() {
+            let titles = listed(self.renamed.iter().map(|(at, _)| format!("{:?}", self.titles[*at])));
+            plan.remarks.push(format!("columns with repeated names were renamed to {titles}"));
+        }
+        Ok(())
     }
 
     fn values(&self, at: usize) -> impl Iterator<Item = &str> {
@@ -195,10 +251,12 @@ impl<'a> Columns<'a> {
     /// # Errors
     /// [`Error::Usage`] for an option that names an unknown column; [`Error::Data`] if features are absent.
     pub(super) fn plan(&self, profile: &Profile) -> Result<Plan> {
-        match self.reader.like {
-            Some(like) => self.plan_like(like, profile),
-            None => self.plan_training(profile),
-        }
+        let mut plan = match self.reader.like {
+            Some(like) => self.plan_like(like, profile)?,
+            None => self.plan_training(profile)?,
+        };
+        self.check_renamed(&mut plan)?;
+        Ok(plan)
     }
 
     fn uniform_plan(&self, used_as: Use) -> Plan {
@@ -303,7 +361,9 @@ impl<'a> Columns<'a> {
             let column_type = if categorical.contains(&at) {
                 ColumnType::Categorical
             } else if self.reader.options.infers_categorical() && !plan.formats[at].is_declared {
-                self.column_type(at, profile)
+                // A data frame needs no options, so it gets the ones that the error for a file suggests.
+                let is_id = self.reader.is_frame && !self.reader.legacy_rules && self.is_numeric_id(at);
+                if is_id { ColumnType::Identifier } else { self.column_type(at, profile) }
             } else {
                 ColumnType::Numeric
             };
@@ -379,8 +439,13 @@ impl<'a> Columns<'a> {
             .filter(is_free)
             .filter(|at| self.is_text(*at) && !plan.formats[*at].is_declared)
             .collect();
-        let last =
-            |texts: bool| (0..self.titles.len()).filter(is_free).rfind(|at| texts || !self.is_text(*at));
+        // Separators at the end of every row of a table without a header make columns without values.
+        let is_padding = |at: usize| self.form.names.is_empty() && self.values(at).all(str::is_empty);
+        let last = |texts: bool| {
+            (0..self.titles.len())
+                .filter(is_free)
+                .rfind(|at| !is_padding(*at) && (texts || !self.is_text(*at)))
+        };
         let has_fractions = |at: usize| {
             self.values(at)
                 .any(|value| number(value, self.form.decimals).is_some_and(|value| value.fract() != 0.0))

@@ -5,7 +5,6 @@ use super::profile::{ColumnType, Profile};
 use crate::data::reader::Purpose;
 use crate::data::text::{grouped, listed};
 use crate::data::{Fix, Missing};
-use dunlin_text::Separator;
 
 /// The maximum number of categorical columns that a fix names; beyond that it uses `auto`.
 const MAX_NAMED_COLUMNS: usize = 8;
@@ -37,6 +36,13 @@ pub(super) fn describe(first_problem: &str, columns: &Columns, plan: &Plan, prof
     problems.extend(
         lists.iter().filter(|(_, list)| !list.is_empty()).map(|(what, list)| format!("{what}: {list}")),
     );
+    let has_no_numbers = |at: &usize| profile.columns[*at].values > 0 && !profile.columns[*at].has_numbers();
+    if let Some(label) = plan.label().filter(|at| columns.reader.options.targets && has_no_numbers(at)) {
+        problems.push(format!(
+            "regression needs numbers in the label {}; to predict classes, use softmax",
+            name(&label)
+        ));
+    }
     let fix = findings.fix(columns, plan, first_problem);
     if let Some(label) = plan.label().filter(|_| plan.is_label_guessed && plan.label_question.is_none()) {
         problems.push(format!("the label is assumed to be {}", name(&label)));
@@ -125,10 +131,7 @@ impl Findings {
             fix.set("missing", [if lacks_means { "drop" } else { "mean" }]);
         }
         if plan.decimal_question.is_some() {
-            fix.set(
-                "decimal",
-                [if columns.form.separator == Separator::Byte(b';') { "comma" } else { "point" }],
-            );
+            fix.set("decimal", [if plan.suggests_comma { "comma" } else { "point" }]);
         }
         fix
     }

@@ -69,7 +69,8 @@ pub(super) fn settle(
     let texts: Vec<String> =
         words.list.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect();
     let known = reader.like.map(|like| &like.names.classes).filter(|known| !known.is_empty());
-    let integer = |label: &String| match number(label, plan.decimals()).filter(|_| !reader.legacy_rules) {
+    let decimals = plan.label().map_or(plan.decimals(), |at| plan.column_decimals(at));
+    let integer = |label: &String| match number(label, decimals).filter(|_| !reader.legacy_rules) {
         Some(value) => (value.fract() == 0.0 && value.abs() < (1u64 << 53) as f64).then_some(value as i64),
         None => text::label(label.as_bytes()).ok(),
     };

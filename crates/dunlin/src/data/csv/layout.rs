@@ -1,10 +1,11 @@
 //! The separator, header and first row of a table. For new data, the training schema resolves what a few rows cannot.
 
+use super::columns::unique_names;
 use crate::Result;
 use crate::data::Kind;
 use crate::data::input::Input;
 use crate::data::reader::{Purpose, Reader};
-use dunlin_text::{Decimals, Form, Hints, Separator, Unclear, rows, sniff};
+use dunlin_text::{Decimals, Form, Hints, Separator, Unclear, number, rows, sniff};
 use std::collections::HashSet;
 
 pub(super) struct Layout {
@@ -13,6 +14,17 @@ pub(super) struct Layout {
     pub(super) has_subheader: bool,
     /// The hints for the remaining files of a dataset.
     hints: Hints,
+    /// Whether lines that are not data are recognized below the header.
+    skips_extra_lines: bool,
+}
+
+/// A line below the header that is not a row of data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ExtraLine {
+    /// A copy of the header, as concatenated files have.
+    Header,
+    /// Text without separators, such as `Source: census`. It is allowed only below the last row.
+    Footnote,
 }
 
 impl Layout {
@@ -42,7 +54,20 @@ impl Layout {
         let from_top = Form { first_line: 1, ..form.clone() };
         let header = rows(head, &from_top).flatten().take_while(|row| row.line < form.first_line);
         let has_subheader = header.skip_while(|row| row.fields != form.names).count() > 1;
-        Ok(Layout { form, has_subheader, hints })
+        Ok(Layout { form, has_subheader, hints, skips_extra_lines: !reader.is_frame && !reader.legacy_rules })
+    }
+
+    /// Returns what the line with these fields is, unless it is a row of data.
+    pub(super) fn extra_line<'f>(&self, mut fields: impl Iterator<Item = &'f [u8]>) -> Option<ExtraLine> {
+        let (names, first) = (&self.form.names, fields.next().filter(|_| self.skips_extra_lines)?);
+        if names.len() > 1 && first == names[0].as_bytes() {
+            let is_text = |name: &String| number(name, Decimals::Plain).is_none();
+            let is_header = fields.eq(names[1..].iter().map(String::as_bytes)) && names.iter().all(is_text);
+            return is_header.then_some(ExtraLine::Header);
+        }
+        // A truncated row can also be one field, but is rarely a phrase.
+        let is_phrase = || first.contains(&b' ') && !first[0].is_ascii_digit() && self.width() > 2;
+        (is_phrase() && fields.next().is_none()).then_some(ExtraLine::Footnote)
     }
 
     pub(super) fn width(&self) -> usize {
@@ -69,7 +94,7 @@ fn expects_header(reader: Reader) -> bool {
 }
 
 fn names_all_features(form: &Form, reader: Reader) -> bool {
-    let names: HashSet<String> = form.names.iter().map(|name| name.to_lowercase()).collect();
+    let names: HashSet<String> = unique_names(&form.names).iter().map(|name| name.to_lowercase()).collect();
     reader.like.is_some_and(|like| {
         super::columns::feature_columns(like).all(|name| names.contains(&name.to_lowercase()))
     })

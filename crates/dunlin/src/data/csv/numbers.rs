@@ -53,7 +53,7 @@ impl<'a> Formatted<'a> {
         let is_sign = |c: char| matches!(c, '+' | '-' | '−') || in_parentheses && c == '(';
         let currency = prefix.trim_matches(|c: char| is_sign(c) || c.is_whitespace());
         let is_unit = suffix.chars().count() <= MAX_UNIT_CHARS
-            && suffix.chars().all(|c| c.is_alphabetic() || "%°/²³".contains(c));
+            && suffix.chars().all(|c| c.is_alphabetic() || "%°/²³+".contains(c));
         let is_valid = prefix.matches(is_sign).count() <= 1
             && (currency.is_empty() || is_currency(currency))
             && (is_unit || is_currency(suffix));
@@ -79,10 +79,20 @@ impl<'a> Formatted<'a> {
     }
 }
 
-/// Removes spaces or apostrophes between groups of three digits.
+/// Rewrites a number with Indian grouping, such as `12,50,000`, so that it parses only with a decimal point.
+fn ungroup_lakhs(digits: &str) -> Option<String> {
+    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
+    let (first, rest) = whole.split_once(',')?;
+    let (pairs, last) = rest.rsplit_once(',')?;
+    let is_grouped =
+        (1..=2).contains(&first.len()) && pairs.split(',').all(|pair| pair.len() == 2) && last.len() == 3;
+    is_grouped.then(|| format!("{}.{fraction}", whole.replace(',', "")))
+}
+
+/// Removes the commas of Indian grouping, and spaces or apostrophes between groups of three digits.
 fn ungroup(digits: &str) -> Option<Cow<'_, str>> {
     if !digits.contains(GROUP_SEPARATORS) {
-        return Some(digits.into());
+        return Some(ungroup_lakhs(digits).map_or(digits.into(), Cow::Owned));
     }
     let (whole, fraction) = digits.split_at(digits.find(['.', ',']).unwrap_or(digits.len()));
     let mut groups = whole.split(GROUP_SEPARATORS);
@@ -97,6 +107,8 @@ pub(in crate::data) struct DecimalEvidence {
     pub(super) point: bool,
     /// Whether some field is a number only with a decimal comma.
     pub(super) comma: bool,
+    /// Whether some number contains a comma, in either role.
+    pub(super) has_commas: bool,
     /// A field such as `1,234` or `1.234`, whose value depends on the decimal mark; one with a comma if there is one.
     pub(super) ambiguous: Option<String>,
 }
@@ -106,6 +118,7 @@ impl DecimalEvidence {
         let is_informative =
             field.contains(',') || field.contains('.') && !(self.point && self.ambiguous.is_some());
         let Some(formatted) = is_informative.then(|| Formatted::split(field)).flatten() else { return };
+        self.has_commas |= field.contains(',');
         match (formatted.value(Decimals::Point), formatted.value(Decimals::Comma)) {
             (Some(_), None) => self.point = true,
             (None, Some(_)) => self.comma = true,
@@ -123,7 +136,16 @@ impl DecimalEvidence {
     pub(super) fn merge(&mut self, other: &DecimalEvidence) {
         self.point |= other.point;
         self.comma |= other.comma;
+        self.has_commas |= other.has_commas;
         other.ambiguous.iter().for_each(|field| self.add_ambiguous(field));
+    }
+
+    /// Returns a warning if no field shows whether the mark in one such as `1.200` groups thousands.
+    pub(in crate::data) fn thousands_warning(&self) -> Option<String> {
+        let field = self.ambiguous.as_ref().filter(|_| !self.point && !self.comma)?;
+        let number = Formatted::split(field)?;
+        let (point, comma) = (number.value(Decimals::Point)?, number.value(Decimals::Comma)?);
+        Some(format!("{field} is read as {point}; if it means {comma}, use --decimal comma"))
     }
 
     /// Returns whether the decimal mark is a comma, or `None` if the evidence is absent or contradictory.

@@ -202,6 +202,7 @@ impl Profile {
             if is_complete
                 && cutter.fields().count() == columns.len()
                 && !cutter.fields().all(<[u8]>::is_empty)
+                && layout.extra_line(cutter.fields()).is_none()
             {
                 columns
                     .iter_mut()

@@ -4,7 +4,7 @@ mod fields;
 
 use super::columns::{Plan, Use};
 use super::labels::{Words, alike, no_class, reals, settle};
-use super::layout::Layout;
+use super::layout::{ExtraLine, Layout};
 use super::units;
 use super::vocabulary::Vocabulary;
 use crate::Result;
@@ -23,6 +23,10 @@ pub(super) const EMPTY_ROW: &str = "all values of the row are missing";
 
 /// The number of categories per column that are checked for variant spellings.
 const MAX_COMPARED_CATEGORIES: usize = 1000;
+
+/// First fields of a row that sums up the others.
+const TOTALS: [&str; 9] =
+    ["total", "totals", "grand total", "sum", "summe", "gesamt", "totale", "合計", "合计"];
 
 /// A value that the plan does not accept.
 pub(super) struct BadValue {
@@ -77,6 +81,13 @@ pub(super) struct Table<'a> {
     lines: u64,
     /// The first line and the number of empty rows that count only if another row follows.
     pending: Option<(u64, u64)>,
+    repeated_headers: u64,
+    /// The first line and the number of footnotes, which no row may follow.
+    footnotes: Option<(u64, u64)>,
+    /// The entry of [`TOTALS`] that the last row starts with, and the number of rows that start with one.
+    total: (Option<&'static str>, u64),
+    /// Text in a data frame that counts as missing, by column position.
+    markers: BTreeMap<usize, Unusable>,
     pub(super) precision: PrecisionCheck,
     pub(super) bad_value: Option<BadValue>,
 }
@@ -88,7 +99,7 @@ impl<'a> Table<'a> {
             Vocabulary::of(category.words.iter().map(|(value, feature)| (value.as_str(), *feature)))
         };
         let fast_columns = plan.uses.iter().zip(&plan.formats).map(|(used_as, format)| match used_as {
-            Use::Number(column) if format.unit.is_empty() => Some(*column),
+            Use::Number(column) if format.unit.is_empty() && format.decimal_comma.is_none() => Some(*column),
             _ => None,
         });
         let training_features = if like.is_none() { plan.numbers } else { 0 };
@@ -116,6 +127,10 @@ impl<'a> Table<'a> {
             fast_columns: fast_columns.collect(),
             lines: 0,
             pending: None,
+            repeated_headers: 0,
+            footnotes: None,
+            total: (None, 0),
+            markers: BTreeMap::new(),
             precision: PrecisionCheck::new(0..if reader.legacy_rules { 0 } else { training_features as u32 }),
             bad_value: None,
             plan,
@@ -124,6 +139,46 @@ impl<'a> Table<'a> {
 
     pub(super) fn next_line(&mut self) {
         self.lines += 1;
+    }
+
+    /// Handles a line with these `fields`. If it is a row of data, `parse` adds it.
+    pub(super) fn add_line<'f>(
+        &mut self,
+        layout: &Layout,
+        fields: impl Iterator<Item = &'f [u8]> + Clone,
+        parse: impl FnOnce(&mut Self) -> Parsed<()>,
+    ) -> Parsed<()> {
+        match layout.extra_line(fields.clone()) {
+            Some(ExtraLine::Header) => self.repeated_headers += 1,
+            Some(ExtraLine::Footnote) => self.footnotes.get_or_insert((self.lines, 0)).1 += 1,
+            None => {
+                if let Some(first) = fields.clone().find(|field| !field.is_empty()) {
+                    if let Some((line, _)) = self.footnotes {
+                        let message = self.wrong_width(1);
+                        self.bad_value =
+                            Some(BadValue { message: message.clone(), lines_back: self.lines - line });
+                        return Err(message);
+                    }
+                    let total = TOTALS.into_iter().find(|total| first.eq_ignore_ascii_case(total.as_bytes()));
+                    self.total = (total, self.total.1 + u64::from(total.is_some()));
+                }
+                return parse(self).map_err(|message| {
+                    // A wrong number of fields moves values into other columns, so it is the real problem.
+                    let count = fields.count();
+                    if count == self.plan.uses.len() || message == EMPTY_ROW {
+                        return message;
+                    }
+                    self.bad_value = None;
+                    self.wrong_width(count)
+                });
+            }
+        }
+        Ok(())
+    }
+
+    fn wrong_width(&self, count: usize) -> String {
+        let others = if self.has_header { "the header has" } else { "other rows have" };
+        format!("{count} fields; {others} {}", self.plan.uses.len())
     }
 
     /// Handles a line without fields, which is a row only in a table of one column.
@@ -216,10 +271,8 @@ impl<'a> Table<'a> {
 
     /// Ends a row of `count` fields.
     fn end_row(&mut self, count: usize) -> Parsed<()> {
-        let width = self.plan.uses.len();
-        if count != width {
-            let others = if self.has_header { "the header has" } else { "other rows have" };
-            return Err(format!("{count} fields; {others} {width}"));
+        if count != self.plan.uses.len() {
+            return Err(self.wrong_width(count));
         }
         let (label, weight) = (std::mem::replace(&mut self.label, Label::None), self.weight.take());
         if std::mem::take(&mut self.is_left_out) {
@@ -258,13 +311,16 @@ impl<'a> Table<'a> {
     }
 
     fn schema(&self, layout: &Layout) -> Schema {
-        let formats =
-            self.plan.titles.iter().zip(&self.plan.formats).filter(|(_, format)| !format.unit.is_empty());
+        let formats = self.plan.titles.iter().zip(&self.plan.formats);
+        let marks =
+            formats.clone().filter_map(|(title, format)| Some((title.clone(), format.decimal_comma?)));
+        let formats = formats.filter(|(_, format)| !format.unit.is_empty());
         Schema {
             has_subheader: layout.has_subheader,
             header: Some(self.has_header),
             // The decimal point of a data frame says nothing about the user's files.
             decimal_comma: self.plan.decimal_comma.filter(|comma| *comma || !self.reader.is_frame),
+            column_decimal_comma: marks.collect(),
             columns: self.plan.titles.clone(),
             units: formats.map(|(title, format)| (title.clone(), format.unit.clone())).collect(),
             ..Schema::default()
@@ -379,6 +435,21 @@ impl<'a> Table<'a> {
             remarks.push(format!(
                 "column {:?}: {problem} are treated as missing in {values}",
                 self.plan.titles[*place]
+            ));
+        }
+        for (place, values) in &self.markers {
+            remarks
+                .push(format!("column {:?}: text counts as missing in {values}", self.plan.titles[*place]));
+        }
+        if self.repeated_headers > 0 {
+            remarks.push(format!("skipped {}", text::counted(self.repeated_headers, "repeated header")));
+        }
+        if let Some((_, lines)) = self.footnotes {
+            remarks.push(format!("skipped {} of text below the table", text::counted(lines, "line")));
+        }
+        if let (Some(total), 1) = self.total {
+            remarks.push(format!(
+                "the last row starts with {total:?} but is read as data; remove it if it sums up the others"
             ));
         }
         if let Some((_, rows)) = self.pending {

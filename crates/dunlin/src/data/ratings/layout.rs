@@ -53,6 +53,12 @@ impl Layout {
         }
         let mut evidence = DecimalEvidence::default();
         sample.iter().filter_map(|row| row.fields.get(places.of[2])).for_each(|field| evidence.add(field));
+        if form.separator == Separator::Byte(b';')
+            && form.decimals == Decimals::Plain
+            && stored_decimals.is_none()
+        {
+            warning = warning.or_else(|| evidence.thousands_warning());
+        }
         if let Some(stored) = stored_decimals {
             form.decimals = decimals(evidence.verdict().unwrap_or(stored));
         }

@@ -43,7 +43,17 @@ impl Columns<'_> {
         let numbers = numeric_features(like);
         let mut plan = Plan { numbers, names: names.clone(), ..self.uniform_plan(Use::Skip) };
         let positions: HashMap<&str, usize> = self.titles.iter().map(String::as_str).zip(0..).collect();
-        let find = |name: &String| positions.get(name.as_str()).copied().or_else(|| self.named(name));
+        // Case is ignored, except between training columns such as `x` and `X`.
+        let is_other_column = |at: &usize| {
+            let stored = self.reader.schema.iter().flat_map(|schema| &schema.columns);
+            stored.chain(feature_columns(like)).chain(&names.label).any(|name| *name == self.titles[*at])
+        };
+        let find = |name: &String| {
+            positions
+                .get(name.as_str())
+                .copied()
+                .or_else(|| self.named(name).filter(|at| !is_other_column(at)))
+        };
         let features = names.columns.get(..numbers).unwrap_or_default();
         let mut lacking = Vec::new();
         for (name, number) in features.iter().zip(0..) {

@@ -39,6 +39,11 @@ impl fmt::Display for Unusable {
     }
 }
 
+/// Returns whether releases without a schema took `field`, such as the color `#00A`, for the spreadsheet error `#N/A`.
+fn is_legacy_marker(field: &str) -> bool {
+    field.len() > 3 && field.starts_with('#') && field.ends_with('A')
+}
+
 impl Table<'_> {
     /// Parses the field at position `place` of the current row.
     pub(super) fn field(&mut self, place: usize, field: &[u8]) -> Parsed<()> {
@@ -58,11 +63,22 @@ impl Table<'_> {
         })
     }
 
+    /// Records text such as `none` that counts as missing in a training data frame, which imputes without being asked to.
+    fn note_marker(&mut self, place: usize, field: &str) {
+        if self.reader.is_frame && self.reader.like.is_none() && !field.is_empty() {
+            self.markers.entry(place).or_default().add(field);
+        }
+    }
+
     /// Parses a number, or returns `None` if it is missing.
     fn number(&mut self, place: usize, field: &str) -> Parsed<Option<f64>> {
         let value = self.plan.number(place, field);
-        if value.is_some() || is_missing(field) {
+        if value.is_some() {
             return Ok(value);
+        }
+        if is_missing(field) {
+            self.note_marker(place, field);
+            return Ok(None);
         }
         let (title, format) = (&self.plan.titles[place], &self.plan.formats[place]);
         let parses_with = |decimals| {
@@ -74,7 +90,7 @@ impl Table<'_> {
             .find(|(decimals, _)| parses_with(*decimals))
         {
             return Err(format!(
-                "value {shown:?} (column {title:?}) is a number only with --decimal {mark}; all numeric columns must use the same decimal mark"
+                "value {shown:?} (column {title:?}) is a number only with --decimal {mark}; other numbers use a different decimal mark"
             ));
         }
         if format.is_declared {
@@ -156,7 +172,8 @@ impl Table<'_> {
     fn row_weight(&mut self, place: usize, field: &str) -> Parsed<()> {
         self.is_left_out |= is_missing(field) && self.missing != Missing::Refuse;
         if !self.is_left_out {
-            self.weight = Some(weight(field.as_bytes(), self.decimals, &self.plan.titles[place])?);
+            self.weight =
+                Some(weight(field.as_bytes(), self.plan.column_decimals(place), &self.plan.titles[place])?);
         }
         Ok(())
     }
@@ -166,13 +183,14 @@ impl Table<'_> {
         let vocabulary = &mut self.categories[category];
         if let Some(feature) = vocabulary.get(field) {
             self.words.push(feature);
-        } else if is_missing(field) {
+        } else if is_missing(field) || self.reader.legacy_rules && is_legacy_marker(field) {
             if self.missing == Missing::Refuse {
                 let marker =
                     if field.is_empty() { String::new() } else { format!(" ({field:?} counts as missing)") };
                 return Err(format!("no value in column {:?}{marker}", self.plan.titles[place]));
             }
             self.is_left_out |= self.missing == Missing::Drop;
+            self.note_marker(place, field);
         } else if self.reader.like.is_some() {
             match vocabulary.find(field) {
                 Some(feature) => self.words.push(feature),
