@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Mapping
 from typing import Any
@@ -136,9 +137,9 @@ class Reader:
         if self.kind == "ratings":
             if column_names(data):
                 return None
-            if not isinstance(data, tuple | list) or len(data) != 3:
+            if not isinstance(data, tuple | list) or len(data) not in (2, 3):
                 raise ValueError("ratings are a table or three lists: (users, items, ratings)")
-            return None if options else (self.ratings(*data), None, None)
+            return None if options or len(data) == 2 else (self.ratings(*data), None, None)
         rows, labels, weights = _split(data)
         features: _core.Input | None
         if self.kind == "documents" or hasattr(type(rows), "tocsr"):
@@ -165,7 +166,7 @@ class Reader:
     def _columns(self, data: Any, flags: _core.Flags) -> tuple[list[Column], _core.Flags]:
         """Returns the columns of a table, including separate labels and weights, and the options that name these."""
         if self.kind == "ratings" and not column_names(data):
-            names = ["user", "item", "rating"]
+            names = ["user", "item", "rating"][: len(data)]
             return list(map(Column.convert, names, data)), {"columns": [f"{name}={name}" for name in names]}
         rows, labels, weights = _split(data)
         columns, roles = _tables.columns(rows, list(self.table_columns) or self.columns), {}
@@ -199,7 +200,7 @@ class Reader:
         for label in named("label"):
             self.label_values = tuple(label.distinct or ())
             if "missing" not in flags:
-                _check_labels(label)
+                _check_labels(label, columns)
         for column in without("ignore", "numeric", "categorical"):
             # The reader would take `inf` for a category.
             if len(rows := np.flatnonzero(np.isinf(column.values))):
@@ -291,9 +292,16 @@ def _table(name: str, columns: list[Column], flags: _core.Flags) -> _core.Table:
     return {"name": name, "columns": [column.to_core() for column in columns], "flags": flags}
 
 
-def _check_labels(labels: Column) -> None:
-    """Rejects missing labels, in the reader's form of an error with a suggested fix."""
-    if len(rows := labels.missing_rows()):
+def _check_labels(labels: Column, table: list[Column] | None = None) -> None:
+    """Rejects missing labels, in the reader's form of an error with a suggested fix.
+
+    Rows without any value in `table` are exempt, since the reader skips them as it does in a file.
+    """
+    rows = labels.missing_rows()
+    if table and len(rows):
+        empty = functools.reduce(np.intersect1d, (column.missing_rows() for column in table))
+        rows = np.setdiff1d(rows, empty)
+    if len(rows):
         raise ValueError(
             f"row {rows[0]}: the label is missing ({len(rows):,} of {len(labels.values):,} rows have none); "
             "remove these rows, or let `missing` skip them; add --missing mean"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime
 import decimal
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -101,9 +101,14 @@ def _factorize(source: Any) -> tuple[NDArray[np.int64], list[Any]]:
 
 
 def materialize(data: Any) -> Any:
-    """Collects a lazy table or an Arrow stream, such as the result of a query; returns other data unchanged."""
+    """Converts lazy tables, Arrow streams and records (dicts of values) to tables; returns other data unchanged."""
     if isinstance(data, tuple) and data:
         return (materialize(data[0]), *data[1:])
+    if type(data) is dict and data and not any(map(_is_sequence, data.values())):
+        data = [data]
+    if isinstance(data, list) and data and all(isinstance(record, Mapping) for record in data):
+        names = dict.fromkeys(name for record in data for name in record)
+        return {name: [record.get(name) for record in data] for name in names}
     if hasattr(type(data), "collect_schema") and hasattr(type(data), "collect"):
         return data.collect()
     if hasattr(data, "__arrow_c_stream__") and not hasattr(data, "__array__"):
@@ -111,6 +116,10 @@ def materialize(data: Any) -> Any:
 
         return pyarrow.table(data)
     return data
+
+
+def _is_sequence(value: Any) -> bool:
+    return isinstance(value, Iterable) and not isinstance(value, str | bytes)
 
 
 def column_names(data: Any) -> list[str]:

@@ -269,3 +269,54 @@ def test_url_is_rejected_as_an_output_path(url):
         with pytest.raises(ValueError, match="is a URL"):
             write(url)
     assert not list(Path().iterdir())
+
+
+def test_text_with_decimal_commas_beside_floats():
+    x, z = np.arange(40) + 0.5, np.arange(40) % 7 + 1.125
+    table = pd.DataFrame({"x": [str(value).replace(".", ",") for value in x], "z": z, "y": 2 * x + 3 * z})
+    model = dunlin.train("lasso", table, label="y", set={"lambda": 1e-6})
+    for new in ("1,125", 1.125):
+        np.testing.assert_allclose(model.predict({"x": [new], "z": [2.125]}), [8.625], atol=0.01)
+
+
+def test_decimal_option_of_a_table_is_stored():
+    table = pd.DataFrame({"x": [f"{1000 * x:,}" for x in range(1, 30)], "y": range(1, 30)})
+    model = dunlin.train("lasso", table, label="y", decimal="point", set={"lambda": 1e-6})
+    np.testing.assert_allclose(model.predict({"x": ["7,500"]}), [7.5], atol=0.01)
+
+
+def test_text_that_counts_as_missing_is_reported():
+    table = pd.DataFrame({"x": ["1", "?", "3", "4"], "pool": ["none", "big", "big", "none"], "y": [0, 1, 1, 0]})
+    with pytest.warns(dunlin.DataWarning) as caught:
+        dunlin.train("logistic", table, label="y")
+    messages = " ".join(str(warning.message) for warning in caught)
+    assert '"?"' in messages
+    assert '"none"' in messages
+
+
+def test_numeric_id_is_left_out_unless_declared(df):
+    df = df.assign(customer_id=range(len(df)))
+    expected = dunlin.train("logistic", df, label="churn", ignore="customer_id").predict(df)
+    np.testing.assert_array_equal(dunlin.train("logistic", df, label="churn").predict(df), expected)
+    assert (dunlin.train("logistic", df, label="churn", numeric="customer_id").predict(df) != expected).any()
+
+
+def test_empty_rows_are_not_missing_labels(df):
+    df = df.drop(columns="region")
+    padded = df.reindex(range(len(df) + 3))
+    expected = dunlin.train("logistic", df, label="churn").predict(df)
+    np.testing.assert_array_equal(dunlin.train("logistic", padded, label="churn").predict(df), expected)
+
+
+def test_records_are_tables(df):
+    model = dunlin.train("logistic", df, label="churn")
+    np.testing.assert_array_equal(model.predict(df.to_dict("records")), model.predict(df))
+    np.testing.assert_array_equal(model.predict(df.iloc[0].to_dict()), model.predict(df[:1]))
+
+
+def test_implicit_accepts_pairs_without_counts():
+    pairs = ["ann", "bo", "ann", "cy"], ["tea", "tea", "ink", "pen"]
+    expected = dunlin.train("implicit", (*pairs, [1] * 4)).predict(pairs)
+    np.testing.assert_allclose(dunlin.train("implicit", pairs).predict(pairs), expected, atol=1e-6)
+    with pytest.raises(ValueError, match="implicit"):
+        dunlin.train("mf", pairs)
