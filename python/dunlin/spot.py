@@ -343,8 +343,6 @@ class _RunHooks:
             warnings.warn(text, stacklevel=3)
         return self.log(text)
 
-    tell, wish, lead = on_event, next_request, find_leader  # TEMPORARY
-
     def _on_step(self, event: dict[str, Any]) -> None:
         """Records the loss, and prints progress periodically."""
         if not self.losses:  # exclude the wait for the first workers from the throughput

@@ -59,7 +59,9 @@ class ComparisonMode(Interceptor):
 def comparison_mode(model: Model) -> Iterator[ComparisonMode]:
     """Makes the standard layers of `model` deterministic and independent of the other samples in the batch."""
     modules = [module for layer in model.layers for module in layer.modules()]
-    training = [each for each in modules if each.training and isinstance(each, (*_EVAL_MODULES, *_SCRIPT_MODULES))]
+    training: list[Any] = [
+        each for each in modules if each.training and isinstance(each, (*_EVAL_MODULES, *_SCRIPT_MODULES))
+    ]
     recurrent = {each: each.dropout for each in modules if isinstance(each, nn.RNNBase)}
     mode = ComparisonMode()
     try:

@@ -8,19 +8,21 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import zip_longest
+from itertools import permutations, zip_longest
 from math import dist, hypot, prod
 from typing import Any
+from zlib import crc32
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from .codec import Bytes, unpack
+from .codec import Bytes, flat_bytes, unpack
 from .comparison_mode import comparison_mode
 from .dataset_digest import scan
 from .divergence import platform_of
 from .gradients import hooks
+from .interception import Interceptor
 from .loss_terms import trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, tensors
@@ -31,6 +33,7 @@ _ATTRIBUTES = ("training", "p", "dropout", "momentum", "eps", "padding_idx", "sp
 _IGNORED_OPTIONS = ("params", "initial_lr", "foreach", "fused", "capturable")
 #: The relative difference allowed between probes: on one platform, across platforms, and with low precision.
 _SAME_PLATFORM, _CROSS_PLATFORM, _LOW_PRECISION = 1e-5, 1e-2, 1e-1
+_MAX_CONSTANT_ELEMENTS = 1024
 
 
 @dataclass
@@ -44,6 +47,8 @@ class Fingerprint:
     facts: dict[str, str]
     #: Summaries of computed tensors, which must be equal up to rounding.
     probes: dict[str, list[float]] = field(default_factory=dict)
+    #: The result of `_Constants` for each layer and the loss.
+    constants: dict[str, list[str]] = field(default_factory=dict)
     is_low_precision: bool = False
     #: Whether another process on the same platform computes bitwise identical results.
     is_exact_on_cpu: bool = False
@@ -73,7 +78,40 @@ class Fingerprint:
         for name, expected in self.probes.items():
             if not dist(expected, worker.probes.get(name, expected)) <= tolerance * hypot(*expected):
                 return f"{name} differs from the leader's for the same input and weights"
+        for name, constants in self.constants.items() if is_reproducible else []:
+            own, theirs = (
+                min(set(a) - set(b), default="") for a, b in permutations([constants, worker.constants[name]])
+            )
+            if own and theirs:  # additional calls on one side may be logging
+                return f"{name} calls `{theirs}` on the worker but `{own}` on the leader"
         return None
+
+
+class _Constants(Interceptor):
+    """The calls that take numbers or small preexisting tensors. The probe may lack the data that they affect."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.calls: list[str] = []
+        self._temporaries: set[Tensor] = set()
+
+    def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        result = function(*args, **kwargs)
+        self._temporaries.update(tensors(result))
+        words = []
+        for leaf in leaves([args, kwargs]) if tensors(result) else []:
+            if isinstance(leaf, int | float):
+                words.append(repr(leaf))
+            elif isinstance(leaf, Tensor) and self._is_small_constant(leaf):
+                words.append(f"tensor #{crc32(bytes(flat_bytes(leaf).tolist())):08x}")
+        if 0 < len(words) <= _MAX_CONSTANT_ELEMENTS:
+            self.calls.append(f"{name}({', '.join(words)})")
+        return result
+
+    def _is_small_constant(self, tensor: Tensor) -> bool:
+        is_dense = tensor.layout == torch.strided and not tensor.is_nested
+        is_constant = tensor not in self._temporaries and not tensor.requires_grad
+        return is_dense and is_constant and bool(tensor.numel() <= _MAX_CONSTANT_ELEMENTS)
 
 
 def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fingerprint:
@@ -94,12 +132,14 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fi
         model.run_loss(value, target)
         with _synthetic_state(model):
             _probe(model, samples, result)
-            if not settings["exact"]:  # only results that this process can reproduce are comparable
-                again = Fingerprint(result.platform, {}, {})
-                _probe(model, samples, again)
-                for name, expected in list(result.probes.items()):
-                    if not dist(expected, again.probes.get(name, [0, 0])) <= _SAME_PLATFORM * hypot(*expected):
-                        del result.probes[name]
+            again = Fingerprint(result.platform, {}, {})
+            _probe(model, samples, again)
+    # Only results that this process can reproduce are comparable.
+    for name, constants in result.constants.items():
+        result.constants[name] = sorted(set(constants) & set(again.constants.get(name, [])))
+    for name, expected in [] if settings["exact"] else list(result.probes.items()):
+        if not dist(expected, again.probes.get(name, [0, 0])) <= _SAME_PLATFORM * hypot(*expected):
+            del result.probes[name]
     return result
 
 
@@ -158,13 +198,15 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
     value, target = model.load(0, 0, list(range(samples)))
     for index in range(len(model) + 1):
         name, inputs = f"layer {index}" if index < len(model) else "the loss", detached(value)
+        constants = _Constants()
         try:
             with comparison_mode(model) as mode:
-                if index < len(model):
-                    value = model.run_layer(index, inputs)
-                else:
-                    value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
-                    mode.settings += [term.site for term, _ in terms]
+                with constants.active():
+                    if index < len(model):
+                        value = model.run_layer(index, inputs)
+                    else:
+                        value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
+                        mode.settings += [term.site for term, _ in terms]
                 if roots := differentiable(value):
                     torch.autograd.backward(roots, [_pattern(each) for each in roots], retain_graph=True)
         except Exception as error:  # the synthetic state may be invalid for this layer, but then it is on every host
@@ -175,6 +217,7 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
         result.facts[f"the configuration of {name}"] = ", ".join(dict.fromkeys(mode.settings))
         result.probes[f"the output of {name}"] = _summarize(value)
         result.probes[f"the gradient of {name}"] = _summarize([each.grad for each in sources])
+        result.constants[name] = constants.calls
         result.is_low_precision |= mode.is_low_precision
         model.zero_grad()
 

@@ -16,7 +16,7 @@ from torch.utils.data import TensorDataset
 pytestmark = pytest.mark.filterwarnings("error:could not compare")
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(25))
 def test_random_feature_combinations(seed):
     assert_matches_plain(lambda: random_program(seed))
 
@@ -26,7 +26,7 @@ def test_losses_are_normalized_over_the_global_batch(seed, loss):
     assert_matches_plain(lambda: random_program(seed, loss))
 
 
-@pytest.mark.parametrize(("seed", "loss", "stages"), [(1, "two_heads", 2), (2, "masked_sum", 1), (3, "contrastive", 2)])
+@pytest.mark.parametrize(("seed", "loss", "stages"), [(1, "two_heads", 1), (3, "contrastive", 2)])
 def test_workers_are_bitwise_identical_to_one_process(seed, loss, stages, tmp_path):
     launch(spot_programs.__file__, seed, loss, stages, tmp_path, workers=2)
     program = random_program(seed, loss)

@@ -1,5 +1,6 @@
 """Workers with a different script, dataset or parameters are rejected, and the run is unaffected."""
 
+import itertools
 from dataclasses import replace
 
 import pytest
@@ -62,6 +63,29 @@ def test_a_small_difference_is_detected_with_16_bit_layers():
 
     assert rejection(make(0.1), make(0.1)) is None
     assert "the output of layer 1" in rejection(make(0.1), make(0.12))
+
+
+@pytest.mark.parametrize("convert", [float, torch.tensor])
+def test_a_constant_without_effect_on_the_probe_is_compared(convert):
+    def make(value):
+        limit = convert(value)
+        return classifier(loss=lambda x, y: nn.functional.cross_entropy(x.clamp(max=limit), y))
+
+    assert rejection(make(20.0), make(20.0)) is None
+    assert "the loss calls `clamp(" in rejection(make(20.0), make(30.0))
+
+
+def test_statistics_for_logging_may_differ():
+    def make(start):
+        calls, averages = itertools.count(start), []
+
+        def loss(x, y):
+            averages.append(x.detach().sum() / next(calls))
+            return nn.functional.cross_entropy(x, y)
+
+        return classifier(loss=loss)
+
+    assert rejection(make(1), make(100)) is None
 
 
 def test_a_malformed_fingerprint_is_rejected():
