@@ -4,21 +4,25 @@ Scripts are compared by structure and behavior, so paths, logging and initial we
 each process evaluates its layers and loss on the same micro-batch with the same synthetic weights.
 """
 
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import zip_longest
+from itertools import permutations, zip_longest
 from math import dist, hypot, prod
 from typing import Any
+from zlib import crc32
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from .codec import Bytes, unpack
+from .codec import Bytes, flat_bytes, unpack
 from .comparison_mode import comparison_mode
 from .dataset_digest import scan
 from .divergence import platform_of
+from .gradients import hooks
+from .interception import Interceptor
 from .loss_terms import trace
 from .model import Model
 from .nested import detached, differentiable, leaves, map_tensors, tensors
@@ -29,6 +33,7 @@ _ATTRIBUTES = ("training", "p", "dropout", "momentum", "eps", "padding_idx", "sp
 _IGNORED_OPTIONS = ("params", "initial_lr", "foreach", "fused", "capturable")
 #: The relative difference allowed between probes: on one platform, across platforms, and with low precision.
 _SAME_PLATFORM, _CROSS_PLATFORM, _LOW_PRECISION = 1e-5, 1e-2, 1e-1
+_MAX_CONSTANT_ELEMENTS = 1024
 
 
 @dataclass
@@ -42,7 +47,11 @@ class Fingerprint:
     facts: dict[str, str]
     #: Summaries of computed tensors, which must be equal up to rounding.
     probes: dict[str, list[float]] = field(default_factory=dict)
+    #: The result of `_Constants` for each layer and the loss.
+    constants: dict[str, list[str]] = field(default_factory=dict)
     is_low_precision: bool = False
+    #: Whether another process on the same platform computes bitwise identical results.
+    is_exact_on_cpu: bool = False
 
     def compare(self, encoded: Bytes) -> str | None:
         """Describes the first difference between a worker's fingerprint and this one."""
@@ -63,16 +72,50 @@ class Fingerprint:
         if not common or any(self.digests[count] != worker.digests[count] for count in common):
             return "its dataset has different samples than the leader's (a random split needs a fixed seed)"
         tolerance = _SAME_PLATFORM if self.platform == worker.platform else _CROSS_PLATFORM
-        if self.is_low_precision or worker.is_low_precision:
+        is_reproducible = self.platform == worker.platform and self.is_exact_on_cpu
+        if (self.is_low_precision or worker.is_low_precision) and not is_reproducible:
             tolerance = _LOW_PRECISION
         for name, expected in self.probes.items():
-            if not dist(expected, worker.probes.get(name, [0, 0])) <= tolerance * hypot(*expected):
+            if not dist(expected, worker.probes.get(name, expected)) <= tolerance * hypot(*expected):
                 return f"{name} differs from the leader's for the same input and weights"
+        for name, constants in self.constants.items() if is_reproducible else []:
+            own, theirs = (
+                min(set(a) - set(b), default="") for a, b in permutations([constants, worker.constants[name]])
+            )
+            if own and theirs:  # additional calls on one side may be logging
+                return f"{name} calls `{theirs}` on the worker but `{own}` on the leader"
         return None
 
 
-def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], is_worker: bool) -> Fingerprint:
-    """Describes the model, the dataset and `settings`. Overwrites a worker's weights, which the leader will send."""
+class _Constants(Interceptor):
+    """The calls that take numbers or small preexisting tensors. The probe may lack the data that they affect."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.calls: list[str] = []
+        self._temporaries: set[Tensor] = set()
+
+    def intercept(self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        result = function(*args, **kwargs)
+        self._temporaries.update(tensors(result))
+        words = []
+        for leaf in leaves([args, kwargs]) if tensors(result) else []:
+            if isinstance(leaf, int | float):
+                words.append(repr(leaf))
+            elif isinstance(leaf, Tensor) and self._is_small_constant(leaf):
+                words.append(f"tensor #{crc32(bytes(flat_bytes(leaf).tolist())):08x}")
+        if 0 < len(words) <= _MAX_CONSTANT_ELEMENTS:
+            self.calls.append(f"{name}({', '.join(words)})")
+        return result
+
+    def _is_small_constant(self, tensor: Tensor) -> bool:
+        is_dense = tensor.layout == torch.strided and not tensor.is_nested
+        is_constant = tensor not in self._temporaries and not tensor.requires_grad
+        return is_dense and is_constant and bool(tensor.numel() <= _MAX_CONSTANT_ELEMENTS)
+
+
+def take_fingerprint(model: Model, samples: int, settings: dict[str, Any]) -> Fingerprint:
+    """Describes the model, the dataset and `settings`."""
     facts = {"the dataset length": len(model.dataset), "the number of layers": len(model), **settings}
     for index, layer in enumerate(model.layers):
         facts[f"layer {index}"] = " ".join(map(_describe_module, layer.modules()))
@@ -80,22 +123,30 @@ def take_fingerprint(model: Model, samples: int, settings: dict[str, Any], is_wo
             facts[f"the optimizer of layer {index}"] = _describe_optimizer(model, index)
     facts["the list of shared parameters"] = model.ties.groups
     result = Fingerprint(platform_of(model.device), scan(model), {name: str(each) for name, each in facts.items()})
-    with nullcontext() if is_worker else model.trial(), torch.enable_grad():
+    result.is_exact_on_cpu = settings["exact"] and model.device.type == "cpu"
+    with model.trial():
         # One pass with the real state comes first, so that no cache is filled from the synthetic one.
         value, target = model.load(0, 0, list(range(samples)))
         for index in range(len(model)):
             value = model.run_layer(index, detached(value))
         model.run_loss(value, target)
-        _fill_synthetic(model)
-        _probe(model, samples, result)
-    if not settings["exact"]:
-        result.probes.clear()
+        with _synthetic_state(model):
+            _probe(model, samples, result)
+            again = Fingerprint(result.platform, {}, {})
+            _probe(model, samples, again)
+    # Only results that this process can reproduce are comparable.
+    for name, constants in result.constants.items():
+        result.constants[name] = sorted(set(constants) & set(again.constants.get(name, [])))
+    for name, expected in [] if settings["exact"] else list(result.probes.items()):
+        if not dist(expected, again.probes.get(name, [0, 0])) <= _SAME_PLATFORM * hypot(*expected):
+            del result.probes[name]
     return result
 
 
 def _describe_module(module: nn.Module) -> str:
     words = [
         f"{name}: {each.dtype}{list(each.shape)}{'' if each.requires_grad else ' frozen'}"
+        + " hooked" * bool(hooks(each))
         for name, each in module.named_parameters(recurse=False)
     ]
     words += module._buffers.keys()
@@ -104,9 +155,11 @@ def _describe_module(module: nn.Module) -> str:
 
 
 def _describe_optimizer(model: Model, index: int) -> str:
-    optimizer, words = model.optimizer_factory(list(model.parameters[index])), []
+    with model.ties.originals(model.parameters[index]) as parameters:
+        optimizer, words = model.optimizer_factory(parameters), []
     for group in optimizer.param_groups:
         for name, value in group.items():
+            value = map_tensors(lambda tensor: tensor.item() if tensor.numel() == 1 else tensor, value)
             if name not in _IGNORED_OPTIONS and all(isinstance(leaf, int | float | str) for leaf in leaves(value)):
                 words.append(f"{name}={value}")
         words.append(f"{len(group['params'])} tensors")
@@ -119,32 +172,41 @@ def _pattern(like: Tensor, seed: int = 0) -> Tensor:
     return torch.from_numpy(values).reshape(like.shape).to(like.device, like.dtype)
 
 
-def _fill_synthetic(model: Model) -> None:
-    for layer in model.layers:
-        for seed, (name, tensor) in enumerate([*layer.named_parameters(), *layer.named_buffers()], 1):
-            if tensor.layout != torch.strided:
-                continue
-            if not tensor.is_floating_point():
-                tensor.data.zero_()
-            elif 0 in tensor.stride():  # an expanded tensor cannot hold distinct values
-                tensor.data.fill_(1)
-            elif tensor.ndim > 1:
-                tensor.data.copy_(_pattern(tensor, seed) * (3 / max(prod(tensor.shape[1:]), 1)) ** 0.5)
-            else:  # scales and variances must be positive
-                tensor.data.copy_(_pattern(tensor, seed) / 4 + (0 if "bias" in name or "mean" in name else 1))
+@contextmanager
+def _synthetic_state(model: Model) -> Iterator[None]:
+    """Replaces parameters and buffers without writing to their memory, which the dataset or the loss may share."""
+    saved: dict[Tensor, Tensor] = {}
+    try:
+        for layer in model.layers:
+            for seed, (name, tensor) in enumerate([*layer.named_parameters(), *layer.named_buffers()], 1):
+                if tensor.layout != torch.strided:
+                    continue
+                saved.setdefault(tensor, tensor.data)
+                if not tensor.is_floating_point():
+                    tensor.data = torch.zeros_like(tensor)
+                elif tensor.ndim > 1:
+                    tensor.data = _pattern(tensor, seed) * (3 / max(prod(tensor.shape[1:]), 1)) ** 0.5
+                else:  # scales and variances must be positive
+                    tensor.data = _pattern(tensor, seed) / 4 + (0 if "bias" in name or "mean" in name else 1)
+        yield
+    finally:
+        for tensor, data in saved.items():
+            tensor.data = data
 
 
 def _probe(model: Model, samples: int, result: Fingerprint) -> None:
     value, target = model.load(0, 0, list(range(samples)))
     for index in range(len(model) + 1):
         name, inputs = f"layer {index}" if index < len(model) else "the loss", detached(value)
+        constants = _Constants()
         try:
             with comparison_mode(model) as mode:
-                if index < len(model):
-                    value = model.run_layer(index, inputs)
-                else:
-                    value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
-                    mode.settings += [term.site for term, _ in terms]
+                with constants.active():
+                    if index < len(model):
+                        value = model.run_layer(index, inputs)
+                    else:
+                        value, terms = trace(partial(model.run_loss, map_tensors(torch.clone, inputs), target), samples)
+                        mode.settings += [term.site for term, _ in terms]
                 if roots := differentiable(value):
                     torch.autograd.backward(roots, [_pattern(each) for each in roots], retain_graph=True)
         except Exception as error:  # the synthetic state may be invalid for this layer, but then it is on every host
@@ -155,6 +217,7 @@ def _probe(model: Model, samples: int, result: Fingerprint) -> None:
         result.facts[f"the configuration of {name}"] = ", ".join(dict.fromkeys(mode.settings))
         result.probes[f"the output of {name}"] = _summarize(value)
         result.probes[f"the gradient of {name}"] = _summarize([each.grad for each in sources])
+        result.constants[name] = constants.calls
         result.is_low_precision |= mode.is_low_precision
         model.zero_grad()
 
