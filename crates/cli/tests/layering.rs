@@ -1,4 +1,4 @@
-//! The floors: a crate uses only those below it, and what may happen in one place happens there alone.
+//! Checks the dependency order of crates and modules, and the rules of ARCHITECTURE.md that a text search can verify.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -7,9 +7,9 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-fn sources(folder: &Path) -> Vec<(PathBuf, String)> {
+fn sources(directory: &Path) -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).unwrap().flatten() {
+    for entry in std::fs::read_dir(directory).unwrap().flatten() {
         let path = entry.path();
         if path.is_dir() {
             found.extend(sources(&path));
@@ -20,50 +20,53 @@ fn sources(folder: &Path) -> Vec<(PathBuf, String)> {
     found
 }
 
-/// The crates in import order, as ARCHITECTURE.md lists them.
+/// Returns the crates in the dependency order of ARCHITECTURE.md.
 fn order() -> Vec<String> {
     let page = std::fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
-    let rows = page.lines().filter_map(|line| line.strip_prefix("| `crates/"));
+    let rows = page.lines().filter_map(|line| line.strip_prefix("- `crates/"));
     rows.filter_map(|row| row.split('`').next()).map(String::from).collect()
 }
 
 #[test]
-fn a_crate_imports_only_those_above_it_in_the_code_map() {
+fn crates_depend_only_on_earlier_crates() {
     let order = order();
     assert_eq!(
         order,
-        ["rng", "text", "math", "comm", "spot", "pipeline", "dunlin", "models", "cli", "python"],
-        "the code map of ARCHITECTURE.md"
+        [
+            "rng", "text", "math", "comm", "spot", "pipeline", "dunlin", "models", "report", "runtime",
+            "cli", "python"
+        ],
+        "the crate list of ARCHITECTURE.md"
     );
     let package = |name: &String| match name.as_str() {
         "dunlin" => "dunlin".to_string(),
         name => format!("dunlin-{name}"),
     };
     let packages: Vec<String> = order.iter().map(package).collect();
-    for (floor, name) in order.iter().enumerate() {
+    for (layer, name) in order.iter().enumerate() {
         let manifest = std::fs::read_to_string(root().join("crates").join(name).join("Cargo.toml")).unwrap();
         let uses =
             |package: &str| manifest.lines().any(|line| line.split(['.', ' ']).next() == Some(package));
-        for upper in &packages[floor + 1..] {
-            assert!(!uses(upper), "{name} imports {upper}, which is on a higher floor");
+        for upper in &packages[layer + 1..] {
+            assert!(!uses(upper), "{name} imports {upper}, which is listed after it");
         }
         assert!(
             ["rng", "text", "math", "comm"].contains(&name.as_str())
-                || packages[..floor].iter().any(|lower| uses(lower)),
-            "the search finds what is used"
+                || packages[..layer].iter().any(|lower| uses(lower)),
+            "no dependency of {name} was found"
         );
     }
     let spot = std::fs::read_to_string(root().join("crates/spot/Cargo.toml")).unwrap();
-    assert!(!spot.contains("dunlin-comm"), "planning knows no sockets and no clocks");
+    assert!(!spot.contains("dunlin-comm"), "the planner must not use sockets or clocks");
     let models = std::fs::read_to_string(root().join("crates/models/Cargo.toml")).unwrap();
-    assert!(!models.contains("dunlin-comm"), "models use the public API of dunlin alone");
+    assert!(!models.contains("dunlin-comm"), "models must use only the engine's API");
 }
 
-/// What `uses` of a path that starts with `crate::` names: its first word, or the first words within the braces.
-fn first_words(text: &str) -> Vec<&str> {
+/// Returns the segments that directly follow `prefix` in paths, including those in a `{...}` list.
+fn segments_after<'a>(prefix: &str, text: &'a str) -> Vec<&'a str> {
     let mut found = Vec::new();
-    for (at, _) in text.match_indices("crate::") {
-        let rest = &text[at + "crate::".len()..];
+    for (at, _) in text.match_indices(prefix) {
+        let rest = &text[at + prefix.len()..];
         let is_name = |c: char| c.is_alphanumeric() || c == '_';
         let word = |text: &'_ str| text.find(|c| !is_name(c)).unwrap_or(text.len());
         let Some(list) = rest.strip_prefix('{') else {
@@ -88,7 +91,7 @@ fn first_words(text: &str) -> Vec<&str> {
     found
 }
 
-/// Which modules each module of a crate uses, whatever files it has. What `lib.rs` hands on counts for the module it is from.
+/// Returns the dependencies of each top-level module. A re-export in `lib.rs` counts as the module that defines it.
 fn uses_between_modules(source: &Path) -> BTreeMap<String, BTreeSet<String>> {
     let module = |path: &Path| {
         let first = path.strip_prefix(source).unwrap().components().next().unwrap().as_os_str();
@@ -96,9 +99,9 @@ fn uses_between_modules(source: &Path) -> BTreeMap<String, BTreeSet<String>> {
     };
     let files: Vec<(String, String)> = sources(source)
         .into_iter()
-        .filter(|(path, _)| !path.to_str().unwrap().contains("tests"))
+        .filter(|(path, _)| !path.to_str().unwrap().contains("tests") && !path.ends_with("compat.rs"))
         .map(|(path, text)| {
-            // Tests may use what they like, and a link in a comment ties nothing.
+            // Tests and links in comments are not dependencies.
             let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
             let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
             (module(&path), lines.collect::<Vec<_>>().join("\n"))
@@ -113,7 +116,7 @@ fn uses_between_modules(source: &Path) -> BTreeMap<String, BTreeSet<String>> {
     }
     let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (name, text) in files.iter().filter(|(name, _)| *name != library.0) {
-        let used = first_words(text).into_iter().filter_map(|word| match names.get(word) {
+        let used = segments_after("crate::", text).into_iter().filter_map(|word| match names.get(word) {
             Some(module) => Some(*module),
             None => home.get(word).copied().filter(|module| names.contains(module)),
         });
@@ -123,29 +126,51 @@ fn uses_between_modules(source: &Path) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 #[test]
-fn no_modules_use_each_other_in_a_circle() {
+fn modules_have_no_dependency_cycles() {
     for name in order() {
         let uses = uses_between_modules(&root().join("crates").join(&name).join("src"));
-        let mut left = uses.clone();
-        // What uses nothing that is left can be read first.
+        let mut remaining = uses.clone();
+        // Remove modules in topological order.
         while let Some(next) =
-            left.keys().find(|of| !uses[*of].iter().any(|used| left.contains_key(used))).cloned()
+            remaining.keys().find(|of| !uses[*of].iter().any(|used| remaining.contains_key(used))).cloned()
         {
-            left.remove(&next);
+            remaining.remove(&next);
         }
-        assert!(left.is_empty(), "{name}: these modules use each other in a circle, or what does: {left:#?}");
-        assert!(uses.len() < 6 || uses.values().any(|used| used.len() > 1), "{name}: the search finds uses");
+        assert!(
+            remaining.is_empty(),
+            "{name}: these modules are in a cycle or depend on one: {remaining:#?}"
+        );
+        assert!(
+            uses.len() < 6 || uses.values().any(|used| used.len() > 1),
+            "{name}: no module dependencies were found"
+        );
     }
 }
 
 #[test]
-fn what_may_happen_in_one_place_happens_there_alone() {
+fn the_workspace_does_not_use_renamed_modules() {
+    let all = sources(&root().join("crates"));
+    for (name, prefix) in [("dunlin", "dunlin::"), ("comm", "comm::"), ("pipeline", "dunlin_pipeline::")] {
+        let compat = std::fs::read_to_string(root().join("crates").join(name).join("src/compat.rs")).unwrap();
+        let aliases: Vec<&str> =
+            compat.lines().filter_map(|line| line.strip_prefix("pub mod ")?.split(' ').next()).collect();
+        assert!(!aliases.is_empty(), "{name}: no aliases were found");
+        for (path, text) in &all {
+            for segment in segments_after(prefix, text) {
+                assert!(!aliases.contains(&segment), "{} uses the alias {prefix}{segment}", path.display());
+            }
+        }
+    }
+}
+
+#[test]
+fn clocks_and_randomness_are_confined_to_one_module_each() {
     let rules: [(&str, &[&str]); 5] = [
         ("Instant::now", &["comm/src/time.rs"]),
         ("SystemTime::now", &["comm/src/time.rs"]),
         ("thread::sleep", &["comm/src/time.rs"]),
         ("rand_xoshiro", &["rng/src/lib.rs"]),
-        ("rand::", &["comm/src/launch/sealed.rs"]), // keys, which must not be repeatable
+        ("rand::", &["comm/src/tls.rs"]), // keys must not be reproducible
     ];
     let mut seen = 0;
     let all = sources(&root().join("crates"));
@@ -159,11 +184,11 @@ fn what_may_happen_in_one_place_happens_there_alone() {
             seen += found;
         }
     }
-    assert!(seen >= 3, "the search finds what is allowed");
+    assert!(seen >= 3, "the allowed uses were not found");
 }
 
 #[test]
-fn planning_opens_nothing() {
+fn the_spot_planner_performs_no_io() {
     let all = sources(&root().join("crates/spot/src"));
     for (path, text) in all.iter().filter(|(path, _)| !path.ends_with("tests.rs")) {
         for word in ["std::fs", "std::net", "std::thread", "std::process", "std::env", "std::time"] {
@@ -173,20 +198,20 @@ fn planning_opens_nothing() {
 }
 
 #[test]
-fn the_floor_of_bytes_knows_no_machine_learning() {
+fn comm_contains_no_machine_learning_terms() {
     for (path, text) in sources(&root().join("crates/comm/src")) {
         for word in ["gradient", "epoch", "learning rate", "dunlin::"] {
             let text = text.to_lowercase().replace("unix_epoch", "1970");
-            assert!(!text.contains(word), "{} speaks of {word}", path.display());
+            assert!(!text.contains(word), "{} mentions {word}", path.display());
         }
     }
 }
 
-/// A file that `main.rs` does not name would be compiled by nobody.
+/// A test file that `main.rs` does not declare would never be compiled.
 #[test]
-fn every_file_of_tests_is_part_of_their_program() {
+fn every_test_file_is_declared() {
     for tests in ["crates/dunlin/tests", "crates/cli/tests", "crates/comm/tests", "crates/spot/tests"]
-        .map(|folder| root().join(folder))
+        .map(|directory| root().join(directory))
     {
         let program = std::fs::read_to_string(tests.join("main.rs")).unwrap();
         for path in std::fs::read_dir(&tests).unwrap().flatten().map(|entry| entry.path()) {
