@@ -8,7 +8,7 @@ use std::path::Path;
 /// Returns the configuration of the run in `out`, migrated to the current version, if it is readable. Errors
 /// are reported later, when the directory is locked.
 pub(crate) fn earlier(out: &Path) -> Option<Run> {
-    dunlin::earlier::earlier(out, dunlin_models::MODELS).ok().flatten()
+    dunlin::checkpoint::run_metadata::previous_run(out, dunlin_models::MODELS).ok().flatten()
 }
 
 impl TrainFlags {

@@ -16,7 +16,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &str) -> Result<T> {
         let line = error
             .span()
             .map_or(1, |span| 1 + text.bytes().take(span.start).filter(|byte| *byte == b'\n').count());
-        let message = dunlin::words::of_types(&error.message().replace('\n', "; "));
+        let message = dunlin::util::humanize::describe_types(&error.message().replace('\n', "; "));
         Error::Usage(format!("{path}:{line}: {message}{}", suggest_key(error.message())))
     })
 }
@@ -25,7 +25,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &str) -> Result<T> {
 fn suggest_key(message: &str) -> String {
     let names: Vec<&str> = message.split('`').skip(1).step_by(2).collect();
     let names = names.split_first().filter(|_| message.starts_with("unknown field"));
-    names.map(|(unknown, known)| dunlin::words::did_you_mean(unknown, known)).unwrap_or_default()
+    names.map(|(unknown, known)| dunlin::util::humanize::did_you_mean(unknown, known)).unwrap_or_default()
 }
 
 /// Deserializes a TOML table as `key=value` strings.

@@ -2,7 +2,7 @@
 
 use crate::common::{Folder, dunlin, holds};
 use dunlin_pipeline::ledger::{self, Event, Ledger};
-use dunlin_pipeline::order;
+use dunlin_pipeline::sampler;
 use serde_json::Value;
 
 const SAMPLES: u32 = 100;
@@ -48,9 +48,9 @@ fn layout(step: u64, workers: &[u64], lost_seconds: [f64; 2], why: &str) -> Even
 }
 
 fn step(step: u64) -> Event {
-    let all = order::epoch(Some(7), step / STEPS, SAMPLES);
+    let all = sampler::epoch(Some(7), step / STEPS, SAMPLES);
     let samples = all.chunks(BATCH as usize).nth((step % STEPS) as usize).unwrap();
-    let digest = format!("{:016x}", order::digest(samples));
+    let digest = format!("{:016x}", sampler::digest(samples));
     Event::Step { step, samples: samples.len() as u32, digest, loss: 1.0 / (step + 1) as f64, seconds: 10.0 }
 }
 

@@ -23,7 +23,7 @@ use crate::replica::{AllReduce, LaneGroup, Mailbox, Replica, ReplicaSpec, Replic
 use crate::{Error, Result};
 use dunlin_comm::collective::Op;
 use dunlin_comm::time::sleep;
-use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Lost, Message};
+use dunlin_comm::{self as comm, Buffer, Comm, Hosts, Message, RankFailure};
 use overlap::BackgroundReduce;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -118,17 +118,17 @@ fn left_group_error() -> Error {
 /// A membership change: a rank has failed, or new ranks are joining.
 #[derive(Clone, Copy, Debug)]
 enum MembershipChange {
-    Lost(usize),
+    RankFailure(usize),
     Joining,
 }
 
 /// Returns the membership change behind `error`, if the group can recover from it.
 fn membership_change(error: &Error) -> Option<MembershipChange> {
     match error {
-        Error::Comm(comm::Error::Lost(lost)) if lost.status == Lost::JOINING => {
+        Error::Comm(comm::Error::Lost(lost)) if lost.status == RankFailure::JOINING => {
             Some(MembershipChange::Joining)
         }
-        Error::Comm(comm::Error::Lost(lost)) if lost.status == Lost::GONE && lost.rank > 0 => {
+        Error::Comm(comm::Error::Lost(lost)) if lost.status == RankFailure::GONE && lost.rank > 0 => {
             Some(MembershipChange::Lost(lost.rank))
         }
         _ => None,

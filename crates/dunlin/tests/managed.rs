@@ -3,14 +3,14 @@
 
 use crate::common::{NoSettings, ratings, run};
 use dunlin::Sums;
-use dunlin::algorithm::{ANY_TABLE_STRATEGY, Algorithm, Conditions, Measured, Plan, Unit};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{ANY_TABLE_STRATEGY, Algorithm, Measured, Plan, TrainingContext, Unit};
 use dunlin::comm::Job;
 use dunlin::comm::cluster::run_sim;
 use dunlin::comm::link::sim::Stragglers;
 use dunlin::comm::{Cluster, Comm, Error as CommError, Fault, Network, Processes, SimConfig, Time};
 use dunlin::data::Kind;
-use dunlin::details::About;
-use dunlin::event::Outcome;
+use dunlin::run::event::Outcome;
 use dunlin::run::{Run, Stop};
 use dunlin::table::{Axis, Params, TableSpec, Type};
 use dunlin::train::{Observer, Source, train};
@@ -39,11 +39,12 @@ struct Seen {
 }
 
 impl Algorithm for StepTest {
-    const ABOUT: &'static About = &About::new("step-test", "for tests", Kind::Ratings, ANY_TABLE_STRATEGY);
+    const ABOUT: &'static ModelInfo =
+        &ModelInfo::new("step-test", "for tests", Kind::Ratings, ANY_TABLE_STRATEGY);
     type Config = NoSettings;
     type Local = Seen;
 
-    fn new(_: &NoSettings, _: &Conditions) -> Result<(StepTest, Plan)> {
+    fn new(_: &NoSettings, _: &TrainingContext) -> Result<(StepTest, Plan)> {
         let counts = TableSpec::new("counts", LANES, 600).axis(Axis::Whole);
         let floats = TableSpec { name: "floats".into(), ..counts.clone() };
         Ok((StepTest { done: Mutex::default() }, Plan::new(vec![counts.element(Type::I32), floats])))
@@ -95,7 +96,7 @@ impl Algorithm for StepTest {
 
 struct Quiet;
 impl Observer for Quiet {
-    fn event(&mut self, _: &dunlin::event::Event) {}
+    fn event(&mut self, _: &dunlin::run::event::Event) {}
 }
 
 #[derive(Serialize, Deserialize)]

@@ -1,11 +1,11 @@
 //! Programs that train by themselves, each a rank: threads here, with connections of their own as if they were alone.
 
 use dunlin::Result;
-use dunlin::ahead::PIECE;
+use dunlin::codec::quantization::Format;
 use dunlin::comm::Hosts;
 use dunlin::comm::time::sleep;
-use dunlin::member::{Member, View};
-use dunlin::transfer::Format;
+use dunlin::data_parallel::{DataParallel, View};
+use dunlin::replica::overlap::BUCKET_LEN;
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::thread::spawn;
@@ -20,7 +20,7 @@ const GOALS: [[f32; 3]; 4] = [[1.0, 0.0, 2.0], [3.0, 1.0, 2.0], [-10.0, 50.0, 7.
 /// Gradient descent on the mean of |θ − goal|² / 2 over the ranks, of which rank 2 is lost after `lives` steps.
 fn train(hosts: Hosts, strategy: &str, (steps, lives): (u64, u64)) -> Result<(Vec<f32>, Vec<View>)> {
     let goal = GOALS[hosts.rank.unwrap()];
-    let mut member = Member::join(hosts, &strategy.parse().unwrap(), Format::F32, 3)?;
+    let mut member = DataParallel::join(hosts, &strategy.parse().unwrap(), Format::F32, 3)?;
     let rank = member.id();
     let mut parameters = vec![if rank == 0 { 7.0 } else { 0.0 }; LENGTH];
     member.begin(&mut parameters)?;
@@ -115,14 +115,14 @@ fn those_that_are_left_go_on() {
 
 /// What becomes of gradients in a rank of several hosts, some of which goes ahead; rank 2 is lost after some steps, or changes its gradient.
 fn go_ahead(hosts: Hosts, (goes, changes, is_lost): (bool, bool, bool)) -> Result<(Vec<u32>, bool)> {
-    let length = 2 * PIECE + 7;
-    let mut member = Member::join(hosts, &"allreduce".parse()?, Format::F32, 3)?;
+    let length = 2 * BUCKET_LEN + 7;
+    let mut member = DataParallel::join(hosts, &"allreduce".parse()?, Format::F32, 3)?;
     let (rank, mut parameters) = (member.id(), vec![0.0f32; length]);
     member.begin(&mut parameters)?;
     for step in 0..6 {
         let slope = |at: usize| parameters[at] - ((at * (rank + 3) + step) % 11) as f32 / 7.0;
         let mut gradient: Vec<f32> = (0..length).map(slope).collect();
-        for start in [length - 9, PIECE + 3, 7, 0] {
+        for start in [length - 9, BUCKET_LEN + 3, 7, 0] {
             if goes {
                 member.ahead(&gradient, start, 3.0)?;
             }
@@ -168,7 +168,7 @@ fn train_on(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View>)> {
         let own =
             Hosts { rank: Some(rank), token: hosts.token.clone(), ..Hosts::new(hosts.addresses.clone()) };
         let own = Hosts { knocked: Some(|| {}), ..own };
-        let member = Member::join(own, &strategy.parse()?, Format::F32, 3)?;
+        let member = DataParallel::join(own, &strategy.parse()?, Format::F32, 3)?;
         let told = place.clone();
         let mut member = member.telling(move || {
             Ok(told.lock().unwrap().iter().flat_map(|number: &f32| number.to_le_bytes()).collect())

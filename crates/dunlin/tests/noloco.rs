@@ -1,4 +1,4 @@
-//! A strategy from a paper, written against [`Agree`] alone: NoLoCo (Kolehmainen et al. 2025). Lanes go on alone for some steps; then pairs, other
+//! A strategy from a paper, written against [`ReplicaSync`] alone: NoLoCo (Kolehmainen et al. 2025). Lanes go on alone for some steps; then pairs, other
 //! ones each time, share how far they have come, and a changed Nesterov step draws them together. Nobody ever waits for all.
 //!
 //! ```text
@@ -8,7 +8,7 @@
 use crate::replicas::fly;
 use dunlin::Result;
 use dunlin::replica::gossip::Pairs;
-use dunlin::replica::{Agree, Flock, Replica};
+use dunlin::replica::{LaneGroup, Replica, ReplicaSync};
 
 struct NoLoCo {
     every: u64,
@@ -17,8 +17,8 @@ struct NoLoCo {
     gamma: f32,
 }
 
-impl Agree for NoLoCo {
-    fn gradients(&mut self, _: &mut Flock, _: u64, replicas: &mut [Replica]) -> Result<()> {
+impl ReplicaSync for NoLoCo {
+    fn gradients(&mut self, _: &mut LaneGroup, _: u64, replicas: &mut [Replica]) -> Result<()> {
         for replica in replicas.iter_mut().filter(|replica| replica.kept.is_empty()) {
             replica.kept.extend_from_slice(replica.parameters); // φ, then δ
             replica.kept.resize(2 * replica.parameters.len(), 0.0);
@@ -26,7 +26,7 @@ impl Agree for NoLoCo {
         Ok(())
     }
 
-    fn parameters(&mut self, flock: &mut Flock, step: u64, replicas: &mut [Replica]) -> Result<()> {
+    fn parameters(&mut self, flock: &mut LaneGroup, step: u64, replicas: &mut [Replica]) -> Result<()> {
         if !(step + 1).is_multiple_of(self.every) {
             return Ok(());
         }

@@ -2,11 +2,11 @@
 //! all that its lanes had.
 
 use dunlin::Result;
+use dunlin::codec::quantization::Format;
 use dunlin::comm::{Cluster, Network, SimConfig};
-use dunlin::hosting::Hosting;
-use dunlin::replica::{Agree, Flock, Post, Replica, ReplicaSpec, settle};
+use dunlin::placement::Placement;
+use dunlin::replica::{LaneGroup, Mailbox, Replica, ReplicaSpec, ReplicaSync, drain};
 use dunlin::rng::stream;
-use dunlin::transfer::Format;
 use std::time::Duration;
 
 /// Numbers of a replica.
@@ -28,7 +28,7 @@ fn own<'a>(
 }
 
 /// Has `lanes` lanes, each a rank, fly for so many steps; `change` is their optimiser. All begin at the same place.
-pub(crate) fn fly<A: Agree + 'static>(
+pub(crate) fn fly<A: ReplicaSync + 'static>(
     lanes: usize,
     seed: u64,
     steps: u64,
@@ -46,27 +46,27 @@ fn fly_as(
     lanes: usize,
     seed: u64,
     steps: u64,
-    make: &(dyn Fn() -> Box<dyn Agree> + Sync),
+    make: &(dyn Fn() -> Box<dyn ReplicaSync> + Sync),
     change: Change,
 ) -> Vec<After> {
     let cluster = Cluster::Sim(SimConfig { network: Network::default(), ..SimConfig::new(lanes, seed) });
     let body = |comm: &mut dunlin::comm::Comm| -> Result<After> {
-        let (lane, hosting) = (comm.rank(), Hosting::even(lanes, lanes));
-        let (mut agree, mut post, mut kept) = (make(), Post::default(), Vec::new());
+        let (lane, hosting) = (comm.rank(), Placement::even(lanes, lanes));
+        let (mut agree, mut post, mut kept) = (make(), Mailbox::default(), Vec::new());
         let mut parameters: Vec<f32> = (0..LENGTH).map(|at| at as f32 / 10.0).collect();
         let mut gradient = vec![0.0; LENGTH + 2];
         for step in 0..steps {
             let late = stream(seed, "late", &[lane as u64, step]).below(3000) as u64;
             comm.pause(Duration::from_micros(late));
-            let mut flock = Flock { comm, hosting: &hosting, post: &mut post, seed, format };
+            let mut flock = LaneGroup { comm, hosting: &hosting, post: &mut post, seed, format };
             agree.gradients(&mut flock, step, &mut own(lane, &mut parameters, &mut gradient, &mut kept))?;
             change(lane, step, &mut parameters, &kept);
             agree.parameters(&mut flock, step, &mut own(lane, &mut parameters, &mut gradient, &mut kept))?;
         }
-        let mut flock = Flock { comm, hosting: &hosting, post: &mut post, seed, format };
+        let mut flock = LaneGroup { comm, hosting: &hosting, post: &mut post, seed, format };
         let mut own =
             [Replica { lane, parameters: &mut parameters, gradient: &mut gradient, kept: &mut kept }];
-        settle(&mut *agree, &mut flock, &mut own)?;
+        drain(&mut *agree, &mut flock, &mut own)?;
         Ok((parameters, kept))
     };
     cluster
@@ -128,7 +128,7 @@ fn pairs_conserve_the_sum() {
 
 /// The part of all that lane `at` looks after, and the place in it.
 fn looked_after(lanes: usize, at: usize) -> (usize, usize) {
-    let part = |lane| dunlin::hosting::share(LENGTH, lanes, lane);
+    let part = |lane| dunlin::placement::share(LENGTH, lanes, lane);
     let lane = (0..lanes).find(|lane| part(*lane).contains(&at)).unwrap();
     (lane, at - part(lane).start)
 }
@@ -149,7 +149,7 @@ fn downpour_counts_every_step_once() {
         let (lane, place) = looked_after(after.len(), at);
         let applied = f64::from(after[lane].1[place]) * after.len() as f64;
         // What a lane has not sent yet is how far it is from where it read last.
-        let base = |lane: usize| dunlin::hosting::share(LENGTH, after.len(), lane).len() + at;
+        let base = |lane: usize| dunlin::placement::share(LENGTH, after.len(), lane).len() + at;
         let unsent =
             after.iter().enumerate().map(|(lane, (own, kept))| f64::from(own[at] - kept[base(lane)]));
         applied + unsent.sum::<f64>()

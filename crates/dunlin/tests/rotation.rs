@@ -5,9 +5,9 @@ use crate::common::{Tiny, Trained, clusters, hash, ratings, run, train_on};
 use dunlin::Sums;
 use dunlin::algorithm::{Algorithm, Unit};
 use dunlin::comm::Cluster;
-use dunlin::comm::collective::{Folder, Node};
+use dunlin::comm::collective::{Node, TreeReducer};
 use dunlin::data::{Block, Contents, cut_columns};
-use dunlin::hosting::{block_order, share};
+use dunlin::placement::{block_order, share};
 use dunlin::rng::stream;
 use dunlin::run::{CheckpointPolicy, Run, Stop};
 use dunlin::table::{Axis, Params, Replica, Storage};
@@ -66,7 +66,7 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
         }
         if (sub_step + 1) % row_blocks == 0 {
             let start = doubles(&params);
-            let mut folder = Folder::new(lanes);
+            let mut folder = TreeReducer::new(lanes);
             for (lane, view) in views.iter().enumerate() {
                 let update: Vec<f64> =
                     view.iter().zip(&start).map(|(view, start)| view - start + 0.0).collect();

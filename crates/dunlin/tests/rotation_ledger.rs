@@ -3,14 +3,14 @@
 
 use crate::common::{clusters, run};
 use dunlin::Sums;
-use dunlin::algorithm::{ANY_STRATEGY, Algorithm, Conditions, Measured, Plan, Unit};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{ANY_STRATEGY, Algorithm, Measured, Plan, TrainingContext, Unit};
 use dunlin::comm::Job;
 use dunlin::comm::cluster::run_sim;
 use dunlin::comm::{Comm, Message, SimConfig};
 use dunlin::data::{Block, Contents, Data, DenseRows, Kind, Names, Ratings, Shape};
-use dunlin::details::About;
-use dunlin::event::Event;
 use dunlin::rng::stream;
+use dunlin::run::event::Event;
 use dunlin::run::{Run, Slow, Stop};
 use dunlin::strategy::StrategySpec;
 use dunlin::table::{Axis, Params, TableSpec, Type};
@@ -73,13 +73,15 @@ impl Ledger {
 impl dunlin::algorithm::Settings for Settings {}
 
 impl Algorithm for Ledger {
-    const ABOUT: &'static About =
-        &About { interleaves_passes: true, ..About::new("ledger", "for tests", Kind::Ratings, ANY_STRATEGY) };
+    const ABOUT: &'static ModelInfo = &ModelInfo {
+        interleaves_passes: true,
+        ..ModelInfo::new("ledger", "for tests", Kind::Ratings, ANY_STRATEGY)
+    };
     type Config = Settings;
     /// Visits by row block.
     type Local = Vec<u32>;
 
-    fn new(settings: &Settings, _: &Conditions) -> Result<(Ledger, Plan)> {
+    fn new(settings: &Settings, _: &TrainingContext) -> Result<(Ledger, Plan)> {
         let visits = TableSpec::new("visits", settings.rows, BLOCKS).element(Type::I32);
         let merged = TableSpec::new("merged", 1, 1).element(Type::I32).axis(Axis::Whole);
         let plan = Plan::new(if settings.merged { vec![visits, merged] } else { vec![visits] });
@@ -180,7 +182,7 @@ impl Job for LedgerJob {
                 }
                 _ => Message::new(&(0u8, 0u32, u64::MAX, 7u16, NO_ENTRIES), Default::default()),
             };
-            comm.send(0, dunlin::channel::ROTATION, message)?;
+            comm.send(0, dunlin::util::channel::ROTATION, message)?;
         }
         let outcome = train::<Ledger>(&run, &Source::new(data(&settings), None), comm, &mut Nobody)?;
         let metric = |name: &str| outcome.metrics[name];

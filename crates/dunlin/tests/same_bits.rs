@@ -2,8 +2,8 @@
 //! and the bits of the plain loop that says what lanes mean.
 
 use crate::common::{TinyMf, Trained, clusters, hash, ratings, run, train_on};
+use dunlin::algorithm::serial::Serial;
 use dunlin::comm::{Cluster, Comm};
-use dunlin::serial::Serial;
 use dunlin::train::{Source, train};
 
 fn reference(lanes: usize, epochs: usize) -> (u64, Vec<f64>) {

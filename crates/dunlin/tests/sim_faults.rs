@@ -3,13 +3,13 @@
 //! something else.
 
 use crate::common::{TestJob, TinyMf, Trained, hash, ratings, run};
+use dunlin::algorithm::serial::Serial;
 use dunlin::checkpoint;
 use dunlin::comm::cluster::run_sim;
 use dunlin::comm::link::sim::Stragglers;
 use dunlin::comm::{Comm, Error, Fault, Job, SimConfig, Time};
 use dunlin::rng::cases;
 use dunlin::run::{CheckpointPolicy, Run};
-use dunlin::serial::Serial;
 use std::collections::BTreeMap;
 
 /// The runs that are tried: strategy, model, staleness that the clock test allows.

@@ -9,7 +9,7 @@
 
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{ReadOptions, read};
-use dunlin::event::Outcome;
+use dunlin::run::event::Outcome;
 use dunlin::run::{Run, Until};
 use dunlin::train::Source;
 use std::error::Error;

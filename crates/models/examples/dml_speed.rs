@@ -6,9 +6,9 @@
 //! Trains at most EPOCHS; stops sooner once the loss on the pairs held out no longer falls. Keys are the
 //! model's settings and `seed`.
 
+use dunlin::algorithm::serial::Serial;
 use dunlin::comm::time::Clock;
 use dunlin::data::{Contents, DenseRows, Kind, Names, Pairing, pair};
-use dunlin::serial::Serial;
 use dunlin::{Block, Data, Shape};
 use dunlin_models::dml::{Config, Dml};
 use std::error::Error;

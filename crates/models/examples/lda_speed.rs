@@ -8,8 +8,8 @@
 
 #![allow(clippy::print_stdout, clippy::disallowed_methods, reason = "a timing program")]
 
+use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, Documents, Kind, Names};
-use dunlin::serial::Serial;
 use dunlin::{Block, Data, Shape};
 use dunlin_models::lda::{Config, Lda, TOTALS, WORD_TOPIC};
 use std::io::{Read, Write};

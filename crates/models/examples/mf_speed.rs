@@ -3,10 +3,10 @@
 //! `cargo run --release --example mf_speed -- TRAIN TEST EPOCHS TARGET [key=value ...]`; files hold
 //! `user item rating` per line. Keys are the model's settings, and `lanes`, `clocks`, `blocks`, `seed`, `curve`.
 
+use dunlin::algorithm::serial::Serial;
 use dunlin::comm::time::Clock;
 use dunlin::data::{Contents, Kind, Names, Ratings, UNKNOWN};
-use dunlin::hosting::share;
-use dunlin::serial::Serial;
+use dunlin::placement::share;
 use dunlin::{Block, Data, Shape};
 use dunlin_models::mf::{Config, Mf};
 use std::collections::HashMap;

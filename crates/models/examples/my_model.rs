@@ -6,10 +6,10 @@
 
 #![allow(clippy::print_stdout, reason = "an example")]
 
-use dunlin::algorithm::{ANY_TABLE_STRATEGY, Conditions, Measured, Plan, Settings};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{ANY_TABLE_STRATEGY, Measured, Plan, Settings, TrainingContext};
 use dunlin::comm::Cluster;
 use dunlin::data::{Kind, ReadOptions, Rows, read};
-use dunlin::details::About;
 use dunlin::run::Run;
 use dunlin::train::Source;
 use dunlin::{Algorithm, Axis, Block, Error, Merge, Params, Result, Sums, TableSpec, Unit};
@@ -48,7 +48,7 @@ fn score(rows: &Rows, row: usize, weights: &[f32]) -> f32 {
 }
 
 impl Algorithm for LeastSquares {
-    const ABOUT: &'static About = &About::new(
+    const ABOUT: &'static ModelInfo = &ModelInfo::new(
         "least-squares",
         "least squares by stochastic gradient steps",
         Kind::Labelled,
@@ -57,7 +57,7 @@ impl Algorithm for LeastSquares {
     type Config = Config;
     type Local = (); // nothing to remember of a block
 
-    fn new(config: &Config, at: &Conditions) -> Result<(LeastSquares, Plan)> {
+    fn new(config: &Config, at: &TrainingContext) -> Result<(LeastSquares, Plan)> {
         // What the data cannot be is refused here too: `at.shape` has their size, classes and the range of the targets.
         if !(config.rate > 0.0 && config.rate.is_finite()) {
             return Err(Error::Usage(format!("rate = {}; allowed: above 0", config.rate)));

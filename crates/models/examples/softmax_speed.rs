@@ -9,10 +9,10 @@
 //! `--solver dual|lbfgs`, `--within R` (default 0.001: stop at F ≤ (1 + R) optimum; 0: never), `--seed N`,
 //! `--bias true`, `--shuffle true` (the order of rows in the file). Training time leaves out reading and measuring.
 
+use dunlin::algorithm::serial::Serial;
 use dunlin::comm::time::Clock;
 use dunlin::data::{Contents, Kind, SparseRows};
-use dunlin::hosting::share;
-use dunlin::serial::Serial;
+use dunlin::placement::share;
 use dunlin::{Block, Data, Shape};
 use dunlin_models::softmax::{Config, Softmax, Solver};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! What the models tell about themselves, each in its `details.rs`, is written with these. Tests compare every list with what the
 //! model really has.
 
-use dunlin::details::{MetricNote, Setting, TableNote};
+use dunlin::algorithm::metadata::{MetricNote, Setting, TableNote};
 
 pub(crate) const fn setting(name: &'static str, range: &'static str, meaning: &'static str) -> Setting {
     Setting { name, range, meaning, before: None, hint: None }

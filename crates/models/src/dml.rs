@@ -32,9 +32,9 @@ mod supply;
 #[cfg(test)]
 mod tests;
 
-use dunlin::algorithm::{Build, Conditions, LaneBlocks, Measured, Plan, StrategyKind};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, StrategyKind, TrainingContext};
 use dunlin::data::{Contents, Kind, Names};
-use dunlin::details::About;
 use dunlin::rng::stream;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -74,7 +74,7 @@ fn is_synchronous(strategy: StrategyKind) -> bool {
 }
 
 impl Build<Dml> for Options {
-    fn build(&self, at: &Conditions) -> Result<(Dml, Plan)> {
+    fn build(&self, at: &TrainingContext) -> Result<(Dml, Plan)> {
         let mut config = self.config();
         if !self.uses_nca(is_synchronous(at.strategy))? {
             return Dml::new(&config, at);
@@ -235,12 +235,15 @@ impl Dml {
 }
 
 impl Algorithm for Dml {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Pairs;
 
     /// The closed form wants the sums of all rows.
-    fn new(config: &Config, &Conditions { shape, strategy, .. }: &Conditions) -> Result<(Dml, Plan)> {
+    fn new(
+        config: &Config,
+        &TrainingContext { shape, strategy, .. }: &TrainingContext,
+    ) -> Result<(Dml, Plan)> {
         if shape.kind != Kind::Labelled {
             return Err(Error::Usage(format!("dml takes labelled rows, not {:?}", shape.kind)));
         }

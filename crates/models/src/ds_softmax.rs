@@ -39,9 +39,9 @@ use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::selection::is_normalized_text;
 use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{Bias, check, check_rows, is_near, mean_of, primal, test_metrics};
-use dunlin::algorithm::{Build, Conditions, Measured, Plan};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
-use dunlin::details::About;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
 use reserve::Prices;
@@ -206,7 +206,7 @@ impl BaseConfig for Config {
 }
 
 impl Build<DsSoftmax> for Extended<Config> {
-    fn build(&self, at: &Conditions) -> Result<(DsSoftmax, Plan)> {
+    fn build(&self, at: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
         let bias = if self.is_bias_auto && !self.is_legacy { Bias::Auto } else { self.base.bias.into() };
         let (config, shape) = (&Config { bias: bias.is_there(), ..self.base.clone() }, at.shape);
         let usage = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
@@ -257,11 +257,11 @@ impl Build<DsSoftmax> for Extended<Config> {
 }
 
 impl Algorithm for DsSoftmax {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Local;
 
-    fn new(config: &Config, at: &Conditions) -> Result<(DsSoftmax, Plan)> {
+    fn new(config: &Config, at: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
         Extended::from(config).build(at)
     }
 

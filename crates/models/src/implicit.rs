@@ -23,9 +23,9 @@ mod solve;
 mod tests;
 
 use crate::ranking::{self, Factors};
-use dunlin::algorithm::{Build, Conditions, LaneBlocks, Measured, Plan};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, Ratings};
-use dunlin::details::About;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::{isa, simd};
@@ -132,7 +132,7 @@ fn ratings(block: &Block) -> Option<&Ratings> {
 }
 
 impl Build<Implicit> for Options {
-    fn build(&self, &Conditions { shape, .. }: &Conditions) -> Result<(Implicit, Plan)> {
+    fn build(&self, &TrainingContext { shape, .. }: &TrainingContext) -> Result<(Implicit, Plan)> {
         self.config.check()?;
         if shape.kind != Kind::Ratings {
             return Err(Error::Usage(format!(
@@ -153,11 +153,11 @@ impl Build<Implicit> for Options {
 }
 
 impl Algorithm for Implicit {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Sides;
 
-    fn new(config: &Config, at: &Conditions) -> Result<(Implicit, Plan)> {
+    fn new(config: &Config, at: &TrainingContext) -> Result<(Implicit, Plan)> {
         Options { config: config.clone(), ..Options::default() }.build(at)
     }
 

@@ -35,9 +35,9 @@ use crate::linear::per_row;
 use crate::seen::Seen;
 use bounds::{Bounds, Drifts};
 use centres::Centres;
-use dunlin::algorithm::{Build, Conditions, LaneBlocks, Measured, Plan};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, TrainingContext};
 use dunlin::data::{Kind, Names, Rows};
-use dunlin::details::About;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
@@ -252,7 +252,7 @@ fn take_proposals(params: &mut Params, trial: usize) -> Vec<(f64, usize)> {
 }
 
 impl Build<Kmeans> for Options {
-    fn build(&self, &Conditions { shape, lanes, .. }: &Conditions) -> Result<(Kmeans, Plan)> {
+    fn build(&self, &TrainingContext { shape, lanes, .. }: &TrainingContext) -> Result<(Kmeans, Plan)> {
         let usage = |text: String| Err(Error::Usage(format!("kmeans: {text}")));
         let (clusters, rows, features) = (self.config.clusters, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
@@ -288,11 +288,11 @@ impl Build<Kmeans> for Options {
 }
 
 impl Algorithm for Kmeans {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Assigned;
 
-    fn new(config: &Config, at: &Conditions) -> Result<(Kmeans, Plan)> {
+    fn new(config: &Config, at: &TrainingContext) -> Result<(Kmeans, Plan)> {
         Options { config: config.clone(), ..Options::default() }.build(at)
     }
 

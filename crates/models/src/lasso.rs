@@ -45,10 +45,10 @@ use crate::linear::{is_near, per_row};
 use crate::proximal::{POWER, Published, VECTORS, delay};
 use columns::Columns;
 pub use config::{Config, Cut, Screening, Solver};
-use dunlin::algorithm::{self, Conditions, LaneBlocks, Measured, Plan, Settings, StrategyKind};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{self, LaneBlocks, Measured, Plan, Settings, StrategyKind, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, ReadOptions};
-use dunlin::details::About;
-use dunlin::hosting::share;
+use dunlin::placement::share;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
@@ -130,8 +130,8 @@ pub struct Local {
 }
 
 impl Lasso {
-    fn from_config(config: &Config, at: &Conditions) -> Result<Lasso> {
-        let &Conditions { shape, strategy, staleness, .. } = at;
+    fn from_config(config: &Config, at: &TrainingContext) -> Result<Lasso> {
+        let &TrainingContext { shape, strategy, staleness, .. } = at;
         let refuse = |text: &str| Err(Error::Usage(format!("lasso: {text}")));
         if shape.kind != Kind::Labelled {
             let kind = shape.kind;
@@ -237,8 +237,10 @@ impl Lasso {
 ///
 /// # Errors
 /// [`Error::Usage`] if the settings ask for columns where that cannot be.
-fn lanes_of_columns(config: &Config, solver: Solver, at: &Conditions) -> Result<Option<usize>> {
-    let &Conditions { shape: Shape { rows, columns, total_weight, .. }, strategy, lanes, at_hand, .. } = at;
+fn lanes_of_columns(config: &Config, solver: Solver, at: &TrainingContext) -> Result<Option<usize>> {
+    let &TrainingContext {
+        shape: Shape { rows, columns, total_weight, .. }, strategy, lanes, at_hand, ..
+    } = at;
     let can =
         solver == Solver::WorkingSet && matches!(strategy, StrategyKind::AllReduce | StrategyKind::Scheduled);
     let refuse = |text: &str| Err(Error::Usage(format!("lasso: cut = columns: {text}")));
@@ -269,11 +271,11 @@ impl Settings for Config {
 }
 
 impl Algorithm for Lasso {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Local;
 
-    fn new(config: &Config, at: &Conditions) -> Result<(Lasso, Plan)> {
+    fn new(config: &Config, at: &TrainingContext) -> Result<(Lasso, Plan)> {
         let model = Lasso::from_config(config, at)?;
         let plan = model.plan();
         Ok((model, plan))

@@ -27,9 +27,9 @@ use crate::plateau::Plateau;
 pub use assignments::{Assignments, Cell};
 use assignments::{Gathered, by_document};
 use dense::{Dense, Sweep};
-use dunlin::algorithm::{Conditions, Measured, Plan, Settings};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{Contents, Documents, Kind, Names};
-use dunlin::details::About;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
@@ -114,11 +114,11 @@ impl Settings for Config {
 }
 
 impl Algorithm for Lda {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Assignments;
 
-    fn new(config: &Config, &Conditions { shape, .. }: &Conditions) -> Result<(Lda, Plan)> {
+    fn new(config: &Config, &TrainingContext { shape, .. }: &TrainingContext) -> Result<(Lda, Plan)> {
         check(config, shape)?;
         let (config, plateau) = (config.clone(), Plateau::default());
         let (words, documents, tokens) = (shape.columns, shape.rows, shape.samples);

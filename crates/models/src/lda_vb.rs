@@ -25,9 +25,9 @@ mod topics;
 use crate::lda::quality::Fit;
 use crate::plateau::{History, Plateau};
 use document::{Posterior, Rules, Step};
-use dunlin::algorithm::{Conditions, LaneBlocks, Measured, Plan, Settings};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{Contents, Documents, Kind, Names};
-use dunlin::details::About;
 use dunlin::table::{Init, Type};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa;
@@ -187,11 +187,11 @@ impl LdaVb {
 impl Settings for Config {}
 
 impl Algorithm for LdaVb {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Proportions;
 
-    fn new(config: &Config, &Conditions { shape, .. }: &Conditions) -> Result<(LdaVb, Plan)> {
+    fn new(config: &Config, &TrainingContext { shape, .. }: &TrainingContext) -> Result<(LdaVb, Plan)> {
         check(config, shape)?;
         let (config, plateau) = (config.clone(), Plateau::default());
         let model = LdaVb { config, words: shape.columns, documents: shape.rows, plateau };

@@ -9,7 +9,7 @@ use crate::network::layers::Layer;
 use crate::network::pool::Pool;
 use crate::network::settings::{self, Config, Training, text};
 use crate::network::{Architecture, Network};
-use dunlin::details::{About, Setting};
+use dunlin::algorithm::metadata::{ModelInfo, Setting};
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 
@@ -95,7 +95,7 @@ const SETTINGS: &[Setting] = &before_training(setting(
 ));
 
 impl Architecture for Layers {
-    const ABOUT: &'static About = &About {
+    const ABOUT: &'static ModelInfo = &ModelInfo {
         settings: SETTINGS,
         epochs: 10,
         example: "dunlin train lenet --train 'synth:softmax?n=2000&columns=256&classes=4' --epochs 2",

@@ -34,9 +34,9 @@ mod testing;
 mod tests;
 
 use dunlin::comm::Cluster;
-use dunlin::event::Outcome;
 use dunlin::model::Model;
 use dunlin::run::Run;
+use dunlin::run::event::Outcome;
 use dunlin::train::Source;
 
 /// All models, in the order in which `dunlin models` lists them.
@@ -71,7 +71,7 @@ pub static MODELS: &[Model] = &[
 pub fn find(name: &str) -> dunlin::Result<&'static Model> {
     MODELS.iter().find(|model| model.name == name).ok_or_else(|| {
         let names: Vec<&str> = MODELS.iter().map(|model| model.name).collect();
-        let near = dunlin::words::did_you_mean(name, &names);
+        let near = dunlin::util::humanize::did_you_mean(name, &names);
         dunlin::Error::Usage(format!("there is no model {name}{near} (there is {})", names.join(", ")))
     })
 }

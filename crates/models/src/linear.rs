@@ -12,8 +12,8 @@ pub(crate) mod settings;
 
 use crate::details::setting;
 use crate::kernel::Rows;
+use dunlin::algorithm::metadata::Setting;
 use dunlin::data::{Block, Kind, Names, UNKNOWN};
-use dunlin::details::Setting;
 use dunlin::{Error, Result, Shape, Sums, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

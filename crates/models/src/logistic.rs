@@ -47,9 +47,9 @@ use crate::linear::{check, check_rows, count, is_near, per_row, primal, test_met
 use crate::proximal::{Published, delay};
 use crate::seen::Seen;
 use dual::{Duals, Pass};
-use dunlin::algorithm::{Build, Conditions, Measured, Plan, StrategyKind};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{Build, Measured, Plan, StrategyKind, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
-use dunlin::details::About;
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
 use pass::{Entropy, Losses, Margins};
@@ -180,7 +180,7 @@ impl Logistic {
     ///
     /// # Errors
     /// [`Error::Usage`] if it is to be free and cannot.
-    fn intercept(config: &Config, at: &Conditions) -> Result<Bias> {
+    fn intercept(config: &Config, at: &TrainingContext) -> Result<Bias> {
         let name = Logistic::ABOUT.name;
         let fits = || primal::check(name, at.shape.columns + 1, 1);
         let is_smooth =
@@ -203,7 +203,7 @@ impl Logistic {
     ///
     /// # Errors
     /// [`Error::Usage`] if the solver that is asked for does not go with the strategy or the penalty.
-    fn choose(config: &Config, bias: Bias, at: &Conditions) -> Result<Solver> {
+    fn choose(config: &Config, bias: Bias, at: &TrainingContext) -> Result<Solver> {
         use StrategyKind::{AllReduce, Bsp, Scheduled};
         let weights = at.shape.columns + usize::from(bias.is_there());
         let is_narrow = weights <= newton::NARROW.min(at.shape.rows);
@@ -238,7 +238,7 @@ impl Logistic {
     }
 }
 
-fn refuse<T>(at: &Conditions, text: &str) -> Result<T> {
+fn refuse<T>(at: &TrainingContext, text: &str) -> Result<T> {
     Err(Error::Usage(format!("logistic: --strategy {}: {text}", at.strategy.word())))
 }
 
@@ -254,7 +254,7 @@ impl BaseConfig for Config {
 }
 
 impl Build<Logistic> for Extended<Config> {
-    fn build(&self, at: &Conditions) -> Result<(Logistic, Plan)> {
+    fn build(&self, at: &TrainingContext) -> Result<(Logistic, Plan)> {
         let (config, shape) = (&self.base, at.shape);
         check("logistic", config.c, config.tolerance, shape)?;
         if shape.classes.len() > 2 {
@@ -289,11 +289,11 @@ impl Build<Logistic> for Extended<Config> {
 }
 
 impl Algorithm for Logistic {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Local;
 
-    fn new(config: &Config, at: &Conditions) -> Result<(Logistic, Plan)> {
+    fn new(config: &Config, at: &TrainingContext) -> Result<(Logistic, Plan)> {
         Extended::from(config).build(at)
     }
 

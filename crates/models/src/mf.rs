@@ -25,9 +25,9 @@ mod settings;
 mod tests;
 
 use als::{Layout, Sides};
-use dunlin::algorithm::{Conditions, LaneBlocks, Measured, Plan, Settings, StrategyKind};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, StrategyKind, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, Ratings};
-use dunlin::details::About;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, Table, TableSpec, Unit};
 use dunlin_math::isa::Isa;
 use kernel::Pass;
@@ -191,11 +191,14 @@ impl Settings for Config {
 }
 
 impl Algorithm for Mf {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Sides;
 
-    fn new(config: &Config, &Conditions { shape, strategy, .. }: &Conditions) -> Result<(Mf, Plan)> {
+    fn new(
+        config: &Config,
+        &TrainingContext { shape, strategy, .. }: &TrainingContext,
+    ) -> Result<(Mf, Plan)> {
         config.check()?;
         if shape.kind != Kind::Ratings {
             return Err(Error::Usage(format!("mf takes ratings, not {:?} data", shape.kind)));

@@ -7,8 +7,8 @@ use crate::network::layers::Layer;
 use crate::network::settings::{self, Config, Training};
 use crate::network::task::Task;
 use crate::network::{Architecture, Network};
+use dunlin::algorithm::metadata::{MetricNote, ModelInfo, Setting};
 use dunlin::data::ReadOptions;
-use dunlin::details::{About, MetricNote, Setting};
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 
@@ -99,7 +99,7 @@ const SETTINGS: &[Setting] = &{
 };
 
 impl Architecture for Layers {
-    const ABOUT: &'static About = &About {
+    const ABOUT: &'static ModelInfo = &ModelInfo {
         settings: SETTINGS,
         metrics: METRICS,
         predicts: "the probability of each class, in the order of the labels; with task=regression, the target",

@@ -22,10 +22,10 @@ pub(crate) mod task;
 mod tests;
 
 use crate::linear::{per_row, test_metrics};
-use dunlin::algorithm::{Conditions, LaneBlocks, Measured, Plan, Replicated, Settings};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{LaneBlocks, Measured, Plan, Replicated, Settings, TrainingContext};
 use dunlin::data::{ClassWeights, Kind, Names};
-use dunlin::details::About;
-use dunlin::hosting::share;
+use dunlin::placement::share;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use input::{Input, Scale};
 use layers::Layer;
@@ -55,7 +55,7 @@ const ROWS: usize = 128;
 /// What makes a network another one than the next.
 pub(crate) trait Architecture: Send + Sync + 'static {
     /// What it tells of itself.
-    const ABOUT: &'static About;
+    const ABOUT: &'static ModelInfo;
     /// Its settings.
     type Config: Settings;
     /// True if the columns are pixels.
@@ -182,11 +182,11 @@ impl<A: Architecture> Network<A> {
 }
 
 impl<A: Architecture> Algorithm for Network<A> {
-    const ABOUT: &'static About = A::ABOUT;
+    const ABOUT: &'static ModelInfo = A::ABOUT;
     type Config = A::Config;
     type Local = Seen;
 
-    fn new(config: &A::Config, at: &Conditions) -> Result<(Network<A>, Plan)> {
+    fn new(config: &A::Config, at: &TrainingContext) -> Result<(Network<A>, Plan)> {
         let Shape { kind, rows, columns, .. } = at.shape;
         let name = A::ABOUT.name;
         if *kind != Kind::Labelled {

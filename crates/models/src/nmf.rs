@@ -21,10 +21,10 @@ mod sweep;
 mod tests;
 
 use crate::factors::{Seed, check_initial, check_rows, components_tsv, flat, without_zeros, worst};
-use dunlin::algorithm::{Build, Conditions, Measured, Plan};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
 use dunlin::data::Rows;
 use dunlin::data::{Kind, Names};
-use dunlin::details::About;
 use dunlin::table::{Init, Type};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use product::{add_products, products};
@@ -238,7 +238,7 @@ fn narrow(values: &[f64]) -> Vec<f32> {
 }
 
 impl Build<Nmf> for Options {
-    fn build(&self, &Conditions { shape, .. }: &Conditions) -> Result<(Nmf, Plan)> {
+    fn build(&self, &TrainingContext { shape, .. }: &TrainingContext) -> Result<(Nmf, Plan)> {
         let config = &self.config;
         let usage = |text: String| Err(Error::Usage(format!("nmf: {text}")));
         let (components, rows, features) = (config.components, shape.rows, shape.columns);
@@ -285,11 +285,11 @@ impl Build<Nmf> for Options {
 }
 
 impl Algorithm for Nmf {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Weights;
 
-    fn new(config: &Config, at: &Conditions) -> Result<(Nmf, Plan)> {
+    fn new(config: &Config, at: &TrainingContext) -> Result<(Nmf, Plan)> {
         Options { config: config.clone(), ..Options::default() }.build(at)
     }
 

@@ -25,7 +25,7 @@
 //! the table. So the gap costs nothing, and closes as the lanes agree.
 
 use crate::penalty::Penalty;
-use dunlin::hosting::share;
+use dunlin::placement::share;
 use dunlin::rng::stream;
 use dunlin::{Params, Unit};
 use serde::{Deserialize, Serialize};

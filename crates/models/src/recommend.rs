@@ -5,7 +5,7 @@ mod history;
 use crate::mf::als::{Layout, solve};
 use crate::ranking::{self, Factors, Scored};
 use crate::{implicit, mf};
-use dunlin::algorithm::{Build, Conditions, StrategyKind};
+use dunlin::algorithm::{Build, StrategyKind, TrainingContext};
 use dunlin::model::SavedModel;
 use dunlin::{Error, Result};
 pub use history::{fitted_ratings, no_ratings, training_ratings};
@@ -52,7 +52,7 @@ impl Recommender {
             }
             "implicit" => {
                 let options: implicit::Options = settings(saved)?;
-                let (model, _) = options.build(&Conditions::alone(StrategyKind::AllReduce, shape))?;
+                let (model, _) = options.build(&TrainingContext::alone(StrategyKind::AllReduce, shape))?;
                 let penalty = f64::from(model.penalty(&saved.params));
                 (options.config.rank, 0.0, How::Done([options.config.alpha, penalty]))
             }

@@ -1,7 +1,7 @@
 //! What an evaluation has found out about a block, kept for the step after it: it need not look again at the same model.
 
 use dunlin::Params;
-use dunlin::saved::checksum;
+use dunlin::table::io::checksum;
 use std::sync::{Mutex, PoisonError};
 
 /// What was found, and the checksums of the tables that it was found with. Not stored: it can be found again.

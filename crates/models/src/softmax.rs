@@ -39,9 +39,9 @@ use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{check, check_rows, is_near, per_row, primal, test_metrics, weights_text};
 use dual::{Duals, Pass};
-use dunlin::algorithm::{Build, Conditions, Measured, Plan, Settings};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{ClassWeights, Names, ReadOptions, Units};
-use dunlin::details::About;
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use measure::Measure;
@@ -213,7 +213,7 @@ impl BaseConfig for Config {
 }
 
 impl Build<Softmax> for Extended<Config> {
-    fn build(&self, at: &Conditions) -> Result<(Softmax, Plan)> {
+    fn build(&self, at: &TrainingContext) -> Result<(Softmax, Plan)> {
         let (config, shape) = (&self.base, at.shape);
         let usage = |text: String| Err(Error::Usage(format!("softmax: {text}")));
         check("softmax", config.c, config.tolerance, shape)?;
@@ -245,11 +245,11 @@ impl Build<Softmax> for Extended<Config> {
 }
 
 impl Algorithm for Softmax {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Duals;
 
-    fn new(config: &Config, at: &Conditions) -> Result<(Softmax, Plan)> {
+    fn new(config: &Config, at: &TrainingContext) -> Result<(Softmax, Plan)> {
         Extended::from(config).build(at)
     }
 

@@ -24,10 +24,10 @@ use crate::factors::{
     worst,
 };
 use code::{Codes, codes};
-use dunlin::algorithm::{Conditions, LaneBlocks, Measured, Plan, Settings};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::Rows;
 use dunlin::data::{Kind, Names, ReadOptions};
-use dunlin::details::About;
 use dunlin::rng::stream;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
@@ -223,11 +223,14 @@ impl Settings for Config {
 }
 
 impl Algorithm for SparseCoding {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = ();
 
-    fn new(config: &Config, &Conditions { shape, .. }: &Conditions) -> Result<(SparseCoding, Plan)> {
+    fn new(
+        config: &Config,
+        &TrainingContext { shape, .. }: &TrainingContext,
+    ) -> Result<(SparseCoding, Plan)> {
         let usage = |text: String| Err(Error::Usage(format!("sparse-coding: {text}")));
         let (atoms, rows, features) = (config.atoms, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {

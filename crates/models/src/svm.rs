@@ -31,9 +31,9 @@ use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{check, check_rows, is_near, per_row, primal, test_metrics, weights_text};
 use ascent::{Duals, Measure, Pass};
-use dunlin::algorithm::{Build, Conditions, Measured, Plan, Settings};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{ClassWeights, Names, ReadOptions, Units};
-use dunlin::details::About;
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use serde::{Deserialize, Serialize};
@@ -176,7 +176,7 @@ impl BaseConfig for Config {
 }
 
 impl Build<Svm> for Extended<Config> {
-    fn build(&self, at: &Conditions) -> Result<(Svm, Plan)> {
+    fn build(&self, at: &TrainingContext) -> Result<(Svm, Plan)> {
         let (config, shape) = (&self.base, at.shape);
         check("svm", config.c, config.tolerance, shape)?;
         let (features, labels) = (shape.columns, shape.classes.clone());
@@ -208,11 +208,11 @@ impl Build<Svm> for Extended<Config> {
 }
 
 impl Algorithm for Svm {
-    const ABOUT: &'static About = &details::ABOUT;
+    const ABOUT: &'static ModelInfo = &details::ABOUT;
     type Config = Config;
     type Local = Duals;
 
-    fn new(config: &Config, at: &Conditions) -> Result<(Svm, Plan)> {
+    fn new(config: &Config, at: &TrainingContext) -> Result<(Svm, Plan)> {
         Extended::from(config).build(at)
     }
 

@@ -1,8 +1,8 @@
 //! Data for tests of models that take rows of features.
 
-use dunlin::algorithm::{Conditions, StrategyKind};
+use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{Block, Contents, Data, DenseRows, Kind, Shape, SparseRows};
-use dunlin::hosting::share;
+use dunlin::placement::share;
 
 /// `rows` as a block stores them: every value, or those that are not zero.
 pub(crate) fn contents(rows: &[Vec<f32>], dense: bool) -> Contents {
@@ -50,6 +50,6 @@ pub(crate) fn data(rows: &[Vec<f32>], blocks: usize, dense: bool, classes: &[i64
 }
 
 /// One lane under `allreduce`.
-pub(crate) fn at(shape: &Shape) -> Conditions<'_> {
-    Conditions::alone(StrategyKind::AllReduce, shape)
+pub(crate) fn at(shape: &Shape) -> TrainingContext<'_> {
+    TrainingContext::alone(StrategyKind::AllReduce, shape)
 }

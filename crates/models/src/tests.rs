@@ -5,9 +5,9 @@ mod validation;
 mod weights;
 
 use crate::{MODELS, find};
+use dunlin::algorithm::metadata::MetricNote;
 use dunlin::comm::Cluster;
 use dunlin::data::read;
-use dunlin::details::MetricNote;
 use dunlin::model::Model;
 use dunlin::run::Run;
 use dunlin::train::Source;

@@ -1,9 +1,9 @@
 //! A rank of a program that trains by itself, for `dunlin.join`.
 
 use crate::errors::raise;
+use dunlin::codec::quantization::Transfer;
 use dunlin::comm::Hosts;
-use dunlin::member::Member as Replica;
-use dunlin::transfer::Transfer;
+use dunlin::data_parallel::DataParallel as Replica;
 use dunlin::{Error, Result};
 use numpy::{PyArray1, PyReadwriteArray1};
 use pyo3::prelude::*;

@@ -4,9 +4,10 @@ use crate::errors::raise;
 use dunlin::Error;
 use dunlin::comm::{self, Buffer, Hosts};
 use dunlin_pipeline::ledger::Event;
-use dunlin_pipeline::survey::{Survey, Timed};
+use dunlin_pipeline::profile::{LayerProfile, ModelProfile};
 use dunlin_pipeline::{
-    Course, Gradient, Machine, Network, Pass, Passed, Planner, Review, Setup, Watch, Wish,
+    ControlRequest, ForwardOutput, Gradient, LayeredModel, Machine, Pass, Planner, Review, RunHooks, Setup,
+    TrainingSpec,
 };
 use numpy::{PyArray1, PyReadonlyArray1};
 use pyo3::exceptions::{PySystemExit, PyValueError};
@@ -19,7 +20,7 @@ use std::time::Duration;
 /// How long a worker waits for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A Python object with the methods of [`Network`], which take arrays in place of buffers, and the run's hooks.
+/// A Python object with the methods of [`LayeredModel`], which take arrays in place of buffers, and the run's hooks.
 struct Python {
     object: Py<PyAny>,
     watch: Py<PyAny>,
@@ -59,14 +60,14 @@ impl Python {
     }
 }
 
-impl Network for Python {
+impl LayeredModel for Python {
     fn forward(
         &mut self,
         pass: &Pass,
         layers: Range<u32>,
         input: Option<Arc<Buffer>>,
         lean: bool,
-    ) -> comm::Result<Passed> {
+    ) -> comm::Result<ForwardOutput> {
         self.with(|py, object| {
             let samples = PyArray1::from_slice(py, &pass.samples);
             let place = (pass.step, pass.lane, samples, pass.share);
@@ -75,8 +76,8 @@ impl Network for Python {
                 (place, layers.start, layers.end, array(py, input.as_ref()), lean),
             )?;
             match out.extract::<f64>() {
-                Ok(loss) => Ok(Passed::Loss(loss)),
-                Err(_) => Ok(Passed::On(buffer(&out.extract::<Bytes>()?)?)),
+                Ok(loss) => Ok(ForwardOutput::Loss(loss)),
+                Err(_) => Ok(ForwardOutput::On(buffer(&out.extract::<Bytes>()?)?)),
             }
         })
     }
@@ -183,7 +184,7 @@ impl Network for Python {
 /// The Python hooks object, which receives events as JSON.
 struct Watcher(Py<PyAny>);
 
-impl Watch for Watcher {
+impl RunHooks for Watcher {
     fn tell(&mut self, event: &Event) {
         let text = event.told().to_string();
         pyo3::Python::attach(|py| {
@@ -193,16 +194,16 @@ impl Watch for Watcher {
         });
     }
 
-    fn wish(&mut self) -> comm::Result<Option<Wish>> {
+    fn wish(&mut self) -> comm::Result<Option<ControlRequest>> {
         let asked = pyo3::Python::attach(|py| {
             py.check_signals()?;
             self.0.bind(py).call_method0("next_request")?.extract::<Option<(String, Option<f64>)>>()
         });
         let asked = asked.map_err(|error| comm::Error::Failed { status: 3, text: error.to_string() })?;
         Ok(asked.map(|(word, within)| match word.as_str() {
-            "leave" => Wish::Leave(within),
-            "stay" => Wish::Stay,
-            _ => Wish::Stop,
+            "leave" => ControlRequest::Leave(within),
+            "stay" => ControlRequest::Stay,
+            _ => ControlRequest::Stop,
         }))
     }
 }
@@ -219,9 +220,9 @@ fn run<T: Send>(
     outcome.map_err(|error| match network.raised.take() {
         Some(raised) => raised,
         // This exit code tells `dunlin spot run` that a new leader can resume from the checkpoint.
-        None if error.status() == comm::Lost::GONE => {
+        None if error.status() == comm::RankFailure::GONE => {
             watcher.tell(&Event::Remark { text: error.to_string() });
-            PySystemExit::new_err(comm::Lost::GONE)
+            PySystemExit::new_err(comm::RankFailure::GONE)
         }
         None => raise(Error::from(error)),
     })
@@ -231,7 +232,7 @@ fn run<T: Send>(
 type Place = (String, String, bool);
 
 fn hosts((address, token, insecure): Place) -> Hosts {
-    Hosts { token, insecure, patience: LEADER_TIMEOUT, ..Hosts::meet(address, comm::launch::MAX_RANKS) }
+    Hosts { token, insecure, patience: LEADER_TIMEOUT, ..Hosts::meet(address, comm::rendezvous::MAX_RANKS) }
 }
 
 /// A layer's name, forward and backward milliseconds per lane, activation MiB, parameter count and state bytes.
@@ -275,8 +276,9 @@ pub(crate) fn spot_lead(
     }
     let terms = serde_json::from_str(terms)
         .map_err(|error| PyValueError::new_err(format!("DUNLIN_SPOT_TERMS: {error}")))?;
-    let mut course = Course { samples, batch, lanes, steps: 0, seed, layers: layers.len() as u32, data };
-    let timed = |(name, forward_ms, backward_ms, activation_mib, parameters, bytes)| Timed {
+    let mut course =
+        TrainingSpec { samples, batch, lanes, steps: 0, seed, layers: layers.len() as u32, data };
+    let timed = |(name, forward_ms, backward_ms, activation_mib, parameters, bytes)| LayerProfile {
         name,
         forward_ms,
         backward_ms,
@@ -284,7 +286,7 @@ pub(crate) fn spot_lead(
         parameters,
         bytes,
     };
-    let survey = Survey {
+    let survey = ModelProfile {
         name,
         batch: batch.min(samples),
         lanes: course.lanes_of(0),
@@ -298,7 +300,7 @@ pub(crate) fn spot_lead(
     let wanted_steps = course.steps;
     let setup = Setup { hosts: place.map(hosts), host, wanted, course, out, save_every, terms };
     run(py, (network, watch), move |network, watch| {
-        let done = dunlin_pipeline::lead(&setup, Planner::new(survey)?, network, watch)?;
+        let done = dunlin_pipeline::run_leader(&setup, Planner::new(survey)?, network, watch)?;
         Ok((done, wanted_steps))
     })
 }
@@ -321,7 +323,7 @@ pub(crate) fn spot_work(
     };
     let hosts = Hosts { chair: Some(Arc::new(chair)), ..hosts(place) };
     run(py, (network, watch), move |network, watch| {
-        match dunlin_pipeline::work(&hosts, (machine, data), network, watch) {
+        match dunlin_pipeline::run_worker(&hosts, (machine, data), network, watch) {
             // A rejection is not an error in the script, so a traceback would not help.
             Err(comm::Error::Failed { status: 2, text }) => {
                 watch.tell(&Event::Remark { text });

@@ -2,7 +2,7 @@
 
 use crate::format::{plural, row};
 use crate::ledger::{RunLedger, facts};
-use dunlin_pipeline::audit::{Bill, Instead, Seconds};
+use dunlin_pipeline::audit::{Baseline, Bill, Seconds};
 use serde_json::{Value, json};
 use std::fmt::Write as _;
 
@@ -16,7 +16,7 @@ pub struct CostAnalysis {
     /// The cost of the run, if prices are known.
     pub bill: Option<Bill>,
     /// The simulated results of other policies over the same time.
-    pub instead: Vec<Instead>,
+    pub instead: Vec<Baseline>,
     /// Explanations of any missing results.
     pub notes: Vec<String>,
 }

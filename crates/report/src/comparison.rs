@@ -4,8 +4,8 @@ mod html;
 
 use crate::format::file_list;
 use crate::run_state::RunState;
-use dunlin::event::{Outcome, reason_in_words};
 use dunlin::run::Run;
+use dunlin::run::event::{Outcome, reason_in_words};
 use dunlin::strategy::mean_and_variance;
 use dunlin::{Error, Result};
 use serde_json::{Value, json};

@@ -3,8 +3,8 @@
 
 use crate::format::lane_migration;
 use crate::html::Curve;
-use dunlin::event::{EPOCHS_USED_UP, Event, Outcome, WorkerTimes, reason_in_words};
 use dunlin::run::Run;
+use dunlin::run::event::{EPOCHS_USED_UP, Event, Outcome, WorkerTimes, reason_in_words};
 use dunlin::strategy::Report;
 use dunlin::{Error, Result};
 use serde_json::Value;

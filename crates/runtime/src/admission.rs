@@ -9,16 +9,16 @@
 
 use crate::console::log_line;
 use crate::signals;
-use dunlin::comm::launch::environment::host_name;
+use dunlin::comm::rendezvous::environment::host_name;
 use dunlin::comm::time::Clock;
-use dunlin::comm::{Cluster, Error, Hosts, Lost, Result, Seat};
-use dunlin::event::Event as TrainingEvent;
+use dunlin::comm::{Cluster, Error, Hosts, MemberInfo, RankFailure, Result};
 use dunlin::run::Run;
+use dunlin::run::event::Event as TrainingEvent;
 use dunlin::train::JOINING;
 use dunlin_pipeline::ledger::{self, Event, HANDED_OVER, LEAD_LOST, Ledger, Line, last_worker};
-use dunlin_pipeline::survey::{Survey, Timed};
-use dunlin_pipeline::terms::{Terms, verdict};
-use dunlin_pipeline::{Adviser, Choose, Machine, Planner, Present, Situation};
+use dunlin_pipeline::options::{SpotOptions, deadline_summary};
+use dunlin_pipeline::profile::{LayerProfile, ModelProfile};
+use dunlin_pipeline::{AvailableWorker, BackgroundPlanner, ClusterState, LayoutPolicy, Machine, Planner};
 use dunlin_spot::Layout;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ use std::sync::atomic::Ordering;
 /// An observer of the training events on rank 0 that persists across restarts.
 pub(crate) struct AdmissionController {
     hosts: Hosts,
-    terms: Terms,
+    terms: SpotOptions,
     host: String,
     out: PathBuf,
     /// The event file that `dunlin spot run` reads.
@@ -89,7 +89,7 @@ impl AdmissionController {
 
     /// Records that training was aborted and will restart with the current members.
     pub(crate) fn pause(&mut self, error: &Error) {
-        self.last_failure = (error.status() != Lost::JOINING).then(|| error.to_string());
+        self.last_failure = (error.status() != RankFailure::JOINING).then(|| error.to_string());
         self.ledger = None;
         self.scaler.take_if(|_| self.hosts.seats().is_empty()); // another process is the leader now
     }
@@ -134,7 +134,7 @@ impl AdmissionController {
                 &json!({"event": "elected", "text": "this machine leads", "process": std::process::id()}),
             );
             let scaler = |terms| Scaler::new((run, samples), terms, &self.host, &lines);
-            let unpriced = Terms { prices: None, ..self.terms.clone() };
+            let unpriced = SpotOptions { prices: None, ..self.terms.clone() };
             let warn =
                 |error: &Error| log_line(&format!("dunlin: warning: planning without prices: {error}"));
             self.scaler = scaler(&self.terms).inspect_err(warn).or_else(|_| scaler(&unpriced)).ok();
@@ -204,7 +204,7 @@ struct Scaler {
     worker_id: u64,
     /// The deadline as a Unix timestamp.
     deadline: Option<f64>,
-    adviser: Adviser,
+    adviser: BackgroundPlanner,
     members: MemberList,
     clock: Clock,
     workers: u32,
@@ -222,10 +222,11 @@ impl Scaler {
     ///
     /// # Errors
     /// Returns an error if the price file is invalid.
-    fn new((run, samples): (&Run, f64), terms: &Terms, host: &str, lines: &[Line]) -> Result<Scaler> {
+    fn new((run, samples): (&Run, f64), terms: &SpotOptions, host: &str, lines: &[Line]) -> Result<Scaler> {
         // The real time per lane is measured soon. Until then only ratios matter.
-        let layer = Timed { forward_ms: 100.0, parameters: 1.0, bytes: 4.0, ..Timed::default() };
-        let survey = Survey {
+        let layer =
+            LayerProfile { forward_ms: 100.0, parameters: 1.0, bytes: 4.0, ..LayerProfile::default() };
+        let survey = ModelProfile {
             name: run.model.clone(),
             batch: run.lanes as u32,
             lanes: run.lanes as u32,
@@ -279,7 +280,7 @@ impl Scaler {
         let events = self.members.update(&seats, None);
         let (there, waiting) = (self.members.present(), self.members.waiting());
         let samples = self.workload.0 * (self.workload.1 - epochs).max(0.0);
-        let (wanted, _) = self.adviser.choose(&Situation { there, layout, samples, now });
+        let (wanted, _) = self.adviser.choose(&ClusterState { there, layout, samples, now });
         if waiting == 0 || seats.len() - waiting >= hosts.size() {
             self.pending_since = now;
         } else if wanted.machines() > self.workers || now - self.pending_since > MAX_PENDING_SECONDS {
@@ -297,7 +298,7 @@ struct Label {
 }
 
 impl Label {
-    fn parse(seat: &Seat) -> Label {
+    fn parse(seat: &MemberInfo) -> Label {
         serde_json::from_str(&seat.label).unwrap_or_default()
     }
 }
@@ -324,7 +325,7 @@ impl MemberList {
 
     /// Updates the list from `seats` and returns the join and departure events. `failure` is the failure that
     /// aborted training since the last update, if any.
-    fn update(&mut self, seats: &[Seat], failure: Option<&str>) -> Vec<Event> {
+    fn update(&mut self, seats: &[MemberInfo], failure: Option<&str>) -> Vec<Event> {
         let gone = self.members.extract_if(.., |number, _| seats.iter().all(|seat| seat.number != *number));
         let gone = gone.map(|(_, TrackedMember { worker, waits, .. })| {
             let failure = failure.filter(|_| !waits);
@@ -335,7 +336,7 @@ impl MemberList {
             }
         });
         let mut events: Vec<Event> = gone.collect();
-        for seat @ Seat { number, waits, .. } in seats {
+        for seat @ MemberInfo { number, waits, .. } in seats {
             let entry = self.members.entry(*number).or_insert_with(|| {
                 self.last += 1;
                 let Label { machine } = Label::parse(seat);
@@ -350,10 +351,12 @@ impl MemberList {
 
     /// Returns the members in the planner's format. None is marked busy: a node trains for as long as it is
     /// rented and drains when it is shut down.
-    fn present(&self) -> BTreeMap<u64, Present> {
+    fn present(&self) -> BTreeMap<u64, AvailableWorker> {
         self.members
             .values()
-            .map(|member| (member.worker, Present { machine: member.machine.clone(), is_busy: false }))
+            .map(|member| {
+                (member.worker, AvailableWorker { machine: member.machine.clone(), is_busy: false })
+            })
             .collect()
     }
 

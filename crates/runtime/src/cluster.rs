@@ -4,11 +4,12 @@ pub use crate::election::etcd::Coordinator;
 
 use crate::console::log_line;
 use crate::signals;
-use dunlin::comm::launch::environment::{self, Started};
+use dunlin::comm::launch::environment;
+use dunlin::comm::rendezvous::environment::LauncherEnv;
 use dunlin::comm::time::Clock;
-use dunlin::comm::{Awaited, Cluster, Hosts, Network, Processes, SimConfig, Stragglers};
+use dunlin::comm::{Cluster, Hosts, Network, Processes, RendezvousStatus, SimConfig, Stragglers};
 use dunlin::train::JOINING;
-use dunlin::words::did_you_mean;
+use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
@@ -28,7 +29,7 @@ pub enum ClusterSpec {
     /// it.
     Join(Option<String>),
     /// Processes started by an external launcher such as `srun` or `mpirun`.
-    Env(Started),
+    Env(LauncherEnv),
     /// The simulator, with the number of workers if it is given.
     Sim(Option<usize>),
 }
@@ -123,7 +124,7 @@ impl ClusterSpec {
                 let ranks = addresses(file)?.len();
                 count_workers(ranks, servers, &format!("{file}: {ranks} hosts"))
             }
-            ClusterSpec::Env(Started { ranks, by, .. }) => {
+            ClusterSpec::Env(LauncherEnv { ranks, by, .. }) => {
                 count_workers(*ranks, servers, &format!("{by}: {ranks} ranks"))
             }
             ClusterSpec::Threads | ClusterSpec::Processes | ClusterSpec::Join(_) => Ok(None),
@@ -213,12 +214,12 @@ struct RendezvousWait {
     /// The time when the wait began and the time of the last poll, in seconds.
     since: [f64; 2],
     /// The status that was logged last.
-    logged: Option<Awaited>,
+    logged: Option<RendezvousStatus>,
 }
 
 /// Returns whether to abort the rendezvous. Also logs its status after two seconds and whenever the status
 /// changes.
-fn poll_rendezvous(awaited: Awaited) -> bool {
+fn poll_rendezvous(awaited: RendezvousStatus) -> bool {
     static WAIT: Mutex<Option<RendezvousWait>> = Mutex::new(None);
     let mut wait = WAIT.lock().unwrap_or_else(PoisonError::into_inner);
     let wait =
@@ -235,15 +236,15 @@ fn poll_rendezvous(awaited: Awaited) -> bool {
             false => String::new(),
         };
         log_line(&match awaited {
-            Awaited::Others { here, least, most } => {
+            RendezvousStatus::Others { here, least, most } => {
                 let minimum = minimum(least, most);
                 format!(
                     "dunlin: waiting for the other hosts to join: {here} of {most} ranks \
                      connected{minimum}"
                 )
             }
-            Awaited::Beginning => "dunlin: waiting for the other hosts to join".into(),
-            Awaited::Place => {
+            RendezvousStatus::Beginning => "dunlin: waiting for the other hosts to join".into(),
+            RendezvousStatus::Place => {
                 "dunlin: the cluster is full; waiting on standby to replace a failed worker".into()
             }
         });

@@ -75,7 +75,7 @@ impl Election {
         };
         self.holder = holder;
         let address = self.holder.split('/').next().unwrap_or_default();
-        dunlin_pipeline::replace(&self.file, address.as_bytes())?;
+        dunlin_pipeline::write_atomic(&self.file, address.as_bytes())?;
         Ok(Some((address, self.holder == self.own)))
     }
 }

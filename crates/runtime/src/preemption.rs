@@ -23,7 +23,7 @@ pub use simulation::simulate_notice;
 use crate::console::log_line;
 use client::PollError;
 use dunlin::comm::time::{Clock, unix_time};
-use dunlin::words::did_you_mean;
+use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
 use std::fmt::{Display, Formatter};
 use std::str::FromStr;

@@ -3,11 +3,11 @@
 mod lock;
 
 use crate::console::log_line;
-use dunlin::earlier::Described;
-use dunlin::event::Event;
+use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::run::Run;
-use dunlin::saved::write_atomically;
+use dunlin::run::event::Event;
 use dunlin::table::Params;
+use dunlin::table::io::write_atomically;
 use dunlin::train::Source;
 use dunlin::{Error, Result, checkpoint};
 use std::fs::File;
@@ -113,7 +113,7 @@ impl RunDir {
     }
 
     fn write_metadata(&self) -> Result<()> {
-        let metadata = Described::new(&self.run, &self.fingerprint);
+        let metadata = RunMetadata::new(&self.run, &self.fingerprint);
         let json = serde_json::to_vec_pretty(&metadata).map_err(|error| Error::Damaged(error.to_string()))?;
         write_atomically(&self.path.join("run.json"), &json)
     }

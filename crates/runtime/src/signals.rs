@@ -6,10 +6,9 @@
 //! second one only after a delay. Signals that were ignored at startup, as under `nohup`, stay ignored.
 
 use crate::console::log_line;
-use dunlin::comm::control;
-use dunlin::comm::launch::processes::VARIABLE;
+use dunlin::comm::rendezvous::processes::VARIABLE;
 use dunlin::comm::time::{Clock, sleep};
-use dunlin::comm::{Lost, Time};
+use dunlin::comm::{RankFailure, Time, failure_detector};
 use dunlin::train::{INTERRUPTED, JOINING, give_up, has_begun};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -150,7 +149,7 @@ fn enforce_drain_timeout() {
 }
 
 fn exit_interrupted(reason: &str) -> ! {
-    control::give_up(reason, Lost::INTERRUPTED);
+    failure_detector::abort_cluster(reason, RankFailure::INTERRUPTED);
     log_line(&format!("dunlin: {reason}"));
-    std::process::exit(Lost::INTERRUPTED.into())
+    std::process::exit(RankFailure::INTERRUPTED.into())
 }

@@ -16,14 +16,14 @@ use crate::console::{log_line, print_line};
 use crate::output_paths::{check_file, invalid_out_dir};
 use crate::run_dir::RunDir;
 use crate::signals;
-use dunlin::bring::{Brought, bring};
 use dunlin::comm::Job;
 use dunlin::comm::{self, Cluster, Comm};
-use dunlin::event::{Event, Outcome};
-use dunlin::passing::Passing;
+use dunlin::run::event::{Event, Outcome};
 use dunlin::run::{CHECKPOINT_SECONDS, Run};
 use dunlin::table::Params;
+use dunlin::train::staging::{StagedInputs, stage_inputs};
 use dunlin::train::{INTERRUPTED, JOINING, Observer, Source, has_begun};
+use dunlin::util::temp_dir::TempDir;
 use dunlin::{Error, Result};
 use progress::ProgressPrinter;
 use recovery::RetryBudget;
@@ -125,7 +125,7 @@ impl TrainJob {
     ) -> Result<Option<Outcome>> {
         let can_recover = is_elastic && matches!(cluster, Cluster::Processes(_) | Cluster::Hosts(_));
         // A run without a run directory needs a temporary one for its recovery checkpoints.
-        let spare = (can_recover && run.out.is_none()).then(|| Passing::new("spare"));
+        let spare = (can_recover && run.out.is_none()).then(|| TempDir::new("spare"));
         let spare = spare.and_then(|directory| {
             let warn =
                 |error| log_line(&format!("dunlin: warning: recovery checkpoints are disabled: {error}"));
@@ -187,7 +187,7 @@ impl TrainJob {
                 comm::Error::Lost(_) if INTERRUPTED.load(Ordering::Relaxed) && !has_begun() => {
                     Error::Interrupted("interrupted before training began; no progress was lost".into())
                 }
-                comm::Error::Failed { status: comm::Lost::INTERRUPTED, .. } if job.is_restart => {
+                comm::Error::Failed { status: comm::RankFailure::INTERRUPTED, .. } if job.is_restart => {
                     let hint =
                         run.out.as_ref().map(|out| format!("; resume with --out {} --resume", out.display()));
                     Error::Interrupted(format!(
@@ -200,7 +200,7 @@ impl TrainJob {
                 {
                     let cause =
                         format!("{}; to resume, run the same command with --resume on all hosts", lost.cause);
-                    comm::Error::Lost(comm::Lost { cause, ..lost }).into()
+                    comm::Error::Lost(comm::RankFailure { cause, ..lost }).into()
                 }
                 error => error.into(),
             });
@@ -224,18 +224,19 @@ impl TrainJob {
             recovery_state.as_ref().is_some_and(|recovery_state| recovery_state.has_lanes(run, comm.rank()));
         let log_format = comm.rank() == 0 && !self.quiet && !self.is_restart;
         comm.describe("nothing yet: it was reading the data");
-        let load = |staged: Option<Brought>, rank: usize| match recovery_state.clone().filter(|_| is_loaded) {
-            Some(recovery_state) => Ok(recovery_state),
-            None => Self::read(
-                staged.as_ref().map_or(run, |staged| &staged.run),
-                recovery_state,
-                rank == 0,
-                log_format,
-            ),
-        };
+        let load =
+            |staged: Option<StagedInputs>, rank: usize| match recovery_state.clone().filter(|_| is_loaded) {
+                Some(recovery_state) => Ok(recovery_state),
+                None => Self::read(
+                    staged.as_ref().map_or(run, |staged| &staged.run),
+                    recovery_state,
+                    rank == 0,
+                    log_format,
+                ),
+            };
         let Some(validation) = &self.validation else { return load(None, comm.rank()) };
         validation.check_configuration(comm, run)?;
-        let staged = bring(comm, run, !is_loaded, |what| {
+        let staged = stage_inputs(comm, run, !is_loaded, |what| {
             if log_format {
                 log_line(&format!("dunlin: {what}"));
             }

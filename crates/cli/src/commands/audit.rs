@@ -3,7 +3,7 @@
 use dunlin::{Error, Result};
 use dunlin_pipeline::audit::Proof;
 use dunlin_pipeline::ledger::Event;
-use dunlin_pipeline::{planner, terms};
+use dunlin_pipeline::{options, planner};
 use dunlin_report::RunLedger;
 use dunlin_report::audit::{self, CostAnalysis};
 use dunlin_report::format::plural;
@@ -79,7 +79,7 @@ impl Audit {
     }
 
     fn compare(&self, ledger: &RunLedger) -> Result<CostAnalysis> {
-        let saved_prices = self.run.join(terms::PRICES);
+        let saved_prices = self.run.join(options::PRICES);
         let prices = self.prices.as_deref().or(saved_prices.to_str().filter(|_| saved_prices.exists()));
         let series = prices.map(read_prices).transpose()?.map(|series| series.begun_at(ledger.audit.began));
         let mut costs = CostAnalysis::default();

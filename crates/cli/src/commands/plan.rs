@@ -6,8 +6,8 @@
 
 use crate::commands::train::ValidatedRun;
 use crate::flags::TrainFlags;
-use dunlin::event::Outcome;
 use dunlin::model::Model;
+use dunlin::run::event::Outcome;
 use dunlin::train::Source;
 use dunlin::{Error, Result};
 use dunlin_runtime::console::{log_line, print_line};

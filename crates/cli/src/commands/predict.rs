@@ -2,8 +2,8 @@
 
 use crate::flags::ReadArgs;
 use crate::seen_items::Seen;
+use dunlin::algorithm::metadata::Predicted;
 use dunlin::data::{Loaded, Reader, tsv_cell};
-use dunlin::details::Predicted;
 use dunlin::model::SavedModel;
 use dunlin::{Error, Result};
 use dunlin_models::MODELS;

@@ -5,7 +5,7 @@ use crate::flags::ReadArgs;
 use crate::seen_items::Seen;
 use dunlin::data::{Contents, Data, Loaded, ReadOptions, Reader, tsv_cell};
 use dunlin::model::SavedModel;
-use dunlin::words::did_you_mean;
+use dunlin::util::humanize::did_you_mean;
 use dunlin::{Error, Result};
 use dunlin_models::MODELS;
 use dunlin_models::ranking::{Factors, Scored, items_of};

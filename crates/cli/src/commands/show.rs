@@ -1,7 +1,7 @@
 //! `dunlin show`: summarizes a running or finished run.
 
 use dunlin::Result;
-use dunlin::saved::write_atomically;
+use dunlin::table::io::write_atomically;
 use dunlin_report::RunReport;
 use dunlin_runtime::console::{log_line, print_line};
 use dunlin_runtime::output_paths;

@@ -3,11 +3,11 @@
 mod check;
 
 use crate::flags::TrainFlags;
-use dunlin::comm::launch::environment::Started;
-use dunlin::event::Outcome;
+use dunlin::comm::rendezvous::environment::LauncherEnv;
 use dunlin::isa::{self, Isa};
 use dunlin::model::default_eval_every;
 use dunlin::run::Run;
+use dunlin::run::event::Outcome;
 use dunlin::{Error, Result};
 use dunlin_report::outcome_table;
 use dunlin_runtime::cluster::{ClusterOptions, ClusterSpec};
@@ -177,7 +177,8 @@ impl ValidatedRun {
                 log_line(&single_evaluation_warning(run));
             }
         }
-        if let (ClusterSpec::Env(Started { by, rank: 0, ranks, address }), false) = (&self.backend, quiet) {
+        if let (ClusterSpec::Env(LauncherEnv { by, rank: 0, ranks, address }), false) = (&self.backend, quiet)
+        {
             log_line(&format!(
                 "dunlin: rank 0 of {ranks} according to {by}; the rendezvous address is {address}"
             ));

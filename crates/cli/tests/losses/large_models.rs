@@ -113,7 +113,7 @@ fn a_worker_may_fail_while_the_model_is_saved() {
 fn saving_may_take_longer_than_the_stall_timeout() {
     struct SlowDisk;
     impl Observer for SlowDisk {
-        fn event(&mut self, _: &dunlin::event::Event) {}
+        fn event(&mut self, _: &dunlin::run::event::Event) {}
 
         fn finished(&mut self, _: Option<&dunlin::Params>, _: &Source) -> dunlin::Result<()> {
             dunlin::comm::time::sleep(Duration::from_secs(3));

@@ -10,7 +10,7 @@ use crate::data::{Block, Data};
 use crate::placement::{Due, block_order, due, share};
 use crate::table::{Axis, Element, Merge, Params, Replica, Storage};
 use crate::{Error, Result};
-use dunlin_comm::collective::{Folder, Node};
+use dunlin_comm::collective::{Node, TreeReducer};
 
 /// A model that is trained on the current thread.
 #[derive(Debug)]
@@ -126,9 +126,9 @@ impl<A: Algorithm> Serial<A> {
         if lanes > blocks.max(1) {
             return Err(Error::Usage(format!("{lanes} lanes for {blocks} blocks of data")));
         }
-        let mut reducer = Folder::new(lanes);
+        let mut reducer = TreeReducer::new(lanes);
         let start = (lanes > 1).then(|| self.params.replicas.clone());
-        let mut all_sums = Folder::new(lanes);
+        let mut all_sums = TreeReducer::new(lanes);
         for lane in 0..lanes {
             let mut sums = Sums::default();
             let owned = share(blocks, lanes, lane);

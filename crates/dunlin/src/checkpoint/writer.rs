@@ -18,7 +18,7 @@ use super::{FileEntry, Manifest, Position, list};
 use crate::table::io::{checksum, sync_folder, write_atomically};
 use crate::util::channel::{NEVER, SAVED};
 use crate::{Error, Result};
-use dunlin_comm::{Buffer, Comm, Message, Place, Time};
+use dunlin_comm::{Buffer, Comm, Locality, Message, Time};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -40,7 +40,7 @@ enum BackgroundTask<T> {
 
 impl<T: Send + 'static> BackgroundTask<T> {
     fn start(comm: &Comm, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<BackgroundTask<T>> {
-        if comm.place() == Place::Simulator {
+        if comm.place() == Locality::Simulator {
             return Ok(BackgroundTask::Done(work()));
         }
         let thread = std::thread::Builder::new().name("checkpoint".into()).spawn(work);

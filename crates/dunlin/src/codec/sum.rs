@@ -4,7 +4,7 @@ use super::{Entry, Numbers, Part, Sink, Writer, set_bits};
 use crate::table::Element;
 use crate::table::{Geometry, with_type};
 use dunlin_comm::Buffer;
-use dunlin_comm::collective::{Folder, Node};
+use dunlin_comm::collective::{Node, TreeReducer};
 use dunlin_math::isa::{self, Kernel};
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ fn each_sum(parts: &[(Node, Part)], lanes: usize, geometry: &[Geometry], sink: &
         let Some(key) = heads.map(Entry::key).min() else { return };
         let (table, chunk) = (usize::from(key.0), key.1 as usize);
         with_type!(geometry[table].element, T => {
-            let mut reducer = Folder::new(lanes);
+            let mut reducer = TreeReducer::new(lanes);
             for ((node, part), next) in parts.iter().zip(&mut next) {
                 let entry = part.entries.get(*next).filter(|entry| entry.key() == key);
                 *next += usize::from(entry.is_some());
@@ -181,7 +181,7 @@ pub fn add_neighbours(
     geometry: &[Geometry],
     spare: &mut Vec<Buffer>,
 ) -> Vec<(Node, Part)> {
-    let mut groups = Folder::new(lanes);
+    let mut groups = TreeReducer::new(lanes);
     for (node, part) in parts {
         groups.push(node, vec![(node, part)], |left, mut right| left.append(&mut right));
     }

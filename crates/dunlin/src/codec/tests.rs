@@ -1,7 +1,7 @@
 use super::*;
 use crate::TableSpec;
 use crate::rng::{Stream, stream};
-use dunlin_comm::collective::{Folder, Node};
+use dunlin_comm::collective::{Node, TreeReducer};
 
 /// Returns a random, partly zero chunk of `count` elements in rows of `stride`.
 fn random_chunk<T: Element>(rng: &mut Stream, count: usize, stride: usize) -> Vec<T> {
@@ -66,7 +66,7 @@ fn parts_add_up_along_the_tree() {
         let (table, lanes) = (geometry[0], 1 + rng.below(6));
         with_type!(table.element, T => {
             let mut parts = Vec::new();
-            let mut reference = Folder::new(lanes);
+            let mut reference = TreeReducer::new(lanes);
             for lane in 0..lanes {
                 let mut writer = Writer::new(&geometry, Buffer::new());
                 let mut flat = vec![T::from_i32(0); table.elements(table.chunks - 1).end];

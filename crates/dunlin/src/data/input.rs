@@ -5,7 +5,7 @@ mod memory_guard;
 
 use super::many::{More, pass_names};
 use super::text::Parsed;
-use crate::location::require_local;
+use crate::util::location::require_local;
 use crate::{Error, Result};
 use dunlin_text::{Decoded, Encoding, Form, Found, Hints, NotText, unpack};
 use memory_guard::MemoryGuard;

@@ -4,7 +4,7 @@
 //! `day-10`. Names of columns may stand at the top of each; they are compared with those of the first.
 
 use super::input::Input;
-use crate::location::require_local;
+use crate::util::location::require_local;
 use crate::{Error, Result};
 use dunlin_text::{Form, Hints, sniff};
 use std::collections::{HashSet, VecDeque};

@@ -6,7 +6,7 @@ use crate::placement::Placement;
 use crate::replica::Mailbox;
 use crate::util::channel::MIGRATION;
 use crate::{Error, Result};
-use dunlin_comm::{self as comm, Buffer, Cluster, Comm, Lost, Message};
+use dunlin_comm::{self as comm, Buffer, Cluster, Comm, Message, RankFailure};
 use serde::{Deserialize, Serialize};
 
 /// The status that each rank shares at a rendezvous.
@@ -109,7 +109,7 @@ impl DataParallel {
         self.mailbox = mailbox?;
         if size < self.min_ranks {
             let text = format!("only {size} ranks remain, but at least {} are required", self.min_ranks);
-            return Err(comm::Error::Failed { status: Lost::GONE, text }.into());
+            return Err(comm::Error::Failed { status: RankFailure::GONE, text }.into());
         }
         // Some ranks may have seen one more membership change than others.
         let views = all.iter().map(|status| &status.views).max_by_key(|views| views.len());

@@ -7,8 +7,8 @@ use crate::replica::overlap::{ReducedBuckets, buckets};
 use crate::util::channel::LANE_MESSAGES;
 use crate::util::stats::Report;
 use crate::{Error, Result};
-use dunlin_comm::collective::{Folder, Node, Op};
-use dunlin_comm::{Buffer, Comm, Message, Place};
+use dunlin_comm::collective::{Node, Op, TreeReducer};
+use dunlin_comm::{Buffer, Comm, Locality, Message};
 use std::borrow::Cow;
 use std::ops::Range;
 
@@ -86,7 +86,7 @@ impl Mailbox {
     pub(crate) fn new(comm: &mut Comm, hosting: &Placement) -> Result<Mailbox> {
         let mut post = Mailbox::default();
         if !comm.place().is_one_process() && hosting.lanes() == hosting.workers() {
-            let mut is_remote = [u64::from(comm.place() == Place::Network)];
+            let mut is_remote = [u64::from(comm.place() == Locality::Network)];
             comm.all_reduce(&mut is_remote, Op::Max)?;
             post.uses_buckets = is_remote[0] > 0;
         }
@@ -203,7 +203,7 @@ impl LaneGroup<'_> {
             [one] if lanes == self.hosting.workers() => self.comm.all_reduce(one, Op::Sum)?,
             [first, ..] => {
                 let (length, lane) = (first.len(), self.hosting.lanes_of(self.comm.rank()).start);
-                let mut own = Folder::new(lanes);
+                let mut own = TreeReducer::new(lanes);
                 for (index, array) in arrays.iter().enumerate() {
                     own.push(Node::leaf(lane + index), Buffer::from(&**array), |residuals, right| {
                         let residuals = residuals.slice_mut::<f32>(0, length).unwrap_or_default();

@@ -12,7 +12,7 @@ use crate::codec::{Entry, Part, add_neighbours};
 use crate::table::{Axis, Element, Params, Replica};
 use crate::table::{Geometry, with_type};
 use crate::{Result, Sums};
-use dunlin_comm::collective::{Folder, Node, Op};
+use dunlin_comm::collective::{Node, Op, TreeReducer};
 use dunlin_comm::{Buffer, Comm, Message};
 use std::sync::Arc;
 
@@ -184,7 +184,7 @@ fn gather_sums(
 /// Adds the sums of all `lanes` along the lane tree.
 pub(super) fn fold_sums(lanes: usize, mut all: Vec<(Node, Sums)>) -> Sums {
     all.sort_by_key(|(node, _)| node.start);
-    let mut reducer = Folder::new(lanes);
+    let mut reducer = TreeReducer::new(lanes);
     all.into_iter().for_each(|(node, sums)| reducer.push(node, sums, |left, right| left.merge(&right)));
     reducer.into_parts().pop().map(|(_, sums)| sums).unwrap_or_default()
 }

@@ -24,7 +24,7 @@ use crate::table::{Element, Params, Storage, Type};
 use crate::util::stats::REPLICAS;
 use crate::{Error, Result, Sums};
 use backup::Backup;
-use dunlin_comm::collective::{Folder, Node, Op};
+use dunlin_comm::collective::{Node, Op, TreeReducer};
 use dunlin_comm::{Buffer, Comm};
 use progress::{StragglerTracker, announce};
 
@@ -225,7 +225,7 @@ impl Replicas {
 
     /// Returns the mean of `table` over all lanes. It is bitwise equal to the replicas if they are identical.
     fn mean(&mut self, comm: &mut Comm, table: usize) -> Result<Storage> {
-        let mut all = Folder::new(self.placement.lanes());
+        let mut all = TreeReducer::new(self.placement.lanes());
         let mut length = 0;
         for (index, own) in self.own.iter().enumerate() {
             let values = f32::slot(&own.tables[table]).map_or(&[][..], |lines| lines.as_slice());

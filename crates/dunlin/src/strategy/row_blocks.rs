@@ -10,7 +10,7 @@ pub(super) mod merged;
 use crate::Result;
 use crate::codec::{Part, pack_counts};
 use crate::table::{Params, Storage, Type};
-use dunlin_comm::{Buffer, Comm, Place};
+use dunlin_comm::{Buffer, Comm, Locality};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ pub(super) fn rows_of(
 /// x the time of threads instead of 1.05 x. Ranks that share memory pass a pointer.
 pub(super) fn outgoing(comm: &Comm, element: Type, numbers: Arc<Buffer>) -> Part {
     match comm.place() {
-        Place::Threads | Place::Host => Part { entries: Vec::new(), body: numbers },
-        Place::Simulator | Place::Network => pack_counts(element, numbers),
+        Locality::Threads | Locality::Host => Part { entries: Vec::new(), body: numbers },
+        Locality::Simulator | Locality::Network => pack_counts(element, numbers),
     }
 }

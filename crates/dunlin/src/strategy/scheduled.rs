@@ -17,7 +17,7 @@ use crate::schedule::{Change, Exchange, Pipeline, Plan, Round, Scheduler};
 use crate::table::{Params, Replica, Storage, TableSpec, Type};
 use crate::util::channel::SCHEDULE;
 use crate::{Result, Sums};
-use dunlin_comm::collective::{Folder, Node, Op};
+use dunlin_comm::collective::{Node, Op, TreeReducer};
 use dunlin_comm::{Buffer, Comm, Message};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ pub struct Scheduled {
     /// The current round; `numbers` holds the lengths of its sums for picks and for pairs.
     round: Round,
     numbers: [usize; 2],
-    own: Folder<Buffer>,
+    own: TreeReducer<Buffer>,
     /// This worker's sums for the rounds in flight.
     sent: VecDeque<Parts>,
     /// The total sums of the oldest round in flight, once received.
@@ -106,7 +106,7 @@ impl Scheduled {
             unprepared: lanes.hosted.clone().collect(),
             round: Round::default(),
             numbers: [0; 2],
-            own: Folder::new(lanes.total),
+            own: TreeReducer::new(lanes.total),
             sent: VecDeque::new(),
             sums: None,
             changes: Vec::new(),
@@ -197,7 +197,7 @@ impl Scheduled {
             self.receive_from(comm, from, number, length, &mut all)?;
         }
         all.sort_by_key(|(node, _)| node.start);
-        let mut reducer = Folder::new(self.lanes);
+        let mut reducer = TreeReducer::new(self.lanes);
         all.into_iter().for_each(|(node, sums)| reducer.push(node, Arc::unwrap_or_clone(sums), add));
         match reducer.into_parts().pop() {
             Some((node, sums)) if node.start == 0 && node.end as usize == self.lanes => Ok(Arc::new(sums)),
@@ -248,7 +248,7 @@ impl Scheduled {
 
     /// Sends this worker's sums once all of its lanes have finished the current round.
     fn send(&mut self, comm: &mut Comm) -> Result<()> {
-        let own = std::mem::replace(&mut self.own, Folder::new(self.lanes)).into_parts();
+        let own = std::mem::replace(&mut self.own, TreeReducer::new(self.lanes)).into_parts();
         let own: Parts = own.into_iter().map(|(node, sums)| (node, Arc::new(sums))).collect();
         let rank = comm.rank();
         if self.plan.depth > 1 {

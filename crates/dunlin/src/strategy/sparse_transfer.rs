@@ -21,7 +21,7 @@ use crate::data::{Block, Contents};
 use crate::table::{Axis, Params, TableSpec};
 use crate::util::channel::FEATURE_USAGE;
 use bytemuck::cast_slice;
-use dunlin_comm::{Buffer, Comm, Message, Place};
+use dunlin_comm::{Buffer, Comm, Locality, Message};
 use std::iter::once;
 use std::ops::Range;
 
@@ -130,7 +130,7 @@ impl FeatureUsage {
         (workers, row_blocks): (usize, usize),
     ) -> Result<Option<FeatureUsage>> {
         let rank = comm.rank();
-        let mut is_one_host = comm.place() == Place::Host;
+        let mut is_one_host = comm.place() == Locality::Host;
         for other in (0..workers).filter(|other| *other != rank) {
             comm.send(other, FEATURE_USAGE, Message::new(&(&own.set, is_one_host), Buffer::new()))?;
         }

@@ -10,7 +10,7 @@ use crate::run::event::Event;
 use crate::table::Axis;
 use crate::table::io;
 use crate::{Error, Result};
-use dunlin_comm::{self as comm, Buffer, Comm, Message, Place, Time};
+use dunlin_comm::{self as comm, Buffer, Comm, Locality, Message, Time};
 use std::path::Path;
 
 /// Gap in seconds between checkpoint opportunities that counts as long. A checkpoint is written before such a
@@ -148,7 +148,7 @@ impl<'a> Checkpointer<'a> {
         let Some(every) = self.run.checkpoint.seconds else { return false };
         let since = now.seconds - self.last_started.seconds;
         let is_time = match comm.place() {
-            Place::Simulator => self.run.checkpoint.explicit_seconds().is_some_and(|every| since >= every),
+            Locality::Simulator => self.run.checkpoint.explicit_seconds().is_some_and(|every| since >= every),
             // Evaluation time counts toward the interval, because users think in wall-clock time.
             _ => {
                 let evaluated = now.evaluation_seconds - self.last_started.evaluation_seconds;
@@ -301,7 +301,7 @@ impl Worker<'_> {
             Manifest::new(self.run, &self.source.fingerprint, self.position, self.plan.clocks_per_epoch);
         let manifest = Manifest { ended, best: self.evaluator.best_model().best.clone(), ..manifest };
         self.checkpointer.begin(self.comm, out, manifest, parts, start)?;
-        if self.comm.place() == Place::Simulator {
+        if self.comm.place() == Locality::Simulator {
             self.checkpointer.wait(self.comm, self.observer)?;
         }
         Ok(())

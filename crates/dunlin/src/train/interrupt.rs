@@ -42,7 +42,7 @@ impl StopToken {
 }
 
 /// Set while workers are waiting to join. The run is checkpointed after its current clock and ends on all
-/// ranks with [`Lost::JOINING`](dunlin_comm::Lost::JOINING), so that it can restart with the new workers.
+/// ranks with [`Lost::JOINING`](dunlin_comm::RankFailure::JOINING), so that it can restart with the new workers.
 pub static JOINING: AtomicBool = AtomicBool::new(false);
 
 /// The phase of the run in this process.

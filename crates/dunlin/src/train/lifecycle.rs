@@ -19,7 +19,7 @@ use crate::table::io::{self, TablesFile};
 use crate::table::{Axis, Params, Replica, TableSpec};
 use crate::util::channel::CONTROL;
 use crate::{Error, Result};
-use dunlin_comm::{Buffer, Comm, Message, Place};
+use dunlin_comm::{Buffer, Comm, Locality, Message};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -319,7 +319,7 @@ impl Worker<'_> {
 
     /// Returns the peak memory of every process, in MB.
     fn gather_peak_memory(&mut self) -> Result<Vec<f64>> {
-        let is_simulated = self.comm.place() == Place::Simulator;
+        let is_simulated = self.comm.place() == Locality::Simulator;
         let own = (self.times.process, if is_simulated { 0.0 } else { peak_rss_mb() });
         let mut processes = BTreeMap::<u32, f64>::new();
         for message in self.comm.all_gather(Message::new(&own, Buffer::new()))? {

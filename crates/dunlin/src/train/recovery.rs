@@ -16,7 +16,7 @@ use crate::model::DynAlgorithm;
 use crate::placement::Placement;
 use crate::run::Run;
 use crate::{Error, Result};
-use dunlin_comm::{Comm, Lost};
+use dunlin_comm::{Comm, RankFailure};
 pub(super) use replicas::{RecoveryPlan, ReplicaSnapshot};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -140,7 +140,7 @@ impl RecoveryState {
 
 /// Returns whether the surviving workers restart the run after `error`.
 fn is_recoverable(error: &Error) -> bool {
-    [Lost::GONE, Lost::JOINING].contains(&error.status())
+    [RankFailure::GONE, RankFailure::JOINING].contains(&error.status())
 }
 
 impl Worker<'_> {

@@ -8,8 +8,8 @@ use crate::model::State;
 use crate::schedule::{Change, Scheduled};
 use crate::strategy::scheduled::{Scheduled as Rounds, add};
 use crate::table::Params;
-use dunlin_comm::collective::{Folder, Node, Op};
-use dunlin_comm::{Buffer, Place};
+use dunlin_comm::collective::{Node, Op, TreeReducer};
+use dunlin_comm::{Buffer, Locality};
 use std::sync::Arc;
 
 impl Worker<'_> {
@@ -32,7 +32,7 @@ impl Worker<'_> {
         let variables = model.variables().max(1) as f64;
         drop(model);
         let mut samples = 0;
-        if self.comm.place() == Place::Simulator {
+        if self.comm.place() == Locality::Simulator {
             self.lanes[index].each_block(|block, _| {
                 samples += block.samples();
                 Ok(())
@@ -69,7 +69,7 @@ impl Worker<'_> {
         if numbers == 0 {
             return Ok(None);
         }
-        let mut all = Folder::new(self.run.lanes);
+        let mut all = TreeReducer::new(self.run.lanes);
         for lane in &mut self.lanes {
             prepare(&*model, rounds, lane, &self.params)?;
             let mut sums = Buffer::zeroed(numbers * size_of::<f64>());

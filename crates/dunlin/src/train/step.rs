@@ -12,7 +12,7 @@ use crate::placement::{Due, block_order, due};
 use crate::run::event::Event;
 use crate::strategy::async_rotation::order::Visit;
 use crate::strategy::{GatherTarget, Task};
-use dunlin_comm::Place;
+use dunlin_comm::Locality;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -179,10 +179,10 @@ impl Worker<'_> {
 
     /// Charges virtual time for a unit of work and lets this rank's service handle pending messages.
     pub(super) fn charge(&mut self, samples: f64) -> Result<()> {
-        if self.comm.place() == Place::Simulator {
+        if self.comm.place() == Locality::Simulator {
             self.comm.pause(Duration::from_nanos((samples * self.run.compute_ns) as u64));
         }
-        if self.comm.size() > 1 && self.comm.place() != Place::Threads {
+        if self.comm.size() > 1 && self.comm.place() != Locality::Threads {
             self.comm.poll()?;
         }
         Ok(())

@@ -15,7 +15,7 @@
 
 use crate::Result;
 use crate::util::channel::WAKE;
-use dunlin_comm::{Buffer, Channel, Comm, Message, Outbox, Place, Service};
+use dunlin_comm::{Buffer, Channel, Comm, Locality, Message, Outbox, Service};
 use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -194,7 +194,7 @@ impl StopProtocol {
     /// # Errors
     /// Returns an error on a worker failure or timeout.
     pub(super) fn limit(&self, comm: &mut Comm, slowest: u64, furthest: u64) -> Result<ClockLimit> {
-        if comm.place() == Place::Threads {
+        if comm.place() == Locality::Threads {
             comm.poll()?; // Other backends poll after every block.
         }
         loop {

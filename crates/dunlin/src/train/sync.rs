@@ -10,7 +10,7 @@ use crate::run::event::{Event, WorkerTimes, peak_rss_mb};
 use crate::strategy::Report;
 use crate::table::{Axis, Replica};
 use crate::{Error, Result};
-use dunlin_comm::{Buffer, Lost, Message, Place};
+use dunlin_comm::{Buffer, Locality, Message, RankFailure};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
@@ -89,7 +89,7 @@ impl Worker<'_> {
         }
         if has_pending_join {
             let text = format!("new workers joined after {}", self.position.describe());
-            return Err(dunlin_comm::Error::Failed { status: Lost::JOINING, text }.into());
+            return Err(dunlin_comm::Error::Failed { status: RankFailure::JOINING, text }.into());
         }
         Ok(())
     }
@@ -134,7 +134,7 @@ impl Worker<'_> {
         self.times.blocked_seconds = report.blocked_seconds;
         // Omit process statistics in the simulator, whose output must be reproducible byte for byte.
         (self.times.process, self.times.peak_rss_mb) = match self.comm.place() {
-            Place::Simulator => (0, 0.0),
+            Locality::Simulator => (0, 0.0),
             _ => (std::process::id(), peak_rss_mb()),
         };
         (self.times.data_mb, self.times.model_mb) = self.memory_use_mb();

@@ -16,7 +16,7 @@ pub struct TempDir(PathBuf);
 /// Returns the unique suffix of a directory name. It includes the host, because several hosts may share the
 /// scratch directory.
 fn name_suffix(process: u32, number: u64) -> String {
-    format!("-{}-{process}-{number}", dunlin_comm::launch::environment::host_name())
+    format!("-{}-{process}-{number}", dunlin_comm::rendezvous::environment::host_name())
 }
 
 impl TempDir {

@@ -1,9 +1,9 @@
 //! The lasso in its plainest form, ½‖y − Xβ‖² + λ‖β‖₁, on data whose neighbouring columns are correlated.
 
 use dunlin::Sums;
-use dunlin::algorithm::{Algorithm, Conditions, Measured, Plan, StrategyKind, Unit};
+use dunlin::algorithm::metadata::ModelInfo;
+use dunlin::algorithm::{Algorithm, Measured, Plan, StrategyKind, TrainingContext, Unit};
 use dunlin::data::{Block, Contents, Data, DenseRows, Kind, Names, Shape};
-use dunlin::details::About;
 use dunlin::rng::stream;
 use dunlin::schedule::{Change, Pair, Scheduled};
 use dunlin::table::{Params, TableSpec, Type};
@@ -32,15 +32,15 @@ fn shrunk(value: f64) -> f64 {
 }
 
 impl Algorithm for TinyLasso {
-    const ABOUT: &'static About = &About {
+    const ABOUT: &'static ModelInfo = &ModelInfo {
         diverged_advice: "use a smaller want=",
-        ..About::new("tiny-lasso", "for tests", Kind::Labelled, &[StrategyKind::Scheduled])
+        ..ModelInfo::new("tiny-lasso", "for tests", Kind::Labelled, &[StrategyKind::Scheduled])
     };
     type Config = super::NoSettings;
     /// Residuals of the block's rows.
     type Local = Vec<f64>;
 
-    fn new(_: &super::NoSettings, _: &Conditions) -> Result<(TinyLasso, Plan)> {
+    fn new(_: &super::NoSettings, _: &TrainingContext) -> Result<(TinyLasso, Plan)> {
         let plan = Plan::new(vec![
             TableSpec::new("beta", COLUMNS, 1).element(Type::F64),
             TableSpec::new("seen", COLUMNS, 1).element(Type::I32),

@@ -5,15 +5,15 @@
 pub mod lasso;
 
 use dunlin::Sums;
+use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{
-    ANY_STRATEGY, ANY_TABLE_STRATEGY, Algorithm, Conditions, Measured, Plan, Settings, Unit,
+    ANY_STRATEGY, ANY_TABLE_STRATEGY, Algorithm, Measured, Plan, Settings, TrainingContext, Unit,
 };
 use dunlin::comm::Job;
 use dunlin::comm::{Cluster, Comm, Processes, SimConfig};
 use dunlin::data::{Block, Contents, Data, Kind, Names, Ratings, Scratch, Shape, Store};
-use dunlin::details::About;
-use dunlin::event::{Event, Outcome};
 use dunlin::rng::stream;
+use dunlin::run::event::{Event, Outcome};
 use dunlin::run::{Run, Stop};
 use dunlin::table::{Axis, Init, Params, Storage, TableSpec, Type};
 use dunlin::train::{Observer, Source, train};
@@ -57,10 +57,10 @@ impl<const SPREAD: bool, const WIDE: usize> Tiny<SPREAD, WIDE> {
 }
 
 impl<const SPREAD: bool, const WIDE: usize> Algorithm for Tiny<SPREAD, WIDE> {
-    const ABOUT: &'static About = &About {
+    const ABOUT: &'static ModelInfo = &ModelInfo {
         measures_by_lap: SPREAD,
         interleaves_passes: true,
-        ..About::new(
+        ..ModelInfo::new(
             match (SPREAD, WIDE > 0) {
                 (false, false) => "tiny-mf",
                 (true, false) => "tiny-spread",
@@ -75,7 +75,7 @@ impl<const SPREAD: bool, const WIDE: usize> Algorithm for Tiny<SPREAD, WIDE> {
     type Config = NoSettings;
     type Local = u64;
 
-    fn new(_: &NoSettings, _: &Conditions) -> Result<(Self, Plan)> {
+    fn new(_: &NoSettings, _: &TrainingContext) -> Result<(Self, Plan)> {
         Ok((Tiny, Self::plan()))
     }
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<u64>) -> Result<u64> {
@@ -192,12 +192,13 @@ pub struct ClockSettings {
 impl Settings for ClockSettings {}
 
 impl Algorithm for ClockTest {
-    const ABOUT: &'static About = &About::new("clock-test", "for tests", Kind::Ratings, ANY_TABLE_STRATEGY);
+    const ABOUT: &'static ModelInfo =
+        &ModelInfo::new("clock-test", "for tests", Kind::Ratings, ANY_TABLE_STRATEGY);
     type Config = ClockSettings;
     /// Clocks that this block's lane has counted; the largest staleness seen.
     type Local = i64;
 
-    fn new(settings: &ClockSettings, _: &Conditions) -> Result<(ClockTest, Plan)> {
+    fn new(settings: &ClockSettings, _: &TrainingContext) -> Result<(ClockTest, Plan)> {
         // A chunk for each cell, so that all shards take part.
         let clocks = TableSpec::new("clocks", settings.lanes, 16_384).axis(Axis::Whole).element(Type::I32);
         let test = ClockTest { lanes: settings.lanes, bound: settings.bound, exact: settings.exact };

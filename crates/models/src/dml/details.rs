@@ -2,10 +2,10 @@
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::ANY_TABLE_STRATEGY;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     settings: &[
         setting(
             "solver",
@@ -88,7 +88,7 @@ pub(super) const ABOUT: About = About {
     predicts: "rank numbers: L x, the row's place in the space where distances are learned",
     predicted: Predicted::Each("coordinate"),
     example: "dunlin train dml --train sample:digits --test sample:digits-test --epochs 5",
-    ..About::new(
+    ..ModelInfo::new(
         "dml",
         "distance metric learning from similar and dissimilar pairs",
         Kind::Labelled,

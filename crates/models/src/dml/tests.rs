@@ -4,9 +4,9 @@ mod sources;
 use super::*;
 use crate::testing::at;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::data::{DenseRows, Names, Pairing, SparseRows, UNKNOWN, pair};
-use dunlin::hosting::share;
-use dunlin::serial::Serial;
+use dunlin::placement::share;
 use plain::differences;
 
 /// The defaults, for tests of steps on pairs.
@@ -293,7 +293,8 @@ fn the_closed_form_is_for_few_rows_or_many_features_and_plain_settings() {
     assert!(!is_closed(&Config { rate: 0.2, ..plain.clone() }, shape(90, 2)));
     let listed = Config { solver: Solver::Closed, source: Source::Adjacent, ..plain.clone() };
     assert!(Dml::new(&listed, &at(&shape(90, 2))).unwrap_err().to_string().contains("takes labels"));
-    let under = |config: &Config, strategy| Dml::new(config, &Conditions::alone(strategy, &shape(90, 2)));
+    let under =
+        |config: &Config, strategy| Dml::new(config, &TrainingContext::alone(strategy, &shape(90, 2)));
     assert!(!under(&plain, StrategyKind::Ssp).unwrap().0.is_closed);
     let asked = Config { solver: Solver::Closed, ..plain };
     assert!(under(&asked, StrategyKind::Asp).unwrap_err().to_string().contains("bsp and allreduce"));

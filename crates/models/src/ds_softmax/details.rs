@@ -5,10 +5,10 @@ use crate::linear::plbfgs::TABLE_NOTES;
 use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
 use crate::linear::{C, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     blocks_per_lane: Some(1),
     measures_by_lap: true,
     epochs: 200,
@@ -85,7 +85,7 @@ pub(super) const ABOUT: About = About {
     predicts: "one number a class, in the order of the labels: its probability; they add up to 1",
     predicted: Predicted::Classes,
     example: "dunlin train ds-softmax --train sample:digits --test sample:digits-test --workers 2 --set c=0.1",
-    ..About::new(
+    ..ModelInfo::new(
         "ds-softmax",
         "softmax with many classes, data and model both cut up (DS-MLR)",
         Kind::Labelled,

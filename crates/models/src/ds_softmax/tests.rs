@@ -4,13 +4,13 @@ use super::*;
 use crate::softmax::Softmax;
 use crate::testing::at;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::comm::Cluster;
 use dunlin::data::Kind;
 use dunlin::data::{Contents, DenseRows, SparseRows};
-use dunlin::event::Event;
-use dunlin::hosting::share;
+use dunlin::placement::share;
 use dunlin::run::Run;
-use dunlin::serial::Serial;
+use dunlin::run::event::Event;
 use dunlin::train::Source;
 use std::sync::Mutex;
 
@@ -102,7 +102,7 @@ fn optimum(c: f64) -> f64 {
     run.metrics(None).into_iter().find(|(name, _)| *name == "train_objective").expect("told").1
 }
 
-fn outcome(config: &Config, lanes: usize, workers: usize, epochs: usize) -> dunlin::event::Outcome {
+fn outcome(config: &Config, lanes: usize, workers: usize, epochs: usize) -> dunlin::run::event::Outcome {
     let mut run = Run { workers, lanes, ..crate::run("ds-softmax", "rows").expect("known") };
     run.settings = serde_json::to_value(config).expect("a value");
     run.stop.epochs = epochs;

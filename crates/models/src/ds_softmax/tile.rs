@@ -3,14 +3,14 @@
 //! The table has a row per class, so that classes can go round. Work on an example wants all classes of one feature side
 //! by side: a visit begins by turning the rows over into a [`Tile`], (features, width), and ends by turning it back.
 
-use dunlin::table::{Lines, prefetch};
+use dunlin::table::{AlignedVec, prefetch};
 
 /// (features, width) numbers; the width is that of [`width_of`] the classes, what follows them is zero.
 #[derive(Clone, Debug)]
 pub(super) struct Tile {
     /// Elements from one feature to the next.
     pub(super) width: usize,
-    values: Lines<f32>,
+    values: AlignedVec<f32>,
 }
 
 /// Numbers beside each other that `classes` classes take: whole vectors, of which [`dot`] knows the lengths.
@@ -29,7 +29,7 @@ impl Tile {
     /// Room for `classes` classes of `features` weights each, all zero.
     pub(super) fn new(features: usize, classes: usize) -> Tile {
         let width = width_of(classes);
-        Tile { width, values: Lines::zeroed(features * width) }
+        Tile { width, values: AlignedVec::zeroed(features * width) }
     }
 
     /// Classes `at..at + classes` become `rows`, `classes` rows of `stride` numbers.

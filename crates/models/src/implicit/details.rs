@@ -2,10 +2,10 @@
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     blocks_per_lane: Some(1),
     epochs: 15,
     measures_beside: true,
@@ -66,7 +66,7 @@ pub(super) const ABOUT: About = About {
     predicts: "one number: the score of the item for the user, near 1 for what the user would take and near 0 for the rest",
     predicted: Predicted::Named(&["score"]),
     example: "dunlin train implicit --train sample:ratings --test sample:ratings-test --set rank=16 --epochs 5",
-    ..About::new(
+    ..ModelInfo::new(
         "implicit",
         "a recommender from clicks, plays or purchases, by weighted alternating least squares",
         Kind::Ratings,

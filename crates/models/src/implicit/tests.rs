@@ -1,8 +1,8 @@
 use super::*;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::data::ReadOptions;
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 
 /// Clicks of users who like items of their own kind: user u takes each item i with u ≡ i (mod 4) by chance, and few others.
 /// Every fifth is kept for the test.

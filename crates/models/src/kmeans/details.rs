@@ -2,10 +2,10 @@
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     takes_weights: true,
     diverged_advice: "scale the features down",
     settings: &[
@@ -66,7 +66,7 @@ pub(super) const ABOUT: About = About {
     predicts: "two numbers: the nearest cluster, from 0, and the squared distance from its centre",
     predicted: Predicted::Named(&["cluster", "squared_distance"]),
     example: "dunlin train kmeans --train sample:digits --test sample:digits-test --set clusters=10 --epochs 20",
-    ..About::new(
+    ..ModelInfo::new(
         "kmeans",
         "k-means clustering, exact or by mini-batches, with a k-means++ start",
         Kind::Labelled,

@@ -5,9 +5,9 @@ mod plain;
 use super::*;
 use crate::testing::at;
 use dunlin::Data;
-use dunlin::hosting::{block_order, share};
+use dunlin::algorithm::serial::Serial;
+use dunlin::placement::{block_order, share};
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 use plain::{slow_nearest, slow_objective};
 
 const SEED: u64 = 5;

@@ -19,7 +19,7 @@ use super::single::{Progress, Round, greatest_beyond};
 use super::turn::{Clock, Form};
 use super::{CORRELATIONS, PRODUCTS};
 use crate::penalty::Penalty;
-use dunlin::hosting::share;
+use dunlin::placement::share;
 use dunlin::{Params, Result, Sums, Unit};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 use serde::{Deserialize, Serialize};

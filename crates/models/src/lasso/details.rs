@@ -2,10 +2,10 @@
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     takes_weights: true,
     blocks_per_lane: Some(1),
     epochs: 1000,
@@ -106,7 +106,7 @@ pub(super) const ABOUT: About = About {
     predicts: "one number: the target",
     predicted: Predicted::Named(&["target"]),
     example: "dunlin train lasso --train 'synth:lasso?n=500&columns=200' --test 'synth:lasso?n=500&columns=200&part=test'",
-    ..About::new(
+    ..ModelInfo::new(
         "lasso",
         "linear regression: lasso, elastic net, ridge and least squares",
         Kind::Labelled,

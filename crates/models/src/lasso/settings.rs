@@ -1,7 +1,7 @@
 //! The settings of the `lasso` registry entry: a superset of the released [`Config`].
 
 use super::{Config, Cut, Lasso, Screening, Solver};
-use dunlin::algorithm::{Build, Conditions, Plan, Settings, StrategyKind};
+use dunlin::algorithm::{Build, Plan, Settings, StrategyKind, TrainingContext};
 use dunlin::data::ReadOptions;
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -173,7 +173,7 @@ impl LassoSettings {
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }
 
-    fn build_cg(&self, at: &Conditions) -> Result<Lasso> {
+    fn build_cg(&self, at: &TrainingContext) -> Result<Lasso> {
         let config = Config {
             intercept: self.intercept,
             tolerance: self.tolerance,
@@ -185,7 +185,7 @@ impl LassoSettings {
 }
 
 impl Build<Lasso> for LassoSettings {
-    fn build(&self, at: &Conditions) -> Result<(Lasso, Plan)> {
+    fn build(&self, at: &TrainingContext) -> Result<(Lasso, Plan)> {
         self.check()?;
         let config = self.config();
         let model = match (self.requires_cg(), self.excludes_cg(at.strategy)) {

@@ -4,10 +4,10 @@ use super::*;
 use crate::penalty::Penalty;
 use crate::testing::at;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::data::{DenseRows, Layout, SparseRows, read};
-use dunlin::hosting::share;
+use dunlin::placement::share;
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 use std::path::Path;
 
 const SEED: u64 = 11;

@@ -2,10 +2,10 @@
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::ANY_STRATEGY;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     blocks_per_lane: Some(8),
     epochs: 500,
     settings: &[
@@ -42,7 +42,7 @@ pub(super) const ABOUT: About = About {
     predicts: "one number a topic: its share of the document; they add up to 1",
     predicted: Predicted::Each("topic"),
     example: "dunlin train lda --train sample:documents --test sample:documents-test --set topics=10 --epochs 20",
-    ..About::new(
+    ..ModelInfo::new(
         "lda",
         "topic model: latent Dirichlet allocation by exact collapsed Gibbs sampling",
         Kind::Documents,

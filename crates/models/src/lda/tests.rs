@@ -4,10 +4,10 @@ mod posterior;
 use super::*;
 use crate::testing::at;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::comm::Cluster;
 use dunlin::rng::cases;
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 use dunlin::strategy::StrategySpec;
 use dunlin::train::Source;
 
@@ -159,7 +159,7 @@ fn a_run_ends_at_its_plateau_or_says_that_it_was_not_there() {
     assert!(reason == "converged" && epochs < 400, "{reason} after {epochs} epochs");
     assert_eq!(ended("lda", epochs + 5, 0.0), ("epochs".into(), epochs + 5));
     for model in ["lda", "lda-vb"] {
-        assert_eq!(ended(model, 5, 0.01), (dunlin::event::EPOCHS_USED_UP.into(), 5), "{model}");
+        assert_eq!(ended(model, 5, 0.01), (dunlin::run::event::EPOCHS_USED_UP.into(), 5), "{model}");
     }
 }
 

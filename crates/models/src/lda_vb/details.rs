@@ -2,10 +2,10 @@
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     epochs: 200,
     settings: &[
         setting("topics", "1 to 65535", "number of topics"),
@@ -64,7 +64,7 @@ pub(super) const ABOUT: About = About {
     predicts: "one number a topic: its share of the document; they add up to 1",
     predicted: Predicted::Each("topic"),
     example: "dunlin train lda-vb --train sample:documents --test sample:documents-test --set topics=10 --epochs 20",
-    ..About::new(
+    ..ModelInfo::new(
         "lda-vb",
         "topic model: latent Dirichlet allocation by online variational Bayes",
         Kind::Documents,

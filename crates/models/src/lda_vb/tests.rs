@@ -5,12 +5,12 @@ use super::*;
 use crate::lda::tests::{Rows, data, metric, themes};
 use crate::testing::at;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::comm::Cluster;
 use dunlin::data::{UNKNOWN, read};
-use dunlin::hosting::{block_order, share};
+use dunlin::placement::{block_order, share};
 use dunlin::rng::cases;
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 use dunlin::train::Source;
 use libm::lgamma;
 

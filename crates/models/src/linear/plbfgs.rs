@@ -20,7 +20,7 @@ use super::Bias;
 use super::factor::start;
 use super::settings::Standardize;
 use crate::details::table;
-use dunlin::details::TableNote;
+use dunlin::algorithm::metadata::TableNote;
 use dunlin::table::Type;
 use dunlin::{Axis, Params, Shape, TableSpec};
 use dunlin_math::isa::{self, Isa};

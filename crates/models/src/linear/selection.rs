@@ -3,7 +3,7 @@
 use super::plbfgs::{Loss, Objective, Plbfgs};
 use super::settings::{Extended, Standardize};
 use super::{Bias, primal};
-use dunlin::algorithm::{Conditions, StrategyKind};
+use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{ReadOptions, Units};
 use dunlin::{Error, Result, Shape};
 
@@ -56,7 +56,7 @@ impl<C> Extended<C> {
         &self,
         objective: Objective,
         is_solver_auto: bool,
-        at: &Conditions,
+        at: &TrainingContext,
     ) -> Result<Option<Plbfgs>> {
         let fail = |text: String| Err(Error::Usage(format!("{}: {text}", objective.model)));
         let is_required = self.is_plbfgs || self.standardize == Standardize::Always;
@@ -93,7 +93,7 @@ impl<C> Extended<C> {
 }
 
 /// Returns whether the model's own choice between `newton` and `dual` is preferable to `plbfgs`.
-fn has_better_solver(objective: &Objective, at: &Conditions) -> bool {
+fn has_better_solver(objective: &Objective, at: &TrainingContext) -> bool {
     let (shape, Objective { loss, c, bias, .. }) = (at.shape, *objective);
     let (inputs, outputs) = objective.dimensions(shape);
     let per_row = shape.entries / shape.rows.max(1);

@@ -2,8 +2,8 @@
 
 use crate::details::setting;
 use dunlin::algorithm::Settings;
+use dunlin::algorithm::metadata::Setting;
 use dunlin::data::ReadOptions;
-use dunlin::details::Setting;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::{Map, Value};
 

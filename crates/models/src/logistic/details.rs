@@ -5,10 +5,10 @@ use crate::linear::plbfgs::TABLE_NOTES;
 use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
 use crate::linear::{C, CLASS_WEIGHT, INTERCEPT, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     takes_weights: true,
     epochs: 1000,
     blocks_per_lane: Some(1),
@@ -76,7 +76,7 @@ pub(super) const ABOUT: About = About {
     predicts: "two numbers, in the order of the labels: the probability of each class",
     predicted: Predicted::Classes,
     example: "dunlin train logistic --train 'synth:softmax?classes=2' --test 'synth:softmax?classes=2&part=test' --epochs 20",
-    ..About::new(
+    ..ModelInfo::new(
         "logistic",
         "logistic regression of two classes, penalty ½‖w‖² or ‖w‖₁, by quasi-Newton steps, dual ascent or proximal gradient",
         Kind::Labelled,

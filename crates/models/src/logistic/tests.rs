@@ -4,9 +4,9 @@ use super::*;
 use crate::softmax::tests::{data, rows};
 use crate::testing::at;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, UNKNOWN};
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 
 fn golden(blocks: usize, dense: bool) -> Data {
     let (rows, labels) = rows(200, 20, 2);
@@ -172,7 +172,7 @@ fn one_lane_of_dual_ascent_is_a_plain_serial_loop() {
     let mut w = vec![0.0f64; 20];
     let mut shares: Vec<Vec<f64>> = blocks.iter().map(|block| vec![0.0; block.rows()]).collect();
     for epoch in 0..3 {
-        for at in dunlin::hosting::block_order(3, 0, epoch as usize, blocks.len()) {
+        for at in dunlin::placement::block_order(3, 0, epoch as usize, blocks.len()) {
             let block = &blocks[at];
             let (mut rows, labels) = Rows::new(block).expect("labelled");
             let mut order: Vec<u32> = (0..labels.len() as u32).collect();

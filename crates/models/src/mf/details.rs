@@ -2,10 +2,10 @@
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::ANY_STRATEGY;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     measures_by_lap: true,
     interleaves_passes: true,
     settings: &[
@@ -60,7 +60,7 @@ pub(super) const ABOUT: About = About {
     predicts: "one number: the rating, clipped to the range of the training ratings",
     predicted: Predicted::Named(&["rating"]),
     example: "dunlin train mf --train sample:ratings --test sample:ratings-test --set rank=16 --epochs 5",
-    ..About::new(
+    ..ModelInfo::new(
         "mf",
         "matrix factorisation with biases, by stochastic gradient descent",
         Kind::Ratings,

@@ -4,10 +4,10 @@ mod units;
 use super::*;
 use crate::testing::at;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Names, UNKNOWN};
-use dunlin::hosting::share;
+use dunlin::placement::share;
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 use std::path::Path;
 
 /// The levels that this machine has.
@@ -117,7 +117,7 @@ fn one_lane_is_the_plain_loop_and_all_levels_agree_for_every_rank() {
             let expected = expected.get_or_insert_with(|| {
                 let mut rows = start;
                 for epoch in 0..2 {
-                    let order = dunlin::hosting::block_order(7, 0, epoch, model.blocks().len());
+                    let order = dunlin::placement::block_order(7, 0, epoch, model.blocks().len());
                     let blocks: Vec<Block> = order.iter().map(|at| model.blocks()[*at].clone()).collect();
                     scalar_epoch(&mut rows, &blocks, &config, mean, epoch);
                 }

@@ -3,8 +3,8 @@
 use crate::details::{metric, setting, table, test_metric};
 use crate::linear::CLASS_WEIGHT;
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{MetricNote, ModelInfo, Predicted, Setting, TableNote};
 use dunlin::data::Kind;
-use dunlin::details::{About, MetricNote, Predicted, Setting, TableNote};
 
 /// The settings of [`super::settings::Training`], in their order.
 const TRAINING: [Setting; 10] = [
@@ -82,15 +82,15 @@ pub(crate) const METRICS: [MetricNote; 4] = [
 ];
 
 /// What a network called `name` tells, but for its settings and an example.
-pub(crate) const fn about(name: &'static str, line: &'static str) -> About {
-    About {
+pub(crate) const fn about(name: &'static str, line: &'static str) -> ModelInfo {
+    ModelInfo {
         diverged_advice: "lower `rate`, or set clip=1",
         tables: &TABLES,
         metrics: &METRICS,
         predicts: "one number a class, in the order of the labels: its probability; they add up to 1",
         predicted: Predicted::Classes,
         takes_weights: true,
-        ..About::new(
+        ..ModelInfo::new(
             name,
             line,
             Kind::Labelled,

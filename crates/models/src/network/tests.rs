@@ -8,7 +8,7 @@ use crate::testing::{at, data};
 use crate::{lenet, mlp};
 use dunlin::comm::Cluster;
 use dunlin::data::{Contents, DenseRows, ReadOptions, read};
-use dunlin::event::Outcome;
+use dunlin::run::event::Outcome;
 use dunlin::table::Replica;
 use dunlin::train::Source;
 use dunlin::{Algorithm, Block, Params};

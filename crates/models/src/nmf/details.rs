@@ -2,10 +2,10 @@
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     diverged_advice: "scale the features down",
     settings: &[
         setting("components", "1 to the smaller of rows and features", "number of components K"),
@@ -48,7 +48,7 @@ pub(super) const ABOUT: About = About {
     predicts: "one number a component: the row's weights, the best for H",
     predicted: Predicted::Each("component"),
     example: "dunlin train nmf --train sample:digits --test sample:digits-test --set components=16 --epochs 50",
-    ..About::new(
+    ..ModelInfo::new(
         "nmf",
         "non-negative matrix factorisation, by HALS or multiplicative steps",
         Kind::Labelled,

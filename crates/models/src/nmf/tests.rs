@@ -2,8 +2,8 @@
 
 use super::*;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 
 const SEED: u64 = 5;
 

@@ -1,7 +1,7 @@
 //! The items that users already have, read again from a run's training data.
 
+use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{Block, Contents, Data, ReadOptions, Reader, hold_out};
-use dunlin::earlier::Described;
 use dunlin::model::SavedModel;
 use dunlin::run::Run;
 use dunlin::{Error, Result};
@@ -57,7 +57,7 @@ pub fn fitted_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
 
 /// Returns the stored options of a run that was trained from files. Its model settings are not migrated.
 fn stored_run(directory: &Path) -> Result<Run> {
-    let run = Described::read(directory, &[])?.map(|described| described.run);
+    let run = RunMetadata::read(directory, &[])?.map(|described| described.run);
     run.filter(|run| !["", "-"].contains(&run.train.as_str())).ok_or_else(|| {
         Error::Usage(format!("{}: the location of its training data is unknown", directory.display()))
     })

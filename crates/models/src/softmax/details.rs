@@ -5,10 +5,10 @@ use crate::linear::plbfgs::TABLE_NOTES;
 use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
 use crate::linear::{C, CLASS_WEIGHT, INTERCEPT, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     takes_weights: true,
     epochs: 200,
     diverged_advice: "scale the features down or lower `c`",
@@ -67,7 +67,7 @@ pub(super) const ABOUT: About = About {
     predicts: "one number a class, in the order of the labels: its probability; they add up to 1",
     predicted: Predicted::Classes,
     example: "dunlin train softmax --train sample:digits --test sample:digits-test --set c=0.1 --epochs 20",
-    ..About::new(
+    ..ModelInfo::new(
         "softmax",
         "multinomial logistic regression, C Σ loss + ½‖W‖², by quasi-Newton steps, dual ascent or L-BFGS",
         Kind::Labelled,

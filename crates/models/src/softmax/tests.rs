@@ -7,11 +7,11 @@ use super::*;
 use crate::kernel::{Any, Fixed};
 use crate::testing::at;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::data::Kind;
 use dunlin::data::{Contents, DenseRows, SparseRows};
-use dunlin::hosting::share;
+use dunlin::placement::share;
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 
 /// The numbers of a linear congruential generator, as a Python script makes them too:
 ///

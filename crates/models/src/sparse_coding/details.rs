@@ -2,10 +2,10 @@
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     diverged_advice: "scale the features down",
     settings: &[
         setting("atoms", "1 to the number of rows", "atoms K in the dictionary"),
@@ -50,7 +50,7 @@ pub(super) const ABOUT: About = About {
     predicts: "one number an atom: the row's code a",
     predicted: Predicted::Each("atom"),
     example: "dunlin train sparse-coding --train sample:digits --test sample:digits-test --set atoms=64 --epochs 5",
-    ..About::new(
+    ..ModelInfo::new(
         "sparse-coding",
         "sparse codes and their dictionary, learned online",
         Kind::Labelled,

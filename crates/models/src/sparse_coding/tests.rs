@@ -2,8 +2,8 @@
 
 use super::*;
 use dunlin::Data;
-use dunlin::hosting::{block_order, share};
-use dunlin::serial::Serial;
+use dunlin::algorithm::serial::Serial;
+use dunlin::placement::{block_order, share};
 
 const SEED: u64 = 5;
 

@@ -5,10 +5,10 @@ use crate::linear::plbfgs::TABLE_NOTES;
 use crate::linear::settings::{AUTO_RULES, STANDARDIZE};
 use crate::linear::{C, CLASS_WEIGHT, INTERCEPT, TOLERANCE};
 use dunlin::algorithm::StrategyKind;
+use dunlin::algorithm::metadata::{ModelInfo, Predicted};
 use dunlin::data::Kind;
-use dunlin::details::{About, Predicted};
 
-pub(super) const ABOUT: About = About {
+pub(super) const ABOUT: ModelInfo = ModelInfo {
     takes_weights: true,
     epochs: 1000,
     blocks_per_lane: Some(1),
@@ -63,7 +63,7 @@ pub(super) const ABOUT: About = About {
     predicts: "the margin w·x: one number for two classes (above 0: the greater label), else one a class",
     predicted: Predicted::Margins,
     example: "dunlin train svm --train sample:digits --test sample:digits-test --set c=0.1 --epochs 20",
-    ..About::new(
+    ..ModelInfo::new(
         "svm",
         "linear support vector machines, hinge or squared hinge, by quasi-Newton steps or dual ascent",
         Kind::Labelled,

@@ -4,9 +4,9 @@ use super::*;
 use crate::softmax::tests::{data, rows};
 use crate::testing::at;
 use dunlin::Data;
+use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Contents, UNKNOWN};
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 
 fn golden(classes: usize, blocks: usize, dense: bool) -> Data {
     let (rows, labels) = rows(200, 20, classes);
@@ -142,7 +142,7 @@ fn one_lane_is_a_plain_serial_loop() {
     let mut w = vec![0.0f64; 20];
     let mut state: Vec<Vec<(f64, usize)>> = blocks.iter().map(|block| vec![(0.0, 0); block.rows()]).collect();
     for epoch in 0..4 {
-        for at in dunlin::hosting::block_order(3, 0, epoch, blocks.len()) {
+        for at in dunlin::placement::block_order(3, 0, epoch, blocks.len()) {
             let (mut rows, labels) = Rows::new(&blocks[at]).expect("labelled");
             let due =
                 |row: &u32| (*row as usize + epoch).is_multiple_of(state[at][*row as usize].1.clamp(1, 8));

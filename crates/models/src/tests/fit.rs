@@ -4,8 +4,8 @@ use super::{run, samples};
 use crate::{MODELS, find};
 use dunlin::comm::Cluster;
 use dunlin::data::{Data, read};
-use dunlin::event::Event;
 use dunlin::model::SavedModel;
+use dunlin::run::event::Event;
 use dunlin::train::StopToken;
 
 fn predictions(model: &SavedModel, data: &Data) -> Vec<f32> {

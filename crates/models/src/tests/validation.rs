@@ -2,10 +2,10 @@
 
 use super::samples;
 use crate::{MODELS, find};
+use dunlin::algorithm::metadata::validation_name;
 use dunlin::comm::Cluster;
 use dunlin::data::{Data, hold_out, read};
-use dunlin::details::validation_name;
-use dunlin::event::{Event, Outcome};
+use dunlin::run::event::{Event, Outcome};
 use dunlin::run::{Keep, Run};
 use dunlin::train::Source;
 use std::collections::BTreeMap;

@@ -3,10 +3,10 @@
 use crate::{MODELS, find};
 use dunlin::comm::Cluster;
 use dunlin::data::{Data, Kind, Labels, Layout, ReadOptions};
-use dunlin::event::Outcome;
 use dunlin::model::SavedModel;
 use dunlin::rng::stream;
 use dunlin::run::Run;
+use dunlin::run::event::Outcome;
 use dunlin::train::Source;
 
 const COLUMNS: usize = 6;

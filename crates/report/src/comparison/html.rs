@@ -43,8 +43,9 @@ fn times(page: &mut Page, comparison: &Comparison) {
         .rows
         .iter()
         .map(|row| {
-            let sum =
-                |part: fn(&dunlin::event::WorkerTimes) -> f64| row.run_state.workers.iter().map(part).sum();
+            let sum = |part: fn(&dunlin::run::event::WorkerTimes) -> f64| {
+                row.run_state.workers.iter().map(part).sum()
+            };
             let parts = vec![
                 sum(|times| times.compute_seconds),
                 sum(|times| times.blocked_seconds),

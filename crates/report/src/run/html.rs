@@ -82,7 +82,7 @@ fn times(page: &mut Page, run_state: &RunState) {
     if run_state.workers.is_empty() {
         return;
     }
-    let row = |(rank, times): (usize, &dunlin::event::WorkerTimes)| {
+    let row = |(rank, times): (usize, &dunlin::run::event::WorkerTimes)| {
         let parts = vec![times.compute_seconds, times.blocked_seconds, times.exchange_seconds];
         (format!("worker {rank}"), parts)
     };

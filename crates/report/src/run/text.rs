@@ -3,10 +3,10 @@
 use crate::format::{epoch_structure, figure, file_list, plural, quantity, row};
 use crate::run_state::{RunState, Start, Status, date};
 use crate::svg::bins;
-use dunlin::event::{Outcome, WorkerTimes, reason_in_words};
-use dunlin::report::REPLICAS;
+use dunlin::run::event::{Outcome, WorkerTimes, reason_in_words};
 use dunlin::strategy::mean_and_variance;
-use dunlin::words::in_words;
+use dunlin::util::humanize::format_bytes;
+use dunlin::util::stats::REPLICAS;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -109,7 +109,7 @@ fn configuration(start: &Start) -> Vec<(String, String)> {
         ("started", date(start.unix_seconds)),
     ];
     if let Some(bandwidth) = run.bandwidth {
-        facts.push(("bandwidth", format!("{}/s per worker", in_words(bandwidth as f64))));
+        facts.push(("bandwidth", format!("{}/s per worker", format_bytes(bandwidth as f64))));
     }
     if !run.transfer.is_exact() {
         facts.push(("update compression", run.transfer.to_string()));

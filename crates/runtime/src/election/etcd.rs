@@ -9,7 +9,7 @@ mod registration;
 use crate::console::log_line;
 use crate::signals;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use dunlin::comm::Chair;
+use dunlin::comm::LeaderResolver;
 use dunlin::comm::time::sleep;
 use dunlin::train::JOINING;
 use dunlin::{Error, Result};
@@ -96,7 +96,7 @@ impl Coordinator {
 
     /// Returns a callback that looks up the leader's address and makes this process the leader if there is
     /// none. Dropping the callback releases the lease.
-    pub(crate) fn leader_resolver(&self) -> Chair {
+    pub(crate) fn leader_resolver(&self) -> LeaderResolver {
         let key = self.key("dunlin");
         let weak = Arc::downgrade(&key);
         std::thread::spawn(move || renew_lease(&weak));

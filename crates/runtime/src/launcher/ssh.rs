@@ -27,7 +27,7 @@ use crate::run_dir::contains_run;
 use dunlin::checkpoint;
 use dunlin::data::below;
 use dunlin::run::Run;
-use dunlin::saved::checksum_of_file;
+use dunlin::table::io::checksum_of_file;
 use dunlin::train::INTERRUPTED;
 use dunlin::{Error, Result};
 use dunlin_report::format::plural;
@@ -127,7 +127,7 @@ impl RemoteCluster {
     /// Makes one attempt to run `job`, whose arguments describe `run`.
     fn attempt(&self, job: &RemoteJob, run: &Run) -> Result<AttemptResult> {
         let RemoteJob { arguments, out, resume, .. } = job;
-        let data = dunlin::bring::files(run)?;
+        let data = dunlin::train::staging::files(run)?;
         let mut files = data.clone();
         files.extend(arguments.get(1).filter(|argument| argument.ends_with(".toml")).map(PathBuf::from));
         files.extend(out.iter().filter(|out| *resume && out.exists()).cloned());

@@ -2,8 +2,8 @@
 
 use crate::console::log_line;
 use crate::signals;
+use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::comm::time::{Clock, sleep};
-use dunlin::earlier::Described;
 use dunlin::run::Run;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_models::MODELS;
@@ -167,7 +167,7 @@ fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
 /// Checks that a run without a checkpoint can restart from scratch: it must be the same run and must not
 /// overwrite a saved model.
 fn check_can_restart(path: &Path, run: &Run, data: &str) -> Result<()> {
-    if let Some(before) = Described::read(path, MODELS)? {
+    if let Some(before) = RunMetadata::read(path, MODELS)? {
         check_same_run(&path.join("run.json"), &before, run, data)?;
     }
     // If a worker failed while this process was saving, the model belongs to the attempt that is being repeated.
@@ -182,7 +182,7 @@ fn check_can_restart(path: &Path, run: &Run, data: &str) -> Result<()> {
 }
 
 /// Fails if `run` differs from the configuration `previous`, which was read from `file_name`.
-fn check_same_run(file_name: &Path, previous: &Described, run: &Run, data: &str) -> Result<()> {
+fn check_same_run(file_name: &Path, previous: &RunMetadata, run: &Run, data: &str) -> Result<()> {
     let (file_name, data_before, previous) = (file_name.display(), &previous.data, &previous.run);
     if let Some((option, current, saved)) = run.first_difference(previous) {
         return Err(Error::Usage(format!(

@@ -2,8 +2,8 @@
 
 use crate::console::log_line;
 use crate::output_paths::invalid_out_dir;
+use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::data::{Data, Kind, Loaded, Notes, Reader, Scratch, Shape, hold_out, hold_out_on_disk, told};
-use dunlin::earlier::Described;
 use dunlin::run::Run;
 use dunlin::train::Source;
 use dunlin::{Error, Result};
@@ -53,7 +53,7 @@ pub fn load_source(run: &Run, log_warnings: bool, log_format: bool) -> Result<So
 /// Returns the fingerprint of the training data of the run that is being resumed.
 fn resumed_fingerprint(run: &Run) -> Option<String> {
     let out = run.out.as_deref().filter(|_| run.resume)?;
-    Described::read(out, dunlin_models::MODELS).ok()??.data
+    RunMetadata::read(out, dunlin_models::MODELS).ok()??.data
 }
 
 fn is_stream(source: &str) -> bool {
@@ -110,7 +110,7 @@ pub fn log_data_warnings(test: &str, notes: &Notes) {
 /// Loads data that stays on disk, in the run directory if there is one.
 fn source_on_disk(run: &Run, reader: Reader, log_warnings: bool, log_format: bool) -> Result<Source> {
     let directory = match &run.out {
-        None => dunlin::memory::scratch_folder(),
+        None => dunlin::run::memory::scratch_folder(),
         Some(out) => {
             let created =
                 std::fs::create_dir_all(out).map_err(Error::io(format!("cannot create {}", out.display())));

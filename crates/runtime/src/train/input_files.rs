@@ -2,7 +2,7 @@
 
 use dunlin::data::{ReadOptions, files_of};
 use dunlin::run::Run;
-use dunlin::saved::checksum_of_file;
+use dunlin::table::io::checksum_of_file;
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ impl Inputs {
             progress();
             Ok((file.to_string_lossy().into_owned(), checksum_of_input(&file)?))
         };
-        dunlin::bring::files(run)?.into_iter().map(entry).collect::<Result<_>>().map(Inputs)
+        dunlin::train::staging::files(run)?.into_iter().map(entry).collect::<Result<_>>().map(Inputs)
     }
 
     /// Fails if the leader's or the worker's flags select local data that training would skip.

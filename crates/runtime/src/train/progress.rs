@@ -1,8 +1,8 @@
 //! Progress output: a status line that updates in place on a terminal, and one line per evaluation.
 
 use crate::console::log_line;
-use dunlin::event::{EPOCHS_USED_UP, Event, Outcome};
 use dunlin::run::Run;
+use dunlin::run::event::{EPOCHS_USED_UP, Event, Outcome};
 use dunlin::strategy::{Report, mean_and_variance};
 use dunlin::train::INTERRUPTED;
 use dunlin_report::format::{duration, epoch_structure, figure, lane_migration, plural, quantity};

@@ -13,7 +13,7 @@
 
 use crate::console::log_line;
 use dunlin::checkpoint;
-use dunlin::comm::{Cluster, Error, Lost};
+use dunlin::comm::{Cluster, Error, RankFailure};
 use dunlin::run::Run;
 use dunlin::train::INTERRUPTED;
 use std::sync::atomic::Ordering;
@@ -43,12 +43,13 @@ impl RetryBudget {
         cluster: &Cluster,
     ) -> Option<(Run, Cluster)> {
         let resumed = || Run { resume: run.keeps().is_some(), ..run.clone() };
-        if let Error::Lost(Lost { rank: rank @ 1.., cause, status: Lost::JOINING, .. }) = error {
+        if let Error::Lost(RankFailure { rank: rank @ 1.., cause, status: RankFailure::JOINING, .. }) = error
+        {
             // A worker was rejected before training started, so repeat the same attempt without it.
             log_line(&format!("dunlin: warning: {cause}; continuing without that worker"));
             return Some((run.clone(), cluster.without(*rank)?));
         }
-        if error.status() == Lost::JOINING {
+        if error.status() == RankFailure::JOINING {
             log_line(
                 "dunlin: cluster membership changed; continuing with the current workers from a new \
                  checkpoint",
@@ -57,7 +58,8 @@ impl RetryBudget {
         }
         let Error::Lost(lost) = error else { return None };
         // A recorded visit order would lack the visits before the failure.
-        if lost.status != Lost::GONE || INTERRUPTED.load(Ordering::Relaxed) || run.log_order.is_some() {
+        if lost.status != RankFailure::GONE || INTERRUPTED.load(Ordering::Relaxed) || run.log_order.is_some()
+        {
             return None;
         }
         let next = cluster.without(lost.rank)?;
@@ -96,7 +98,7 @@ mod tests {
     use dunlin::comm::{Hosts, Processes};
 
     fn lost(rank: usize, status: u8) -> Error {
-        Error::Lost(Lost { rank, cause: "its connection closed".into(), held: String::new(), status })
+        Error::Lost(RankFailure { rank, cause: "its connection closed".into(), held: String::new(), status })
     }
 
     #[test]
@@ -105,16 +107,16 @@ mod tests {
         let processes = Cluster::Processes(Processes::new(4));
         let hosts = Cluster::Hosts(Hosts::new(["a:1", "b:1", "c:1", "d:1"].map(String::from).to_vec()));
         let next_attempt = |error, cluster| RetryBudget::default().next_attempt(&error, None, &run, cluster);
-        let (next, cluster) = next_attempt(lost(1, Lost::GONE), &processes).unwrap();
+        let (next, cluster) = next_attempt(lost(1, RankFailure::GONE), &processes).unwrap();
         assert_eq!((next.workers, next.resume, cluster.ranks()), (3, false, 4));
-        assert!(next_attempt(lost(1, Lost::GONE), &hosts).is_some());
-        assert!(next_attempt(lost(0, Lost::GONE), &hosts).is_none(), "rank 0 holds the results");
-        assert!(next_attempt(lost(1, Lost::GONE), &Cluster::Threads(4)).is_none());
-        assert!(next_attempt(lost(1, Lost::INTERRUPTED), &processes).is_none());
+        assert!(next_attempt(lost(1, RankFailure::GONE), &hosts).is_some());
+        assert!(next_attempt(lost(0, RankFailure::GONE), &hosts).is_none(), "rank 0 holds the results");
+        assert!(next_attempt(lost(1, RankFailure::GONE), &Cluster::Threads(4)).is_none());
+        assert!(next_attempt(lost(1, RankFailure::INTERRUPTED), &processes).is_none());
         assert!(next_attempt(lost(1, 5), &processes).is_none(), "an error in the job is not retried");
-        assert!(next_attempt(lost(0, Lost::JOINING), &hosts).is_some());
+        assert!(next_attempt(lost(0, RankFailure::JOINING), &hosts).is_some());
         assert!(
-            next_attempt(lost(1, Lost::JOINING), &hosts).is_some(),
+            next_attempt(lost(1, RankFailure::JOINING), &hosts).is_some(),
             "a rejected worker does not end the run"
         );
     }
@@ -124,7 +126,7 @@ mod tests {
         let (run, processes) = (Run { workers: 2, ..Run::default() }, Cluster::Processes(Processes::new(2)));
         let mut retries = RetryBudget::default();
         let mut next_attempt =
-            |clock| retries.next_attempt(&lost(1, Lost::GONE), clock, &run, &processes).is_some();
+            |clock| retries.next_attempt(&lost(1, RankFailure::GONE), clock, &run, &processes).is_some();
         assert!((0..9).all(|clock| next_attempt(Some(clock))), "progress resets the budget");
         assert_eq!((0..9).take_while(|_| next_attempt(Some(8))).count(), MAX_RESTARTS - 1);
     }

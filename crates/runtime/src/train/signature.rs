@@ -3,7 +3,7 @@
 use super::input_files::checksum_of_input;
 use dunlin::data::files_of;
 use dunlin::run::Run;
-use dunlin::saved::checksum;
+use dunlin::table::io::checksum;
 use dunlin::{Error, Result};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -6,8 +6,8 @@
 use super::Signature;
 use super::input_files::{Inputs, mismatch};
 use crate::console::log_line;
-use dunlin::comm::launch::environment::host_name;
-use dunlin::comm::{self, Buffer, Cluster, Comm, Lost, Message, control};
+use dunlin::comm::rendezvous::environment::host_name;
+use dunlin::comm::{self, Buffer, Cluster, Comm, Message, RankFailure, failure_detector};
 use dunlin::run::Run;
 use dunlin::train::Source;
 use dunlin::{Error, Result, checkpoint};
@@ -139,7 +139,7 @@ impl Validation {
         if !self.can_shrink {
             return rejection;
         }
-        control::give_up(&rejection.to_string(), Lost::JOINING);
+        failure_detector::abort_cluster(&rejection.to_string(), RankFailure::JOINING);
         local().rejection = Some(rejection);
         error
     }

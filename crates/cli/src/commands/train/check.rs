@@ -5,13 +5,14 @@ use crate::flags::TrainFlags;
 use crate::resume::earlier;
 use crate::run_file;
 use dunlin::algorithm::StrategyKind;
-use dunlin::comm::launch::environment::{self, Started};
+use dunlin::codec::quantization::Transfer;
+use dunlin::comm::launch::environment;
+use dunlin::comm::rendezvous::environment::LauncherEnv;
 use dunlin::data::ReadOptions;
 use dunlin::model::{Model, default_eval_every, lanes_for};
 use dunlin::run::{CHECKPOINT_SECONDS, CheckpointPolicy, Run, Slow, Stop, Until, parse_bandwidth};
 use dunlin::strategy::StrategySpec;
-use dunlin::transfer::Transfer;
-use dunlin::words::parse_bytes;
+use dunlin::util::humanize::parse_bytes;
 use dunlin::{Error, Result, comm};
 use dunlin_runtime::cluster::{ClusterOptions, ClusterSpec, Coordinator};
 use dunlin_runtime::console::log_line;
@@ -33,7 +34,7 @@ impl TrainFlags {
             return Err(missing("--train"));
         }
         flags.reject_empty()?;
-        flags.out.as_deref().map_or(Ok(()), dunlin::location::require_local)?;
+        flags.out.as_deref().map_or(Ok(()), dunlin::util::location::require_local)?;
         let cluster = flags.cluster.clone().unwrap_or_else(default_cluster);
         let backend = ClusterSpec::parse(&cluster)?;
         flags.reject_irrelevant(&backend, &cluster, model.data)?;
@@ -248,7 +249,7 @@ impl TrainFlags {
 fn default_cluster() -> String {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        if let Ok(Some(Started { by, rank: 0, ranks: 2.., .. })) = environment::started() {
+        if let Ok(Some(LauncherEnv { by, rank: 0, ranks: 2.., .. })) = environment::started() {
             log_line(&format!(
                 "dunlin: {by} started several processes, and each will train independently; add \
                  --cluster env to combine them into one run"

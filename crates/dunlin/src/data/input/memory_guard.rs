@@ -4,7 +4,7 @@
 //! watches how much the process has grown since it opened the input.
 
 use crate::resources::{self, Usage};
-use crate::words::in_words;
+use crate::util::humanize::format_bytes;
 
 /// The memory limits of this process and its usage when reading began.
 #[derive(Clone, Copy)]
@@ -39,8 +39,8 @@ impl MemoryGuard {
                 return Err(format!(
                     "out of memory: the input up to here takes {}, and loading it would exceed the limit of {} ({source}); raise the limit, or train \
                      with --memory SIZE to keep the data on disk",
-                    in_words(used as f64),
-                    in_words(limit as f64)
+                    format_bytes(used as f64),
+                    format_bytes(limit as f64)
                 ));
             }
         }

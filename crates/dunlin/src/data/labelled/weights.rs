@@ -1,6 +1,6 @@
 //! What rows of each class count: a factor that is multiplied into the weights of the rows, so that models know of these alone.
 
-use crate::words::did_you_mean;
+use crate::util::humanize::did_you_mean;
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 

@@ -13,7 +13,7 @@
 use crate::codec::quantization::Format;
 use crate::table::with_type;
 use crate::table::{Axis, Element, Merge, Params, Replica, Type};
-use dunlin_comm::{Comm, Place, Time};
+use dunlin_comm::{Comm, Locality, Time};
 use dunlin_math::isa::{self, Kernel};
 
 /// Minimum size of an early message.
@@ -88,7 +88,7 @@ impl Budget {
 
     /// Records that `bytes` of updates were sent.
     pub(super) fn spend(&mut self, comm: &Comm, bytes: usize) {
-        if comm.place() == Place::Threads {
+        if comm.place() == Locality::Threads {
             self.unsent_bytes += bytes as u64;
         }
     }

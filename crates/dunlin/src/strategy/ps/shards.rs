@@ -3,7 +3,7 @@
 use crate::strategy::StrategySpec;
 use crate::strategy::server::{Mode, Shard, Shards};
 use crate::table::{Axis, Params, Replica};
-use dunlin_comm::{Comm, Place};
+use dunlin_comm::{Comm, Locality};
 
 /// Maximum table bytes per shard, which keeps messages well below the frame limit. A rank may therefore host
 /// several shards.
@@ -32,7 +32,7 @@ pub fn install_shards(
     shard_ranks: &[usize],
     clock: u64,
 ) {
-    let relay = comm.place() == Place::Threads && workers <= RELAY_WORKERS;
+    let relay = comm.place() == Locality::Threads && workers <= RELAY_WORKERS;
     let own = shard_ranks.iter().enumerate().filter(|(_, rank)| **rank == comm.rank());
     let shards = own.map(|(number, _)| {
         let (mode, holds_values) = match spec {

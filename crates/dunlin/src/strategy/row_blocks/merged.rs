@@ -16,7 +16,7 @@ use crate::strategy::{Lanes, Report};
 use crate::table::{Axis, Element, Params, Replica, Storage};
 use crate::table::{Geometry, with_type};
 use dunlin_comm::Message;
-use dunlin_comm::collective::{Folder, Node};
+use dunlin_comm::collective::{Node, TreeReducer};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -199,7 +199,7 @@ impl MergedTables {
 
     /// Returns the subtrees of lanes whose updates `worker` sends; empty for this worker.
     fn nodes_of(&self, worker: usize) -> Vec<Node> {
-        let mut reducer = Folder::new(self.placement.lanes());
+        let mut reducer = TreeReducer::new(self.placement.lanes());
         let lanes = self.placement.lanes_of(worker);
         if lanes != self.hosted {
             lanes.for_each(|lane| reducer.push(Node::leaf(lane), (), |_: &mut (), ()| {}));

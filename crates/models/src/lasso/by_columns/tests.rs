@@ -2,8 +2,8 @@
 
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{Contents, Data, Kind, ReadOptions, Shape, read};
-use dunlin::event::Outcome;
 use dunlin::run::Run;
+use dunlin::run::event::Outcome;
 use dunlin::train::Source;
 use serde_json::json;
 use std::path::Path;

@@ -2,8 +2,8 @@
 
 use dunlin::comm::Cluster;
 use dunlin::data::{ReadOptions, read};
-use dunlin::event::Outcome;
 use dunlin::rng::cases;
+use dunlin::run::event::Outcome;
 use dunlin::train::Source;
 use serde_json::json;
 

@@ -4,7 +4,7 @@ use crate::lasso::problem::lambdas;
 use crate::penalty::soft;
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{Contents, ReadOptions, read};
-use dunlin::event::Outcome;
+use dunlin::run::event::Outcome;
 use dunlin::run::{Run, Slow};
 use dunlin::train::Source;
 use serde_json::json;
@@ -126,8 +126,9 @@ fn one_lane_is_a_plain_loop() {
     };
     let options = ReadOptions { targets: true, blocks: 1, ..ReadOptions::default() };
     let data = read(DENSE, &options, None).expect("made up");
-    let mut serial = dunlin::serial::Serial::<crate::lasso::Lasso>::new(&config, data, 1, 1, run.seed)
-        .expect("valid settings");
+    let mut serial =
+        dunlin::algorithm::serial::Serial::<crate::lasso::Lasso>::new(&config, data, 1, 1, run.seed)
+            .expect("valid settings");
     let greatest =
         crate::proximal::greatest(&serial.params, crate::lasso::PRODUCTS, super::FIRST) / rows as f64;
     assert!(

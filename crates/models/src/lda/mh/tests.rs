@@ -1,9 +1,9 @@
 use super::super::{Config, Lda, Sampler};
 use super::*;
 use crate::lda::mh_counts::NONE;
+use dunlin::algorithm::serial::Serial;
 use dunlin::data::{Block, Contents, Data, Kind, Names, Shape};
 use dunlin::rng::stream;
-use dunlin::serial::Serial;
 use libm::lgamma;
 
 /// A document as a list of (word, count).

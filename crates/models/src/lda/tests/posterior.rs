@@ -152,7 +152,7 @@ fn reuters_reaches_the_python_package_on_one_two_and_four_lanes() {
 }
 
 /// A run under `rotation` with three lanes.
-fn rotated(config: &Config, seed: u64) -> dunlin::event::Outcome {
+fn rotated(config: &Config, seed: u64) -> dunlin::run::event::Outcome {
     let source = Source::new(data(&themes(90, 60, 4), 60, 6), Some(data(&themes(20, 60, 5), 60, 2)));
     let run = crate::run("lda", "documents").expect("known");
     let mut run = dunlin::run::Run { lanes: 3, strategy: StrategySpec::Rotation, seed, ..run };

@@ -4,12 +4,12 @@ use super::*;
 use crate::logistic::{Config, Solver};
 use crate::penalty::soft;
 use crate::softmax::tests::{data, rows};
+use dunlin::algorithm::serial::Serial;
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{ReadOptions, read};
-use dunlin::event::Outcome;
 use dunlin::rng::cases;
+use dunlin::run::event::Outcome;
 use dunlin::run::{Run, Slow};
-use dunlin::serial::Serial;
 use dunlin::train::Source;
 
 const DATA: &str = "synth:softmax?classes=2&n=400&columns=30";

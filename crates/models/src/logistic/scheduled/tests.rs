@@ -4,8 +4,8 @@ use super::*;
 use crate::logistic::{Config, Solver};
 use dunlin::comm::Cluster;
 use dunlin::data::{ReadOptions, read};
-use dunlin::event::Outcome;
 use dunlin::run::Run;
+use dunlin::run::event::Outcome;
 use dunlin::train::Source;
 use serde_json::json;
 

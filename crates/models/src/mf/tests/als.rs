@@ -3,7 +3,7 @@
 use super::*;
 
 /// A run of `solver=als`.
-fn als(workers: usize, lanes: usize, epochs: usize) -> dunlin::event::Outcome {
+fn als(workers: usize, lanes: usize, epochs: usize) -> dunlin::run::event::Outcome {
     let source = dunlin::train::Source::new(synthetic(90, 40, 12, 12, 3), None);
     let strategy = dunlin::strategy::StrategySpec::Rotation;
     let run = crate::run("mf", "ratings").expect("known");

@@ -4,7 +4,7 @@ use super::*;
 use crate::ds_softmax::{self, DsSoftmax};
 use crate::softmax::tests::{data, rows};
 use crate::softmax::{self, Softmax};
-use dunlin::serial::Serial;
+use dunlin::algorithm::serial::Serial;
 use dunlin::{Algorithm, Data};
 
 /// Residuals of ln p + a (p − p_old) = z − μ for every class, the own class by its complement, less their mean.

@@ -91,7 +91,7 @@ fn one_lane_is_a_plain_serial_loop() {
         })
         .collect();
     for epoch in 0..3 {
-        for at in dunlin::hosting::block_order(3, 0, epoch as usize, blocks.len()) {
+        for at in dunlin::placement::block_order(3, 0, epoch as usize, blocks.len()) {
             let (block, duals) = (&blocks[at], &mut duals[at]);
             let mut order: Vec<u32> = (0..duals.len() as u32).collect();
             stream(3, "softmax order", &[u64::from(block.id), epoch]).shuffle(&mut order);

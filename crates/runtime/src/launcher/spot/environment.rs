@@ -7,7 +7,7 @@ use crate::run_dir::contains_run;
 use crate::spot_inputs::read_prices;
 use dunlin::comm::time::unix_time;
 use dunlin::{Error, Result, checkpoint};
-use dunlin_pipeline::terms::Terms;
+use dunlin_pipeline::options::SpotOptions;
 use dunlin_report::format::plural;
 use serde_json::json;
 use std::path::Path;
@@ -120,13 +120,13 @@ impl SpotLauncher {
         Ok(variables)
     }
 
-    fn terms(&self) -> Result<Terms> {
+    fn terms(&self) -> Result<SpotOptions> {
         if let Some(price) = self.on_demand_price.filter(|price| !(0.0..=1e6).contains(price)) {
             return Err(Error::Usage(format!(
                 "invalid value '{price}' for --on-demand-price: expected 0 to 1000000 dollars per hour"
             )));
         }
-        Ok(Terms {
+        Ok(SpotOptions {
             started: unix_time(),
             deadline: self.deadline.map(|seconds| unix_time() + seconds),
             prices: self

@@ -3,7 +3,7 @@
 use crate::console::log_line;
 use crate::hooks::run_hook;
 use dunlin::Result;
-use dunlin::passing::Passing;
+use dunlin::util::temp_dir::TempDir;
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Read;
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 /// The owner of the temporary directory through which the launcher and its children communicate.
 pub(super) struct EventRelay {
-    directory: Passing,
+    directory: TempDir,
     hook: Option<String>,
     /// The leader's event file, once it exists.
     events: Option<File>,
@@ -21,7 +21,7 @@ pub(super) struct EventRelay {
 
 impl EventRelay {
     pub(super) fn new(hook: Option<String>) -> Result<EventRelay> {
-        Ok(EventRelay { directory: Passing::new("spot")?, hook, events: None, partial_line: Vec::new() })
+        Ok(EventRelay { directory: TempDir::new("spot")?, hook, events: None, partial_line: Vec::new() })
     }
 
     /// Returns the path of the file to which the leader appends events.

@@ -7,8 +7,8 @@ use super::shell::script_output;
 use super::supervisor::RendezvousFiles;
 use crate::console::log_line;
 use dunlin::comm::time::{Clock, sleep, unix_seconds};
-use dunlin::saved::checksum_of_file;
-use dunlin::words::in_words;
+use dunlin::table::io::checksum_of_file;
+use dunlin::util::humanize::format_bytes;
 use dunlin::{Error, Result};
 use dunlin_report::format::plural;
 use serde::de::DeserializeOwned;
@@ -164,7 +164,7 @@ impl Findings {
         let mut text = format!("{:width$}   CPU cores     memory  free disk  instructions\n", "machine");
         for (rank, info) in &self.hosts {
             let memory = info.memory.map_or("?".into(), in_words);
-            let (cores, disk, isa) = (info.cores, in_words(info.disk), &info.isa);
+            let (cores, disk, isa) = (info.cores, format_bytes(info.disk), &info.isa);
             let _ = writeln!(text, "{:width$}  {cores:>10}  {memory:>9}  {disk:>9}  {isa}", name(*rank));
         }
         let working: Vec<(usize, &LinkInfo)> =
@@ -235,7 +235,7 @@ impl Findings {
             if info.disk < MIN_FREE_DISK {
                 problems.push(format!(
                     "{name}: only {} of disk space is free for the executable and data",
-                    in_words(info.disk)
+                    format_bytes(info.disk)
                 ));
             }
         }

@@ -4,7 +4,7 @@
 
 use super::host::RemoteHost;
 use super::shell::{quote, script_output};
-use dunlin::saved::sync_folder;
+use dunlin::table::io::sync_folder;
 use dunlin::{Error, Result};
 use std::collections::BTreeSet;
 use std::fs;

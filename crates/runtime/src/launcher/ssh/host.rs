@@ -1,7 +1,7 @@
 //! A remote host: installs the executable and the input files, and starts ranks that stop when the launcher does.
 
 use super::shell::{Ssh, quote};
-use dunlin::words::in_words;
+use dunlin::util::humanize::format_bytes;
 use dunlin::{Error, Result};
 use dunlin_report::format::plural;
 use std::os::unix::process::CommandExt;
@@ -55,7 +55,7 @@ impl Deployment {
     /// Describes the upload, for the log.
     pub(super) fn describe(&self) -> String {
         let bytes = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.len());
-        let size = |files: &[PathBuf]| in_words(files.iter().map(bytes).sum::<u64>() as f64);
+        let size = |files: &[PathBuf]| format_bytes(files.iter().map(bytes).sum::<u64>() as f64);
         let program = format!("the executable ({})", size(std::slice::from_ref(&self.program)));
         match self.data.len() {
             0 => program,

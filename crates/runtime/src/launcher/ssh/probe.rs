@@ -7,7 +7,7 @@
 use dunlin::comm::time::{Clock, unix_seconds};
 use dunlin::comm::{Hosts, Time};
 use dunlin::isa;
-use dunlin::memory::limit;
+use dunlin::run::memory::limit;
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::io::{BufRead, ErrorKind, Read, Write};

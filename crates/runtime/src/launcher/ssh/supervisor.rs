@@ -5,7 +5,7 @@ use super::host::{Deployment, Member, RemoteHost, RemoteOptions};
 use super::shell::script_output;
 use crate::console::log_line;
 use crate::signals;
-use dunlin::comm::launch::processes::random_token;
+use dunlin::comm::rendezvous::processes::random_token;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::train::INTERRUPTED;
 use dunlin::{Error, Result};

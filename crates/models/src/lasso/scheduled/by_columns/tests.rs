@@ -3,13 +3,12 @@
 use super::{Packing, in_pairs};
 use crate::lasso::columns::Column;
 use crate::lasso::{Config, Cut, Lasso};
-use dunlin::algorithm::Conditions;
-use dunlin::algorithm::{Algorithm, StrategyKind};
+use dunlin::algorithm::{Algorithm, StrategyKind, TrainingContext};
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{ReadOptions, read};
-use dunlin::event::Outcome;
 use dunlin::rng::cases;
 use dunlin::run::Run;
+use dunlin::run::event::Outcome;
 use dunlin::train::Source;
 use serde_json::json;
 
@@ -136,8 +135,8 @@ fn what_cannot_be_is_refused_in_words() {
     assert!(error.contains("cut = columns: 3 columns for 4 lanes; give fewer --lanes"), "{error}");
     let config = Config { cut: Cut::Columns, ..Config::default() };
     let source = source(DENSE, 2);
-    let alone = Conditions::alone(StrategyKind::Scheduled, source.shape());
-    let on_disk = Conditions { lanes: 2, at_hand: false, ..alone };
+    let alone = TrainingContext::alone(StrategyKind::Scheduled, source.shape());
+    let on_disk = TrainingContext { lanes: 2, at_hand: false, ..alone };
     let error = Lasso::new(&config, &on_disk).expect_err("refused").to_string();
     assert!(error.contains("needs all rows in memory; leave --memory away"), "{error}");
 }
