@@ -1,4 +1,4 @@
-"""Fills the tables of docs/scaling.md: one network under every strategy, on simulated machines and on real processes.
+"""Fills the tables of docs/benchmarks.md: one network under every strategy, on simulated machines and on real processes.
 
 usage: replicas.py PROGRAM MNIST_FOLDER [TABLE ...]     (about an hour on two cores; names of tables to fill only these)
 """
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-PAGE = Path(__file__).parent.parent / "docs" / "scaling.md"
+PAGE = Path(__file__).parent.parent / "docs" / "benchmarks.md"
 STRATEGIES = [
     "allreduce",
     "allreduce:every=8",
