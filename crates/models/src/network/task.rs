@@ -33,8 +33,8 @@ impl Task {
             )));
         };
         let count = labels.len();
-        // Text labels are numbered from 0.
-        let is_enumeration = (0..=1).contains(&first) && last.abs_diff(first) < count as u64;
+        // Text labels are numbered from 0. A sample of numbered classes may lack a fifth of them.
+        let is_enumeration = (0..=2).contains(&first) && last.abs_diff(first) < (count + count / 4) as u64;
         let (is_many, rarely_repeats) = (count > MAX_ARBITRARY_LABELS, count > 2 && 2 * count > rows);
         let is_quantity = if is_enumeration { is_many && rarely_repeats } else { is_many || rarely_repeats };
         if self == Task::Auto && is_quantity {
