@@ -99,6 +99,12 @@ def test_unix_times_stay_exact(name, settings, tolerance, source, tmp_path):
         assert rmse(np.array(printed.split(), dtype=float), y) < tolerance
 
 
+def test_unix_times_without_an_intercept_are_rejected():
+    x = np.arange(100.0)
+    with pytest.raises(ValueError, match="without an intercept, targets near"):
+        dunlin.train("lasso", (np.c_[x, np.ones(100)], 1.7e9 + x), set={"intercept": False, "lambda": 0})
+
+
 def test_mlp_learns_a_nonlinear_target_in_any_units():
     random = np.random.default_rng(0)
     Z, noise = random.uniform(-1, 1, (2000, 3)), 1e4
@@ -113,3 +119,11 @@ def test_mlp_learns_a_nonlinear_target_in_any_units():
 def test_mlp_does_not_turn_quantities_into_classes(y):
     with pytest.raises(ValueError, match=r"task\W+regression"):
         dunlin.train("mlp", (np.ones((len(y), 2)), y))
+
+
+@pytest.mark.filterwarnings("ignore:.*treated as classes")
+def test_mlp_accepts_numbered_classes_of_which_some_are_absent():
+    labels = np.delete(np.arange(1, 31), [0, 9, 17])
+    y = np.tile(labels, 4)
+    model = dunlin.train("mlp", (y[:, None].astype(float), y), epochs=1, set={"hidden": "4"})
+    assert list(model.classes) == list(labels)

@@ -3,9 +3,14 @@
 use super::{Config, Cut, Lasso, Screening, Solver};
 use dunlin::algorithm::{Build, Conditions, Plan, Settings, StrategyKind};
 use dunlin::data::ReadOptions;
-use dunlin::{Error, Result};
+use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+/// The magnitude above which single precision cannot represent every integer.
+const MAX_EXACT_TARGET: f32 = 16_777_216.0;
+/// Targets whose range is below this fraction of their magnitude take about a thousand distinct values in single precision.
+const MIN_RELATIVE_RANGE: f32 = 1e-4;
 
 /// All settings; `details.rs` documents them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -145,6 +150,20 @@ impl LassoSettings {
         Config { lambda: None, l1_ratio: 1.0, ..self.config() }.check()
     }
 
+    /// Rejects targets that were rounded beyond use because, without an intercept, they could not be read relative to an origin.
+    fn check_precision(&self, shape: &Shape) -> Result<()> {
+        let (min, max) = (shape.min_target, shape.max_target);
+        let magnitude = min.abs().max(max.abs());
+        let is_rounded = magnitude > MAX_EXACT_TARGET && max - min < MIN_RELATIVE_RANGE * magnitude;
+        if is_rounded && self.shift_target && !self.intercept {
+            return Err(Error::Data(format!(
+                "lasso: without an intercept, targets near {min} lose their differences in single precision; fit an \
+                 intercept, or subtract {min} from the targets"
+            )));
+        }
+        Ok(())
+    }
+
     /// Returns a setting that only the conjugate gradient solver supports, if any.
     fn requires_cg(&self) -> Option<&'static str> {
         let reasons = [
@@ -187,6 +206,7 @@ impl LassoSettings {
 impl Build<Lasso> for LassoSettings {
     fn build(&self, at: &Conditions) -> Result<(Lasso, Plan)> {
         self.check()?;
+        self.check_precision(at.shape)?;
         let config = self.config();
         let model = match (self.requires_cg(), self.excludes_cg(at.strategy)) {
             (Some(first), Some(second)) => {
