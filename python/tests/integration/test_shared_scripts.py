@@ -3,25 +3,43 @@
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 DIRECTORY = Path(__file__).parents[4] / "shared/inputs/torch"
-#: Scripts that sleep for more than two minutes.
-LONG = {"13_long_evaluation.py"}
+#: Scripts that sleep for more than two minutes. They start first and run beside the others.
+SLEEPING = {"13_long_evaluation.py"}
+#: How many other scripts run at a time.
+CONCURRENCY = 2
 
 if not DIRECTORY.is_dir():
     pytest.skip(f"{DIRECTORY} is absent", allow_module_level=True)
 
 
-@pytest.mark.parametrize("script", sorted(path.name for path in DIRECTORY.glob("[0-9]*.py")))
-def test_script_passes(script, tmp_path):
-    if script in LONG and os.environ.get("DUNLIN_TESTS") != "long":
-        pytest.skip("set DUNLIN_TESTS=long to run it")
+def run_script(script, directory):
     # The scripts run in another directory, and nothing may be written beside them.
     path = os.pathsep.join(os.path.abspath(entry) for entry in sys.path)
     environment = {**os.environ, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1", "GLOO_SOCKET_IFNAME": "lo"}
     command = [sys.executable, DIRECTORY / script]
-    run = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=600)
+    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=600)
+
+
+@pytest.fixture(scope="module")
+def runs(request, tmp_path_factory):
+    """Start the scripts of the selected tests, and return a future for each."""
+    scripts = [item.callspec.params["script"] for item in request.session.items if item.path == request.path]
+    sleeping, busy = ThreadPoolExecutor(len(SLEEPING)), ThreadPoolExecutor(CONCURRENCY)
+    yield {
+        script: (sleeping if script in SLEEPING else busy).submit(run_script, script, tmp_path_factory.mktemp("script"))
+        for script in scripts
+    }
+    for pool in (busy, sleeping):
+        pool.shutdown(cancel_futures=True)
+
+
+@pytest.mark.parametrize("script", sorted(path.name for path in DIRECTORY.glob("[0-9]*.py")))
+def test_script_passes(script, runs):
+    run = runs[script].result()
     assert run.returncode == 0, run.stdout + run.stderr
