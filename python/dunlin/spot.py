@@ -41,7 +41,7 @@ _HAS_LED = threading.Event()
 _PROGRESS_SECONDS = 2.0
 
 #: Prefixes of the remarks that are reported even if the run is not verbose.
-_WARNINGS = ("skipped damaged checkpoint", "rejected a worker", "the leader rejected", "what was learned is not saved")
+_WARNINGS = ("skipped damaged checkpoint", "rejected a worker", "the leader rejected", "failed to save a checkpoint")
 
 
 @dataclass

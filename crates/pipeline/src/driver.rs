@@ -150,7 +150,7 @@ pub fn run_leader(
             Ok(done) => done.map(|(step, seconds)| Event::Saved { step, seconds }),
             // Not fatal: the caller still has the trained model.
             // The Python package matches on the start of this text.
-            Err(error) => Some(Event::Remark { text: format!("what was learned is not saved: {error}") }),
+            Err(error) => Some(Event::Remark { text: format!("failed to save a checkpoint: {error}") }),
         };
         event.into_iter().try_for_each(|event| recorder.write(hooks, event))?;
     }
@@ -208,7 +208,7 @@ fn checkpoint_if_due(
     let done = match writer.take_result(false) {
         Ok(done) => done.map(|(step, seconds)| Event::Saved { step, seconds }),
         Err(error) => {
-            let text = format!("what was learned is not saved, and the checkpoint will be retried: {error}");
+            let text = format!("failed to save a checkpoint, will retry: {error}");
             Some(Event::Remark { text })
         }
     };
