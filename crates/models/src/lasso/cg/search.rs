@@ -17,8 +17,9 @@ const RIDGE_RATIO: f64 = 0.6;
 const RIDGE_START: f64 = 100.0;
 /// A standardized penalty below this value has no effect on single-precision data.
 const MIN_PENALTY: f64 = 1e-10;
-/// If each iteration is a pass over the data, a sequence ends when the held-out error exceeds its minimum by this factor, this many
-/// λs later. Otherwise it continues, because outliers can give the error several local minima.
+/// If each iteration is a pass over the data, a sequence ends this many λs after the minimum held-out error, once the error
+/// exceeds the minimum by this factor or the lasso has selected most columns. Otherwise it continues, because outliers and rare
+/// categories can give the error several local minima.
 const OVERFIT_FACTOR: f64 = 1.25;
 const PATIENCE: usize = 5;
 /// It also ends when the training error is this fraction of the held-out error: the model already interpolates.
@@ -260,7 +261,10 @@ impl Search {
         let has_effect = |deviation: f64| {
             l1 > MIN_PENALTY * deviation * fit.target_deviation || l2 > MIN_PENALTY * deviation * deviation
         };
-        let overfits = self.since_min >= PATIENCE && error > OVERFIT_FACTOR * self.min_error;
+        let nonzeros = fit.weights.iter().filter(|weight| **weight != 0.0).count();
+        let is_saturated = l1 > 0.0 && 2 * nonzeros > problem.columns.len().min(problem.rows);
+        let overfits =
+            self.since_min >= PATIENCE && (is_saturated || error > OVERFIT_FACTOR * self.min_error);
         let interpolates = problem.columns.len() >= problem.rows && fit.train_error < INTERPOLATION * error;
         let is_penalized = fit.target_deviation > 0.0 && scaled_deviations(&objective).any(has_effect);
         !is_penalized || interpolates || (overfits && problem.columns.len() > MAX_GRAM_COLUMNS)
