@@ -37,6 +37,15 @@ def test_the_default_penalty_matches_a_cross_validated_pipeline(categories, lane
     assert rmse(model.predict(X[800:]), y[800:]) < 1.03 * rmse(reference.predict(scaled[800:]), y[800:])
 
 
+def test_cross_validation_ends_soon_after_the_best_penalty():
+    """With many rare categories, weak penalties raise the held-out error only slightly, but take most of the passes."""
+    X, y = houses(4000, 55)
+    model = dunlin.train("lasso", (X, y))
+    assert model.reason == "converged"
+    assert model.metrics["cv_rmse"] < 1.1 * 1e4  # The noise.
+    assert model.epochs < 60
+
+
 @pytest.mark.parametrize("columns", [2, 600])
 def test_the_reported_error_is_that_of_held_out_rows(columns):
     X = np.linspace(0, 9, 5)[:, None] + np.random.default_rng(0).normal(size=(5, columns))
@@ -119,6 +128,12 @@ def test_mlp_learns_a_nonlinear_target_in_any_units():
 def test_mlp_does_not_turn_quantities_into_classes(y):
     with pytest.raises(ValueError, match=r"task\W+regression"):
         dunlin.train("mlp", (np.ones((len(y), 2)), y))
+
+
+@pytest.mark.parametrize("model", ["softmax", "svm"])
+def test_classifiers_warn_about_a_quantity_as_the_label(model):
+    with pytest.warns(dunlin.DataWarning, match="40 classes in 40 rows"):
+        dunlin.train(model, (np.random.default_rng(0).normal(size=(40, 2)), np.arange(40) * 997))
 
 
 @pytest.mark.filterwarnings("ignore:.*treated as classes")

@@ -18,7 +18,7 @@ use crate::strategy::{GatherTarget, scheduled};
 use crate::table::io::{self, TablesFile};
 use crate::table::{Axis, Params, Replica, TableSpec};
 use crate::util::channel::CONTROL;
-use crate::{Error, Result};
+use crate::{Error, Result, Shape};
 use dunlin_comm::{Buffer, Comm, Locality, Message};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -217,7 +217,7 @@ impl Worker<'_> {
             let text = format!("{problem}; resuming from an older checkpoint, of {position}");
             self.observer.event(&Event::Warning { text });
         }
-        if let Some(text) = self.plan.warning.take() {
+        for text in self.plan.warning.take().into_iter().chain(label_warning(self.run, &self.source.shape)) {
             self.observer.event(&Event::Warning { text });
         }
     }
@@ -386,6 +386,15 @@ impl Worker<'_> {
     }
 }
 
+/// Returns a warning if a classifier has so few rows per class that its label is probably a quantity or an ID.
+fn label_warning(run: &Run, shape: &Shape) -> Option<String> {
+    const MAX_SILENT_CLASSES: usize = 20;
+    let (classes, rows) = (shape.classes.len(), shape.rows);
+    (!run.read.any_labels && classes > MAX_SILENT_CLASSES && 2 * classes > rows).then(|| {
+        format!("the label has {classes} classes in {rows} rows; to predict a number, train lasso instead")
+    })
+}
+
 /// The largest relative duality gap with which a run may end without a warning.
 const MAX_SILENT_GAP: f64 = 0.01;
 
@@ -394,6 +403,7 @@ fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Outcome) -> O
     let gap = outcome.metrics.get("relative_gap").filter(|gap| **gap > MAX_SILENT_GAP)?;
     let fix = match run.strategy.is_stale() {
         true => "stale reads need a slow first-order solver, so use --strategy allreduce",
+        false if run.rotates() => "several lanes need a slow solver, so use --lanes 1 or train softmax",
         false => "standardize the features, strengthen the penalty or increase --epochs",
     };
     (outcome.reason == EPOCHS_USED_UP && outcome.epochs >= default_epochs).then(|| {
