@@ -1,9 +1,13 @@
-"""What pytest is to know of this folder."""
+"""Process-wide setup for the tests."""
 
 import os
+import signal
 from pathlib import Path
 
 import dunlin
 
-# The program as `cargo test` has built it, which a wheel brings.
+# A shell starts background jobs with SIGINT ignored, which would make the Ctrl-C tests hang.
+signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Use the CLI that `cargo test` built. A wheel installs it on the PATH.
 os.environ["PATH"] = os.pathsep.join([str(Path(dunlin.__file__).parents[2] / "debug"), os.environ["PATH"]])

@@ -1,6 +1,7 @@
 """Recommenders that move between the CLI and Python."""
 
 import json
+import pickle
 from pathlib import Path
 
 import dunlin
@@ -107,3 +108,26 @@ def test_missing_id_is_an_error_unless_its_row_is_dropped():
         dunlin.train("mf", data)
     with pytest.warns(dunlin.DataWarning):
         assert len(dunlin.train("mf", data, missing="drop").table("items")) == 2
+
+
+@pytest.mark.parametrize("stored", ["saved", "pickled"])
+def test_a_released_implicit_recommender_ranks_by_exact_scores(stored):
+    """Replaces the two compatibility checks that ./check exempts."""
+    golden = Path(__file__).parents[3] / "shared/golden-83c3f0b"
+    if not golden.is_dir():
+        pytest.skip("../shared/golden-83c3f0b is absent")
+    expected = json.loads((golden / "expected/python.json").read_text())[f"clicks: {stored}"]
+    path = golden / "python/clicks"
+    loaded = (
+        dunlin.Recommender.load(path) if stored == "saved" else pickle.loads(path.with_suffix(".pickle").read_bytes())
+    )
+    items, scores = loaded.recommend("u1", n=2)
+    model, ids = dunlin.load(path), np.load(path / "recommender.npz")
+    exact = model.table("items").astype(float) @ model.table("users")[list(ids["users"]).index("u1")].astype(float)
+    assert list(items) == sorted(expected["recommend"][0], key=lambda item: -exact[list(ids["items"]).index(item)])
+    assert scores == pytest.approx(expected["recommend"][1], rel=1e-4)
+    assert loaded.similar(103, n=2)[1] == pytest.approx(expected["similar"], rel=1e-4)
+    assert loaded.recommend_for([101, 104], n=2)[1] == pytest.approx(expected["new"], rel=1e-4)
+    pairs = [(f"u{u}", 100 + i) for u in range(12) for i in range(14) if (u * u + 3 * i + u * i * i) % 7 < 4]
+    assert loaded.predict(*zip(*pairs[:5], strict=True)) == pytest.approx(expected["predict"], rel=1e-4)
+    assert loaded.factors == expected["factors"]
