@@ -118,7 +118,7 @@ fn left_group_error() -> Error {
 /// A membership change: a rank has failed, or new ranks are joining.
 #[derive(Clone, Copy, Debug)]
 enum MembershipChange {
-    RankFailure(usize),
+    Lost(usize),
     Joining,
 }
 
@@ -249,7 +249,7 @@ impl DataParallel {
 
     /// Returns true on rank 0 if a worker is waiting to join and there is room for it.
     pub fn has_pending_join(&self) -> bool {
-        self.hosts.is_called()
+        self.hosts.has_pending_join()
     }
 
     /// Admits the workers that are waiting to join. Call it between two steps; it has an effect only on rank

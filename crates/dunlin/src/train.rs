@@ -147,7 +147,7 @@ pub(crate) fn train_model(
     strategies::check(run, &*algorithm)?;
     model.check_transfer(run)?;
     run.transfer.check(algorithm.model().name, &algorithm.plan().tables)?;
-    let recovery_plan = match !comm.place().is_one_process() && tables::has_replicas(run, &*algorithm) {
+    let recovery_plan = match !comm.locality().is_one_process() && tables::has_replicas(run, &*algorithm) {
         true => recovery::plan_recovery(comm, run, &source.recovery)?,
         false => None,
     };

@@ -124,7 +124,7 @@ fn go_ahead(hosts: Hosts, (goes, changes, is_lost): (bool, bool, bool)) -> Resul
         let mut gradient: Vec<f32> = (0..length).map(slope).collect();
         for start in [length - 9, BUCKET_LEN + 3, 7, 0] {
             if goes {
-                member.ahead(&gradient, start, 3.0)?;
+                member.reduce_finished(&gradient, start, 3.0)?;
             }
             if (rank, step, start, is_lost) == (2, 3, 7, true) {
                 return Ok(Default::default());
@@ -138,7 +138,7 @@ fn go_ahead(hosts: Hosts, (goes, changes, is_lost): (bool, bool, bool)) -> Resul
         parameters.iter_mut().zip(gradient).for_each(|(own, slope)| *own -= 0.1 * slope);
         member.stepped(&mut parameters)?;
     }
-    let goes_ahead = member.goes_ahead(length);
+    let goes_ahead = member.can_overlap(length);
     member.leave()?;
     Ok((parameters.into_iter().map(f32::to_bits).collect(), goes_ahead))
 }
@@ -170,10 +170,10 @@ fn train_on(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View>)> {
         let own = Hosts { knocked: Some(|| {}), ..own };
         let member = DataParallel::join(own, &strategy.parse()?, Format::F32, 3)?;
         let told = place.clone();
-        let mut member = member.telling(move || {
+        let mut member = member.with_state_provider(move || {
             Ok(told.lock().unwrap().iter().flat_map(|number: &f32| number.to_le_bytes()).collect())
         });
-        let mut parameters = match member.told() {
+        let mut parameters = match member.take_received_state() {
             None => vec![7.0; LENGTH],
             Some(told) => told.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect(),
         };

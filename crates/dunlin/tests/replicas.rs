@@ -87,7 +87,7 @@ fn conserves(
     formats: &[Format],
 ) {
     let (name, rest) = word.split_once(':').map_or((word, None), |(name, rest)| (name, Some(rest)));
-    let make = || ReplicaSpec::parse(name, rest).unwrap().unwrap().agree();
+    let make = || ReplicaSpec::parse(name, rest).unwrap().unwrap().build();
     for (format, seed) in formats.iter().flat_map(|format| (0..12).map(move |seed| (*format, seed))) {
         let (lanes, steps) = (2 + seed as usize % 5, 16);
         let weighted = std::sync::Mutex::new(vec![0.0; LENGTH]);

@@ -70,6 +70,6 @@ fn a_source_is_good_for_one_run_unless_it_is_kept() {
     let first = trained(&source).unwrap();
     let error = trained(&source).unwrap_err().to_string();
     assert!(error.contains("make a new one for every run, or one that is kept"), "{error}");
-    let kept = Source::new(ratings(), None).kept();
+    let kept = Source::new(ratings(), None).reusable();
     assert_eq!([trained(&kept).unwrap(), trained(&kept).unwrap()], [first.clone(), first]);
 }

@@ -266,7 +266,7 @@ impl<A: Architecture> Algorithm for Network<A> {
                 (*samples, *loss) = (*samples + found.rows as f32, *loss + found.loss as f32);
             }
             let leave = |gradient: &[f32], start| {
-                unit.leaving.into_iter().for_each(|leaving| leaving.is_final(gradient, start));
+                unit.leaving.into_iter().for_each(|leaving| leaving.release_from(gradient, start));
             };
             pass.backward(&self.layers, parameters.row(0), gradient, rows.len(), leave);
             found

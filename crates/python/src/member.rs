@@ -80,7 +80,7 @@ impl Member {
     ) -> PyResult<Option<Member>> {
         let join = || {
             let (strategy, format) = (strategy.parse()?, transfer.parse::<Transfer>()?.format);
-            let Some(hosts) = Hosts::started()? else { return Ok(None) };
+            let Some(hosts) = Hosts::from_env()? else { return Ok(None) };
             let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
             let hosts = Hosts {
                 addresses: vec![rendezvous_address(&hosts.addresses[0])?],
@@ -91,7 +91,7 @@ impl Member {
                 ..hosts
             };
             let member = Replica::join_with_timeout(reuse_listener(hosts), &strategy, format, seed, timeout)?;
-            Ok(Some(member.at_least(least).with_manual_admission().telling(move || {
+            Ok(Some(member.with_min_ranks(least).with_manual_admission().with_state_provider(move || {
                 let state = Python::attach(|py| tell.call0(py)?.extract(py));
                 state.map_err(|error: PyErr| {
                     Error::Usage(format!("saving the state for a joining worker: {error}"))
@@ -117,7 +117,7 @@ impl Member {
 
     /// What rank 0 has told this process, if it came later than others.
     fn told(&self, py: Python) -> PyResult<Option<Cow<'static, [u8]>>> {
-        self.with(py, |member| Ok(member.told().map(Cow::Owned)))
+        self.with(py, |member| Ok(member.take_received_state().map(Cow::Owned)))
     }
 
     /// Returns true on rank 0 if a worker is waiting to join.
@@ -132,7 +132,7 @@ impl Member {
 
     /// True if gradients of so many numbers may go ahead.
     fn goes_ahead(&self, py: Python, numbers: usize) -> PyResult<bool> {
-        self.with(py, |member| Ok(member.goes_ahead(numbers)))
+        self.with(py, |member| Ok(member.can_overlap(numbers)))
     }
 
     /// Returns every rank's `bytes`, or `None` if the transaction was interrupted.

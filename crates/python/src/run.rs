@@ -167,8 +167,10 @@ pub(crate) fn train(
     let (run, data) = prepare(py, (model, &options, options.is_open()), &train, test)?;
     let beside = model.details.measures_beside.then(|| data.train.clone());
     let (stop, mut failed, mut history) = (StopToken::default(), None, Vec::new());
-    let source =
-        py.detach(|| Source::in_passing(data.train, data.test)).with_schema(data.schema).stopped_by(&stop);
+    let source = py
+        .detach(|| Source::without_fingerprint(data.train, data.test))
+        .with_schema(data.schema)
+        .stopped_by(&stop);
     let source = match data.validation {
         Some(held) => source.validated_on(held).map_err(raise)?,
         None => source,

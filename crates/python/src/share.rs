@@ -29,7 +29,7 @@ pub(crate) fn started() -> PyResult<Option<(usize, usize)>> {
 pub(crate) fn share(py: Python, own: Option<&Bound<Trained>>, patience: f64) -> PyResult<Option<Trained>> {
     let own = own.map(|own| own.get().parts()).transpose()?;
     let share = || {
-        let Some(hosts) = Hosts::started()? else { return Ok(own) };
+        let Some(hosts) = Hosts::from_env()? else { return Ok(own) };
         let token = std::env::var("DUNLIN_TOKEN").unwrap_or_default();
         let patience = Duration::from_secs_f64(patience);
         let (hosts, clock) = (Hosts { patience, token, least: Some(1), ..hosts }, Clock::start());

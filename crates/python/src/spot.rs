@@ -186,7 +186,7 @@ struct Watcher(Py<PyAny>);
 
 impl RunHooks for Watcher {
     fn tell(&mut self, event: &Event) {
-        let text = event.told().to_string();
+        let text = event.to_json().to_string();
         pyo3::Python::attach(|py| {
             if let Err(error) = self.0.bind(py).call_method1("on_event", (text,)) {
                 error.write_unraisable(py, None);
@@ -232,7 +232,12 @@ fn run<T: Send>(
 type Place = (String, String, bool);
 
 fn hosts((address, token, insecure): Place) -> Hosts {
-    Hosts { token, insecure, patience: LEADER_TIMEOUT, ..Hosts::meet(address, comm::rendezvous::MAX_RANKS) }
+    Hosts {
+        token,
+        insecure,
+        patience: LEADER_TIMEOUT,
+        ..Hosts::dynamic(address, comm::rendezvous::MAX_RANKS)
+    }
 }
 
 /// A layer's name, forward and backward milliseconds per lane, activation MiB, parameter count and state bytes.

@@ -79,7 +79,7 @@ pub(crate) fn facts(ledger: &RunLedger) -> Vec<(String, String)> {
     if let Some(plan) = &audit.plan {
         let seed = plan.seed.map_or("unshuffled".into(), |seed| format!("seed {seed}"));
         fact("data", format!("{} samples, {} per step, {seed}", plan.samples, plan.batch));
-        let epochs = audit.steps.len() as f64 / plan.steps_an_epoch().max(1) as f64;
+        let epochs = audit.steps.len() as f64 / plan.steps_per_epoch().max(1) as f64;
         fact("steps", format!("{} of {}, {epochs:.1} epochs", audit.steps.len(), plan.steps));
     }
     if let Some(last) = audit.steps.last() {
@@ -177,7 +177,7 @@ fn describe_event(ledger: &RunLedger, event: &Event) -> Option<String> {
         Some(machine) => format!("machine {worker} ({})", machine.host),
         None => format!("machine {worker}"),
     };
-    event.words(name)
+    event.describe(name)
 }
 
 /// Returns the HTML report for a run that has only a ledger.

@@ -91,7 +91,7 @@ impl AdmissionController {
     pub(crate) fn pause(&mut self, error: &Error) {
         self.last_failure = (error.status() != RankFailure::JOINING).then(|| error.to_string());
         self.ledger = None;
-        self.scaler.take_if(|_| self.hosts.seats().is_empty()); // another process is the leader now
+        self.scaler.take_if(|_| self.hosts.members().is_empty()); // another process is the leader now
     }
 
     /// Records that this process leaves while the run continues.
@@ -108,7 +108,7 @@ impl AdmissionController {
     pub(crate) fn end(&mut self, reason: &str) {
         let deadline =
             self.scaler.as_ref().and_then(|scaler| scaler.deadline).filter(|_| reason != "interrupted");
-        self.close(deadline.map(verdict), reason);
+        self.close(deadline.map(deadline_summary), reason);
     }
 
     pub(crate) fn fail(&mut self, error: &Error) {
@@ -116,7 +116,7 @@ impl AdmissionController {
     }
 
     fn close(&mut self, last: Option<Event>, reason: &str) {
-        if self.scaler.is_some() && !self.hosts.seats().is_empty() {
+        if self.scaler.is_some() && !self.hosts.members().is_empty() {
             self.ledger = self.ledger.take().or_else(|| Ledger::open(&self.out).ok());
             last.into_iter().for_each(|event| self.write(event));
             self.write(Event::Ended { step: 0, reason: reason.into() });
@@ -154,13 +154,13 @@ impl AdmissionController {
         let mut lines = ledger::read(&self.out)?.unwrap_or_default().lines;
         let missing = missing_end_entries(&lines);
         missing.iter().try_for_each(|line| ledger.append(line))?;
-        missing.first().into_iter().for_each(|gone| self.notify_launcher(&gone.event.told()));
+        missing.first().into_iter().for_each(|gone| self.notify_launcher(&gone.event.to_json()));
         lines.extend(missing);
         Ok(lines)
     }
 
     fn write(&mut self, event: Event) {
-        let message = event.told();
+        let message = event.to_json();
         if let (Some(text), false) = (message["text"].as_str(), matches!(event, Event::Decided { .. })) {
             // The training job already logs joins, departures and the end of the run.
             if !matches!(event, Event::Came { .. } | Event::Gone { .. } | Event::Ended { .. }) {
@@ -243,8 +243,8 @@ impl Scaler {
         let last = last_worker(lines);
         Ok(Scaler {
             worker_id: last + 1,
-            deadline: terms.due(lines),
-            adviser: terms.adviser(Planner::new(survey)?, host, run.out.as_deref(), lines)?,
+            deadline: terms.effective_deadline(lines),
+            adviser: terms.background_planner(Planner::new(survey)?, host, run.out.as_deref(), lines)?,
             members: MemberList::after(last),
             clock: Clock::start(),
             workers: 1,
@@ -263,7 +263,7 @@ impl Scaler {
             .take()
             .into_iter()
             .for_each(|(last_time, _)| self.adviser.paused(now - last_time));
-        [self.members.update(&hosts.seats(), failure), self.adviser.events()].concat()
+        [self.members.update(&hosts.members(), failure), self.adviser.events()].concat()
     }
 
     /// Updates the plan after `epochs` epochs and admits pending workers if that is worthwhile. Returns the
@@ -276,7 +276,7 @@ impl Scaler {
         }
         self.last_measurement = Some((now, epochs));
         self.adviser.measure(layout, self.workload.0 * (epochs - last_epochs), now - last_time);
-        let seats = hosts.seats();
+        let seats = hosts.members();
         let events = self.members.update(&seats, None);
         let (there, waiting) = (self.members.present(), self.members.waiting());
         let samples = self.workload.0 * (self.workload.1 - epochs).max(0.0);

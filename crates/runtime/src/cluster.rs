@@ -166,12 +166,12 @@ impl ClusterSpec {
                     }
                 };
                 let patience = Duration::from_secs_f64(DYNAMIC_RENDEZVOUS_TIMEOUT);
-                options.hosts(Hosts { patience, chair, ..Hosts::meet(address, ranks) })
+                options.hosts(Hosts { patience, chair, ..Hosts::dynamic(address, ranks) })
             }
             ClusterSpec::Env(started) => {
                 let (rank, patience) =
                     (Some(started.rank), Duration::from_secs_f64(LAUNCHER_RENDEZVOUS_TIMEOUT));
-                options.hosts(Hosts { rank, patience, ..Hosts::meet(started.address.clone(), ranks) })
+                options.hosts(Hosts { rank, patience, ..Hosts::dynamic(started.address.clone(), ranks) })
             }
             ClusterSpec::Sim(_) => {
                 let mut config = SimConfig::new(ranks, options.seed);

@@ -171,7 +171,7 @@ impl TrainJob {
                 job.notify(AdmissionController::hand_over);
                 return Ok(None);
             }
-            let clock = recovery_state().as_ref().and_then(|recovery_state| recovery_state.left_at());
+            let clock = recovery_state().as_ref().and_then(|recovery_state| recovery_state.recovered_clock());
             let next_attempt =
                 if is_elastic { retries.next_attempt(&error, clock, &run, &cluster) } else { None };
             if let Some(attempt) = next_attempt {
@@ -258,7 +258,7 @@ impl TrainJob {
         }
         let read = load_source(run, log_warnings, log_format)?;
         Ok(Arc::new(match recovery_state {
-            Some(recovery_state) => read.go_on_from(&recovery_state),
+            Some(recovery_state) => read.recover_from(&recovery_state),
             None => read,
         }))
     }
@@ -287,7 +287,7 @@ impl TrainJob {
                 source.largest_block().unwrap_or(0),
             )?;
             if comm.rank() == 0 && !self.quiet {
-                log_line(&format!("dunlin: estimated memory per worker: {}", estimate.words()));
+                log_line(&format!("dunlin: estimated memory per worker: {}", estimate.describe()));
             }
         }
         let mut observer = EventSink {
@@ -306,7 +306,7 @@ impl TrainJob {
         }
         let outcome = model.train(&run, source, comm, &mut observer);
         if let Err(error) = &outcome {
-            *recovery_state() = Some(shared).filter(|_| !comm.place().is_one_process());
+            *recovery_state() = Some(shared).filter(|_| !comm.locality().is_one_process());
             observer.event(&Event::Failed { text: error.to_string() });
             observer.run_dir.iter_mut().for_each(|run_dir| run_dir.failed(error));
         }

@@ -116,7 +116,7 @@ impl Audit {
         costs.bill = Some(bill);
         // The ledger of `dunlin train` has no per-step samples to compare.
         if let (Some(profile), Some(_)) = (profile, &audit.plan) {
-            match audit.instead(&profile, &bill) {
+            match audit.baselines(&profile, &bill) {
                 Ok(instead) => costs.instead = instead,
                 Err(error) => costs.notes.push(format!("comparison unavailable: {error}")),
             }

@@ -110,7 +110,8 @@ impl Plan {
                 "dunlin: training locally for {MEASUREMENT_SECONDS} seconds to measure the time per sample"
             ));
         }
-        let baseline = measure(&local, &load_source(&local.run, true, false)?.kept(), MEASUREMENT_SECONDS)?;
+        let baseline =
+            measure(&local, &load_source(&local.run, true, false)?.reusable(), MEASUREMENT_SECONDS)?;
         let mut rows = vec![self.row(1, "one machine", &baseline, &baseline)];
         self.show(&self.heading())?;
         self.show(&rows[0].line())?;
@@ -120,7 +121,7 @@ impl Plan {
                 let measured = simulated(&flags, *ranks, strategy, &baseline).and_then(|validated| {
                     let blocks = validated.run.read.blocks;
                     if source.as_ref().is_none_or(|(loaded_blocks, _)| *loaded_blocks != blocks) {
-                        source = Some((blocks, load_source(&validated.run, true, false)?.kept()));
+                        source = Some((blocks, load_source(&validated.run, true, false)?.reusable()));
                     }
                     let Some((_, source)) = &source else { return Err(no_step_error(&validated)) };
                     measure(

@@ -107,7 +107,7 @@ pub fn find(
     wanted: impl Fn(&Manifest, &str) -> bool,
 ) -> Result<Option<(VerifiedCheckpoint, Vec<String>)>> {
     let Some(out) = run.checkpoint_dir().filter(|_| run.resume) else { return Ok(None) };
-    if comm.place().is_one_process() || comm.size() == 1 {
+    if comm.locality().is_one_process() || comm.size() == 1 {
         return newest(out);
     }
     if comm.rank() == 0 {

@@ -40,7 +40,7 @@ enum BackgroundTask<T> {
 
 impl<T: Send + 'static> BackgroundTask<T> {
     fn start(comm: &Comm, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<BackgroundTask<T>> {
-        if comm.place() == Locality::Simulator {
+        if comm.locality() == Locality::Simulator {
             return Ok(BackgroundTask::Done(work()));
         }
         let thread = std::thread::Builder::new().name("checkpoint".into()).spawn(work);
@@ -116,7 +116,7 @@ impl CheckpointWriter {
             std::fs::create_dir_all(&staging_dir)
                 .map_err(Error::io(format!("cannot create {}", staging_dir.display())))?;
         }
-        let is_shared = match comm.place().is_one_process() {
+        let is_shared = match comm.locality().is_one_process() {
             true => comm.barrier().map(|()| true)?,
             false => upload_unless_shared(comm, &staging_dir, &parts, &mut reports)?,
         };

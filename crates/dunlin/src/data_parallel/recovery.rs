@@ -49,7 +49,7 @@ impl DataParallel {
         if self.admits && self.has_pending_join() {
             let change = match catch_change(self.comm().map(drop))? {
                 Ok(()) => {
-                    self.comm.take().into_iter().for_each(Comm::let_in);
+                    self.comm.take().into_iter().for_each(Comm::restart_for_join);
                     MembershipChange::Joining
                 }
                 Err(change) => change,

@@ -85,8 +85,8 @@ impl Mailbox {
     /// Returns an error on a worker failure or timeout.
     pub(crate) fn new(comm: &mut Comm, hosting: &Placement) -> Result<Mailbox> {
         let mut post = Mailbox::default();
-        if !comm.place().is_one_process() && hosting.lanes() == hosting.workers() {
-            let mut is_remote = [u64::from(comm.place() == Locality::Network)];
+        if !comm.locality().is_one_process() && hosting.lanes() == hosting.workers() {
+            let mut is_remote = [u64::from(comm.locality() == Locality::Network)];
             comm.all_reduce(&mut is_remote, Op::Max)?;
             post.uses_buckets = is_remote[0] > 0;
         }

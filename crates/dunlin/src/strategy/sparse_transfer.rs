@@ -130,7 +130,7 @@ impl FeatureUsage {
         (workers, row_blocks): (usize, usize),
     ) -> Result<Option<FeatureUsage>> {
         let rank = comm.rank();
-        let mut is_one_host = comm.place() == Locality::Host;
+        let mut is_one_host = comm.locality() == Locality::Host;
         for other in (0..workers).filter(|other| *other != rank) {
             comm.send(other, FEATURE_USAGE, Message::new(&(&own.set, is_one_host), Buffer::new()))?;
         }

@@ -147,12 +147,12 @@ impl<'a> Checkpointer<'a> {
     pub(super) fn is_due(&self, comm: &Comm, now: Position, is_epoch: bool) -> bool {
         let Some(every) = self.run.checkpoint.seconds else { return false };
         let since = now.seconds - self.last_started.seconds;
-        let is_time = match comm.place() {
+        let is_time = match comm.locality() {
             Locality::Simulator => self.run.checkpoint.explicit_seconds().is_some_and(|every| since >= every),
             // Evaluation time counts toward the interval, because users think in wall-clock time.
             _ => {
                 let evaluated = now.evaluation_seconds - self.last_started.evaluation_seconds;
-                let can_fail = comm.size() > 1 && !comm.place().is_one_process();
+                let can_fail = comm.size() > 1 && !comm.locality().is_one_process();
                 let is_explicit = self.run.checkpoint.explicit_seconds().is_some();
                 since + evaluated >= every
                     || self.timer.precedes_long_gap(since, is_epoch)
@@ -301,7 +301,7 @@ impl Worker<'_> {
             Manifest::new(self.run, &self.source.fingerprint, self.position, self.plan.clocks_per_epoch);
         let manifest = Manifest { ended, best: self.evaluator.best_model().best.clone(), ..manifest };
         self.checkpointer.begin(self.comm, out, manifest, parts, start)?;
-        if self.comm.place() == Locality::Simulator {
+        if self.comm.locality() == Locality::Simulator {
             self.checkpointer.wait(self.comm, self.observer)?;
         }
         Ok(())

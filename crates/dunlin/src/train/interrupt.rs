@@ -122,7 +122,7 @@ impl InterruptGuard {
     /// Registers the run if `worker` represents this process.
     pub(super) fn begin(worker: &Worker) -> InterruptGuard {
         let (run, rank) = (worker.run, worker.comm.rank());
-        let is_registered = rank == 0 || !worker.comm.place().is_one_process();
+        let is_registered = rank == 0 || !worker.comm.locality().is_one_process();
         if is_registered {
             let start = || {
                 Manifest::new(

@@ -319,7 +319,7 @@ impl Worker<'_> {
 
     /// Returns the peak memory of every process, in MB.
     fn gather_peak_memory(&mut self) -> Result<Vec<f64>> {
-        let is_simulated = self.comm.place() == Locality::Simulator;
+        let is_simulated = self.comm.locality() == Locality::Simulator;
         let own = (self.times.process, if is_simulated { 0.0 } else { peak_rss_mb() });
         let mut processes = BTreeMap::<u32, f64>::new();
         for message in self.comm.all_gather(Message::new(&own, Buffer::new()))? {

@@ -146,7 +146,7 @@ fn is_recoverable(error: &Error) -> bool {
 impl Worker<'_> {
     /// Preserves state in the source for the next run in this process, if `error` is recoverable.
     pub(super) fn preserve_after(mut self, error: &Error) {
-        if !is_recoverable(error) || self.comm.place().is_one_process() {
+        if !is_recoverable(error) || self.comm.locality().is_one_process() {
             return;
         }
         let state = self.snapshot_replicas();

@@ -32,7 +32,7 @@ impl Worker<'_> {
         let variables = model.variables().max(1) as f64;
         drop(model);
         let mut samples = 0;
-        if self.comm.place() == Locality::Simulator {
+        if self.comm.locality() == Locality::Simulator {
             self.lanes[index].each_block(|block, _| {
                 samples += block.samples();
                 Ok(())

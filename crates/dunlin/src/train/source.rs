@@ -230,7 +230,7 @@ impl Source {
     /// # Errors
     /// Returns [`Error::Usage`] on rank 0, naming the first rank that differs and its host.
     pub(super) fn check_same_data(&self, comm: &mut Comm, run: &Run) -> Result<()> {
-        if comm.place().is_one_process() || comm.rank() >= run.workers {
+        if comm.locality().is_one_process() || comm.rank() >= run.workers {
             return Ok(());
         }
         let own = (&self.fingerprint, dunlin_comm::rendezvous::environment::host_name());
@@ -283,7 +283,7 @@ impl Source {
             return Ok(lanes);
         }
         let lanes = self.pool.take_lanes(algorithm, hosted, &options, may_migrate(run))?;
-        if !comm.place().is_one_process() {
+        if !comm.locality().is_one_process() {
             self.pool.forget();
         }
         Ok(lanes)

@@ -179,10 +179,10 @@ impl Worker<'_> {
 
     /// Charges virtual time for a unit of work and lets this rank's service handle pending messages.
     pub(super) fn charge(&mut self, samples: f64) -> Result<()> {
-        if self.comm.place() == Locality::Simulator {
+        if self.comm.locality() == Locality::Simulator {
             self.comm.pause(Duration::from_nanos((samples * self.run.compute_ns) as u64));
         }
-        if self.comm.size() > 1 && self.comm.place() != Locality::Threads {
+        if self.comm.size() > 1 && self.comm.locality() != Locality::Threads {
             self.comm.poll()?;
         }
         Ok(())

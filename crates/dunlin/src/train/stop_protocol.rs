@@ -194,7 +194,7 @@ impl StopProtocol {
     /// # Errors
     /// Returns an error on a worker failure or timeout.
     pub(super) fn limit(&self, comm: &mut Comm, slowest: u64, furthest: u64) -> Result<ClockLimit> {
-        if comm.place() == Locality::Threads {
+        if comm.locality() == Locality::Threads {
             comm.poll()?; // Other backends poll after every block.
         }
         loop {

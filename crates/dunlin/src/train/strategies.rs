@@ -177,7 +177,7 @@ impl Worker<'_> {
             if is_partitioned(self.run, &*self.algorithm) { Some(&mut start) } else { None };
         let (run, row_blocks) = (self.run, self.plan.row_blocks.clone());
         if run.strategy == StrategySpec::Rotation {
-            let paced = self.comm.place() != Locality::Threads;
+            let paced = self.comm.locality() != Locality::Threads;
             let rotation = Rotation::new(params, &self.clocks, row_blocks, clock, partitioned)?;
             return Ok(Box::new(rotation.with_backpressure(paced).with_sparse_transfer(usage)));
         }
@@ -190,7 +190,7 @@ impl Worker<'_> {
     /// Exchanges the features that each worker's data uses. Returns `None` if row blocks are sent in full.
     fn feature_usage(&mut self) -> Result<Option<FeatureUsage>> {
         if self.run.workers == 1
-            || self.comm.place() == Locality::Threads
+            || self.comm.locality() == Locality::Threads
             || !self.algorithm.plan().keeps_to_its_features
         {
             return Ok(None);

@@ -133,7 +133,7 @@ impl Worker<'_> {
         let report = self.migrator.total_report(self.strategy.report());
         self.times.blocked_seconds = report.blocked_seconds;
         // Omit process statistics in the simulator, whose output must be reproducible byte for byte.
-        (self.times.process, self.times.peak_rss_mb) = match self.comm.place() {
+        (self.times.process, self.times.peak_rss_mb) = match self.comm.locality() {
             Locality::Simulator => (0, 0.0),
             _ => (std::process::id(), peak_rss_mb()),
         };

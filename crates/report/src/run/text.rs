@@ -50,7 +50,7 @@ pub(crate) fn facts(run_state: &RunState) -> Vec<(String, String)> {
     fact("evaluation seconds", format!("{:.3}", run_state.evaluation_seconds));
     if let Status::Ended(outcome) = &run_state.end {
         if let Some(kept) = &outcome.kept {
-            fact("saved model", kept.words());
+            fact("saved model", kept.describe());
         }
         let data = &outcome.data;
         if !data.labels.is_empty() {
@@ -72,7 +72,7 @@ pub(crate) fn facts(run_state: &RunState) -> Vec<(String, String)> {
     if run_state.report.left_out > 0 {
         fact("clocks skipped by slow lanes", run_state.report.left_out.to_string());
     }
-    if let Some(words) = run_state.report.managed.words() {
+    if let Some(words) = run_state.report.managed.describe() {
         fact("updates", words);
     }
     fact("bytes sent", format!("{}B", quantity(run_state.bytes_sent as f64)));
@@ -169,13 +169,13 @@ pub fn outcome_table(outcome: &Outcome) -> String {
     }
     row("epochs", format!("{} (ended by: {})", outcome.epochs, reason_in_words(&outcome.reason)));
     if let Some(kept) = &outcome.kept {
-        row("model", kept.words());
+        row("model", kept.describe());
     }
     row("seconds", format!("{:.3}", outcome.seconds));
     row("samples per second", quantity(outcome.samples_per_second));
     row("seconds blocked, all workers", format!("{:.3}", outcome.blocked_seconds));
     row("bytes sent", format!("{}B", quantity(outcome.bytes_sent as f64)));
-    if let Some(words) = outcome.report.managed.words() {
+    if let Some(words) = outcome.report.managed.describe() {
         row("updates", words);
     }
     if outcome.report.left_out > 0 {

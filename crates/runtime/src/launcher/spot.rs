@@ -247,7 +247,8 @@ impl SpotLauncher {
             }
             None => match self.coordinator()? {
                 Some(coordinator) => {
-                    Ok(Hosts::facing(&format!("{}:{DEFAULT_PORT}", coordinator.host()))?.to_string())
+                    Ok(Hosts::local_address_for(&format!("{}:{DEFAULT_PORT}", coordinator.host()))?
+                        .to_string())
                 }
                 None => Ok(format!("127.0.0.1:{}", find_port()?)),
             },

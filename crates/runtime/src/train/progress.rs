@@ -107,7 +107,11 @@ impl ProgressPrinter {
             run.cluster,
             plural(workers, "worker"),
             if lanes == 1 { "lane" } else { "lanes" },
-            if lanes == 1 || run.strategy.repeats() { " (reproducible for the same --lanes)" } else { "" },
+            if lanes == 1 || run.strategy.is_reproducible() {
+                " (reproducible for the same --lanes)"
+            } else {
+                ""
+            },
             run.strategy,
             epoch_structure(run, clocks_per_epoch),
         ));

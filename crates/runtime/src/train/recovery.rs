@@ -42,7 +42,7 @@ impl RetryBudget {
         run: &Run,
         cluster: &Cluster,
     ) -> Option<(Run, Cluster)> {
-        let resumed = || Run { resume: run.keeps().is_some(), ..run.clone() };
+        let resumed = || Run { resume: run.checkpoint_dir().is_some(), ..run.clone() };
         if let Error::Lost(RankFailure { rank: rank @ 1.., cause, status: RankFailure::JOINING, .. }) = error
         {
             // A worker was rejected before training started, so repeat the same attempt without it.
@@ -63,7 +63,7 @@ impl RetryBudget {
             return None;
         }
         let next = cluster.without(lost.rank)?;
-        let last = (run.keeps().and_then(checkpoint::last), clock);
+        let last = (run.checkpoint_dir().and_then(checkpoint::last), clock);
         if last != self.last {
             (self.count, self.last) = (0, last.clone());
         }
@@ -80,7 +80,7 @@ impl RetryBudget {
             Cluster::Hosts(_) => "with the surviving workers",
             _ => "with a replacement process",
         };
-        let from = match (run.keeps(), &last.0) {
+        let from = match (run.checkpoint_dir(), &last.0) {
             _ if clock.is_some() => "from the current state".into(),
             (Some(_), Some(last)) => format!("from checkpoint {last}"),
             (Some(out), None) if out.exists() => "from the start, because there is no checkpoint yet".into(),

@@ -52,7 +52,7 @@ impl Validation {
         *local() = Local { unchecked: Some(run.clone()), inputs: None, rejection: None };
         Some(Validation {
             can_shrink: hosts.goes_on && hosts.least.is_some_and(|minimum| minimum < hosts.size()),
-            has_started: run.resume && run.keeps().is_some_and(checkpoint::any),
+            has_started: run.resume && run.checkpoint_dir().is_some_and(checkpoint::any),
             has_failover: hosts.chair.is_some(),
         })
     }

@@ -76,7 +76,7 @@ impl AsyncRotation {
         outbox.push((number, token));
         let bytes: usize = outbox.iter().flat_map(|(_, token)| &token.values).map(|v| v.bytes().len()).sum();
         // Send immediately to a nearly idle worker. Batch for a busy one, which helps when visits are short.
-        let is_due = comm.place() == Locality::Threads || waiting < 3 || outbox.len() >= BATCH_TOKENS;
+        let is_due = comm.locality() == Locality::Threads || waiting < 3 || outbox.len() >= BATCH_TOKENS;
         let is_late = || comm.now().since(self.flushed) >= BATCH_WAIT;
         match is_due || bytes >= BATCH_BYTES {
             true => self.flush(comm, worker),
@@ -95,7 +95,7 @@ impl AsyncRotation {
     /// pointer.
     fn flush(&mut self, comm: &mut Comm, worker: usize) -> Result<()> {
         let mut tokens = std::mem::take(&mut self.outbox[worker]);
-        if comm.place() == Locality::Threads {
+        if comm.locality() == Locality::Threads {
             return tokens.into_iter().try_for_each(|token| self.send(comm, worker, vec![token]));
         }
         while !tokens.is_empty() {

@@ -88,7 +88,7 @@ impl Budget {
 
     /// Records that `bytes` of updates were sent.
     pub(super) fn spend(&mut self, comm: &Comm, bytes: usize) {
-        if comm.place() == Locality::Threads {
+        if comm.locality() == Locality::Threads {
             self.unsent_bytes += bytes as u64;
         }
     }

@@ -32,7 +32,7 @@ pub fn install_shards(
     shard_ranks: &[usize],
     clock: u64,
 ) {
-    let relay = comm.place() == Locality::Threads && workers <= RELAY_WORKERS;
+    let relay = comm.locality() == Locality::Threads && workers <= RELAY_WORKERS;
     let own = shard_ranks.iter().enumerate().filter(|(_, rank)| **rank == comm.rank());
     let shards = own.map(|(number, _)| {
         let (mode, holds_values) = match spec {

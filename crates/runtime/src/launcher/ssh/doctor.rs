@@ -163,7 +163,7 @@ impl Findings {
         let width = members.iter().map(|member| member.address.len()).max().unwrap_or(0).max(7);
         let mut text = format!("{:width$}   CPU cores     memory  free disk  instructions\n", "machine");
         for (rank, info) in &self.hosts {
-            let memory = info.memory.map_or("?".into(), in_words);
+            let memory = info.memory.map_or("?".into(), format_bytes);
             let (cores, disk, isa) = (info.cores, format_bytes(info.disk), &info.isa);
             let _ = writeln!(text, "{:width$}  {cores:>10}  {memory:>9}  {disk:>9}  {isa}", name(*rank));
         }

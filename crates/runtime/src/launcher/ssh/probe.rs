@@ -68,7 +68,7 @@ pub fn run_probe(rank: usize) -> Result<()> {
     let read = |name: &str| std::fs::read_to_string(name).map_err(Error::io(format!("cannot read {name}")));
     let (list, token) = (Hosts::parse("hosts.txt", &read("hosts.txt")?)?, read("token.txt")?);
     let own = list.get(rank).cloned().unwrap_or_default();
-    let listen_error = match (Hosts { rank: Some(0), insecure: true, ..Hosts::meet(own, 1) }).listen() {
+    let listen_error = match (Hosts { rank: Some(0), insecure: true, ..Hosts::dynamic(own, 1) }).listen() {
         Ok(listener) => {
             let token = token.clone();
             std::thread::spawn(move || serve(&listener, &token));
