@@ -1,6 +1,6 @@
-//! Which vector instructions kernels may use: found at run time, so that one binary runs everywhere.
+//! Runtime selection of the vector instruction set, so that one binary runs on any CPU.
 //!
-//! All levels give the same bits, so the level changes speed only; it is recorded with every run.
+//! All levels give bitwise identical results, so the level affects only speed. Every run records it.
 
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Isa {
-    /// What every machine has.
+    /// The baseline instructions of the target architecture.
     Portable,
     /// AVX2, FMA, BMI1, BMI2, POPCNT and LZCNT.
     Avx2,
@@ -18,7 +18,7 @@ pub enum Isa {
 }
 
 impl Isa {
-    /// The best level of this machine.
+    /// Returns the highest level that this CPU supports.
     pub fn detected() -> Isa {
         #[cfg(target_arch = "x86_64")]
         {
@@ -42,8 +42,8 @@ impl Isa {
         Isa::Portable
     }
 
-    /// The fastest level of this machine. Intel's first processors with AVX-512, which lack VBMI2, lower their clock for it by more
-    /// than it gains: kernels take 1.1 to 2 times as long there as with AVX2.
+    /// Returns the fastest level on this CPU. Intel's first AVX-512 CPUs, which lack VBMI2, downclock so much
+    /// that kernels take 1.1 to 2 times as long as with AVX2.
     pub fn fastest() -> Isa {
         #[cfg(target_arch = "x86_64")]
         if !is_x86_feature_detected!("avx512vbmi2") {
@@ -52,7 +52,7 @@ impl Isa {
         Isa::detected()
     }
 
-    /// All levels that this machine has, lowest first.
+    /// Returns all levels that this CPU supports, lowest first.
     pub fn available() -> Vec<Isa> {
         [Isa::Portable, Isa::Avx2, Isa::Avx512]
             .into_iter()
@@ -60,7 +60,7 @@ impl Isa {
             .collect()
     }
 
-    /// The word for it.
+    /// Returns the level's name.
     pub fn word(self) -> &'static str {
         match self {
             Isa::Portable => "portable",
@@ -72,36 +72,36 @@ impl Isa {
 
 static LIMIT: OnceLock<Isa> = OnceLock::new();
 
-/// Lets this process use at most `limit`. The first call counts; returns false if it came too late.
+/// Caps the level for this process. Returns false if the cap was already set or the level already selected.
 pub fn limit(limit: Isa) -> bool {
     LIMIT.set(limit).is_ok()
 }
 
-/// The level that kernels use: the machine's fastest, or what [`limit`] allows.
+/// Returns the level that kernels use: the fastest one, or the highest that [`limit`] allows.
 pub fn level() -> Isa {
     static LEVEL: OnceLock<Isa> = OnceLock::new();
     *LEVEL.get_or_init(|| Isa::detected().min(*LIMIT.get_or_init(Isa::fastest)))
 }
 
-/// Work to be compiled for several levels. `run`, and the loops that it calls, must be `#[inline(always)]`: only then
-/// are they part of the function that has the level's instructions.
+/// A computation compiled for several levels. `run` and the loops it calls must be `#[inline(always)]` so
+/// that they are compiled with the level's target features.
 pub trait Kernel {
-    /// What comes out.
+    /// The result type.
     type Out;
-    /// Does the work.
+    /// Runs the computation.
     fn run(self) -> Self::Out;
 }
 
-/// Runs `kernel` with the vector instructions that this process may use, up to AVX2: for plain loops over numbers, which the
-/// compiler turns into vectors by itself and wider ones hardly speed up.
+/// Runs `kernel` at the process's level, capped at AVX2. Use it for auto-vectorized loops, which gain little
+/// from wider vectors.
 pub fn run<K: Kernel>(kernel: K) -> K::Out {
     run_narrow(level(), kernel).unwrap_or_else(K::run)
 }
 
-/// [`run_vectorised`] up to AVX2.
+/// Runs `kernel` like [`run_vectorised`], capped at AVX2.
 ///
 /// # Errors
-/// As there.
+/// Returns the kernel without running it if the effective level on x86-64 is portable.
 #[cfg_attr(target_arch = "x86_64", allow(unsafe_code))]
 pub fn run_narrow<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
     #[cfg(target_arch = "x86_64")]
@@ -117,26 +117,26 @@ pub fn run_narrow<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
     }
 }
 
-/// Runs `kernel` with the instructions of `level` up to AVX2, or of this machine if it has less.
+/// Runs `kernel` at `level`, capped at AVX2 and at what the CPU supports.
 pub fn run_at<K: Kernel>(level: Isa, kernel: K) -> K::Out {
     run_narrow(level, kernel).unwrap_or_else(K::run)
 }
 
-/// The same up to AVX-512: for kernels that work on sixteen numbers or more at a time and were seen to gain from it. Each such body is
-/// compiled once more.
+/// Runs `kernel` at `level`, up to AVX-512. This compiles the kernel once more, so use it only for kernels
+/// that process at least sixteen values at a time and measurably benefit.
 pub fn run_wide<K: Kernel>(level: Isa, kernel: K) -> K::Out {
     run_vectorised(level, kernel).unwrap_or_else(K::run)
 }
 
-/// Runs `kernel` with the vector instructions of `level`, or gives it back where this machine has none. On processors other than
-/// x86-64 there is no choice to make.
+/// Runs `kernel` with the vector instructions of `level`. On architectures other than x86-64, it always runs
+/// with the baseline instructions.
 ///
 /// # Errors
-/// The kernel, as it was given.
+/// Returns the kernel without running it if the effective level on x86-64 is portable.
 #[cfg_attr(target_arch = "x86_64", allow(unsafe_code))]
 pub fn run_vectorised<K: Kernel>(level: Isa, kernel: K) -> Result<K::Out, K> {
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: at most `Isa::detected`, which asked the processor for every feature.
+    // SAFETY: the level is at most `Isa::detected`, which checked every required CPU feature.
     match level.min(Isa::detected()) {
         Isa::Avx512 => Ok(unsafe { run_avx512(kernel) }),
         Isa::Avx2 => Ok(unsafe { run_avx2(kernel) }),

@@ -1,9 +1,9 @@
-//! How inner loops use the vector instructions of a processor.
+//! Vectorized numerical kernels with runtime CPU dispatch.
 //!
-//! A loop is written once and compiled for several levels of instructions ([`isa`]); the machine says at run time which it has.
-//! Plain loops are a [`isa::Kernel`], which the compiler turns into vectors. Where lanes have to be moved, a
-//! [`simd::Kernel`] says how, for sixteen at a time. All levels give the same bits: nothing is reassociated, and nothing
-//! is fused unless the loop says so.
+//! A loop is written once and compiled for several instruction sets ([`isa`]), one of which is selected at
+//! run time. An [`isa::Kernel`] relies on auto-vectorization. A [`simd::Kernel`] uses explicit 16-lane
+//! operations, including shuffles. All levels give bitwise identical results: nothing is reassociated, and
+//! operations are fused only on request.
 
 pub mod isa;
 pub mod loops;

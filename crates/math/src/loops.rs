@@ -1,6 +1,6 @@
-//! exp, ln and sums over slices, in a fixed order: every level of instructions gives the same bits.
+//! Elementary functions and fixed-order reductions that are bitwise identical on every instruction set.
 
-/// exp(x) to about 1 ulp; 0 below −87, at most exp(88).
+/// Returns exp(x) to about 1 ulp. The result is 0 below −87 and is capped at exp(88).
 #[inline(always)]
 pub fn exp(x: f32) -> f32 {
     const ROUND: f32 = 12_582_912.0; // 1.5 x 2^23: adding it leaves the nearest integer in the low bits
@@ -20,7 +20,7 @@ pub fn exp(x: f32) -> f32 {
     if x < -87.0 { 0.0 } else { series * scale }
 }
 
-/// ln(x) to about 1e-7 (absolute near 1, relative elsewhere), for normal x > 0.
+/// Returns ln(x) for normal x > 0, to about 1e-7 (absolute near 1, relative elsewhere).
 #[inline(always)]
 pub fn ln(x: f32) -> f32 {
     // Mantissa in [sqrt(1/2), sqrt(2)): subtracting the bits of sqrt(1/2) moves the cut there.
@@ -34,7 +34,8 @@ pub fn ln(x: f32) -> f32 {
     (exponent as f32).mul_add(std::f32::consts::LN_2, ratio * series)
 }
 
-/// The sum of `values`: eight running sums, then a tree; the rest one by one.
+/// Returns the sum of `values`, using eight accumulators combined in a tree and adding the remainder
+/// sequentially.
 #[inline(always)]
 pub fn sum(values: &[f32]) -> f32 {
     let mut sums = [0.0f32; 8];
@@ -45,7 +46,7 @@ pub fn sum(values: &[f32]) -> f32 {
     tree(sums) + blocks.remainder().iter().sum::<f32>()
 }
 
-/// Σ |left − right| over two slices of one length, in the order of [`sum`].
+/// Returns Σ |left − right| for slices of equal length, in the same order as [`sum`].
 #[inline(always)]
 pub fn distance(left: &[f32], right: &[f32]) -> f32 {
     let mut sums = [0.0f32; 8];
@@ -65,16 +66,16 @@ fn tree(sums: [f32; 8]) -> f32 {
     (fours[0] + fours[2]) + (fours[1] + fours[3])
 }
 
-/// The greatest of `values`; NaN is passed over.
+/// Returns the maximum of `values`, ignoring NaN.
 #[inline(always)]
 pub fn greatest(values: &[f32]) -> f32 {
-    let mut tops = [f32::NEG_INFINITY; 8];
+    let mut maxima = [f32::NEG_INFINITY; 8];
     let mut blocks = values.chunks_exact(8);
     for block in &mut blocks {
-        for (top, value) in tops.iter_mut().zip(block) {
-            *top = if *value > *top { *value } else { *top };
+        for (max, value) in maxima.iter_mut().zip(block) {
+            *max = if *value > *max { *value } else { *max };
         }
     }
-    let all = tops.into_iter().chain(blocks.remainder().iter().copied());
-    all.fold(f32::NEG_INFINITY, |top, value| if value > top { value } else { top })
+    let all = maxima.into_iter().chain(blocks.remainder().iter().copied());
+    all.fold(f32::NEG_INFINITY, |max, value| if value > max { value } else { max })
 }

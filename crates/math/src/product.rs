@@ -1,61 +1,65 @@
-//! Products of matrices in single precision: C ← C + L R.
+//! Single-precision matrix multiplication: C ← C + L R.
 //!
-//! Every element of C is one chain of fused multiplications over the inner dimension, in its order. So all levels of
-//! instructions give the same bits, and so do all ways of cutting the matrices into tiles.
+//! Each element of C is one chain of fused multiply-adds over the inner dimension, in order. The result is
+//! therefore bitwise identical for all instruction sets and tilings.
 //!
-//! Both factors are first copied into panels, as many lines side by side as a tile of C has rows or columns, so that the
-//! inner loop reads memory in order (Goto and van de Geijn 2008, `Anatomy of high-performance matrix multiplication`).
+//! Both factors are first packed into panels as wide as a tile of C, so that the inner loop reads memory
+//! sequentially (Goto and van de Geijn 2008, `Anatomy of high-performance matrix multiplication`). A *line*
+//! is a row of L or a column of R.
 
 use crate::isa::Isa;
 use crate::simd::{self, Simd};
 
-/// The part of the inner dimension that is gone through at a time: a panel of the right factor is then half of a first
-/// cache of 32 KiB.
-const DEPTH: usize = 256;
-/// Lines of the left factor that are gone through at a time: with [`DEPTH`] numbers each they fit a second cache.
-const LINES: usize = 144;
-/// Numbers of a line that are copied at a time where lines lie side by side: what they are written to stays in the first cache.
-const NEAR: usize = 64;
+/// Block size along the inner dimension. A panel of the right factor then fills half of a 32 KiB L1 cache.
+const DEPTH_BLOCK: usize = 256;
+/// Rows of the left factor per block. With [`DEPTH_BLOCK`] values each, they fit in the L2 cache.
+const ROW_BLOCK: usize = 144;
+/// Values per line copied at a time when packing transposes, so that the destination stays in the L1 cache.
+const PACK_BLOCK: usize = 64;
 
-/// A factor, copied into panels: those of `width` lines, number after number.
+/// A factor packed into panels of `width` interleaved lines.
 #[derive(Clone, Debug, Default)]
-struct Side {
+struct PackedMatrix {
     values: Vec<f32>,
     lines: usize,
     depth: usize,
     width: usize,
 }
 
-impl Side {
-    /// Number d of line l is `values[l * steps[0] + d * steps[1]]`.
+impl PackedMatrix {
+    /// Packs a matrix in which element d of line l is `values[l * steps[0] + d * steps[1]]`.
     fn pack<const W: usize>(&mut self, values: &[f32], steps: [usize; 2], lines: usize, depth: usize) {
-        let [line, deep] = steps;
+        let [line_stride, depth_stride] = steps;
         (self.lines, self.depth, self.width) = (lines, depth, W);
         self.values.resize(lines.div_ceil(W) * depth * W, 0.0);
         let panels = self.values.chunks_exact_mut((depth * W).max(1));
         for (panel, start) in panels.zip((0..lines).step_by(W)) {
             let count = W.min(lines - start);
             let (rows, _) = panel.as_chunks_mut::<W>();
-            let from = &values[start * line..];
-            if line == 1 {
+            let from = &values[start * line_stride..];
+            if line_stride == 1 {
                 for (d, row) in rows.iter_mut().enumerate() {
-                    match from[d * deep..].first_chunk::<W>().filter(|_| count == W) {
-                        Some(whole) => *row = *whole,
+                    match from[d * depth_stride..].first_chunk::<W>().filter(|_| count == W) {
+                        Some(full) => *row = *full,
                         None => {
-                            row[..count].copy_from_slice(&from[d * deep..][..count]);
+                            row[..count].copy_from_slice(&from[d * depth_stride..][..count]);
                             row[count..].fill(0.0);
                         }
                     }
                 }
             } else {
-                for (at, rows) in rows.chunks_mut(NEAR).enumerate() {
+                for (at, rows) in rows.chunks_mut(PACK_BLOCK).enumerate() {
                     for l in 0..W {
-                        let numbers = if l < count { &from[l * line + at * NEAR * deep..] } else { &[] };
-                        match deep {
+                        let numbers = if l < count {
+                            &from[l * line_stride + at * PACK_BLOCK * depth_stride..]
+                        } else {
+                            &[]
+                        };
+                        match depth_stride {
                             1 => rows.iter_mut().zip(numbers).for_each(|(row, number)| row[l] = *number),
                             _ => rows
                                 .iter_mut()
-                                .zip(numbers.iter().step_by(deep))
+                                .zip(numbers.iter().step_by(depth_stride))
                                 .for_each(|(row, number)| row[l] = *number),
                         }
                         if l >= count {
@@ -68,18 +72,22 @@ impl Side {
     }
 }
 
-/// Two factors, and the memory that they are copied into.
+/// A matrix multiplication with reusable packing buffers for its two factors.
 #[derive(Clone, Debug)]
 pub struct Product {
     level: Isa,
-    left: Side,
-    right: Side,
+    left: PackedMatrix,
+    right: PackedMatrix,
 }
 
 impl Product {
-    /// For the instructions of `level`.
+    /// Creates a multiplication that uses `level`, capped at what the CPU supports.
     pub fn new(level: Isa) -> Product {
-        Product { level: level.min(Isa::detected()), left: Side::default(), right: Side::default() }
+        Product {
+            level: level.min(Isa::detected()),
+            left: PackedMatrix::default(),
+            right: PackedMatrix::default(),
+        }
     }
 
     /// Sets the left factor, (lines, depth): its element (l, d) is `values[l * steps[0] + d * steps[1]]`.
@@ -100,20 +108,20 @@ impl Product {
         self
     }
 
-    /// Adds the product to `to`, (lines of the left factor, lines of the right one), whose rows start every `stride` numbers.
+    /// Adds the product to `to`, which has shape (left lines, right lines) and row stride `stride`.
     ///
     /// # Panics
-    /// If the factors have different depths, or `to` is too short: a bug of the caller.
+    /// Panics if the factors have different depths or `to` is too short.
     pub fn add_to(&mut self, to: &mut [f32], stride: usize) {
         let Product { level, left, right } = self;
-        assert_eq!(left.depth, right.depth, "the inner dimension of the factors");
+        assert_eq!(left.depth, right.depth, "the factors must have the same inner dimension");
         simd::run(*level, Tiles { left, right, to, stride });
     }
 }
 
 struct Tiles<'a> {
-    left: &'a Side,
-    right: &'a Side,
+    left: &'a PackedMatrix,
+    right: &'a PackedMatrix,
     to: &'a mut [f32],
     stride: usize,
 }
@@ -131,20 +139,20 @@ impl simd::Kernel for Tiles<'_> {
 }
 
 impl Tiles<'_> {
-    /// In tiles of R rows and V vectors.
+    /// Multiplies in tiles of R rows and V vectors.
     #[inline(always)]
     fn all<S: Simd, const R: usize, const V: usize>(self, simd: S) {
         let Tiles { left, right, to, stride } = self;
         let depth = left.depth;
         let lefts = left.values.as_chunks::<R>().0;
         let rights = right.values.as_chunks::<16>().0.as_chunks::<V>().0;
-        for from in (0..depth).step_by(DEPTH) {
-            let until = (from + DEPTH).min(depth);
-            for block in (0..left.lines).step_by(LINES) {
+        for from in (0..depth).step_by(DEPTH_BLOCK) {
+            let until = (from + DEPTH_BLOCK).min(depth);
+            for block in (0..left.lines).step_by(ROW_BLOCK) {
                 for column in (0..right.lines).step_by(16 * V) {
                     let place = column / (16 * V) * depth;
                     let right_panel = &rights[place + from..place + until];
-                    for row in (block..(block + LINES).min(left.lines)).step_by(R) {
+                    for row in (block..(block + ROW_BLOCK).min(left.lines)).step_by(R) {
                         let place = row / R * depth;
                         let left_panel = &lefts[place + from..place + until];
                         let place = &mut to[row * stride + column..];
@@ -153,8 +161,8 @@ impl Tiles<'_> {
                             tile::<S, R, V>(simd, left_panel, right_panel, place, stride);
                             continue;
                         }
-                        let mut whole = [[[0.0; 16]; V]; R];
-                        let flat = whole.as_flattened_mut().as_flattened_mut();
+                        let mut full = [[[0.0; 16]; V]; R];
+                        let flat = full.as_flattened_mut().as_flattened_mut();
                         for r in 0..size[0] {
                             flat[r * 16 * V..][..size[1]].copy_from_slice(&place[r * stride..][..size[1]]);
                         }
@@ -218,46 +226,50 @@ mod tests {
         (0..count).map(|_| next()).collect()
     }
 
-    /// All shapes, both ways to lie in memory, all levels: the bits of the plain chain.
+    /// Compares all shapes, memory layouts and levels bitwise with a naive FMA loop.
     #[test]
-    fn a_product_is_the_plain_chain_on_every_level() {
+    fn product_matches_naive_loop_at_every_level() {
         for [lines, depth, columns] in
             [[1, 1, 1], [6, 16, 16], [7, 300, 17], [13, 5, 33], [150, 3, 40], [25, 576, 20], [3, 0, 5]]
         {
             let (left, right) = (numbers(lines * depth, 1), numbers(depth * columns, 2));
             let start = numbers(lines * (columns + 3), 3);
-            let mut wanted = start.clone();
+            let mut expected = start.clone();
             for l in 0..lines {
                 for c in 0..columns {
-                    let place = &mut wanted[l * (columns + 3) + c];
+                    let place = &mut expected[l * (columns + 3) + c];
                     *place = (0..depth)
                         .fold(*place, |sum, d| left[l * depth + d].mul_add(right[d * columns + c], sum));
                 }
             }
-            let turned = |values: &[f32], rows: usize, width: usize| -> Vec<f32> {
+            let transpose = |values: &[f32], rows: usize, width: usize| -> Vec<f32> {
                 (0..rows * width).map(|at| values[at % rows * width + at / rows]).collect()
             };
-            let (left_turned, right_turned) = (turned(&left, lines, depth), turned(&right, depth, columns));
+            let (left_transposed, right_transposed) =
+                (transpose(&left, lines, depth), transpose(&right, depth, columns));
             for level in Isa::available() {
                 let mut product = Product::new(level);
-                for is_turned in [false, true] {
-                    match is_turned {
+                for is_transposed in [false, true] {
+                    match is_transposed {
                         false => product.left(&left, [depth, 1], lines, depth).right(
                             &right,
                             [1, columns],
                             columns,
                             depth,
                         ),
-                        true => product.left(&left_turned, [1, lines], lines, depth).right(
-                            &right_turned,
+                        true => product.left(&left_transposed, [1, lines], lines, depth).right(
+                            &right_transposed,
                             [depth, 1],
                             columns,
                             depth,
                         ),
                     };
-                    let mut found = start.clone();
-                    product.add_to(&mut found, columns + 3);
-                    assert!(found == wanted, "{lines} x {depth} x {columns}, {level:?}, turned {is_turned}");
+                    let mut actual = start.clone();
+                    product.add_to(&mut actual, columns + 3);
+                    assert!(
+                        actual == expected,
+                        "{lines} x {depth} x {columns}, {level:?}, transposed {is_transposed}"
+                    );
                 }
             }
         }

@@ -1,13 +1,14 @@
-//! Sixteen lanes of f32 or i32, whatever the processor: the same bits on every level.
+//! Portable 16-lane SIMD operations with bitwise identical results on every instruction set.
 //!
-//! Every operation is elementwise, exact in any order or has a fixed order, so that AVX-512, AVX2 and plain code agree.
-//! Nothing is fused unless a kernel asks for it by [`Simd::fma`]. Both
-//! vector levels are written by hand, because lane moves are what a Gibbs step waits for and compilers make a poor job
-//! of them. A kernel runs inside one function that enables the processor's features: around a block, never a row.
+//! Every operation is elementwise, order-independent or has a fixed order, so AVX-512, AVX2 and scalar code
+//! agree. Only [`Simd::fma`] fuses. Both vector levels use intrinsics, because shuffles are on the critical
+//! path of a Gibbs step and compilers generate them poorly. A kernel runs inside one function that enables
+//! the CPU features, so dispatch once per block rather than per row.
 //!
-//! An instruction is only inlined into code that has its feature. So everything between that function and an operation
-//! is `#[inline(always)]`, and no operation stands in a closure that is given to the standard library (`array::map`,
-//! `array::from_fn`, `fold`): that would be compiled by itself, for any processor, with a call for every instruction.
+//! An intrinsic is inlined only into code that enables its feature. Everything between that function and an
+//! operation must therefore be `#[inline(always)]`. Do not use operations in closures passed to the standard
+//! library (`array::map`, `array::from_fn`, `fold`): those are compiled without the features and make a call
+//! for every instruction.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
@@ -16,21 +17,21 @@ mod avx512;
 
 use crate::isa::Isa;
 
-/// Work to be compiled for each level.
+/// A computation compiled for each level.
 pub trait Kernel {
-    /// What it returns.
+    /// The result type.
     type Out;
-    /// The work; must be `#[inline(always)]`.
+    /// Runs the computation. Implementations must be `#[inline(always)]`.
     fn run<S: Simd>(self, simd: S) -> Self::Out;
 }
 
-/// Runs `kernel` compiled for `level`, or for this machine's if that is lower.
+/// Runs `kernel` at `level`, capped at what the CPU supports.
 #[allow(unsafe_code)]
 pub fn run<K: Kernel>(level: Isa, kernel: K) -> K::Out {
     #[cfg(target_arch = "x86_64")]
     match level.min(Isa::detected()) {
         Isa::Portable => kernel.run(Portable),
-        // SAFETY: at most `Isa::detected`, which has asked the processor for all features.
+        // SAFETY: the level is at most `Isa::detected`, which checked every required CPU feature.
         Isa::Avx2 => unsafe { with_avx2(kernel) },
         // SAFETY: as above.
         Isa::Avx512 => unsafe { with_avx512(kernel) },
@@ -55,44 +56,45 @@ fn with_avx512<K: Kernel>(kernel: K) -> K::Out {
 pub trait Simd: Copy {
     /// Sixteen floats.
     type Floats: Copy;
-    /// True if there are registers for eight vectors and more.
+    /// Whether the registers can hold at least eight vectors.
     const WIDE: bool;
-    /// True if hardly anybody has this level, so that one body for all sizes does.
+    /// Whether this level is so rarely used that kernels need not specialize by size.
     const IS_RARE: bool = false;
 
-    /// From memory.
+    /// Loads a vector.
     fn floats(self, lanes: &[f32; 16]) -> Self::Floats;
-    /// max(count, 0) as floats: a stale view may show a count below zero.
+    /// Loads max(count, 0) as floats. A stale view can contain negative counts.
     fn counts(self, counts: &[i32; 16]) -> Self::Floats;
-    /// To memory.
+    /// Stores a vector.
     fn store(self, floats: Self::Floats, lanes: &mut [f32; 16]);
-    /// The same value everywhere.
+    /// Broadcasts `value` to all lanes.
     fn splat(self, value: f32) -> Self::Floats;
-    /// a + b.
+    /// Returns a + b.
     fn add(self, a: Self::Floats, b: Self::Floats) -> Self::Floats;
-    /// a − b.
+    /// Returns a − b.
     fn sub(self, a: Self::Floats, b: Self::Floats) -> Self::Floats;
-    /// a b.
+    /// Returns a × b.
     fn mul(self, a: Self::Floats, b: Self::Floats) -> Self::Floats;
-    /// a b + c, rounded once.
+    /// Returns a × b + c, rounded once.
     fn fma(self, a: Self::Floats, b: Self::Floats, c: Self::Floats) -> Self::Floats;
-    /// a where a < b, else b.
+    /// Returns a where a < b, and b elsewhere.
     fn min(self, a: Self::Floats, b: Self::Floats) -> Self::Floats;
-    /// The least lane; none may be NaN.
+    /// Returns the minimum lane. No lane may be NaN.
     fn least(self, a: Self::Floats) -> f32;
-    /// The sum of all lanes, in halves: each of the first eight with the one eight further on, then four, two and one.
+    /// Returns the sum of all lanes, adding lanes at distance 8, then 4, 2 and 1.
     fn total(self, a: Self::Floats) -> f32;
-    /// A bit for every lane that is not above `value`.
+    /// Returns a bit mask of the lanes that are at most `value`.
     fn at_most(self, a: Self::Floats, value: f32) -> u32;
-    /// Inclusive prefix sums, and the last of them everywhere: for step 1, 2, 4, 8 every lane i with i & step
-    /// adds the last lane of the half before it (Sklansky's network).
+    /// Returns the inclusive prefix sums and the total broadcast to all lanes. For steps 1, 2, 4 and 8, each
+    /// lane i with `i & step != 0` adds the last lane of the preceding half (Sklansky's network).
     fn scan(self, floats: Self::Floats) -> (Self::Floats, Self::Floats);
-    /// The first lane.
+    /// Returns the first lane.
     fn first(self, floats: Self::Floats) -> f32;
-    /// Sets element `at`, counted through all vectors.
+    /// Sets element `at` of the concatenated vectors.
     fn put(self, vectors: &mut [Self::Floats], at: usize, value: f32);
-    /// The lane: the first where along > dart, but at most `last`. The vector: how many of `sums` are not above
-    /// `rest` in that lane. Returns 16 times the vector plus the lane.
+    /// Locates a sample in two-level cumulative sums and returns `16 * vector + lane`. `lane` is the first
+    /// lane in which `along > dart`, capped at `last`. `vector` is the number of `sums` that are at most
+    /// `rest` in that lane.
     fn hit(
         self,
         sums: &[Self::Floats],
@@ -103,7 +105,7 @@ pub trait Simd: Copy {
     ) -> usize;
 }
 
-/// Plain code.
+/// The scalar implementation.
 #[derive(Clone, Copy)]
 pub struct Portable;
 

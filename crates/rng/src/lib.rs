@@ -1,7 +1,8 @@
-//! The only place that makes randomness. Every stream has a name and a key; nothing is keyed by worker.
+//! Deterministic random streams, the only source of randomness in Dunlin. Streams are identified by a label
+//! and keys, never by worker.
 //!
-//! A stream is xoshiro256++ seeded from a hash of (seed, purpose, keys), so any rank can make any stream at any
-//! time: there is no state to save in a checkpoint and none to send.
+//! A stream is xoshiro256++ seeded from a hash of (seed, purpose, keys). Any rank can recreate any stream at
+//! any time, so there is no state to checkpoint or send.
 
 use rand_core::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -11,7 +12,8 @@ use twox_hash::XxHash3_64;
 #[derive(Clone, Debug)]
 pub struct Stream(Xoshiro256PlusPlus);
 
-/// The stream for `purpose` (a short word, unique in the program) and `keys` such as (block, epoch).
+/// Returns the stream for `purpose`, a short label unique within Dunlin, and `keys` such as (block, epoch).
+/// Changing a label changes the numbers, and therefore the trained models.
 ///
 /// # Examples
 /// ```
@@ -27,45 +29,46 @@ pub fn stream(seed: u64, purpose: &str, keys: &[u64]) -> Stream {
     Stream(Xoshiro256PlusPlus::seed_from_u64(hash))
 }
 
-/// How many cases a test of a property tries: `brief` of them, or `long` where `DUNLIN_TESTS=long` asks for all (`./check long`).
+/// Returns the number of cases for a property test: `long` if `DUNLIN_TESTS=long` is set (`./check long`),
+/// otherwise `brief`.
 pub fn cases(brief: usize, long: usize) -> usize {
     if std::env::var("DUNLIN_TESTS").is_ok_and(|wanted| wanted == "long") { long } else { brief }
 }
 
 impl Stream {
-    /// The next 64 random bits.
+    /// Returns the next 64 random bits.
     #[inline(always)]
     #[expect(clippy::should_implement_trait, reason = "not an iterator: it never ends")]
     pub fn next(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// Uniform in [0, 1), 53 bits.
+    /// Returns a uniform value in [0, 1) with 53 random bits.
     #[inline(always)]
     pub fn unit(&mut self) -> f64 {
         (self.next() >> 11) as f64 * (1.0 / (1u64 << 53) as f64)
     }
 
-    /// Uniform in [0, 1), 24 bits.
+    /// Returns a uniform value in [0, 1) with 24 random bits.
     #[inline(always)]
     pub fn unit_f32(&mut self) -> f32 {
         (self.next() >> 40) as f32 * (1.0 / (1u32 << 24) as f32)
     }
 
-    /// Uniform in 0..bound; the bias is below bound / 2^64. `bound` is at least 1.
+    /// Returns a uniform value in `0..bound`, with bias below bound / 2^64. `bound` must be at least 1.
     #[inline(always)]
     pub fn below(&mut self, bound: usize) -> usize {
         ((u128::from(self.next()) * bound as u128) >> 64) as usize
     }
 
-    /// Standard normal (Box and Muller; one of the pair is thrown away).
+    /// Returns a standard normal value (Box-Muller, discarding the second value).
     #[inline]
     pub fn normal(&mut self) -> f64 {
         let radius = (-2.0 * (1.0 - self.unit()).ln()).sqrt();
         radius * (std::f64::consts::TAU * self.unit()).cos()
     }
 
-    /// Puts `items` in random order (Fisher and Yates).
+    /// Shuffles `items` (Fisher-Yates).
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             items.swap(last, self.below(last + 1));
@@ -73,20 +76,20 @@ impl Stream {
     }
 }
 
-/// Sixteen streams of 32-bit numbers side by side, for loops that want many numbers and are made of vectors:
-/// xoshiro128++ (Blackman and Vigna 2019) in every lane, all seeded from one [`Stream`].
+/// Sixteen parallel streams of 32-bit numbers for vectorized loops. Each SIMD lane runs xoshiro128++
+/// (Blackman and Vigna 2019), seeded from one [`Stream`].
 #[derive(Clone, Debug)]
 pub struct Lanes([[u32; 16]; 4]);
 
 impl Lanes {
-    /// Takes the lanes' seeds from `stream`.
+    /// Seeds the lanes from `stream`.
     pub fn new(stream: &mut Stream) -> Lanes {
-        // An all-zero lane would stay zero; an odd word keeps it from that.
+        // An all-zero state would stay zero, so force one word to be odd.
         let mut word = |odd: u32| std::array::from_fn(|_| (stream.next() >> 32) as u32 | odd);
         Lanes([word(1), word(0), word(0), word(0)])
     }
 
-    /// The next number of every lane.
+    /// Returns the next number of each lane.
     #[inline(always)]
     #[expect(clippy::should_implement_trait, reason = "not an iterator: it never ends")]
     pub fn next(&mut self) -> [u32; 16] {

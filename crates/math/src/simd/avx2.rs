@@ -1,26 +1,26 @@
-//! Sixteen lanes in two registers.
+//! The AVX2 implementation, with sixteen lanes in two registers.
 //!
-//! There are too few registers to hold all vectors, so they lie in memory, and an element is set in its half of
-//! one vector alone: by a load, a choice and a store of the same width, which the next wide load need not wait for.
+//! There are too few registers for all vectors, so they stay in memory. Setting an element loads, blends and
+//! stores one whole register, so that the next wide load does not stall.
 #![allow(unsafe_code)]
 
 use super::Simd;
 use std::arch::x86_64::*;
 
-/// Proof that this processor has AVX2 and FMA: can only be made where they are enabled. That is why the calls below are safe;
-/// the loads and stores go through references to as many elements as they touch.
+/// A token proving that the CPU supports AVX2 and FMA. It can be created only where they are enabled, which
+/// makes the calls below safe. Loads and stores use references to arrays of the size they access.
 #[derive(Clone, Copy)]
 pub(super) struct Avx2(());
 
 impl Avx2 {
-    /// The proof.
+    /// Creates the token.
     #[target_feature(enable = "avx2,fma")]
     pub(super) fn enabled() -> Avx2 {
         Avx2(())
     }
 }
 
-/// Runs intrinsics whose feature the proof stands for.
+/// Runs intrinsics whose features the token guarantees.
 macro_rules! with_proof {
     ($e:expr) => {
         // SAFETY: the caller holds an `Avx2`, so the processor has AVX2 and FMA; pointers come from
@@ -29,10 +29,10 @@ macro_rules! with_proof {
     };
 }
 
-/// The eight elements from 7 − i on have all bits set at i alone.
+/// The eight elements starting at 7 − i form a mask for lane i.
 static ONE_LANE: [i32; 15] = [0, 0, 0, 0, 0, 0, 0, -1, 0, 0, 0, 0, 0, 0, 0];
 
-/// The two halves of sixteen elements.
+/// Splits sixteen elements into two halves.
 #[inline(always)]
 fn halves<T>(lanes: &[T; 16]) -> [&[T; 8]; 2] {
     let (halves, _) = lanes.as_chunks::<8>();
@@ -40,8 +40,8 @@ fn halves<T>(lanes: &[T; 16]) -> [&[T; 8]; 2] {
 }
 
 impl Avx2 {
-    /// Steps 1 and 2 of the prefix sums. Lanes that add nothing add 0 instead; the sums of what is not
-    /// negative are the same bits.
+    /// Performs steps 1 and 2 of the prefix sum. Inactive lanes add 0, which leaves nonnegative values
+    /// bitwise unchanged.
     #[inline(always)]
     fn scan_fours(self, floats: __m256) -> __m256 {
         with_proof!({
@@ -52,7 +52,7 @@ impl Avx2 {
         })
     }
 
-    /// max(count, 0) as floats.
+    /// Loads max(count, 0) as floats.
     #[inline(always)]
     fn count(self, counts: &[i32; 8]) -> __m256 {
         with_proof!({
@@ -61,13 +61,13 @@ impl Avx2 {
         })
     }
 
-    /// A bit for every lane that is not above `value`.
+    /// Returns a bit mask of the lanes that are at most `value`.
     #[inline(always)]
     fn half_at_most(self, floats: __m256, value: __m256) -> u32 {
         with_proof!(_mm256_movemask_ps(_mm256_cmp_ps::<_CMP_LE_OQ>(floats, value)) as u32)
     }
 
-    /// Lane `LANE` everywhere.
+    /// Broadcasts lane `LANE`.
     #[inline(always)]
     fn lane<const LANE: i32>(self, floats: __m256) -> __m256 {
         with_proof!(_mm256_permutevar8x32_ps(floats, _mm256_set1_epi32(LANE)))
@@ -146,7 +146,8 @@ impl Simd for Avx2 {
     #[inline(always)]
     fn scan(self, floats: [__m256; 2]) -> ([__m256; 2], [__m256; 2]) {
         let (low, high) = (self.scan_fours(floats[0]), self.scan_fours(floats[1]));
-        // The last lanes of the fours, side by side; steps 4 and 8 add them up in the network's order.
+        // Broadcast the last lane of each group of four. Steps 4 and 8 add them in the order of Sklansky's
+        // network.
         let (third, seventh) = (self.lane::<3>(low), self.lane::<7>(low));
         let (eleventh, fifteenth) = (self.lane::<3>(high), self.lane::<7>(high));
         with_proof!({
@@ -165,7 +166,7 @@ impl Simd for Avx2 {
     fn put(self, vectors: &mut [[__m256; 2]], at: usize, value: f32) {
         let half = &mut vectors.as_flattened_mut()[at / 8];
         let Some(here) = ONE_LANE[7 - at % 8..].first_chunk::<8>() else { return };
-        // By logic: compilers make a masked store of a blend, and the next load waits for that.
+        // Use bitwise operations: compilers turn a blend into a masked store, which stalls the next load.
         *half = with_proof!({
             let here = _mm256_castsi256_ps(_mm256_loadu_si256(here.as_ptr().cast()));
             let new = _mm256_and_ps(here, _mm256_set1_ps(value));
@@ -181,7 +182,7 @@ impl Simd for Avx2 {
         dart: [__m256; 2],
         last: usize,
     ) -> usize {
-        // Minus the number of sums that are not above the rest, by lane.
+        // For each lane, the negated count of sums that are at most `rest`.
         let mut vectors = [[0i32; 8]; 2];
         let mut above = 1 << last;
         for half in 0..2 {

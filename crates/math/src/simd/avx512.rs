@@ -1,23 +1,24 @@
-//! Sixteen lanes in one register.
+//! The AVX-512 implementation, with sixteen lanes in one register.
 #![allow(unsafe_code)]
 
 use super::Simd;
 use std::arch::x86_64::*;
 
-/// Proof that this processor has AVX-512 F, BW, DQ and VL: can only be made where they are enabled. That is
-/// why the calls below are safe; the loads and stores go through array references of the right size.
+/// A token proving that the CPU supports AVX-512 F, BW, DQ and VL. It can be created only where they are
+/// enabled, which makes the calls below safe. Loads and stores use references to arrays of the size they
+/// access.
 #[derive(Clone, Copy)]
 pub(super) struct Avx512(());
 
 impl Avx512 {
-    /// The proof.
+    /// Creates the token.
     #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl")]
     pub(super) fn enabled() -> Avx512 {
         Avx512(())
     }
 }
 
-/// Runs intrinsics whose features the proof stands for.
+/// Runs intrinsics whose features the token guarantees.
 macro_rules! with_proof {
     ($e:expr) => {
         // SAFETY: the caller holds an `Avx512`, so the processor has the features; pointers come from
@@ -26,7 +27,7 @@ macro_rules! with_proof {
     };
 }
 
-/// Elements of the vectors that fit in registers, by vector and lane.
+/// Element indices, by vector and lane, for the vectors that fit in registers.
 static ELEMENTS: [[i32; 16]; 8] = {
     let mut elements = [[0; 16]; 8];
     let mut at = 0;
