@@ -1,6 +1,7 @@
-//! How long decisions take, and what is lost where not every layout is considered.
+//! Measures decision latency and the quality lost by pruning layouts.
 //!
-//! `cargo run --release -p dunlin-spot --example decision_times [-- loss|all|smoke]`. Without a word: the times alone.
+//! Run `cargo run --release -p dunlin-spot --example decision_times [-- loss|all|smoke]`. Without an
+//! argument, it prints only the latencies.
 
 #![allow(clippy::print_stdout, reason = "it prints tables")]
 
@@ -14,35 +15,35 @@ use dunlin_spot::{Interval, Result};
 use std::time::Instant;
 
 const TRACE: &[u8] = include_bytes!("../data/p3_minutes.csv");
-/// Intervals that a plan looks ahead.
+/// Planning horizon, in intervals.
 const HORIZON: usize = 12;
 
-#[expect(clippy::disallowed_methods, reason = "it measures")]
-fn milliseconds<T>(of: impl FnOnce() -> T) -> (f64, T) {
+#[expect(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
+fn milliseconds<T>(run: impl FnOnce() -> T) -> (f64, T) {
     let start = Instant::now();
-    let value = of();
+    let value = run();
     (start.elapsed().as_secs_f64() * 1000.0, value)
 }
 
-/// Others want the machine too: the least of some runs, each cold, for as long as they are short.
-fn least(of: impl Fn() -> [f64; 2]) -> [f64; 2] {
-    let (mut best, mut spent) = (of(), 0.0);
+/// Returns the minimum over about 400 ms of cold runs, to filter out interference from other processes.
+fn fastest(run: impl Fn() -> [f64; 2]) -> [f64; 2] {
+    let (mut best, mut spent) = (run(), 0.0);
     while spent < 400.0 {
-        let again = of();
+        let again = run();
         spent += again[0] + again[1];
         best = [best[0].min(again[0]), best[1].min(again[1])];
     }
     best
 }
 
-/// An outlook like those of the shared trace.
+/// Returns an outlook that resembles the sample trace.
 fn outlook(event: f64) -> Outlook {
     let sizes: [f64; 6] = [0.5, 0.25, 0.12, 0.06, 0.04, 0.03];
     let side = |event: f64| std::iter::once(1.0 - event).chain(sizes.map(|size| size * event)).collect();
     Outlook { lost: side(event), gained: side(event) }
 }
 
-/// Some losses and gains, from `machines` on.
+/// Returns a path with some preemptions and arrivals, starting from `machines`.
 fn path(machines: u32) -> Vec<Interval> {
     let mut path = vec![Interval { before: machines, added: 0, removed: 3 }];
     for step in 1..HORIZON {
@@ -52,20 +53,20 @@ fn path(machines: u32) -> Vec<Interval> {
     path
 }
 
-/// A row of the table of times: of every kind of decision the first one and the next, one machine fewer and other chances, not so
-/// different that all is worked out anew.
+/// Prints one row of latencies. For each planner, it times a cold decision and then a second one with one
+/// machine fewer and a slightly different outlook, which can reuse cached results.
 fn times(profile: &Profile, machines: u32) {
     let costs = CostModel::new(profile);
     let now = machines - machines / 16;
     let standing = Standing { layout: profile.best(now - 4), owed_ms: 0.0 };
     let paths = [path(now), path(now - 1)];
-    let along = least(|| {
+    let along = fastest(|| {
         let mut planner = Planner::new(&costs, 60.0);
         [0, 1].map(|at| milliseconds(|| planner.plan(standing, &paths[at])).0)
     });
     let outlooks = [0.15, 0.17].map(|event| vec![outlook(event); HORIZON]);
     let chances = |timing: Timing| {
-        least(|| {
+        fastest(|| {
             let mut planner = Stochastic::new(Prices::new(&costs), 60.0, HORIZON, timing);
             [0, 1].map(|at| {
                 let certain = if timing == Timing::BeforeDraw { &[] } else { &paths[at][..1] };
@@ -92,15 +93,15 @@ fn times(profile: &Profile, machines: u32) {
     );
 }
 
-/// The shared trace with so many machines more, all of which stay, or with `times` as many of everything.
-fn like(whole: &Availability, more: u32, times: u32) -> Availability {
-    let counts: Vec<u32> = whole.counts().iter().map(|count| count * times + more).collect();
+/// Returns the trace with every count multiplied by `times` and increased by `more`.
+fn scaled_trace(full: &Availability, more: u32, times: u32) -> Availability {
+    let counts: Vec<u32> = full.counts().iter().map(|count| count * times + more).collect();
     Availability::from_counts(60_000, &counts)
 }
 
-/// Two planners along `trace`, each on its own books: one that considers few layouts of a large table, one that considers all.
-/// Prints what is lost: of what is trained, and of the value of the plan where both stand at the same place. Constants of migration
-/// are taken times `factor`: those of the synthetic profile outlast an interval where there are many machines.
+/// Replays `trace` with and without pruning, and prints the relative loss in samples trained and in plan
+/// value from the same state. Migration constants are scaled by `factor`, because at large sizes the
+/// synthetic profile's migrations outlast an interval.
 fn loss(machines: u32, factor: f64, name: &str, trace: &Availability, timing: Timing) -> Result<()> {
     let mut profile = synthetic(machines)?;
     profile.costs = profile.costs.scaled(factor);
@@ -109,9 +110,9 @@ fn loss(machines: u32, factor: f64, name: &str, trace: &Availability, timing: Ti
         let planner = Stochastic::new(Prices::new(&costs), 60.0, HORIZON, timing);
         all.map_or(planner.clone(), |all| planner.considering(all))
     };
-    let (mut few, mut many) = (planner(None), planner(Some(usize::MAX)));
+    let (mut pruned, mut exhaustive) = (planner(None), planner(Some(usize::MAX)));
     let mut forecaster = Kind::named("hazard")?.make(&Settings::default())?;
-    let mut books = [Account::new(&costs, 60.0), Account::new(&costs, 60.0)];
+    let mut accounts = [Account::new(&costs, 60.0), Account::new(&costs, 60.0)];
     let (mut samples, mut worst, mut sum) = ([0.0; 2], 0.0f64, 0.0);
     let seen = usize::from(timing == Timing::AfterDraw);
     for (now, &interval) in trace.intervals.iter().enumerate() {
@@ -124,13 +125,13 @@ fn loss(machines: u32, factor: f64, name: &str, trace: &Availability, timing: Ti
         let best = |planner: &mut Stochastic<'_>, standing| {
             planner.candidates(standing, interval.before, certain, &outlooks)[0]
         };
-        let here = books[0].standing();
-        let ours = best(&mut few, here);
-        let lost = 1.0 - ours.samples / best(&mut many, here).samples;
+        let here = accounts[0].standing();
+        let pruned_choice = best(&mut pruned, here);
+        let lost = 1.0 - pruned_choice.samples / best(&mut exhaustive, here).samples;
         (worst, sum) = (worst.max(lost), sum + lost);
-        let theirs = best(&mut many, books[1].standing());
-        samples[0] += books[0].migrate(interval, ours.layout).samples;
-        samples[1] += books[1].migrate(interval, theirs.layout).samples;
+        let exhaustive_choice = best(&mut exhaustive, accounts[1].standing());
+        samples[0] += accounts[0].migrate(interval, pruned_choice.layout).samples;
+        samples[1] += accounts[1].migrate(interval, exhaustive_choice.layout).samples;
         if seen == 0 {
             forecaster.observe(interval);
         }
@@ -139,8 +140,8 @@ fn loss(machines: u32, factor: f64, name: &str, trace: &Availability, timing: Ti
         "| {} | {factor} | {name} | {} | {} | {} | {:.3} % | {:.3} % | {:.3} % |",
         profile.name,
         if seen == 1 { "at-event" } else { "none" },
-        few.considered(),
-        many.considered(),
+        pruned.considered(),
+        exhaustive.considered(),
         100.0 * sum / trace.intervals.len() as f64,
         100.0 * worst,
         100.0 * (1.0 - samples[0] / samples[1]),
@@ -149,12 +150,13 @@ fn loss(machines: u32, factor: f64, name: &str, trace: &Availability, timing: Ti
 }
 
 fn main() -> Result<()> {
-    let word = std::env::args().nth(1).unwrap_or_default();
-    let smoke = word == "smoke";
-    if word != "loss" {
+    let mode = std::env::args().nth(1).unwrap_or_default();
+    let smoke = mode == "smoke";
+    if mode != "loss" {
         println!("milliseconds of a decision, cold (the next one)\n");
         println!(
-            "| profile | machines | layouts | considered | along a path | chances, no notice | at event |"
+            "| profile | machines | layouts | considered | point forecast | stochastic, no notice | at \
+             event |"
         );
         println!("|---|---|---|---|---|---|---|");
         for (name, _) in &BUILT_IN[..if smoke { 1 } else { BUILT_IN.len() }] {
@@ -164,17 +166,17 @@ fn main() -> Result<()> {
             times(&synthetic(*machines)?, *machines);
         }
     }
-    if word.is_empty() {
+    if mode.is_empty() {
         return Ok(());
     }
-    println!("\nwhat is lost by considering few layouts of a large table\n");
+    println!("\nloss from pruning the layouts of a large table\n");
     println!(
         "| profile | costs x | trace | notice | considered | of | plan value, mean | worst | trained |\n|---|---|---|---|---|---|---|---|---|"
     );
-    let whole = read(TRACE, "p3_minutes.csv", &ReadOptions::default())?.availability(60_000)?;
+    let full = read(TRACE, "p3_minutes.csv", &ReadOptions::default())?.availability(60_000)?;
     let minutes = |trace: Availability, from, to| trace.segment(from, if smoke { from + 3 } else { to });
     for timing in [Timing::BeforeDraw, Timing::AfterDraw] {
-        let part = |more, times, length: usize| minutes(like(&whole, more, times), 330, 330 + length);
+        let part = |more, times, length: usize| minutes(scaled_trace(&full, more, times), 330, 330 + length);
         loss(128, 1.0, "p3 + 96, 120 min", &part(96, 1, 120)?, timing)?;
         if smoke {
             return Ok(());

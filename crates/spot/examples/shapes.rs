@@ -1,4 +1,5 @@
-//! Makes the tables in `data/shapes`: layouts that nobody measured, simulated from the layers of a model and corrected by its measured ones.
+//! Generates the tables in `data/shapes`: unmeasured layouts, simulated from a model's layers and calibrated
+//! against its measured layouts.
 //!
 //! `cargo run --release -p dunlin-spot --example shapes -- gpt-1.5b > crates/spot/data/shapes/gpt-1.5b.csv`
 
@@ -8,8 +9,8 @@ use dunlin_spot::pipeline::{LayerTable, Measured, Settings, fit, shapes};
 use dunlin_spot::profile::Profile;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let name = std::env::args().nth(1).ok_or("a model is wanted: gpt-1.5b or gpt-6.7b")?;
-    let table = LayerTable::shipped(&name).ok_or(format!("no table of layers for {name}"))??;
+    let name = std::env::args().nth(1).ok_or("missing model: expected gpt-1.5b or gpt-6.7b")?;
+    let table = LayerTable::shipped(&name).ok_or(format!("no layer table for {name}"))??;
     let profile = Profile::built_in(&name)?;
     let batch_ms = 1e3 * f64::from(profile.global_batch);
     let rows = profile.measured().into_iter();

@@ -1,20 +1,22 @@
-//! What a layout wanted in an interval comes to: the bookkeeping that all policies share.
+//! Time and sample accounting for each interval, shared by all policies.
 
 use crate::cost::{Change, CostModel, Step};
 use crate::{Interval, Layout};
 
-/// What one interval was spent on. `useful + redone + migrating + idle` is the length of the interval: time of the job, not of machines.
+/// The breakdown of one interval. `useful + redone + migrating + idle` equals its length, in job time rather
+/// than machine time.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
 pub struct Spent {
-    /// The layout at the end of the interval; where pipelines differ, their number and the shallowest depth.
+    /// The layout at the end of the interval. If pipelines differ in depth, it gives their count and the
+    /// smallest depth.
     pub layout: Layout,
-    /// Machines that work in it.
+    /// Number of active machines.
     pub machines: u32,
     /// Samples trained and kept.
     pub samples: f64,
     /// Seconds of training that were kept.
     pub useful_s: f64,
-    /// Seconds of training that were lost and done again, and by which a loss slows work down.
+    /// Seconds spent repeating lost work, including slowdowns caused by a preemption.
     pub redone_s: f64,
     /// Seconds of migration, restarts and checkpoints.
     pub migrating_s: f64,
@@ -22,7 +24,7 @@ pub struct Spent {
     pub idle_s: f64,
 }
 
-/// The layout in force, and the migration still owed.
+/// The accounting state of a run: its current layout and outstanding migration time.
 #[derive(Clone, Debug)]
 pub struct Account<'a> {
     costs: &'a CostModel,
@@ -32,28 +34,28 @@ pub struct Account<'a> {
     started: bool,
 }
 
-/// A layout and the migration still owed on it: what a plan starts from.
+/// The starting state of a plan: a layout and its outstanding migration time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Standing {
-    /// The layout in force.
+    /// The current layout.
     pub layout: Layout,
     /// Milliseconds of migration that did not fit into the interval.
     pub owed_ms: f64,
 }
 
 impl<'a> Account<'a> {
-    /// Nothing runs yet.
+    /// Creates an account for an idle run.
     pub fn new(costs: &'a CostModel, interval_s: f64) -> Account<'a> {
         Account { costs, interval_s, layout: Layout::IDLE, owed_ms: 0.0, started: false }
     }
 
-    /// What is in force.
+    /// Returns the current layout and outstanding migration time.
     pub fn standing(&self) -> Standing {
         Standing { layout: self.layout, owed_ms: self.owed_ms }
     }
 
-    /// Spends `interval` with the layout `wanted`, which is adapted to the machines there are at its end, at the expected
-    /// cost of migration.
+    /// Accounts for `interval` at the expected migration cost, after adapting `wanted` to the machines
+    /// available at its end.
     pub fn migrate(&mut self, interval: Interval, wanted: Layout) -> Spent {
         let to = adapt(self.costs, wanted, interval.after());
         let step = Step { machines: interval.before, lost: interval.removed, from: self.layout, to };
@@ -61,8 +63,9 @@ impl<'a> Account<'a> {
         self.spend(to, cost, step.change())
     }
 
-    /// Spends an interval whose change of layout costs `cost_ms`. A migration on top of one that is not finished adds a
-    /// restart and takes its place. The first start of all is free: every policy has it, it is no migration.
+    /// Accounts for an interval whose layout change costs `cost_ms`. A migration that interrupts an
+    /// unfinished one replaces it and adds a restart. The initial start is free because every policy incurs
+    /// it.
     pub fn spend(&mut self, to: Layout, cost_ms: f64, change: Change) -> Spent {
         let cost_ms = if self.started { cost_ms } else { 0.0 };
         self.started |= !to.is_idle();
@@ -97,7 +100,7 @@ impl<'a> Account<'a> {
     }
 }
 
-/// The migration of an interval, with what was owed from before, milliseconds.
+/// Returns an interval's migration time in milliseconds, including time carried over from earlier intervals.
 pub(crate) fn total_ms(costs: &CostModel, owed_ms: f64, to: Layout, cost_ms: f64, change: Change) -> f64 {
     match (owed_ms > 0.0, cost_ms > 0.0) {
         (false, _) => cost_ms,
@@ -106,8 +109,9 @@ pub(crate) fn total_ms(costs: &CostModel, owed_ms: f64, to: Layout, cost_ms: f64
     }
 }
 
-/// What becomes of a plan when only `machines` are there: P stays, D shrinks; if not one pipeline is left, the deepest
-/// single pipeline of the table that fits. Of pipelines of two depths the fastest that are left of them.
+/// Shrinks `wanted` to fit on `machines` by keeping P and reducing D. If no pipeline of that depth fits,
+/// falls back to one pipeline on all machines, or to idle if the profile lacks that layout. A mixed layout
+/// shrinks to its fastest subset of pipelines that fits.
 pub fn adapt(costs: &CostModel, wanted: Layout, machines: u32) -> Layout {
     if wanted.machines() <= machines {
         return wanted;

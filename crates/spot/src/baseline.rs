@@ -1,12 +1,13 @@
-//! Systems of others as policies: Varuna (checkpoint and restart), Bamboo (redundant computing), Oobleck (pipelines of
-//! different depth).
+//! Models of other systems: Varuna (checkpoint and restart), Bamboo (redundant computation) and Oobleck
+//! (pipelines of different depths).
 //!
-//! [`Varuna`], [`Bamboo`] and [`Oobleck`] carry their ideas over to any model with a measured profile and to machines that come
-//! and go. No measurement of these systems on such a profile exists: their results are *modelled, unchecked*, and are to be
-//! shown with these words.
+//! [`Varuna`], [`Bamboo`] and [`Oobleck`] apply each system's approach to any measured profile on an elastic
+//! cluster. The real systems have not been measured on these profiles, so always display their results with
+//! [`LABEL`].
 //!
-//! `step` of a system says what an interval was spent on, in words too. Work that is lost later was counted as useful when it was done; the
-//! interval of the loss takes it back, so its samples and useful seconds may be below zero. Sums over time are right.
+//! Each `step` method returns the interval's time breakdown and an explanation. Work counts as useful when it
+//! is done and is subtracted in the interval in which it is lost. One interval's samples and useful seconds
+//! can therefore be negative, but totals are correct.
 
 pub mod bamboo;
 pub mod oobleck;
@@ -20,15 +21,15 @@ pub use bamboo::{Bamboo, BambooRules};
 pub use oobleck::{Oobleck, OobleckRules};
 pub use varuna::{Varuna, VarunaRules};
 
-/// What to write beside every result of [`Varuna`], [`Bamboo`] and [`Oobleck`].
+/// The caveat to display with every result of [`Varuna`], [`Bamboo`] and [`Oobleck`].
 pub const LABEL: &str = "modelled, unchecked";
 
-/// Seconds of migration that are still owed, paid before training goes on.
+/// Seconds of overhead that must elapse before training continues.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Debt(f64);
 
 impl Debt {
-    /// Pays from `seconds`; returns what was paid.
+    /// Pays off up to `seconds` and returns the amount paid.
     fn pay(&mut self, seconds: f64) -> f64 {
         let paid = self.0.min(seconds);
         self.0 -= paid;
@@ -36,7 +37,7 @@ impl Debt {
     }
 }
 
-/// "2 lost, 1 came".
+/// Describes the interval's preemptions and arrivals.
 fn events(interval: Interval) -> String {
     match (interval.removed, interval.added) {
         (0, 0) => "no change".into(),

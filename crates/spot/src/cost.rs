@@ -1,20 +1,22 @@
-//! What a change of layout costs, in milliseconds during which nothing is trained.
+//! The cost of a layout change, in milliseconds of lost training time.
 //!
-//! Five cases (Parcae's code; `../shared/papers/dsmlr-and-parcae.md` B5), the cheapest that serves is taken:
-//! - *none*: the same layout, and no working machine was lost;
-//! - *intra-stage*: the same P, every stage keeps at least D' machines: they are paired anew, no state moves;
-//! - *inter-stage*: the same P, some stage lacks machines: others take the role and copy that stage;
-//! - *pipeline*: P changes, layers move between machines;
-//! - *start*: nothing ran before, everything is fetched.
+//! The model follows Parcae's released code and uses the cheapest of five cases that applies:
+//! - *none*: the layout is unchanged and no active machine was preempted;
+//! - *intra-stage*: P is unchanged and every stage keeps at least D' machines, which regroup without moving
+//!   state;
+//! - *inter-stage*: P is unchanged but a stage is short of machines, so other machines copy that stage;
+//! - *pipeline*: P changes and layers move between machines;
+//! - *start*: the run was idle and must fetch all state.
 //!
-//! Who is lost is not known when a plan is made: [`CostModel::expected_ms`] is the exact mean over all equally likely sets of victims.
+//! The planner does not know which machines will be preempted, so [`CostModel::expected_ms`] averages over
+//! all equally likely sets of victims.
 
 pub mod corrected;
 mod pipeline;
 mod row;
 mod stage;
 
-use crate::chance::Chances;
+use crate::hypergeometric::Chances;
 use crate::profile::{Groups, MAX_MACHINES, Profile};
 use crate::{Error, Layout, Result};
 pub(crate) use corrected::Price;
@@ -22,85 +24,88 @@ pub(crate) use pipeline::Fetches;
 pub(crate) use row::{Row, Target};
 use std::collections::BTreeMap;
 
-/// Which price list: two worlds that are never mixed.
+/// The variant of the cost model. Results of the two variants are never combined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rules {
-    /// As published, with its quirks.
+    /// Parcae's published model, including its quirks.
     #[default]
     Published,
-    /// Done well: see [`corrected`].
+    /// A model of an efficient implementation; see [`corrected`].
     Corrected,
 }
 
 impl Rules {
-    /// The words of the command line.
+    /// The command-line name of each variant.
     pub const WORDS: [(&str, Rules); 2] = [("published", Rules::Published), ("corrected", Rules::Corrected)];
 
+    /// Parses a command-line name.
+    ///
     /// # Errors
-    /// Names what there is.
+    /// Returns [`Error::Usage`] if the name is unknown.
     pub fn parse(word: &str) -> Result<Rules> {
         let known = Rules::WORDS.iter().find(|(known, _)| *known == word);
         known.map(|(_, rules)| *rules).ok_or_else(|| {
             let words = Rules::WORDS.map(|(word, _)| word).join(", ");
-            Error::usage(format!("rules {word} are not known; there are {words}"))
+            Error::usage(format!("unknown rules '{word}': expected one of {words}"))
         })
     }
 
-    /// The word for it.
+    /// Returns the command-line name.
     pub fn word(self) -> &'static str {
         Rules::WORDS.iter().find(|(_, rules)| *rules == self).map_or("", |(word, _)| word)
     }
 }
 
-/// Whether communication groups are made for machines that join or for those that are left.
+/// Whether a layout change adds machines to the communication groups or only removes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Machines join: they must find each other first.
+    /// Machines join, which requires a rendezvous.
     Add,
     /// Machines only leave.
     Remove,
 }
 
-/// A change of layout that may be asked for.
+/// A proposed layout change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Step {
     /// Machines at the start of the interval; victims are drawn from them uniformly.
     pub machines: u32,
-    /// How many of them are lost.
+    /// Number of machines preempted.
     pub lost: u32,
     /// The layout at the start.
     pub from: Layout,
-    /// The layout wanted.
+    /// The target layout.
     pub to: Layout,
 }
 
 impl Step {
-    /// Newcomers or spares are needed if what is left of the working machines is too few.
+    /// Returns [`Change::Add`] if the target layout needs more than the surviving active machines.
     pub fn change(&self) -> Change {
         let left = self.from.machines().saturating_sub(self.lost);
         if self.to.machines() > left { Change::Add } else { Change::Remove }
     }
 }
 
-/// Times of the stages of one P.
+/// The partition and transfer times for one pipeline depth.
 #[derive(Clone, Debug)]
 struct Stages {
     /// Layers of each stage.
     cut: Vec<std::ops::Range<usize>>,
-    /// To copy the state of each stage, milliseconds.
+    /// Time to copy each stage's state, in milliseconds.
     copy_ms: Vec<f64>,
-    /// The different times among them, rising, 0 first; and which of them each stage has.
+    /// The distinct copy times in ascending order, starting with 0. `copy_time` holds each stage's index into
+    /// them.
     copy_times: Vec<f64>,
     copy_time: Vec<usize>,
-    /// The longest of them.
+    /// The longest copy time.
     longest_ms: f64,
-    /// All of them one after another.
+    /// The sum of all copy times.
     all_ms: f64,
     /// Bytes of state up to the end of each stage.
     ends: Vec<f64>,
 }
 
-/// The price list of a profile.
+/// The migration cost model of a profile.
 #[derive(Clone, Debug)]
 pub struct CostModel {
     profile: Profile,
@@ -112,12 +117,13 @@ pub struct CostModel {
 }
 
 impl CostModel {
-    /// The published price list of `profile`.
+    /// Creates the published cost model for `profile`.
     pub fn new(profile: &Profile) -> CostModel {
         CostModel::with_rules(profile, Rules::Published)
     }
 
-    /// The price list of `profile` by `rules`; corrected ones know the profile's shapes ([`Profile::with_shapes`]).
+    /// Creates a cost model with the given `rules`. Corrected rules include simulated layouts
+    /// ([`Profile::with_shapes`]).
     pub fn with_rules(profile: &Profile, rules: Rules) -> CostModel {
         let profile = match rules {
             Rules::Published => profile.without_shapes(),
@@ -131,43 +137,45 @@ impl CostModel {
         CostModel { profile, rules, hands_over: false, releases: false, stages, chances }
     }
 
-    /// The same for the layouts of the measured table alone.
+    /// Returns a copy restricted to the measured layouts.
     pub fn without_shapes(&self) -> CostModel {
         CostModel { profile: self.profile.without_shapes(), ..self.clone() }
     }
 
-    /// The same where a machine that goes hands its state over before: no stage is without a holder.
+    /// Sets whether preempted machines drain their state before leaving, so that no stage is lost.
     pub fn handing_over(self, hands_over: bool) -> CostModel {
         CostModel { hands_over, ..self }
     }
 
-    /// The same where machines without a role are released: those a layout needs besides the working ones come in that very interval.
+    /// Assumes that unused machines are released, so any additional machine must join in the interval that
+    /// needs it.
     pub fn releasing(self) -> CostModel {
         CostModel { releases: true, ..self }
     }
 
-    /// Machines that are ready when `lost` of `machines` are lost, `hit` of them working in `from`.
+    /// Returns the number of ready machines after `lost` of `machines` are preempted, of which `hit` were
+    /// active in `from`.
     pub(crate) fn ready(&self, machines: u32, lost: u32, hit: u32, from: Layout) -> u32 {
         if self.releases { from.machines().saturating_sub(hit) } else { machines.saturating_sub(lost) }
     }
 
-    /// The profile it was made of.
+    /// Returns the underlying profile.
     pub fn profile(&self) -> &Profile {
         &self.profile
     }
 
-    /// The world it belongs to.
+    /// Returns the variant of the cost model.
     pub fn rules(&self) -> Rules {
         self.rules
     }
 
-    /// The chances it was made with.
+    /// Returns the hypergeometric probability calculator.
     pub fn chances(&self) -> &Chances {
         &self.chances
     }
 
-    /// G(D, P, change): making the communication groups of a layout; by corrected rules they are made beforehand, the
-    /// fixed part remains.
+    /// Returns G(D, P, change), the time to create a layout's communication groups. Corrected rules create
+    /// them in advance and charge only the fixed part.
     pub fn groups_ms(&self, layout: Layout, change: Change) -> f64 {
         if self.rules == Rules::Corrected {
             return self.profile.costs.base_group_ms;
@@ -190,30 +198,31 @@ impl CostModel {
         self.profile.costs.base_group_ms + growing
     }
 
-    /// R(D, P, change): all processes start anew: rendezvous (when machines join), groups, building the model.
+    /// Returns R(D, P, change), the time to restart all processes: rendezvous (if machines join), creating
+    /// groups and building the model.
     pub fn restart_ms(&self, layout: Layout, change: Change) -> f64 {
         let costs = &self.profile.costs;
-        let meeting = if change == Change::Add { costs.rendezvous_ms + costs.extra_add_ms } else { 0.0 };
-        meeting
+        let rendezvous = if change == Change::Add { costs.rendezvous_ms + costs.extra_add_ms } else { 0.0 };
+        rendezvous
             + self.groups_ms(layout, change)
             + costs.process_ms
             + costs.build_ms(self.profile.on_gpus(layout).stages)
     }
 
-    /// Intra-stage migration to `layout`: groups and processes alone.
+    /// Returns the cost of an intra-stage migration to `layout`, which covers only groups and processes.
     pub fn intra_stage_ms(&self, layout: Layout) -> f64 {
         self.groups_ms(layout, Change::Remove) + self.profile.costs.process_ms
     }
 
-    /// Fetching the whole model, one stage after another.
+    /// Returns the time to fetch the whole model, one stage at a time.
     pub fn fetch_ms(&self, stages: u32) -> f64 {
         self.stages.get(&stages).map_or(0.0, |stages| stages.all_ms)
     }
 
-    /// The mean cost of `step` over all sets of victims, milliseconds.
+    /// Returns the mean cost of `step` over all sets of victims, in milliseconds.
     ///
-    /// `step.to` must fit on what is left and newcomers; idle costs nothing. A layout outside the profile's table is
-    /// priced by its groups and processes alone.
+    /// `step.to` must fit on the surviving and joining machines. Becoming idle is free. A layout that is not
+    /// in the profile is charged only for groups and processes.
     pub fn expected_ms(&self, step: Step) -> f64 {
         match self.rules {
             Rules::Published => self.published_ms(step),

@@ -1,26 +1,26 @@
-//! What can be wrong with what the user gives.
+//! Errors for invalid settings and input data.
 
 /// Results of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// An error of planning. Every text says the place, what was given, what is wrong and what is allowed.
+/// A planning error. Its message gives the location, the invalid value and the accepted values.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum Error {
-    /// A setting that cannot be: a number of machines, a horizon, a policy's name.
+    /// An invalid setting, such as a machine count, horizon or policy name.
     #[error("{0}")]
     Usage(String),
-    /// A trace, a profile or a layer table that cannot be used.
+    /// An invalid trace, profile or layer table.
     #[error("{0}")]
     Data(String),
 }
 
 impl Error {
-    /// [`Error::Usage`] from a text.
+    /// Creates an [`Error::Usage`].
     pub fn usage(text: impl Into<String>) -> Error {
         Error::Usage(text.into())
     }
 
-    /// [`Error::Data`] from a text.
+    /// Creates an [`Error::Data`].
     pub fn data(text: impl Into<String>) -> Error {
         Error::Data(text.into())
     }

@@ -1,8 +1,9 @@
-//! What the next intervals may bring.
+//! Forecasts of machine availability.
 //!
-//! A [`Forecaster`] is fed one [`Interval`] after another and may be asked at any time. It sees nothing else: no clock,
-//! no future. Two kinds of answer: a path of numbers (what the published planner wants), and for every coming interval
-//! the chances of how many machines are lost and gained in it. [`FORECASTERS`] lists them; [`score`] says how good they are.
+//! A [`Forecaster`] observes one [`Interval`] at a time, has no other input, and can be queried at any point.
+//! It returns either a point forecast of machine counts, which the published planner uses, or distributions
+//! of preemptions and arrivals per interval. [`FORECASTERS`] lists the implementations and [`score`]
+//! evaluates them.
 
 mod arima;
 mod hazard;
@@ -19,9 +20,10 @@ pub use smooth::{DampedHolt, Mean, Persistence, Smoothing};
 
 use crate::{Error, Interval, Result};
 
-/// The chances of one coming interval: `lost[k]` is the probability that k machines are lost, `gained[k]` that k come.
-/// Both sum to 1; losses and gains are taken as independent, and independent of the number of machines but for the
-/// obvious bounds (nobody loses more than there are; nothing above the ceiling is gained).
+/// The distributions of preemptions and arrivals in one future interval.
+///
+/// Each sums to 1. They are assumed independent of each other and of the machine count, except that the count
+/// stays between zero and the ceiling.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outlook {
     /// Probability of losing 0, 1, 2, ... machines.
@@ -31,35 +33,36 @@ pub struct Outlook {
 }
 
 impl Outlook {
-    /// Certain numbers.
+    /// Creates an outlook in which the given counts have probability 1.
     pub fn certain(lost: u32, gained: u32) -> Outlook {
-        let sure = |number: u32| {
+        let point_mass = |number: u32| {
             let mut chances = vec![0.0; number as usize + 1];
             chances[number as usize] = 1.0;
             chances
         };
-        Outlook { lost: sure(lost), gained: sure(gained) }
+        Outlook { lost: point_mass(lost), gained: point_mass(gained) }
     }
 }
 
 /// Predicts the number of machines.
 pub trait Forecaster: Send {
-    /// The word for it in tables and on the command line.
+    /// Returns the name used in tables and on the command line.
     fn name(&self) -> &'static str;
 
-    /// The number of machines above which none is gained, if one is known. Default: none.
+    /// Returns the maximum machine count, if known. The default is `None`.
     fn ceiling(&self) -> Option<u32> {
         None
     }
 
-    /// Takes in what happened in the interval that has just ended.
+    /// Records the interval that just ended.
     fn observe(&mut self, seen: Interval);
 
-    /// Machines at the end of each of the next `horizon` intervals. Before anything was seen: zeros.
+    /// Predicts the machine count at the end of each of the next `horizon` intervals. Returns zeros before
+    /// the first observation.
     fn counts(&mut self, horizon: usize) -> Vec<u32>;
 
-    /// The chances of each of the next `horizon` intervals. Default: the path of [`counts`](Self::counts), taken as
-    /// certain. `now` is the number of machines the path starts from.
+    /// Predicts the distributions for the next `horizon` intervals, starting from `now` machines. The default
+    /// treats [`counts`](Self::counts) as certain.
     fn outlook(&mut self, now: u32, horizon: usize) -> Vec<Outlook> {
         let mut before = now;
         let changes = self.counts(horizon).into_iter().map(|after| {
@@ -71,19 +74,18 @@ pub trait Forecaster: Send {
     }
 }
 
-/// What a forecaster is told before it sees anything.
+/// The configuration of a forecaster.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Settings {
-    /// Intervals that a fitted forecaster looks back (H). Default: for `parcae` what [`history_for`] says, 12 for the
-    /// others.
+    /// Length of the history window (H), in intervals. Default: [`history_for`] for `parcae`, otherwise 12.
     pub history: Option<usize>,
-    /// Most machines there can be; numbers above are never predicted. Default: not known.
+    /// Upper bound on predicted machine counts. Default: unknown.
     pub capacity: Option<u32>,
-    /// `parcae` alone: predictions are kept within these, if the machines seen are. Default: 8 to 32.
+    /// For `parcae` only: the range to which predictions are clipped. Default: 8 to 32.
     pub clip: (u32, u32),
-    /// `parcae` alone: predictions below this become it. Default: 0; the published plans of one model use 12.
+    /// For `parcae` only: a lower bound on predictions. Default: 0; the published plans for one model use 12.
     pub lowest: u32,
-    /// Seed of the forecasters that draw.
+    /// Seed for randomized forecasters.
     pub seed: u64,
 }
 
@@ -94,20 +96,20 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Refuses what cannot be.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// [`Error::Usage`] with the setting, what was given and what is allowed.
+    /// Returns [`Error::Usage`] if `history` or `clip` is out of range.
     pub fn check(&self) -> Result<()> {
         if self.history.is_some_and(|history| !(1..=MOST_HISTORY).contains(&history)) {
             let history = self.history.unwrap_or(0);
             return Err(Error::usage(format!(
-                "a history of {history} intervals; from 1 to {MOST_HISTORY} are allowed"
+                "a history of {history} intervals is invalid: expected 1 to {MOST_HISTORY}"
             )));
         }
         if self.clip.0 > self.clip.1 {
             return Err(Error::usage(format!(
-                "clip {}..{}; the first must not be above the second",
+                "clip {}..{} is invalid: the lower bound exceeds the upper bound",
                 self.clip.0, self.clip.1
             )));
         }
@@ -115,40 +117,40 @@ impl Settings {
     }
 }
 
-/// Most intervals that a fitted forecaster looks back.
+/// Maximum length of the history window, in intervals.
 pub const MOST_HISTORY: usize = 1000;
 
-/// A forecaster by its word.
+/// A named forecaster type.
 pub struct Kind {
-    /// The word for it in tables and on the command line.
+    /// The name used in tables and on the command line.
     pub name: &'static str,
-    /// What it does, in one line.
+    /// A one-line description.
     pub summary: &'static str,
     make: fn(&Settings) -> Box<dyn Forecaster>,
 }
 
 /// All forecasters.
 pub const FORECASTERS: &[Kind] = &[
-    Kind { name: "persistence", summary: "the last number", make: |s| Box::new(Persistence::new(s)) },
-    Kind { name: "mean", summary: "the mean of the last H numbers", make: |s| Box::new(Mean::new(s)) },
+    Kind { name: "persistence", summary: "the last machine count", make: |s| Box::new(Persistence::new(s)) },
+    Kind { name: "mean", summary: "the mean of the last H counts", make: |s| Box::new(Mean::new(s)) },
     Kind {
         name: "smoothing",
-        summary: "exponential smoothing, fitted to the last H numbers",
+        summary: "exponential smoothing, fitted to the last H counts",
         make: |s| Box::new(Smoothing::new(s)),
     },
     Kind {
         name: "holt",
-        summary: "Holt's linear trend, damped, fitted to the last H numbers",
+        summary: "Holt's damped linear trend, fitted to the last H counts",
         make: |s| Box::new(DampedHolt::new(s)),
     },
     Kind {
         name: "arima",
-        summary: "ARIMA(1,1,0) with drift, fitted to the last H numbers",
+        summary: "ARIMA(1,1,0) with drift, fitted to the last H counts",
         make: |s| Box::new(Arima::new(s, true)),
     },
     Kind {
         name: "arima-nodrift",
-        summary: "ARIMA(1,1,0) without drift, fitted to the last H numbers",
+        summary: "ARIMA(1,1,0) without drift, fitted to the last H counts",
         make: |s| Box::new(Arima::new(s, false)),
     },
     Kind {
@@ -158,26 +160,26 @@ pub const FORECASTERS: &[Kind] = &[
     },
     Kind {
         name: "hazard",
-        summary: "chances of losses and gains by time since the last, with batch sizes, learned as they come",
+        summary: "hazard rates and batch sizes of preemptions and arrivals, learned online",
         make: |s| Box::new(Hazard::new(s)),
     },
 ];
 
 impl Kind {
-    /// The forecaster called `name`.
+    /// Looks up a forecaster by name.
     ///
     /// # Errors
-    /// [`Error::Usage`] with the names there are.
+    /// Returns [`Error::Usage`] if the name is unknown.
     pub fn named(name: &str) -> Result<&'static Kind> {
         let names = || FORECASTERS.iter().map(|kind| kind.name).collect::<Vec<_>>().join(", ");
         let found = FORECASTERS.iter().find(|kind| kind.name == name);
-        found.ok_or_else(|| Error::usage(format!("no forecaster `{name}`; there are {}", names())))
+        found.ok_or_else(|| Error::usage(format!("unknown forecaster `{name}`: expected one of {}", names())))
     }
 
-    /// A new one that has seen nothing.
+    /// Creates a forecaster with no observations.
     ///
     /// # Errors
-    /// Those of [`Settings::check`].
+    /// Returns the errors of [`Settings::check`].
     pub fn make(&self, settings: &Settings) -> Result<Box<dyn Forecaster>> {
         settings.check()?;
         Ok((self.make)(settings))

@@ -1,9 +1,8 @@
-//! What happens in one interval of time, and how machines may be laid out.
+//! Availability intervals and pipeline layouts.
 
 use serde::{Deserialize, Serialize};
 
-/// One interval: the machines at its start, and how many came and went within it. What happens inside is merged:
-/// arrivals and losses of one interval are taken together.
+/// One time interval: the initial machine count and the total arrivals and preemptions during it.
 ///
 /// # Examples
 /// ```
@@ -15,19 +14,19 @@ use serde::{Deserialize, Serialize};
 pub struct Interval {
     /// Machines at the start.
     pub before: u32,
-    /// Machines that came.
+    /// Machines that arrived.
     pub added: u32,
-    /// Machines that were taken away; at most `before + added`.
+    /// Machines that were preempted; at most `before + added`.
     pub removed: u32,
 }
 
 impl Interval {
-    /// Machines at the end.
+    /// Returns the machine count at the end.
     pub fn after(&self) -> u32 {
         (self.before + self.added).saturating_sub(self.removed)
     }
 
-    /// True if no machine came or went.
+    /// Returns whether there were no arrivals or preemptions.
     pub fn is_quiet(&self) -> bool {
         self.added == 0 && self.removed == 0
     }
@@ -36,17 +35,17 @@ impl Interval {
 /// Pipelines of one depth.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Run {
-    /// How many there are.
+    /// Number of pipelines.
     pub pipelines: u32,
-    /// Stages of each.
+    /// Stages per pipeline.
     pub stages: u32,
 }
 
 impl Run {
-    /// Nothing.
+    /// The empty group of pipelines.
     pub const NONE: Run = Run { pipelines: 0, stages: 0 };
 
-    /// Machines that work.
+    /// Returns the number of active machines.
     pub fn machines(&self) -> u32 {
         self.pipelines * self.stages
     }
@@ -56,29 +55,30 @@ impl Run {
     }
 }
 
-/// A layout: `pipelines` x `stages` machines work, the others are spare. (0, 0) is idle: nothing fits, or nobody is
-/// there. An *asymmetric* layout has pipelines of a second depth beside them.
+/// A layout of `pipelines` x `stages` active machines; other machines are spares. (0, 0) is the idle layout.
+/// A *mixed* layout also has pipelines of a second depth.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Layout {
     /// Pipelines (D): replicas of the model that share the data.
     pub pipelines: u32,
     /// Stages of each pipeline (P): parts of the model.
     pub stages: u32,
-    /// Deeper pipelines beside them; none in a symmetric layout.
+    /// Additional, deeper pipelines. Empty unless the layout is mixed.
     #[serde(default, skip_serializing_if = "Run::is_none")]
     pub deeper: Run,
 }
 
 impl Layout {
-    /// No pipeline at all.
+    /// The layout with no pipelines.
     pub const IDLE: Layout = Layout::new(0, 0);
 
-    /// `pipelines` x `stages`.
+    /// Creates a layout of a single depth.
     pub const fn new(pipelines: u32, stages: u32) -> Layout {
         Layout { pipelines, stages, deeper: Run::NONE }
     }
 
-    /// Pipelines of two depths, in any order; symmetric if one of the two has no machine or both are as deep.
+    /// Creates a layout from two (pipelines, stages) pairs in any order. It has a single depth if one pair is
+    /// empty or the depths are equal.
     ///
     /// # Examples
     /// ```
@@ -101,7 +101,7 @@ impl Layout {
         Layout { pipelines: low.0, stages: low.1, deeper: Run { pipelines: high.0, stages: high.1 } }
     }
 
-    /// The layout of a text: `3x7`, `3x7+1x9` (rising depths); none for any other.
+    /// Parses `3x7` or `3x7+1x9` (ascending depths). Returns `None` for any other form.
     pub fn parse(text: &str) -> Option<Layout> {
         let run = |text: &str| {
             let (pipelines, stages) = text.split_once('x')?;
@@ -117,39 +117,39 @@ impl Layout {
         (layout.to_string() == text).then_some(layout)
     }
 
-    /// Its pipelines by depth: none, one or two runs.
+    /// Returns the pipelines grouped by depth, in at most two groups.
     pub fn runs(&self) -> impl Iterator<Item = Run> + use<> {
         let first = Run { pipelines: self.pipelines, stages: self.stages };
         [first, self.deeper].into_iter().filter(|run| run.machines() > 0)
     }
 
-    /// Pipelines of that depth.
+    /// Returns the number of pipelines with the given depth.
     pub fn pipelines_of(&self, stages: u32) -> u32 {
         self.runs().find(|run| run.stages == stages).map_or(0, |run| run.pipelines)
     }
 
-    /// Pipelines of any depth.
+    /// Returns the total number of pipelines.
     pub fn all_pipelines(&self) -> u32 {
         self.runs().map(|run| run.pipelines).sum()
     }
 
-    /// True if there are pipelines of two depths.
+    /// Returns whether the layout has two depths.
     pub fn is_mixed(&self) -> bool {
         !self.deeper.is_none()
     }
 
-    /// The pipelines that this layout and another have both.
+    /// Returns the pipelines that both layouts contain.
     pub fn common(&self, other: Layout) -> Layout {
         let each = |run: Run| (run.pipelines.min(other.pipelines_of(run.stages)), run.stages);
         Layout::mixed(each(Run { pipelines: self.pipelines, stages: self.stages }), each(self.deeper))
     }
 
-    /// Machines that work.
+    /// Returns the number of active machines.
     pub fn machines(&self) -> u32 {
         self.pipelines * self.stages + self.deeper.machines()
     }
 
-    /// True if nothing works.
+    /// Returns whether no machine is active.
     pub fn is_idle(&self) -> bool {
         self.machines() == 0
     }

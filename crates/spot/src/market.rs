@@ -1,7 +1,7 @@
-//! What machines cost, interval by interval.
+//! Instance costs per interval.
 //!
-//! A [`PriceSeries`] says what a machine costs in each zone over time; a [`Market`] joins it with a trace: a [`Bill`] for every
-//! interval says what so many of the machines that are there cost.
+//! A [`PriceSeries`] holds the price in each zone over time. A [`Market`] combines it with a trace to produce
+//! one [`Bill`] per interval, which gives the cost of renting any number of the available machines.
 
 mod series;
 
@@ -11,7 +11,7 @@ use crate::trace::{Availability, ByZone};
 use crate::{Error, Interval, Result};
 pub use series::PriceSeries;
 
-/// What the machines of an interval cost, the cheapest first.
+/// The prices of the machines in one interval, cheapest first.
 ///
 /// # Examples
 /// ```
@@ -22,21 +22,22 @@ pub use series::PriceSeries;
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Bill {
-    /// (machines, dollars an hour for each), cheapest first.
+    /// (machines, dollars per machine-hour), cheapest first.
     groups: Vec<(u32, f64)>,
-    /// Dollars an hour for machines that boot: paid, whatever is used.
+    /// Dollars per hour for booting machines, which are always charged.
     booting: f64,
 }
 
 impl Bill {
-    /// Of groups of (machines, dollars an hour for each), in any order.
+    /// Creates a bill from (machines, dollars per machine-hour) groups in any order.
     pub fn new(mut groups: Vec<(u32, f64)>) -> Bill {
         groups.retain(|group| group.0 > 0);
         groups.sort_by(|a, b| a.1.total_cmp(&b.1));
         Bill { groups, booting: 0.0 }
     }
 
-    /// Dollars an hour if `machines` are rented: the cheapest. More than there are cost as much as the dearest.
+    /// Returns the hourly cost of the cheapest `machines` machines. Any beyond those available are charged
+    /// the highest price.
     pub fn dollars_per_hour(&self, machines: u32) -> f64 {
         let mut left = machines;
         let mut sum = self.booting;
@@ -48,12 +49,12 @@ impl Bill {
         sum + f64::from(left) * self.groups.last().map_or(0.0, |group| group.1)
     }
 
-    /// Dollars an hour for all that are there.
+    /// Returns the hourly cost of all available machines.
     pub fn of_all(&self) -> f64 {
         self.groups.iter().map(|&(count, dollars)| f64::from(count) * dollars).sum()
     }
 
-    /// Machines that the bill has prices for.
+    /// Returns the number of machines on the bill.
     pub fn machines(&self) -> u32 {
         self.groups.iter().map(|group| group.0).sum()
     }
@@ -67,12 +68,13 @@ pub struct Market {
 }
 
 impl Market {
-    /// The bills of `trace` (as it was read, without `supply`), whose machines stand in `zones` if that is known, at the prices of `series`, or
-    /// of `dollars` if there is none. Machines that stay have the price of `dollars`; those that boot are paid.
+    /// Computes the bills for `trace`, to which `supply` must not have been applied yet.
+    ///
+    /// Spot prices come from `series`, matched by `zones` if given, or else from `dollars`. On-demand prices
+    /// always come from `dollars`. Booting machines are charged.
     ///
     /// # Errors
-    /// [`Error::Usage`] if it is not clear which price a machine has: several zones with prices and a trace that names none, a
-    /// zone of the trace without a price; those of [`Supply::check`].
+    /// Returns [`Error::Usage`] if a machine's price is ambiguous or missing, or if [`Supply::check`] fails.
     pub fn new(
         series: Option<&PriceSeries>,
         trace: &Availability,
@@ -81,18 +83,18 @@ impl Market {
         supply: Supply,
     ) -> Result<Market> {
         let usable = supply.usable(trace)?;
-        let priced = series.map(|series| matched(series, zones)).transpose()?;
+        let priced = series.map(|series| match_zones(series, zones)).transpose()?;
         let seconds = trace.interval_ms as f64 / 1000.0;
         let bill = |(at, (interval, usable)): (usize, (&Interval, &Interval))| {
             let (from_s, to_s) = (at as f64 * seconds, (at + 1) as f64 * seconds);
-            let there = interval.after();
+            let available = interval.after();
             let mut groups = match &priced {
-                None => vec![(there, dollars.spot)],
-                Some(priced) => priced.groups(at, there, from_s, to_s),
+                None => vec![(available, dollars.spot)],
+                Some(priced) => priced.groups(at, available, from_s, to_s),
             };
             let sum: f64 = groups.iter().map(|&(count, dollars)| f64::from(count) * dollars).sum();
-            let booting = there.saturating_sub(usable.after().saturating_sub(supply.on_demand));
-            let mean = if there > 0 { sum / f64::from(there) } else { 0.0 };
+            let booting = available.saturating_sub(usable.after().saturating_sub(supply.on_demand));
+            let mean = if available > 0 { sum / f64::from(available) } else { 0.0 };
             groups.push((supply.on_demand, dollars.on_demand));
             Bill { booting: f64::from(booting) * mean, ..Bill::new(groups) }
         };
@@ -100,26 +102,26 @@ impl Market {
         Ok(Market { bills, zones: series.map_or(1, |series| series.zones().count()) })
     }
 
-    /// The bill of every interval.
+    /// Returns the bill of each interval.
     pub fn bills(&self) -> &[Bill] {
         &self.bills
     }
 
-    /// How many zones have prices.
+    /// Returns the number of zones with prices.
     pub fn zones(&self) -> usize {
         self.zones
     }
 }
 
-/// A price series and where the machines stand: in one zone, or each in a known one.
-struct Priced<'a> {
+/// A price series with the machines' locations: either a single zone or a count per zone.
+struct ZonePrices<'a> {
     series: &'a PriceSeries,
     only: Option<&'a str>,
     zones: Option<&'a ByZone>,
 }
 
-/// Finds out which zone's price every machine has.
-fn matched<'a>(series: &'a PriceSeries, zones: Option<&'a ByZone>) -> Result<Priced<'a>> {
+/// Matches the zones of a trace to the zones of a price series.
+fn match_zones<'a>(series: &'a PriceSeries, zones: Option<&'a ByZone>) -> Result<ZonePrices<'a>> {
     let names: Vec<&str> = series.zones().collect();
     let zones = zones.filter(|zones| zones.names().next().is_some());
     let (only, zones) = match (names.as_slice(), zones) {
@@ -127,8 +129,8 @@ fn matched<'a>(series: &'a PriceSeries, zones: Option<&'a ByZone>) -> Result<Pri
         ([only], None) => (Some(*only), None),
         (_, None) => {
             return Err(Error::usage(format!(
-                "there are prices of zones {}, but the trace does not say where its machines stand; prices of one zone, or \
-                 event rows `ms,add,machine,zone`, are wanted",
+                "the prices cover zones {}, but the trace has no zones; provide prices for one zone, or \
+                 trace rows of the form `ms,add,machine,zone`",
                 names.join(", ")
             )));
         }
@@ -137,36 +139,37 @@ fn matched<'a>(series: &'a PriceSeries, zones: Option<&'a ByZone>) -> Result<Pri
     if let Some(zones) = zones {
         if zones.some_unnamed() {
             return Err(Error::usage(
-                "some machines of the trace have a zone and some have none; all or none is wanted",
+                "some machines of the trace have a zone and others do not; specify a zone for all or none",
             ));
         }
         if let Some(zone) = zones.names().find(|zone| !names.contains(zone)) {
             let names = names.join(", ");
             return Err(Error::usage(format!(
-                "zone {zone} of the trace has no price; there are prices of {names}"
+                "zone {zone} of the trace has no price; prices are available for {names}"
             )));
         }
     }
-    Ok(Priced { series, only, zones })
+    Ok(ZonePrices { series, only, zones })
 }
 
-impl Priced<'_> {
-    /// (machines, dollars an hour for each) of interval `at`, in which there are `there` machines.
-    fn groups(&self, at: usize, there: u32, from_s: f64, to_s: f64) -> Vec<(u32, f64)> {
+impl ZonePrices<'_> {
+    /// Returns (machines, dollars per machine-hour) groups for interval `at`, which has `available` machines.
+    fn groups(&self, at: usize, available: u32, from_s: f64, to_s: f64) -> Vec<(u32, f64)> {
         let price = |zone: &str| self.series.mean(zone, from_s, to_s).unwrap_or(0.0);
         let Some(zones) = self.zones else {
-            return vec![(there, price(self.only.unwrap_or("")))];
+            return vec![(available, price(self.only.unwrap_or("")))];
         };
         let mut groups: Vec<(u32, f64)> = zones.at(at).map(|(zone, count)| (count, price(zone))).collect();
-        // A trace that was changed after it was read has other numbers: the zone of most machines takes the difference.
+        // If the trace was modified after reading, the counts differ. The largest zone absorbs the
+        // difference.
         let sum: u32 = groups.iter().map(|group| group.0).sum();
-        let mut over = sum.saturating_sub(there);
-        while let Some(most) = groups.iter_mut().max_by_key(|group| group.0).filter(|_| over > 0) {
-            let less = over.min(most.0.max(1));
-            (most.0, over) = (most.0.saturating_sub(less), over - less);
+        let mut over = sum.saturating_sub(available);
+        while let Some(largest) = groups.iter_mut().max_by_key(|group| group.0).filter(|_| over > 0) {
+            let less = over.min(largest.0.max(1));
+            (largest.0, over) = (largest.0.saturating_sub(less), over - less);
         }
-        if let Some(most) = groups.iter_mut().max_by_key(|group| group.0) {
-            most.0 += there.saturating_sub(sum);
+        if let Some(largest) = groups.iter_mut().max_by_key(|group| group.0) {
+            largest.0 += available.saturating_sub(sum);
         }
         groups
     }

@@ -1,48 +1,49 @@
-//! What a plan is for: samples, dollars per sample, or being done in time.
+//! Planning objectives: throughput, cost per sample, or meeting a deadline.
 //!
-//! The planner adds up the value of intervals. With s the samples of an interval and $ the dollars for the machines of its layout (the others
-//! are released and cost nothing):
+//! The planner sums the value of each interval. Let s be its samples and $ the cost of its active machines;
+//! unused machines are released and cost nothing.
 //!
 //! ```text
 //! samples          s
-//! dollars          λ s − $          λ: what a sample is worth
-//! deadline S@H     P(S samples within H hours) − 0.01 × dollars / most dollars
+//! dollars          λ s − $          λ: the value of a sample
+//! deadline S@H     P(S samples within H hours) − 0.01 × dollars / maximum dollars
 //! ```
 //!
-//! *Dollars.* Fewest dollars per sample is a fraction; it is least for the plan that makes λ s − $ largest where λ is that very
-//! fraction (Dinkelbach 1967). λ is taken from the books: [`HEADROOM`] times dollars so far / samples so far, which begin with an
-//! hour of the layout that is cheapest at first. At λ itself training is worth as much as waiting, and a plan of an hour could not
-//! pay for a start: hence the headroom. Whoever knows what samples are worth gives it, and λ is that.
+//! *Dollars.* The plan that minimizes cost per sample also maximizes λ s − $ when λ equals that minimum
+//! (Dinkelbach 1967). λ is [`HEADROOM`] times the cost per sample so far, with totals initialized to one hour
+//! of the initially cheapest layout. Without headroom, training would be worth the same as waiting, and a
+//! one-hour plan could never recover its startup cost. A user who knows the value of a sample can set λ
+//! directly.
 //!
-//! *Deadline.* The chance comes first; money decides between plans of nearly the same. Most dollars are those of all machines for all
-//! the time, so no more than [`MONEY`] of chance is ever given up for money, and a run whose chance is smaller than what it
-//! costs is given up.
+//! *Deadline.* The probability of finishing dominates, and cost breaks near-ties. Maximum dollars is the cost
+//! of all machines for the whole period, so at most [`MONEY`] of probability is traded for cost. A run is
+//! abandoned if its probability of finishing is below its cost term.
 
 use crate::{Error, Result};
 
-/// λ is so many times what a sample has cost.
+/// The ratio of λ to the cost per sample so far.
 pub const HEADROOM: f64 = 1.1;
-/// How much chance may be given up for the whole of the money.
+/// The weight of the maximum cost, in units of probability.
 pub const MONEY: f64 = 0.01;
-/// Largest numbers that an objective may name.
-const MOST: f64 = 1e15;
-/// Longest time to a deadline, hours: eleven years.
-const MOST_HOURS: f64 = 1e5;
+/// Maximum sample count or value in an objective.
+const MAX_VALUE: f64 = 1e15;
+/// Maximum time to a deadline, in hours (eleven years).
+const MAX_HOURS: f64 = 1e5;
 
-/// What a plan makes most of.
+/// The quantity that a plan optimizes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub enum Objective {
     /// Samples trained.
     #[default]
     Samples,
-    /// As few dollars per sample as can be; or, if it is known what a million samples are worth, that worth less the dollars.
+    /// Minimum cost per sample or, if `per_million` is set, maximum sample value minus cost.
     Dollars {
-        /// Dollars that a million samples are worth.
+        /// The value of a million samples, in dollars.
         per_million: Option<f64>,
     },
-    /// The chance to have so many samples in time.
+    /// The probability of training `samples` samples before the deadline.
     Deadline {
-        /// Samples wanted.
+        /// Target number of samples.
         samples: f64,
         /// Seconds from the start.
         seconds: f64,
@@ -50,10 +51,11 @@ pub enum Objective {
 }
 
 impl Objective {
-    /// From a word: `samples`, `dollars`, `dollars:12.5` (a million samples are worth so much), `deadline:2e7@6` (samples, hours).
+    /// Parses `samples`, `dollars`, `dollars:12.5` (the value of a million samples) or `deadline:2e7@6`
+    /// (samples and hours).
     ///
     /// # Errors
-    /// [`Error::Usage`] with what was given and what is allowed.
+    /// Returns [`Error::Usage`] if the syntax is invalid or a number is out of range.
     ///
     /// # Examples
     /// ```
@@ -62,26 +64,27 @@ impl Objective {
     /// assert_eq!(day, Objective::Deadline { samples: 2e7, seconds: 86_400.0 });
     /// assert!(Objective::parse("deadline:0@24").is_err());
     /// ```
-    pub fn parse(word: &str) -> Result<Objective> {
-        let number = |text: &str, most: f64| {
-            text.trim().parse::<f64>().ok().filter(|value| *value > 0.0 && *value <= most)
+    pub fn parse(spec: &str) -> Result<Objective> {
+        let number = |text: &str, max: f64| {
+            text.trim().parse::<f64>().ok().filter(|value| *value > 0.0 && *value <= max)
         };
-        let found = match word.split_once(':') {
-            None if word == "samples" => Some(Objective::Samples),
-            None if word == "dollars" => Some(Objective::Dollars { per_million: None }),
+        let found = match spec.split_once(':') {
+            None if spec == "samples" => Some(Objective::Samples),
+            None if spec == "dollars" => Some(Objective::Dollars { per_million: None }),
             Some(("dollars", worth)) => {
-                number(worth, MOST).map(|worth| Objective::Dollars { per_million: Some(worth) })
+                number(worth, MAX_VALUE).map(|worth| Objective::Dollars { per_million: Some(worth) })
             }
             Some(("deadline", rest)) => rest.split_once('@').and_then(|(samples, hours)| {
-                let seconds = 3600.0 * number(hours, MOST_HOURS)?;
-                Some(Objective::Deadline { samples: number(samples, MOST)?, seconds })
+                let seconds = 3600.0 * number(hours, MAX_HOURS)?;
+                Some(Objective::Deadline { samples: number(samples, MAX_VALUE)?, seconds })
             }),
             _ => None,
         };
         found.ok_or_else(|| {
             Error::usage(format!(
-                "objective {word}; samples, dollars, dollars:WORTH (of a million samples) or deadline:SAMPLES@HOURS is wanted, \
-                 every number above 0, hours at most {MOST_HOURS}"
+                "invalid objective {spec}: expected samples, dollars, dollars:WORTH (per million \
+                 samples) or deadline:SAMPLES@HOURS, with positive numbers and at most {MAX_HOURS} \
+                 hours"
             ))
         })
     }
@@ -92,17 +95,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_and_what_is_none() {
+    fn parses_valid_objectives_and_rejects_invalid_ones() {
         let dollars = |per_million| Objective::Dollars { per_million };
-        for (word, wanted) in [
+        for (spec, expected) in [
             ("samples", Objective::Samples),
             ("dollars", dollars(None)),
             ("dollars:12.5", dollars(Some(12.5))),
             ("deadline:1e6@0.5", Objective::Deadline { samples: 1e6, seconds: 1800.0 }),
         ] {
-            assert_eq!(Objective::parse(word).unwrap(), wanted);
+            assert_eq!(Objective::parse(spec).unwrap(), expected);
         }
-        let wrong = [
+        let invalid = [
             "",
             "sample",
             "samples:1",
@@ -120,9 +123,12 @@ mod tests {
             "deadline:1@1e6",
             "deadline:1@2@3",
         ];
-        for word in wrong {
-            let error = Objective::parse(word).unwrap_err().to_string();
-            assert!(error.starts_with(&format!("objective {word}; samples, dollars")), "{error}");
+        for spec in invalid {
+            let error = Objective::parse(spec).unwrap_err().to_string();
+            assert!(
+                error.starts_with(&format!("invalid objective {spec}: expected samples, dollars")),
+                "{error}"
+            );
         }
     }
 }

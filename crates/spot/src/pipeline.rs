@@ -1,19 +1,19 @@
-//! The throughput of every layout of a model, from a table of its layers: `dunlin spot profile`.
+//! Simulates the throughput of every layout from a layer table, for `dunlin spot profile`.
 //!
-//! For D pipelines of P stages the layers are cut into P contiguous stages ([`cut`]), every pipeline works
-//! ceil(batch / (micro-batch x D)) micro-batches in the order "one forward, one backward" ([`schedule`]), gradients are
-//! all-reduced, the optimiser steps, and the slowest machine says how long an iteration takes:
+//! For D pipelines of P stages, the layers are partitioned into P contiguous stages ([`cut`]). Each pipeline
+//! processes ceil(batch / (micro-batch x D)) micro-batches on a 1F1B schedule ([`schedule`]), followed by the
+//! gradient all-reduce and the optimizer step. The slowest machine determines the iteration time:
 //!
 //! ```text
-//! iteration = max over stages s of  end of its last backward
-//!                                 + all-reduce of 2 bytes x parameters of s over D ranks (2 D for the first stage
-//!                                   where the embedding is tied to the head: bytes / rate x 2 (ranks - 1) / ranks)
-//!                                 + optimiser time of s
+//! iteration = max over stages s of  end of its last backward pass
+//!                                 + all-reduce of 2 bytes x parameters of s over D ranks (2 D for a first
+//!                                   stage with a tied embedding): bytes / rate x 2 (ranks - 1) / ranks
+//!                                 + optimizer time of s
 //! ```
 //!
-//! One number may be fitted to measured iterations ([`fit()`]): how fast the machines are, a factor on all computing.
-//! These are the semantics of the simulator that Parcae ships (NSDI 2024). What it leaves open was settled by
-//! comparing with its published profile: a send does not keep the sender busy ([`schedule`]), stages are cut for balance.
+//! One parameter, a scale factor on all compute times, can be fitted to measured iterations ([`fit()`]). The
+//! model follows the simulator released with Parcae (NSDI 2024). Two details that it leaves open were chosen
+//! to match its published profile: sends do not block the sender ([`schedule`]), and stages are balanced.
 
 pub mod cut;
 pub mod fit;
@@ -34,48 +34,48 @@ use schedule::{Stage, one_forward_one_backward};
 pub use shapes::{Shape, shapes};
 pub use table::{Layer, LayerTable};
 
-/// Most machines a table may be made for.
+/// Maximum number of machines to simulate.
 pub const MOST_MACHINES: u32 = 1024;
-/// Most micro-batches of one pipeline.
-const MOST_MICRO_BATCHES: u32 = 16_384;
+/// Maximum number of micro-batches per pipeline.
+const MAX_MICRO_BATCHES: u32 = 16_384;
 /// MiB in a GiB.
 const MIB: f64 = 1024.0;
 
-/// When a stage drops its activations and computes them again before the backward pass.
+/// The policy for activation recomputation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Recompute {
-    /// Where the activations of all micro-batches in flight, alone, exceed the memory (the published rule).
+    /// Recompute if the activations of the in-flight micro-batches alone exceed memory (the published rule).
     #[default]
     Rule,
-    /// Everywhere.
+    /// Recompute in every stage.
     Always,
-    /// Nowhere; a stage that would need it does not fit.
+    /// Never recompute. A stage that would need to does not fit.
     Never,
 }
 
 impl Recompute {
-    /// The rule for a word: `rule`, `always`, `never`.
+    /// Parses `rule`, `always` or `never`.
     ///
     /// # Errors
-    /// Another word.
+    /// Returns [`Error::Usage`] for any other value.
     pub fn from_word(word: &str) -> Result<Recompute> {
         match word {
             "rule" => Ok(Recompute::Rule),
             "always" => Ok(Recompute::Always),
             "never" => Ok(Recompute::Never),
-            _ => Err(Error::usage(format!("recompute {word}: rule, always or never"))),
+            _ => Err(Error::usage(format!("recompute {word} is invalid: expected rule, always or never"))),
         }
     }
 }
 
-/// How a table is made.
+/// Simulation settings.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Settings {
-    /// How layers become stages.
+    /// How layers are partitioned into stages.
     pub cut: Cut,
-    /// When activations are computed twice.
+    /// When activations are recomputed.
     pub recompute: Recompute,
-    /// Factor on every computing time of the layer table; 1 takes the table as it is, 0.5 means machines twice as fast.
+    /// Scale factor on all compute times in the layer table. 0.5 models machines that are twice as fast.
     pub compute_scale: f64,
 }
 
@@ -85,36 +85,40 @@ impl Default for Settings {
     }
 }
 
-/// One layout of the table.
+/// The simulation result for one layout.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
     /// Pipelines and stages.
     pub layout: Layout,
-    /// Milliseconds of one iteration over the global batch; none if the layout does not fit.
+    /// Duration of one iteration over the global batch in milliseconds, or `None` if the layout does not fit.
     pub iteration_ms: Option<f64>,
-    /// Memory of the machine that needs the most, in GiB; with recomputation where the rule says so or only that fits.
+    /// Peak memory per machine in GiB, assuming recomputation where the policy selects it or nothing else
+    /// fits.
     pub memory_gib: f64,
-    /// Stages that compute their forward pass twice.
+    /// Number of stages that recompute activations.
     pub recomputing: u32,
     /// Why the layout does not fit.
     pub refused: Option<String>,
 }
 
 impl Entry {
-    /// Samples per second: global batch / iteration; 0 where the layout does not fit.
+    /// Returns the throughput, or 0 if the layout does not fit.
     pub fn samples_per_second(&self, global_batch: u32) -> f64 {
         self.iteration_ms.map_or(0.0, |ms| f64::from(global_batch) * 1e3 / ms)
     }
 }
 
-/// All layouts (D, P) with D x P <= `machines`, by D, then P; P goes up to the number of layers.
+/// Simulates all layouts with D x P <= `machines` and P at most the number of layers, ordered by D and then
+/// P.
 ///
 /// # Errors
-/// [`Error::Usage`] for a number of machines or a scale that cannot be; [`Error::Data`] for more micro-batches than
-/// can be simulated.
+/// Returns [`Error::Usage`] if `machines` or the compute scale is out of range, and [`Error::Data`] if there
+/// are too many micro-batches to simulate.
 pub fn profile(table: &LayerTable, settings: &Settings, machines: u32) -> Result<Vec<Entry>> {
     if !(1..=MOST_MACHINES).contains(&machines) {
-        return Err(Error::usage(format!("machines {machines}: from 1 to {MOST_MACHINES}")));
+        return Err(Error::usage(format!(
+            "machines {machines} is out of range: expected 1 to {MOST_MACHINES}"
+        )));
     }
     let deepest = machines.min(u32::try_from(table.layers.len()).unwrap_or(u32::MAX));
     let cuts = settings.cut.all(&table.weights(), deepest as usize);
@@ -128,15 +132,16 @@ pub fn profile(table: &LayerTable, settings: &Settings, machines: u32) -> Result
     Ok(entries)
 }
 
-/// One layout.
+/// Simulates one layout.
 ///
 /// # Errors
-/// As [`profile`]; also a layout with no machine, or more stages than layers.
+/// Returns the errors of [`profile`], and [`Error::Usage`] if the layout is idle or has more stages than
+/// layers.
 pub fn layout(table: &LayerTable, settings: &Settings, layout: Layout) -> Result<Entry> {
     let stages = layout.stages as usize;
     if layout.is_idle() || stages > table.layers.len() {
         return Err(Error::usage(format!(
-            "layout {layout}: from 1 to {} stages, at least 1 pipeline",
+            "layout {layout} is invalid: expected 1 to {} stages and at least 1 pipeline",
             table.layers.len()
         )));
     }
@@ -144,11 +149,11 @@ pub fn layout(table: &LayerTable, settings: &Settings, layout: Layout) -> Result
     entry(table, settings, layout, &cuts[stages - 1])
 }
 
-/// The layers of each of so many stages, and whether a machine can only hold one that computes its forward pass twice, whatever the number of
-/// pipelines.
+/// Returns each stage's layers and whether it needs activation recomputation to fit in memory. The result
+/// does not depend on the number of pipelines.
 ///
 /// # Errors
-/// As [`layout()`].
+/// Returns the errors of [`layout()`].
 pub fn stages(
     table: &LayerTable,
     settings: &Settings,
@@ -158,14 +163,14 @@ pub fn stages(
     let cuts = settings.cut.all(&table.weights(), stages as usize);
     let stage = |(at, ends): (usize, &[usize])| {
         let part = Part::of(&table.layers[ends[0]..ends[1]]);
-        let whole = part.memory(table, Recompute::Never, stages - at as u32);
-        (ends[0]..ends[1], whole.gib > table.memory_gib)
+        let unsegmented = part.memory(table, Recompute::Never, stages - at as u32);
+        (ends[0]..ends[1], unsegmented.gib > table.memory_gib)
     };
     Ok(cuts[stages as usize - 1].windows(2).enumerate().map(stage).collect())
 }
 
-/// For every number of machines from 1 to `machines` the fastest entry that fits; none where nothing fits. Of equals
-/// the one with fewer machines, then fewer stages.
+/// Returns the fastest entry that fits for each machine count from 1 to `machines`, or `None` if none fits.
+/// Ties go to fewer machines, then fewer stages.
 pub fn best(entries: &[Entry], machines: u32) -> Vec<Option<&Entry>> {
     let fits = |available: u32| {
         let fitting = entries.iter().filter(move |e| e.layout.machines() <= available);
@@ -178,37 +183,38 @@ pub fn best(entries: &[Entry], machines: u32) -> Vec<Option<&Entry>> {
     (1..=machines).map(|available| fits(available).map(|(_, e)| e)).collect()
 }
 
-/// `cuts` are the P + 1 bounds of the stages.
+/// Simulates `layout` with the P + 1 stage boundaries `cuts`.
 fn entry(table: &LayerTable, settings: &Settings, layout: Layout, cuts: &[usize]) -> Result<Entry> {
     let scale = settings.compute_scale;
     if !(scale.is_finite() && scale > 0.0) {
-        return Err(Error::usage(format!("compute scale {scale}: a number above 0")));
+        return Err(Error::usage(format!("compute scale {scale} is invalid: expected a positive number")));
     }
     let micro_batches = table.global_batch.div_ceil(table.micro_batch.saturating_mul(layout.pipelines));
-    if micro_batches > MOST_MICRO_BATCHES {
+    if micro_batches > MAX_MICRO_BATCHES {
         return Err(Error::data(format!(
-            "{micro_batches} micro-batches a pipeline (global_batch {}, micro_batch {}, {layout}); at most {MOST_MICRO_BATCHES}",
+            "{micro_batches} micro-batches per pipeline (global_batch {}, micro_batch {}, {layout}) \
+             exceed the limit of {MAX_MICRO_BATCHES}; increase micro_batch",
             table.global_batch, table.micro_batch
         )));
     }
     let parts: Vec<Part> = cuts.windows(2).map(|ends| Part::of(&table.layers[ends[0]..ends[1]])).collect();
     let mut stages = Vec::new();
-    let (mut memory_gib, mut recomputing, mut tight) = (0.0f64, 0, None);
+    let (mut memory_gib, mut recomputing, mut overflow) = (0.0f64, 0, None);
     for (index, part) in parts.iter().enumerate() {
         let in_flight = (layout.stages - index as u32).min(micro_batches);
-        let need = part.memory(table, settings.recompute, in_flight);
-        if need.gib > table.memory_gib && tight.is_none() {
-            tight = Some((index, need.gib));
+        let usage = part.memory(table, settings.recompute, in_flight);
+        if usage.gib > table.memory_gib && overflow.is_none() {
+            overflow = Some((index, usage.gib));
         }
-        memory_gib = memory_gib.max(need.gib);
-        recomputing += u32::from(need.recompute);
-        let again = if need.recompute { part.forward_ms } else { 0.0 };
+        memory_gib = memory_gib.max(usage.gib);
+        recomputing += u32::from(usage.recompute);
+        let recompute_ms = if usage.recompute { part.forward_ms } else { 0.0 };
         stages.push(Stage {
             forward_ms: part.forward_ms * scale,
-            backward_ms: (part.backward_ms + again) * scale,
+            backward_ms: (part.backward_ms + recompute_ms) * scale,
         });
     }
-    let refused = tight.map(|(stage, gib)| {
+    let refused = overflow.map(|(stage, gib)| {
         format!(
             "stage {} of {} needs {gib:.1} GiB, a machine has {}",
             stage + 1,
@@ -228,7 +234,7 @@ fn entry(table: &LayerTable, settings: &Settings, layout: Layout, cuts: &[usize]
     Ok(Entry { layout, iteration_ms, memory_gib, recomputing, refused })
 }
 
-/// What a machine holds: the sums over the layers of its stage.
+/// Totals over the layers of one stage.
 struct Part {
     layers: u32,
     forward_ms: f64,
@@ -239,8 +245,8 @@ struct Part {
     parameters: f64,
 }
 
-/// What a machine needs.
-struct Need {
+/// The memory requirement of a stage.
+struct MemoryUse {
     gib: f64,
     recompute: bool,
 }
@@ -259,28 +265,30 @@ impl Part {
         }
     }
 
-    /// State (12 bytes a parameter unless told otherwise) + activations. Kept whole: `in_flight` x activations.
-    /// With recomputation the stage is divided into c segments of whole layers; the input of each segment is kept for
-    /// every micro-batch in flight and one segment is alive at a time, for the c that needs the least:
+    /// Returns the memory for state (12 bytes per parameter by default) and activations.
+    ///
+    /// Without recomputation, activations take `in_flight` x their size. With it, the stage is split into c
+    /// segments of whole layers. Each segment's input is kept for every in-flight micro-batch, and one
+    /// segment's activations are live at a time:
     ///
     /// ```text
-    /// min over c of  in_flight x c x bytes of a hop  +  activations / c, at least the largest layer's
+    /// min over c of  in_flight x c x bytes of a hop + max(activations / c, the largest layer's activations)
     /// ```
-    fn memory(&self, table: &LayerTable, rule: Recompute, in_flight: u32) -> Need {
+    fn memory(&self, table: &LayerTable, rule: Recompute, in_flight: u32) -> MemoryUse {
         let state = self.parameters * table.bytes_per_parameter / (MIB * MIB * MIB);
-        let whole = f64::from(in_flight) * self.activation_mib / MIB;
+        let unsegmented = f64::from(in_flight) * self.activation_mib / MIB;
         let hop = table.hop_bytes() / (MIB * MIB * MIB);
         let segmented = (1..=self.layers).map(|segments| {
             let alive = (self.activation_mib / f64::from(segments)).max(self.largest_mib) / MIB;
             f64::from(in_flight) * f64::from(segments) * hop + alive
         });
-        let least = segmented.fold(f64::INFINITY, f64::min);
+        let min_segmented = segmented.fold(f64::INFINITY, f64::min);
         let recompute = match rule {
-            Recompute::Rule => whole > table.memory_gib,
+            Recompute::Rule => unsegmented > table.memory_gib,
             Recompute::Always => true,
             Recompute::Never => false,
         };
-        let spilled = rule == Recompute::Rule && state + whole > table.memory_gib;
-        Need { gib: state + if recompute || spilled { least } else { whole }, recompute }
+        let spilled = rule == Recompute::Rule && state + unsegmented > table.memory_gib;
+        MemoryUse { gib: state + if recompute || spilled { min_segmented } else { unsegmented }, recompute }
     }
 }

@@ -1,11 +1,16 @@
-//! Which layout to choose now, given what is coming.
+//! Layout selection over a forecast horizon.
 //!
-//! [`Planner`] is the published dynamic programme (Parcae; `../shared/papers/dsmlr-and-parcae.md` B6) for a path of intervals
-//! taken as certain.
+//! [`Planner`] is Parcae's dynamic program, which treats a forecast path as certain. [`Stochastic`] plans
+//! over distributions of preemptions and arrivals.
+//!
+//! A migration can outlast its interval. [`Stochastic`] counts it exactly in the next interval, the one being
+//! decided, using the migration time still outstanding. Further ahead, the excess counts as negative
+//! training, so outstanding time need not be part of the state. [`Planner`] carries outstanding time along
+//! each path instead.
 
-mod aim;
-mod odds;
-mod prices;
+mod cost_cache;
+mod deadline;
+mod reward;
 mod step;
 mod stochastic;
 #[cfg(test)]
@@ -14,26 +19,26 @@ mod tests;
 use crate::account::Standing;
 use crate::cost::CostModel;
 use crate::{Interval, Layout};
-pub use aim::{Aim, Due};
-pub use odds::{Drift, Odd, Odds, Use};
-pub use prices::Prices;
+pub use cost_cache::Prices;
+pub use deadline::{Drift, Odd, Odds, Use};
+pub use reward::{Aim, Due};
 use step::Sources;
 pub use stochastic::{Candidate, Stochastic, Timing};
 
-/// A way to the present state of the programme.
+/// A partial plan that ends in one state of the dynamic program.
 #[derive(Clone, Copy, Debug)]
-struct Way {
-    /// Samples trained on it.
+struct PartialPlan {
+    /// Samples trained so far.
     samples: f64,
-    /// Migration still owed, milliseconds; 0 if the layout trains.
+    /// Outstanding migration time in milliseconds; 0 if the layout is training.
     owed_ms: f64,
-    /// The layout it took in the first interval.
+    /// Index of the layout chosen for the first interval.
     first: usize,
-    /// Stages of the layout before: of equal ways the one with fewer wins, as the published plans do.
+    /// Depth of the previous layout. Ties go to the smaller depth, as in the published plans.
     stages_before: u32,
 }
 
-/// What the planner chose, and how much better it is than what comes second.
+/// The planner's choice and its expected gain over keeping the current layout.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Planned {
     /// The layout for the next interval.
@@ -44,7 +49,7 @@ pub struct Planned {
     pub samples_if_kept: f64,
 }
 
-/// The dynamic programme over the coming intervals; state: layout and migration owed.
+/// A dynamic program over future intervals, whose state is the layout and the outstanding migration time.
 #[derive(Clone, Debug)]
 pub struct Planner<'a> {
     prices: Prices<'a>,
@@ -52,73 +57,81 @@ pub struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// A planner for intervals of `interval_s` seconds.
+    /// Creates a planner for intervals of `interval_s` seconds.
     pub fn new(costs: &'a CostModel, interval_s: f64) -> Planner<'a> {
         Planner { prices: Prices::new(costs), interval_s }
     }
 
-    /// The layout for the first of `path`, which is what the coming intervals are expected to bring.
+    /// Selects the layout for the first interval of the forecast `path`.
     ///
-    /// Maximises the samples trained by the end of the path: an interval of layout c whose migration takes m seconds trains
-    /// rate(c) (interval - m); a migration that outlasts the interval goes on in the next. At most O(intervals x layouts^2),
-    /// but most changes are left out unpriced because they cannot be the best.
+    /// The plan maximizes the samples trained by the end of the path. Layout c with a migration of m seconds
+    /// trains rate(c) (interval - m), and a migration that outlasts its interval continues in the next. The
+    /// worst case is O(intervals x layouts^2), but most changes are pruned before their cost is computed.
     pub fn plan(&mut self, standing: Standing, path: &[Interval]) -> Planned {
         let layouts = self.prices.layouts().len();
         let start = self.prices.index(standing.layout);
-        let way = Way { samples: 0.0, owed_ms: standing.owed_ms, first: usize::MAX, stages_before: 0 };
-        let mut trains: Vec<Option<Way>> = vec![None; layouts];
-        let mut moves: Vec<Option<Way>> = vec![None; layouts];
-        if way.owed_ms > 0.0 {
-            moves[start] = Some(way)
+        let partial =
+            PartialPlan { samples: 0.0, owed_ms: standing.owed_ms, first: usize::MAX, stages_before: 0 };
+        let mut training: Vec<Option<PartialPlan>> = vec![None; layouts];
+        let mut migrating: Vec<Option<PartialPlan>> = vec![None; layouts];
+        if partial.owed_ms > 0.0 {
+            migrating[start] = Some(partial)
         } else {
-            trains[start] = Some(way)
+            training[start] = Some(partial)
         }
         for interval in path {
-            (trains, moves) = self.advance(*interval, &trains, &moves);
+            (training, migrating) = self.advance(*interval, &training, &migrating);
         }
-        self.choose(standing, path, trains.into_iter().chain(moves).flatten())
+        self.choose(standing, path, training.into_iter().chain(migrating).flatten())
     }
 
-    /// One interval of the programme.
+    /// Advances the dynamic program by one interval.
     fn advance(
         &mut self,
         interval: Interval,
-        trains: &[Option<Way>],
-        moves: &[Option<Way>],
-    ) -> (Vec<Option<Way>>, Vec<Option<Way>>) {
-        let (mut next_trains, mut next_moves) = (vec![None; trains.len()], vec![None; moves.len()]);
-        let mut sources = Sources::new(interval, self.interval_s, trains, moves);
+        training: &[Option<PartialPlan>],
+        migrating: &[Option<PartialPlan>],
+    ) -> (Vec<Option<PartialPlan>>, Vec<Option<PartialPlan>>) {
+        let (mut next_training, mut next_migrating) =
+            (vec![None; training.len()], vec![None; migrating.len()]);
+        let mut sources = Sources::new(interval, self.interval_s, training, migrating);
         for to in self.prices.fitting(interval.after()) {
-            (next_trains[to], next_moves[to]) = sources.best(&mut self.prices, to);
+            (next_training[to], next_migrating[to]) = sources.best(&mut self.prices, to);
         }
         sources.close(&mut self.prices);
-        (next_trains, next_moves)
+        (next_training, next_migrating)
     }
 
-    fn choose(&self, standing: Standing, path: &[Interval], ways: impl Iterator<Item = Way>) -> Planned {
+    fn choose(
+        &self,
+        standing: Standing,
+        path: &[Interval],
+        partials: impl Iterator<Item = PartialPlan>,
+    ) -> Planned {
         let kept = path.first().map_or(standing.layout, |interval| {
             crate::account::adapt(self.prices.costs(), standing.layout, interval.after())
         });
         let kept = self.prices.index(kept);
-        let mut best: Option<Way> = None;
+        let mut best: Option<PartialPlan> = None;
         let mut samples_if_kept: f64 = 0.0;
-        for way in ways {
-            if way.first == kept {
-                samples_if_kept = samples_if_kept.max(way.samples);
+        for partial in partials {
+            if partial.first == kept {
+                samples_if_kept = samples_if_kept.max(partial.samples);
             }
-            if best.is_none_or(|best| way.is_better(&best)) {
-                best = Some(way);
+            if best.is_none_or(|best| partial.is_better(&best)) {
+                best = Some(partial);
             }
         }
-        let best = best.filter(|way| way.first != usize::MAX);
-        let layout = best.map_or(standing.layout, |way| self.prices.layouts()[way.first]);
-        Planned { layout, samples: best.map_or(0.0, |way| way.samples), samples_if_kept }
+        let best = best.filter(|partial| partial.first != usize::MAX);
+        let layout = best.map_or(standing.layout, |partial| self.prices.layouts()[partial.first]);
+        Planned { layout, samples: best.map_or(0.0, |partial| partial.samples), samples_if_kept }
     }
 }
 
-impl Way {
-    fn is_better(&self, other: &Way) -> bool {
-        let key = |way: &Way| (way.samples, -way.owed_ms, -f64::from(way.stages_before));
+impl PartialPlan {
+    fn is_better(&self, other: &PartialPlan) -> bool {
+        let key =
+            |partial: &PartialPlan| (partial.samples, -partial.owed_ms, -f64::from(partial.stages_before));
         key(self) > key(other)
     }
 }

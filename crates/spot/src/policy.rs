@@ -1,38 +1,38 @@
-//! Who decides, minute by minute.
+//! Policies that select a layout for each interval.
 //!
-//! A [`Decider`] is the part of a policy that can also drive a real run: a state machine fed with intervals, asked for a
-//! layout. [`POLICIES`] lists the words that [`crate::replay`] knows; some of them (restart from a checkpoint, redundancy) have books
-//! of their own and are not deciders.
+//! A [`Decider`] is a state machine that observes intervals and returns layouts, so it can also drive a real
+//! run. [`POLICIES`] lists the policies that [`crate::replay`] supports. Some of them (checkpoint restart,
+//! redundant computation) do their own accounting and are not deciders.
 
-mod aimed;
-mod chances;
+mod drift;
+mod objective;
 mod planned;
-mod walk;
+mod stochastic;
 
 use crate::account::Standing;
 use crate::cost::CostModel;
 use crate::forecast::{Kind, Settings};
 use crate::{Error, Interval, Layout, Result};
-pub use aimed::{Aimed, Books};
-pub use chances::Chances;
+pub use drift::Walk;
+pub use objective::{Aimed, Books};
 pub use planned::{BestNow, Planned};
-pub use walk::Walk;
+pub use stochastic::Chances;
 
-/// What a policy knows of the interval it decides for.
+/// The advance notice that a policy gets of preemptions and arrivals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The machines at the end of the last interval: the convention of the published plans.
+    /// Only the machine count at the end of the previous interval is known, as in the published plans.
     None,
-    /// This interval's arrivals and losses too.
+    /// The current interval's arrivals and preemptions are known too.
     AtEvent,
-    /// As at the event, and the machine that goes is known 25 s before: it hands its state over itself.
+    /// Like `AtEvent`, but a preempted machine gets 25 s of notice and drains its state.
     Seconds25,
-    /// As 25 s, and the next interval is certain too.
+    /// Like `Seconds25`, but the next interval is known too.
     Seconds120,
 }
 
 impl Notice {
-    /// The words of the command line.
+    /// The command-line name of each variant.
     pub const WORDS: [(&str, Notice); 4] = [
         ("none", Notice::None),
         ("at-event", Notice::AtEvent),
@@ -40,22 +40,24 @@ impl Notice {
         ("120s", Notice::Seconds120),
     ];
 
+    /// Parses a command-line name.
+    ///
     /// # Errors
-    /// Names what there is.
+    /// Returns [`Error::Usage`] if the name is unknown.
     pub fn parse(word: &str) -> Result<Notice> {
         let known = Notice::WORDS.iter().find(|(known, _)| *known == word);
         known.map(|(_, notice)| *notice).ok_or_else(|| {
             let words = Notice::WORDS.map(|(word, _)| word).join(", ");
-            Error::usage(format!("notice {word} is not known; there are {words}"))
+            Error::usage(format!("unknown notice '{word}': expected one of {words}"))
         })
     }
 
-    /// The word for it.
+    /// Returns the command-line name.
     pub fn word(self) -> &'static str {
         Notice::WORDS.iter().find(|(_, notice)| *notice == self).map_or("", |(word, _)| word)
     }
 
-    /// How many intervals, this one included, are certain when it begins.
+    /// Returns the number of intervals known in advance, including the current one.
     pub fn certain_intervals(self) -> usize {
         match self {
             Notice::None => 0,
@@ -64,54 +66,55 @@ impl Notice {
         }
     }
 
-    /// True if a machine that goes hands its state over before.
+    /// Returns whether a preempted machine drains its state before leaving.
     pub fn hands_over(self) -> bool {
         matches!(self, Notice::Seconds25 | Notice::Seconds120)
     }
 }
 
-/// What is known when a decision is made.
+/// The inputs to a policy decision.
 #[derive(Clone, Copy, Debug)]
+#[doc(alias = "Observation")]
 pub struct Sight<'s> {
     /// Machines at the start of the interval.
     pub machines: u32,
-    /// The coming intervals that are certain, the one to decide for first. Every one of them was observed.
+    /// The known future intervals, starting with the one being decided. The policy has already observed them.
     pub certain: &'s [Interval],
 }
 
 impl Sight<'_> {
-    /// Machines after the last certain interval.
+    /// Returns the machine count after the last known interval.
     pub fn known_machines(&self) -> u32 {
         self.certain.last().map_or(self.machines, Interval::after)
     }
 }
 
-/// A layout for the next interval, and why.
+/// The layout for the next interval and the reason for it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decision {
-    /// The layout wanted; it may be adapted if fewer machines turn out to be there.
+    /// The target layout. It is adapted if fewer machines turn out to be available.
     pub layout: Layout,
-    /// In a sentence for people.
+    /// A human-readable explanation.
     pub why: String,
     /// Machines expected at the end of the next intervals, if the policy forecasts.
     pub forecast: Vec<u32>,
 }
 
-/// Decides on layouts.
+/// A policy that selects layouts online.
 pub trait Decider {
-    /// Takes in an interval as soon as it is certain, once, in order.
+    /// Records an interval. Call it once per interval, in order, as soon as the interval is known.
     fn observe(&mut self, interval: Interval);
 
-    /// The layout for the interval that begins.
+    /// Selects the layout for the interval that is starting.
     fn decide(&mut self, standing: Standing, sight: Sight<'_>) -> Decision;
 }
 
-/// A word of the command line and what it does.
+/// The name and description of a policy.
 #[derive(Clone, Copy, Debug)]
 pub struct PolicyName {
-    /// The word.
+    /// The command-line name.
     pub word: &'static str,
-    /// What it does, in a line.
+    /// A one-line description.
     pub about: &'static str,
 }
 
@@ -119,34 +122,34 @@ pub struct PolicyName {
 pub const POLICIES: [PolicyName; 12] = [
     PolicyName {
         word: "on-demand",
-        about: "as many machines as the trace ever had, never taken away, at their price",
+        about: "on-demand instances, as many as the trace's peak, at the on-demand price",
     },
     PolicyName { word: "varuna", about: "checkpoints and restarts at every change (modelled, unchecked)" },
     PolicyName {
         word: "bamboo",
-        about: "every machine also computes its neighbour's stage (modelled, unchecked)",
+        about: "each machine also computes its neighbor's stage (modelled, unchecked)",
     },
     PolicyName { word: "oobleck", about: "pipelines of different depths, templates (modelled, unchecked)" },
     PolicyName {
         word: "reactive",
-        about: "best layout for what is there, restart from a checkpoint at every event",
+        about: "best layout for the available machines, restarting from a checkpoint at every event",
     },
     PolicyName { word: "reactive-live", about: "best layout each interval with live migration, no forecast" },
     PolicyName { word: "parcae", about: "the published planner with the published forecast" },
-    PolicyName { word: "persistence", about: "the published planner, taking the number of machines to stay" },
+    PolicyName { word: "persistence", about: "the published planner, assuming a constant machine count" },
     PolicyName {
         word: "persistence+hysteresis",
-        about: "as persistence, and a change must gain 15 s of training",
+        about: "like persistence, but a change must gain 15 s of training",
     },
-    PolicyName { word: "dunlin", about: "plans with the chances of losses and gains, learned on the way" },
-    PolicyName { word: "parcae-truth", about: "the published planner, told the future" },
-    PolicyName { word: "ideal", about: "best layout each interval at no cost: the ceiling" },
+    PolicyName { word: "dunlin", about: "plans with preemption and arrival probabilities learned online" },
+    PolicyName { word: "parcae-truth", about: "the published planner with perfect foresight" },
+    PolicyName { word: "ideal", about: "best layout each interval with free migration: an upper bound" },
 ];
 
-/// Makes the decider of a policy's name; none for those that are not deciders.
+/// Creates the decider for the policy called `word`, or returns `None` if that policy is not a decider.
 ///
 /// # Errors
-/// Those of the forecasters' settings.
+/// Returns the errors of [`Settings::check`].
 pub fn decider<'a>(
     word: &str,
     costs: &'a CostModel,

@@ -1,8 +1,8 @@
-//! A model on a kind of machine: how fast every layout trains, and what moving costs.
+//! The profile of a model on one machine type: the throughput of each layout and the migration constants.
 //!
-//! Five profiles are built in ([`BUILT_IN`]): the throughputs and migration constants that the authors of Parcae
-//! (NSDI 2024) measured on AWS p3.2xlarge and published with their code. Others are JSON files of the same form, see
-//! [`Profile::parse`]. Tables are kept as measured, with their quirks (a bigger layout may be slower).
+//! The five built-in profiles ([`BUILT_IN`]) were measured on AWS p3.2xlarge by the authors of Parcae
+//! (NSDI 2024) and published with their code. Custom profiles are JSON files in the same format; see
+//! [`Profile::parse`]. Measurements are not smoothed, so a larger layout can be slower.
 
 mod gpus;
 mod parts;
@@ -16,7 +16,7 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 pub use synthetic::synthetic;
 
-/// The profiles that come with the program: name and text.
+/// The name and JSON text of each built-in profile.
 pub const BUILT_IN: [(&str, &str); 5] = [
     ("resnet152", include_str!("../data/profiles/resnet152.json")),
     ("vgg19", include_str!("../data/profiles/vgg19.json")),
@@ -25,15 +25,15 @@ pub const BUILT_IN: [(&str, &str); 5] = [
     ("gpt-6.7b", include_str!("../data/profiles/gpt-6.7b.json")),
 ];
 
-/// Most machines of a layout; a table that names more is refused.
+/// Maximum number of machines in a layout.
 pub const MAX_MACHINES: u32 = 4096;
-/// Most layers of a model, most rows of a table.
+/// Maximum number of layers in a model.
 const MAX_LAYERS: usize = 100_000;
-/// Samples per second of any layout that trains.
-const SLOWEST: f64 = 1e-9;
-const FASTEST: f64 = 1e12;
+/// The valid range of nonzero throughputs, in samples per second.
+const MIN_THROUGHPUT: f64 = 1e-9;
+const MAX_THROUGHPUT: f64 = 1e12;
 
-/// The file, before it is checked.
+/// The file's contents before validation.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
@@ -64,26 +64,26 @@ struct File {
     shapes: BTreeMap<String, f64>,
 }
 
-/// An fp32 weight and two moments of Adam.
+/// Returns the bytes for an fp32 weight and Adam's two moments.
 fn adam() -> f64 {
     12.0
 }
 
-/// Bamboo's measurement for BERT.
+/// Returns Bamboo's measured overhead for BERT.
 fn for_transformers() -> f64 {
     0.198
 }
 
-/// A checked profile.
+/// A validated profile.
 #[derive(Clone, Debug)]
 pub struct Profile {
-    /// The word for it.
+    /// The profile's name.
     pub name: String,
-    /// Model and machine, in a line.
+    /// A one-line description of the model and machine.
     pub description: String,
     /// Where the numbers come from.
     pub source: String,
-    /// Samples of one optimiser step.
+    /// Samples per optimizer step.
     pub global_batch: u32,
     /// Samples of one pass through a pipeline.
     pub micro_batch: u32,
@@ -91,83 +91,90 @@ pub struct Profile {
     pub dollars_per_hour: Dollars,
     /// Constants of migration, milliseconds.
     pub costs: Costs,
-    /// Bytes of state for each parameter: weight and optimiser.
+    /// Bytes of weight and optimizer state per parameter.
     pub bytes_per_parameter: f64,
-    /// Equal blocks between which the model may be cut, for systems that want stages of equal blocks; 0 if anywhere.
+    /// Number of equal blocks in the model, for systems that require equal stages; 0 if it can be split
+    /// anywhere.
     pub cut_points: u32,
-    /// Share of the speed that redundant computing costs, below 1.
+    /// Fraction of throughput lost to redundant computation, below 1.
     pub redundancy_overhead: f64,
     /// Parameters of every layer, first to last.
     pub layers: Vec<f64>,
     /// Time of one transfer between two machines.
     pub network: Network,
-    /// Layouts that may be chosen, by machines, then by pipelines.
+    /// Selectable layouts, sorted by machines and then by pipelines.
     layouts: Vec<Layout>,
     /// Samples per second of every measured layout.
     rates: BTreeMap<Layout, f64>,
-    /// The same of layouts beside them.
+    /// Samples per second of the simulated layouts.
     shapes: BTreeMap<Layout, f64>,
-    /// Whether those count.
+    /// Whether the simulated layouts are enabled.
     shaped: bool,
-    /// GPUs of a machine, and if there are several, what each layout of machines is in GPUs.
+    /// GPUs per machine. If there are several, `on_gpus` maps machine layouts to GPU layouts.
     gpus: u32,
     on_gpus: BTreeMap<Layout, Layout>,
     fingerprint: u64,
 }
 
 impl Profile {
-    /// The built-in profile of that name.
+    /// Returns the built-in profile called `name`.
     ///
     /// # Errors
-    /// Names what there is.
+    /// Returns [`Error::Usage`] if the name is unknown.
     ///
     /// # Examples
     /// ```
     /// use dunlin_spot::{Layout, profile::Profile};
     /// let bert = Profile::built_in("bert").unwrap();
     /// assert_eq!(bert.best(30), Layout::new(10, 3));
-    /// assert_eq!(bert.best(1), Layout::IDLE); // it needs two machines
+    /// assert_eq!(bert.best(1), Layout::IDLE); // It needs two machines.
     /// ```
     pub fn built_in(name: &str) -> Result<Profile> {
         let known = BUILT_IN.iter().find(|(known, _)| *known == name);
         let names = BUILT_IN.map(|(name, _)| name).join(", ");
         let (_, text) = known.ok_or_else(|| {
-            Error::usage(format!("model {name} is not known; there are {names}, others by --profile FILE"))
+            Error::usage(format!("unknown model '{name}': expected one of {names}, or use --profile FILE"))
         })?;
         let mut profile = Profile::parse(text, name)?;
         profile.shapes =
-            shapes::built_in(name).map_err(|what| Error::data(format!("profile {name}: {what}")))?;
+            shapes::built_in(name).map_err(|problem| Error::data(format!("profile {name}: {problem}")))?;
         Ok(profile)
     }
 
-    /// Reads a profile from JSON. `place` is named in errors.
+    /// Parses a JSON profile. `place` identifies the input in errors.
     ///
-    /// The object has `name`, `global_batch`, `micro_batch`, `layers` (rows `{"count", "parameters"}`) and `throughput` (rows
-    /// `[pipelines, stages, samples per second]`, 0 for a layout that does not fit); it may have `description`, `source`, `dollars_per_hour`, `allowed`,
-    /// `costs`, `bytes_per_parameter` (default 12), `cut_points`, `redundancy_overhead`, `network` (rows `[bytes, microseconds]`, default 10 Gb/s) and
-    /// `shapes` (samples per second by words like `3x7+1x9`: layouts that [`Profile::with_shapes`] adds).
+    /// The required keys are `name`, `global_batch`, `micro_batch`, `layers` (rows `{"count", "parameters"}`)
+    /// and `throughput` (rows `[pipelines, stages, samples per second]`, with 0 for a layout that does not
+    /// fit).
+    ///
+    /// The optional keys are `description`, `source`, `dollars_per_hour`, `allowed`, `costs`,
+    /// `bytes_per_parameter` (default 12), `cut_points`, `redundancy_overhead`, `network` (rows `[bytes,
+    /// microseconds]`, default 10 Gb/s) and `shapes` (samples per second for the layouts that
+    /// [`Profile::with_shapes`] adds, with keys such as `3x7+1x9`).
     ///
     /// # Errors
-    /// Text that is no such object, numbers that cannot be, no layout at all.
+    /// Returns [`Error::Data`] if the JSON is malformed, a value is out of range, or no layout is usable.
     pub fn parse(text: &str, place: &str) -> Result<Profile> {
         let file: File =
             serde_json::from_str(text).map_err(|error| Error::data(format!("profile {place}: {error}")))?;
-        Profile::check(file, text).map_err(|what| Error::data(format!("profile {place}: {what}")))
+        Profile::check(file, text).map_err(|problem| Error::data(format!("profile {place}: {problem}")))
     }
 
-    /// Reads a profile in either form: JSON ([`Profile::parse`]) or the table of `dunlin spot profile --csv`, whose costs, layers
-    /// and prices are those of the built-in profile of that model if there is one (`model` says which rows to take), else the
-    /// default costs and states of no size.
+    /// Parses a profile from JSON ([`Profile::parse`]) or from the output of `dunlin spot profile --csv`.
+    ///
+    /// For CSV, `model` selects the rows. Costs, layers and prices come from the built-in profile of the same
+    /// name; without one, default costs and zero-size state apply.
     ///
     /// # Errors
-    /// As [`Profile::parse`]; a row that is no row, with its line.
+    /// Returns the errors of [`Profile::parse`], and [`Error::Data`] with the line number for a malformed
+    /// row.
     pub fn read(text: &str, place: &str, model: Option<&str>) -> Result<Profile> {
         if text.trim_start().starts_with('{') {
             return Profile::parse(text, place);
         }
         table::parse(text, model)
             .and_then(|file| Profile::check(file, text))
-            .map_err(|what| Error::data(format!("profile {place}: {what}")))
+            .map_err(|problem| Error::data(format!("profile {place}: {problem}")))
     }
 
     fn check(file: File, text: &str) -> std::result::Result<Profile, String> {
@@ -175,12 +182,11 @@ impl Profile {
         let layers = parts::expand(&file.layers, MAX_LAYERS)?;
         let rates = rates(&file.throughput)?;
         let mut layouts: Vec<Layout> =
-            rates.keys().copied().filter(|&layout| file.allowed.holds(layout)).collect();
+            rates.keys().copied().filter(|&layout| file.allowed.allows(layout)).collect();
         if layouts.is_empty() {
-            return Err(
-                "no layout of the table is allowed and trains; `allowed` lists stages and min_pipelines"
-                    .into(),
-            );
+            return Err("no layout is both allowed and has a positive throughput; check stages and \
+                 min_pipelines in `allowed`"
+                .into());
         }
         if let Some(deep) = layouts.iter().find(|layout| layout.stages as usize > layers.len()) {
             return Err(format!(
@@ -214,49 +220,51 @@ impl Profile {
         })
     }
 
-    /// With the layouts that nobody measured: for the models with a table of layers other numbers of stages and pipelines of two depths,
-    /// simulated ([`crate::pipeline::shapes()`]). All of one depth may be chosen then, and of two those that train nearly as
-    /// much as anything on as many machines.
+    /// Returns a copy that includes simulated layouts ([`crate::pipeline::shapes()`]), which exist for models
+    /// with a layer table. All single-depth layouts become selectable, as do mixed layouts that are nearly
+    /// the fastest for their machine count.
     ///
     /// # Examples
     /// ```
     /// use dunlin_spot::{Layout, profile::Profile};
     /// let gpt = Profile::built_in("gpt-6.7b").unwrap();
-    /// assert_eq!(gpt.best(19), Layout::new(1, 16)); // as measured
+    /// assert_eq!(gpt.best(19), Layout::new(1, 16)); // A measured layout.
     /// assert_eq!(gpt.with_shapes().best(31), Layout::mixed((1, 13), (1, 18)));
     /// ```
     pub fn with_shapes(&self) -> Profile {
         let mut profile = Profile { shaped: true, ..self.clone() };
         let measured = self.without_shapes().layouts;
-        profile.layouts = shapes::worth(&measured, &self.shapes, |layout| profile.samples_per_second(layout));
+        profile.layouts =
+            shapes::selectable(&measured, &self.shapes, |layout| profile.samples_per_second(layout));
         profile
     }
 
-    /// Without them.
+    /// Returns a copy without simulated layouts.
     pub fn without_shapes(&self) -> Profile {
         let mut profile = Profile { shaped: false, ..self.clone() };
         profile.layouts.retain(|layout| !self.shapes.contains_key(layout));
         profile
     }
 
-    /// Layouts that may be chosen, by machines, then by pipelines. Never empty.
+    /// Returns the selectable layouts, sorted by machines and then by pipelines. The result is never empty.
     pub fn layouts(&self) -> &[Layout] {
         &self.layouts
     }
 
-    /// Every measured layout with its samples per second.
+    /// Returns every measured layout with its samples per second.
     pub fn measured(&self) -> Vec<(Layout, f64)> {
         self.rates.iter().map(|(&layout, &rate)| (layout, rate)).collect()
     }
 
-    /// Samples per second of a layout, measured or, with shapes, simulated; 0 if it is neither or idle.
+    /// Returns a layout's measured throughput, or its simulated throughput if enabled. Returns 0 for an idle
+    /// or unknown layout.
     pub fn samples_per_second(&self, layout: Layout) -> f64 {
         let simulated = || self.shapes.get(&layout).filter(|_| self.shaped);
         self.rates.get(&layout).or_else(simulated).copied().unwrap_or(0.0)
     }
 
-    /// The layout of most samples per second on `machines` machines; idle if none fits. Of equals the one of more
-    /// machines, as the published plans do.
+    /// Returns the fastest layout that fits on `machines`, or idle if none fits. Ties go to more machines, as
+    /// in the published plans.
     pub fn best(&self, machines: u32) -> Layout {
         let mut best = (Layout::IDLE, 0.0);
         for &layout in self.layouts.iter().filter(|layout| layout.machines() <= machines) {
@@ -267,13 +275,13 @@ impl Profile {
         best.0
     }
 
-    /// The fewest machines any layout needs.
+    /// Returns the size of the smallest layout.
     pub fn fewest_machines(&self) -> u32 {
         self.layouts[0].machines()
     }
 
-    /// The layers of every stage when they are cut into `stages` near-equal contiguous runs, the longer ones first. Where a machine has
-    /// several GPUs, those of every machine: the stages of its GPUs.
+    /// Partitions the layers into `stages` nearly equal contiguous ranges, longer ones first. With several
+    /// GPUs per machine, each range covers all stages of one machine.
     pub fn cut(&self, stages: u32) -> Vec<std::ops::Range<usize>> {
         let (count, machines, gpus) = (self.layers.len(), stages.max(1) as usize, self.gpus as usize);
         let stages = if gpus > 1 { self.stages_on(stages.max(1)) as usize } else { machines };
@@ -285,64 +293,65 @@ impl Profile {
         (0..machines).map(|machine| start(machine)..start(machine + 1)).collect()
     }
 
-    /// Bytes of state of a run of layers.
+    /// Returns the state size of a range of layers, in bytes.
     pub fn bytes(&self, layers: std::ops::Range<usize>) -> f64 {
         self.layers[layers].iter().sum::<f64>() * self.bytes_per_parameter
     }
 
-    /// A number that changes with the text of the profile.
+    /// Returns a hash of the profile's text.
     pub fn fingerprint(&self) -> u64 {
         self.fingerprint
     }
 }
 
-/// By machines, then by pipelines.
+/// Sorts layouts by machines and then by pipelines.
 fn sort(layouts: &mut [Layout]) {
     layouts.sort_by_key(|layout| (layout.machines(), layout.all_pipelines(), *layout));
 }
 
-/// The table of throughput, checked.
+/// Validates the throughput table.
 fn rates(rows: &[(u32, u32, f64)]) -> std::result::Result<BTreeMap<Layout, f64>, String> {
     let mut rates = BTreeMap::new();
     for &(pipelines, stages, rate) in rows {
         let machines = u64::from(pipelines) * u64::from(stages);
         if machines == 0 || machines > u64::from(MAX_MACHINES) {
             return Err(format!(
-                "layout {pipelines}x{stages} has {machines} machines, 1 to {MAX_MACHINES} is wanted"
+                "layout {pipelines}x{stages} has {machines} machines; expected 1 to {MAX_MACHINES}"
             ));
         }
-        if rate != 0.0 && !(SLOWEST..=FASTEST).contains(&rate) {
+        if rate != 0.0 && !(MIN_THROUGHPUT..=MAX_THROUGHPUT).contains(&rate) {
             return Err(format!(
-                "layout {pipelines}x{stages} trains {rate} samples/s, 0 (it does not fit) or {SLOWEST:e} to {FASTEST:e} is wanted"
+                "layout {pipelines}x{stages} trains {rate} samples/s; expected 0 (does not fit) or \
+                 {MIN_THROUGHPUT:e} to {MAX_THROUGHPUT:e}"
             ));
         }
         if rates.insert(Layout::new(pipelines, stages), rate).is_some() {
             return Err(format!("layout {pipelines}x{stages} is in the throughput table twice"));
         }
     }
-    // What does not train is as if it had never been measured; it was kept so far to find it listed twice.
+    // Layouts with zero throughput were kept only to detect duplicates.
     rates.retain(|_, rate| *rate > 0.0);
     Ok(rates)
 }
 
-/// Refuses batches, costs and sizes that cannot be.
+/// Validates batch sizes, costs and state sizes.
 fn check_numbers(file: &File) -> std::result::Result<(), String> {
     if file.global_batch == 0 || file.micro_batch == 0 {
-        return Err("global_batch and micro_batch are at least 1".into());
+        return Err("global_batch and micro_batch must be at least 1".into());
     }
     file.costs.check()?;
     file.network.check()?;
     file.dollars_per_hour.check()?;
     if !parts::is_amount(file.bytes_per_parameter) {
         return Err(format!(
-            "bytes_per_parameter is {}, 0 to {:e} is wanted",
+            "bytes_per_parameter is {}; expected 0 to {:e}",
             file.bytes_per_parameter,
-            parts::MOST
+            parts::MAX_AMOUNT
         ));
     }
     if !(0.0..1.0).contains(&file.redundancy_overhead) {
         return Err(format!(
-            "redundancy_overhead is {}, at least 0 and below 1 is wanted",
+            "redundancy_overhead is {}; expected a value in [0, 1)",
             file.redundancy_overhead
         ));
     }

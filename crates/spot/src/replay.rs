@@ -1,9 +1,9 @@
-//! What a policy would have achieved on a trace.
+//! Replays a policy on an availability trace.
 
-mod aimed;
 mod finish;
-mod future;
-mod terms;
+mod objective;
+mod options;
+mod oracle;
 
 use crate::account::{Account, Spent};
 use crate::baseline::{Bamboo, BambooRules, Oobleck, OobleckRules, Varuna, VarunaRules};
@@ -14,18 +14,18 @@ pub use crate::supply::Supply;
 use crate::trace::Availability;
 use crate::{Error, Interval, Layout, Result};
 pub use finish::Finish;
-pub use future::{ceiling, told_the_future};
+pub use options::{Terms, replay_on};
+pub use oracle::{ceiling, told_the_future};
 use serde::Serialize;
-pub use terms::{Terms, replay_on};
 
 /// One interval of a replay.
 #[derive(Clone, Debug, Serialize)]
 pub struct Turn {
-    /// What happened to the machines.
+    /// The interval's arrivals and preemptions.
     pub interval: Interval,
     /// What the interval was spent on.
     pub spent: Spent,
-    /// Why this layout.
+    /// The reason for the chosen layout.
     pub why: String,
     /// Machines expected at the end of the next intervals; empty if the policy does not forecast.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -37,50 +37,50 @@ pub struct Turn {
 pub struct Hours {
     /// Training that was kept.
     pub useful: f64,
-    /// Training that was lost and done again.
+    /// Training that was lost and repeated.
     pub redone: f64,
     /// Migration, restarts, checkpoints.
     pub migrating: f64,
-    /// Machines without a role.
+    /// Machines that were not training or migrating.
     pub idle: f64,
-    /// Machines that are there and were released: not paid.
+    /// Available machines that were released and not charged.
     #[serde(skip_serializing_if = "is_none")]
     pub released: f64,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "what serde calls")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes the field by reference")]
 fn is_none(hours: &f64) -> bool {
     *hours == 0.0
 }
 
-/// A policy's replay.
+/// The result of replaying a policy.
 #[derive(Clone, Debug, Serialize)]
 pub struct Replay {
-    /// The policy's word.
+    /// The policy's name.
     pub policy: &'static str,
     /// Samples trained and kept, per second of the trace.
     pub samples_per_second: f64,
     /// Dollars for the machines.
     pub dollars: f64,
-    /// Interval by interval; empty if every machine and hour costs the same.
+    /// Dollars per interval; empty if the price per machine-hour is constant.
     #[serde(skip)]
     pub dollars_each: Vec<f64>,
     /// Dollars for the machines, per million samples; none if nothing was trained.
     pub dollars_per_million_samples: Option<f64>,
-    /// Whether it was done in time, if there was a deadline.
+    /// The outcome relative to the deadline, if there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub finish: Option<Finish>,
     /// Machine-hours.
     pub hours: Hours,
-    /// Intervals that ended with another layout than they began with.
+    /// Number of intervals in which the layout changed.
     pub relayouts: usize,
-    /// Interval by interval.
+    /// The record of each interval.
     #[serde(skip)]
     pub turns: Vec<Turn>,
 }
 
 impl Replay {
-    /// Samples per second of some of the intervals; 0 for none.
+    /// Returns the throughput over a range of intervals, or 0 if the range is empty or out of bounds.
     pub fn rate(&self, intervals: std::ops::Range<usize>) -> f64 {
         let seconds = |spent: &Spent| spent.useful_s + spent.redone_s + spent.migrating_s + spent.idle_s;
         let turns = self.turns.get(intervals).unwrap_or(&[]);
@@ -90,12 +90,13 @@ impl Replay {
     }
 }
 
-/// Replays `policy` on what `supply` makes of `trace`. The machines that stay are paid at their price, those that boot at the price of
-/// the trace's. `on-demand` alone takes no notice of it. Victims are drawn from all machines, those that stay too: what a
-/// loss costs is rather too high.
+/// Replays `policy` on `trace` after applying `supply`, which the `on-demand` policy ignores.
+///
+/// On-demand machines are charged the on-demand price and booting machines the spot price. Victims are drawn
+/// from all machines, including on-demand ones, so preemption costs are somewhat overestimated.
 ///
 /// # Errors
-/// As [`replay`] and [`Supply::check`].
+/// Returns the errors of [`replay`] and [`Supply::check`].
 ///
 /// # Examples
 /// ```
@@ -121,35 +122,36 @@ pub fn replay_with(
     let mut replay = replay(policy, &supply.usable(trace)?, costs, notice)?;
     let hours = trace.interval_ms as f64 / 3.6e6;
     let rented: f64 = trace.counts().into_iter().map(f64::from).sum::<f64>() * hours;
-    let stays = f64::from(supply.on_demand) * hours * trace.intervals.len() as f64;
+    let on_demand_hours = f64::from(supply.on_demand) * hours * trace.intervals.len() as f64;
     let price = costs.profile().dollars_per_hour;
-    let dollars = price.spot * rented + price.on_demand * stays;
+    let dollars = price.spot * rented + price.on_demand * on_demand_hours;
     replay.dollars = dollars;
     let samples = replay.samples_per_second * hours * 3600.0 * trace.intervals.len() as f64;
     replay.dollars_per_million_samples = (samples > 0.0).then(|| 1e6 * dollars / samples);
     Ok(replay)
 }
 
-/// Planners that know the layouts of the measured table alone, as the published one does, whatever the rules.
+/// Policies that use only measured layouts under any rules, like the published planner.
 const AS_PUBLISHED: [&str; 2] = ["parcae", "parcae-truth"];
 
-/// Replays `policy` on `trace`. `parcae` and `parcae-truth` know the layouts of the measured table alone, the others all that the rules
-/// know.
+/// Replays `policy` on `trace`. `parcae` and `parcae-truth` use only measured layouts; other policies use all
+/// layouts of the cost model.
 ///
 /// # Errors
-/// A policy that is not known; an empty trace, or one of more than 2 x [`MAX_MACHINES`] machines at once.
+/// Returns [`Error::Usage`] if the policy is unknown, and [`Error::Data`] if the trace is empty or exceeds 2
+/// x [`MAX_MACHINES`] machines.
 pub fn replay(policy: &str, trace: &Availability, costs: &CostModel, notice: Notice) -> Result<Replay> {
     let known = POLICIES.iter().find(|known| known.word == policy).ok_or_else(|| {
-        let words = POLICIES.map(|policy| policy.word).join(", ");
-        Error::usage(format!("policy {policy} is not known; there are {words}"))
+        let names = POLICIES.map(|policy| policy.word).join(", ");
+        Error::usage(format!("unknown policy '{policy}': expected one of {names}"))
     })?;
     if trace.intervals.is_empty() {
-        return Err(Error::data("the trace has no interval; at least one is wanted"));
+        return Err(Error::data("the trace has no intervals; at least one is required"));
     }
-    let most = trace.intervals.iter().map(|interval| interval.before.saturating_add(interval.added)).max();
-    if let Some(most) = most.filter(|most| *most > 2 * MAX_MACHINES) {
+    let peak = trace.intervals.iter().map(|interval| interval.before.saturating_add(interval.added)).max();
+    if let Some(peak) = peak.filter(|peak| *peak > 2 * MAX_MACHINES) {
         return Err(Error::data(format!(
-            "the trace has {most} machines; at most {} are allowed",
+            "the trace has {peak} machines; at most {} are allowed",
             2 * MAX_MACHINES
         )));
     }
@@ -170,28 +172,28 @@ pub fn replay(policy: &str, trace: &Availability, costs: &CostModel, notice: Not
             let parameters: f64 = costs.profile().layers.iter().sum();
             let rules = VarunaRules::for_model(parameters, costs.profile().cut_points);
             let mut system = Varuna::new(&measured, batch, rules)?;
-            modelled(trace, |interval| system.step(interval, interval_s))
+            replay_baseline(trace, |interval| system.step(interval, interval_s))
         }
         "bamboo" => {
             let overhead = costs.profile().redundancy_overhead;
             let mut system =
                 Bamboo::new(&measured, batch, BambooRules { overhead, ..BambooRules::default() })?;
-            modelled(trace, |interval| system.step(interval, interval_s))
+            replay_baseline(trace, |interval| system.step(interval, interval_s))
         }
         "oobleck" => {
             let parameters: f64 = costs.profile().layers.iter().sum();
             let shallowest = measured.iter().map(|(layout, _)| layout.stages).min().unwrap_or(1);
             let mut system = Oobleck::new(&measured, batch, OobleckRules::for_model(parameters, shallowest))?;
-            modelled(trace, |interval| system.step(interval, interval_s))
+            replay_baseline(trace, |interval| system.step(interval, interval_s))
         }
-        "parcae-truth" => future::planned(trace, costs, interval_s),
-        word => decided(word, trace, costs, interval_s, notice)?,
+        "parcae-truth" => oracle::planned(trace, costs, interval_s),
+        word => replay_decider(word, trace, costs, interval_s, notice)?,
     };
     Ok(summary(known.word, turns, costs, interval_s))
 }
 
-/// A policy that is a [`policy::Decider`].
-fn decided(
+/// Replays a policy that is a [`policy::Decider`].
+fn replay_decider(
     word: &str,
     trace: &Availability,
     costs: &CostModel,
@@ -202,7 +204,7 @@ fn decided(
     let mut account = Account::new(costs, interval_s);
     let mut observed = 0;
     let each = trace.intervals.iter().enumerate().map(|(now, &interval)| {
-        // Whoever starts a run knows the machines it starts with.
+        // The initial machines are always known.
         let known = (now + notice.certain_intervals()).max(1).min(trace.intervals.len());
         let certain = &trace.intervals[now.min(known)..known];
         while observed < known.max(now) {
@@ -216,8 +218,8 @@ fn decided(
     Ok(each.collect())
 }
 
-/// A system with books of its own.
-fn modelled(trace: &Availability, mut step: impl FnMut(Interval) -> (Spent, String)) -> Vec<Turn> {
+/// Replays a baseline system that does its own accounting.
+fn replay_baseline(trace: &Availability, mut step: impl FnMut(Interval) -> (Spent, String)) -> Vec<Turn> {
     let each = trace.intervals.iter().map(|&interval| {
         let (spent, why) = step(interval);
         Turn { interval, spent, why, forecast: Vec::new() }
@@ -225,7 +227,7 @@ fn modelled(trace: &Availability, mut step: impl FnMut(Interval) -> (Spent, Stri
     each.collect()
 }
 
-/// The best layout of every interval at no cost.
+/// Replays the best layout of each interval with free migration.
 fn ideal(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
     let mut account = Account::new(costs, interval_s);
     let each = trace.intervals.iter().map(|&interval| {
@@ -235,14 +237,14 @@ fn ideal(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> 
     each.collect()
 }
 
-/// As many machines as the trace ever had, all the time.
+/// Replays a fixed cluster of the trace's peak size.
 fn on_demand(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
-    let most = trace.counts().into_iter().max().unwrap_or(0);
-    let still = Interval { before: most, added: 0, removed: 0 };
+    let peak = trace.counts().into_iter().max().unwrap_or(0);
+    let steady = Interval { before: peak, added: 0, removed: 0 };
     let mut account = Account::new(costs, interval_s);
-    let spend = |account: &mut Account<'_>| account.spend(costs.profile().best(most), 0.0, Change::Remove);
+    let spend = |account: &mut Account<'_>| account.spend(costs.profile().best(peak), 0.0, Change::Remove);
     let turn = |spent| Turn {
-        interval: still,
+        interval: steady,
         spent,
         why: "nothing is ever taken away".into(),
         forecast: Vec::new(),
@@ -250,7 +252,8 @@ fn on_demand(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Tu
     trace.intervals.iter().map(|_| turn(spend(&mut account))).collect()
 }
 
-/// A restart from a checkpoint at every event: R + saving and loading + fetching the whole model, even if the layout stays.
+/// Replays a restart from a checkpoint at every event, even if the layout is unchanged. A restart costs R
+/// plus saving, loading and fetching the whole model.
 fn reactive(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
     let mut account = Account::new(costs, interval_s);
     let each = trace.intervals.iter().map(|&interval| {

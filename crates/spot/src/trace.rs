@@ -1,7 +1,8 @@
-//! Availability of machines over time: a [`Trace`] knows every machine by name, an [`Availability`] only how many there
-//! are, interval by interval.
+//! Machine availability over time. A [`Trace`] tracks machines by name; an [`Availability`] has only counts
+//! per interval.
 //!
-//! [`read`](read::read) parses both from text; [`Statistics`] describes them; [`generate`] makes new ones.
+//! [`read`](read::read) parses both, [`Statistics`] summarizes them, and [`generate`] creates synthetic
+//! traces.
 
 pub mod generate;
 pub mod read;
@@ -16,28 +17,28 @@ use crate::{Error, Interval, Result};
 use std::collections::BTreeMap;
 use std::io::Write;
 
-/// Machines per minute of 11.4 hours of AWS p3.2xlarge spot machines, 32 of them asked for, as text for [`read()`]: from the trace
-/// that the authors of Parcae published (MIT licence).
+/// A sample trace for [`read()`]: per-minute counts over 11.4 hours of a request for 32 AWS p3.2xlarge spot
+/// instances. It comes from the trace published by the authors of Parcae (MIT license).
 pub const SAMPLE: &str = include_str!("../data/p3_minutes.csv");
-/// Most intervals that an availability is cut into.
+/// Maximum number of intervals in an [`Availability`].
 pub const MOST_INTERVALS: u64 = 10_000_000;
-/// Most machines at any time.
+/// Maximum number of machines at any time.
 pub const MOST_MACHINES: u32 = 1_000_000;
-/// Most machines that come, or go, in one interval: sums of such numbers and [`MOST_MACHINES`] fit their type.
-const MOST_CHANGES: u32 = 1_000_000_000;
+/// Maximum arrivals or preemptions per interval, so that sums with [`MOST_MACHINES`] do not overflow.
+const MAX_CHANGES: u32 = 1_000_000_000;
 
-/// The number of machines over time, cut into intervals of equal length.
+/// The machine count over time, in intervals of equal length.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Availability {
     /// Length of an interval, milliseconds; at least 1.
     pub interval_ms: u64,
-    /// What happened in each: `intervals[i].before` is `intervals[i - 1].after()`.
+    /// The intervals in order; `intervals[i].before` equals `intervals[i - 1].after()`.
     pub intervals: Vec<Interval>,
 }
 
 impl Availability {
-    /// Intervals that end with `counts` machines; nobody is there before the first. A change is a gain or a loss, never
-    /// both.
+    /// Creates intervals that end with `counts` machines, starting from zero. No interval has both arrivals
+    /// and preemptions.
     pub fn from_counts(interval_ms: u64, counts: &[u32]) -> Availability {
         let mut before = 0;
         let intervals = counts.iter().map(|after| {
@@ -49,8 +50,8 @@ impl Availability {
         Availability { interval_ms, intervals: intervals.collect() }
     }
 
-    /// The same without the first loss that goes below `fewest` machines, once so many were there; later numbers are as
-    /// much higher.
+    /// Returns a copy in which the first drop below `fewest` machines, after reaching that count, stops at
+    /// `fewest`. Later counts rise by the same amount.
     pub fn without_first_fall_below(&self, fewest: u32) -> Availability {
         let (mut reached, mut kept) = (false, 0);
         let each = self.intervals.iter().map(|interval| {
@@ -65,43 +66,43 @@ impl Availability {
         Availability { interval_ms: self.interval_ms, intervals: each.collect() }
     }
 
-    /// Machines at the end of every interval.
+    /// Returns the machine count at the end of each interval.
     pub fn counts(&self) -> Vec<u32> {
         self.intervals.iter().map(Interval::after).collect()
     }
 
-    /// Mean number of machines at the ends of the intervals; 0 without intervals.
+    /// Returns the mean of the end-of-interval counts, or 0 if there are no intervals.
     pub fn mean(&self) -> f64 {
         let sum: f64 = self.intervals.iter().map(|interval| f64::from(interval.after())).sum();
         sum / self.intervals.len().max(1) as f64
     }
 
-    /// Most machines at the end of any interval.
+    /// Returns the highest end-of-interval count.
     pub fn highest(&self) -> u32 {
         self.intervals.iter().map(Interval::after).max().unwrap_or(0)
     }
 
-    /// Intervals `from..to` alone; the machines that are there at the beginning stay in `before` of the first.
+    /// Returns intervals `from..to`. The initial machines remain in the first interval's `before`.
     ///
     /// # Errors
-    /// [`Error::Usage`] if this is no part of the trace, or empty.
+    /// Returns [`Error::Usage`] if the range is empty or out of bounds.
     pub fn segment(&self, from: usize, to: usize) -> Result<Availability> {
         match self.intervals.get(from..to) {
             Some(part) if !part.is_empty() => {
                 Ok(Availability { interval_ms: self.interval_ms, intervals: part.to_vec() })
             }
             _ => Err(Error::usage(format!(
-                "segment {from}..{to}: the trace has intervals 0..{}, and a segment at least one of them",
+                "segment {from}..{to} is invalid: expected a nonempty range within intervals 0..{}",
                 self.intervals.len()
             ))),
         }
     }
 
-    /// The same in intervals of another length. What happened in an interval is taken to have happened at its start;
-    /// what falls into one new interval is added up. The last new interval may reach beyond the end.
+    /// Resamples to intervals of `interval_ms`. Events are placed at the start of their old interval and
+    /// summed within each new one. The last interval can extend past the end of the trace.
     ///
     /// # Errors
-    /// [`Error::Usage`] for an interval of 0, or of more than [`MOST_INTERVALS`] parts.
+    /// Returns [`Error::Usage`] if `interval_ms` is 0 or yields more than [`MOST_INTERVALS`] intervals.
     pub fn resample(&self, interval_ms: u64) -> Result<Availability> {
         if interval_ms == self.interval_ms {
             return Ok(self.clone());
@@ -115,7 +116,7 @@ impl Availability {
     }
 }
 
-/// Intervals up to `end_ms` (exclusive) from changes (milliseconds, added, removed) in any order.
+/// Aggregates unordered (milliseconds, added, removed) changes into intervals up to `end_ms`, exclusive.
 fn merged(
     interval_ms: u64,
     end_ms: u64,
@@ -123,12 +124,13 @@ fn merged(
     changes: impl Iterator<Item = (u64, u64, u64)>,
 ) -> Result<Availability> {
     if interval_ms == 0 {
-        return Err(Error::usage("an interval of 0 ms; at least 1 is needed"));
+        return Err(Error::usage("an interval of 0 ms is invalid: expected at least 1 ms"));
     }
     let length = end_ms.div_ceil(interval_ms);
     if length > MOST_INTERVALS {
         return Err(Error::usage(format!(
-            "{length} intervals of {interval_ms} ms in {end_ms} ms; at most {MOST_INTERVALS}: take a longer interval"
+            "{length} intervals of {interval_ms} ms in {end_ms} ms exceed the limit of \
+             {MOST_INTERVALS}; use a longer interval"
         )));
     }
     let mut sums = vec![(0u64, 0u64); length as usize];
@@ -138,8 +140,10 @@ fn merged(
         }
     }
     let fits = |sum: u64| match u32::try_from(sum) {
-        Ok(sum) if sum <= MOST_CHANGES => Ok(sum),
-        _ => Err(Error::data(format!("{sum} machines come or go in one interval; at most {MOST_CHANGES}"))),
+        Ok(sum) if sum <= MAX_CHANGES => Ok(sum),
+        _ => Err(Error::data(format!(
+            "{sum} arrivals or preemptions in one interval exceed the limit of {MAX_CHANGES}"
+        ))),
     };
     let mut before = before;
     let intervals = sums.into_iter().map(|(added, removed)| {
@@ -150,29 +154,30 @@ fn merged(
     Ok(Availability { interval_ms, intervals: intervals.collect::<Result<_>>()? })
 }
 
-/// What happens to a machine.
+/// The type of a trace event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// It comes.
+    /// The machine arrives.
     Add,
-    /// It is taken away.
+    /// The machine is preempted.
     Remove,
 }
 
-/// One machine comes or goes.
+/// The arrival or preemption of one machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Milliseconds since the start of the trace.
     pub ms: u64,
-    /// Whether it comes or goes.
+    /// The type of event.
     pub change: Change,
-    /// Its name. A machine that went may come again.
+    /// The machine's name. A preempted machine can return under the same name.
     pub machine: String,
-    /// Where it stands, if that is known.
+    /// The machine's zone, if known.
     pub zone: Option<String>,
 }
 
-/// Machines that come and go by name: in order of time, none there twice, none going that is not there.
+/// A time-ordered sequence of events for named machines. Only absent machines are added, and only present
+/// ones removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trace {
     events: Vec<Event>,
@@ -180,16 +185,16 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// A trace that ends right after its last event, or at `end_ms` (exclusive) if that is later.
+    /// Creates a trace that ends just after its last event, or at `end_ms` (exclusive) if that is later.
     ///
     /// # Errors
-    /// [`Error::Data`] if an event cannot be, with its number from 1.
+    /// Returns [`Error::Data`] with the 1-based number of the first invalid event.
     pub fn new(events: Vec<Event>, end_ms: u64) -> Result<Trace> {
         let mut present = Present::default();
         for (at, event) in events.iter().enumerate() {
             present
                 .take(event, MOST_MACHINES)
-                .map_err(|wrong| Error::data(format!("event {}: {wrong}", at + 1)))?;
+                .map_err(|problem| Error::data(format!("event {}: {problem}", at + 1)))?;
         }
         Ok(Trace::checked(events, end_ms))
     }
@@ -199,21 +204,22 @@ impl Trace {
         Trace { events, end_ms: end_ms.max(last) }
     }
 
-    /// The events, in order of time.
+    /// Returns the events in time order.
     pub fn events(&self) -> &[Event] {
         &self.events
     }
 
-    /// Where the trace ends, milliseconds, exclusive.
+    /// Returns the exclusive end of the trace, in milliseconds.
     pub fn end_ms(&self) -> u64 {
         self.end_ms
     }
 
-    /// Cut into intervals: an event at `ms` lies in interval `ms / interval_ms`, and a machine that comes and goes
-    /// within one counts in both. The last interval is the one that holds the trace's last millisecond.
+    /// Aggregates the events into intervals. An event at `ms` falls in interval `ms / interval_ms`, and a
+    /// machine that arrives and leaves within one interval counts as both. The last interval contains the
+    /// trace's last millisecond.
     ///
     /// # Errors
-    /// [`Error::Usage`] for an interval of 0, or so short that there would be more than [`MOST_INTERVALS`].
+    /// Returns [`Error::Usage`] if `interval_ms` is 0 or yields more than [`MOST_INTERVALS`] intervals.
     ///
     /// # Examples
     /// ```
@@ -230,15 +236,16 @@ impl Trace {
         merged(interval_ms, self.end_ms, 0, changes)
     }
 
-    /// What lies in `from_ms..to_ms`, with times from `from_ms`. The machines that are there at `from_ms` come first, at
-    /// time 0.
+    /// Returns the events in `from_ms..to_ms`, with times relative to `from_ms`. Machines present at
+    /// `from_ms` arrive first, at time 0.
     ///
     /// # Errors
-    /// [`Error::Usage`] if this is empty or reaches beyond the end.
+    /// Returns [`Error::Usage`] if the range is empty or starts after the trace ends.
     pub fn segment(&self, from_ms: u64, to_ms: u64) -> Result<Trace> {
         if from_ms >= to_ms || from_ms >= self.end_ms {
             return Err(Error::usage(format!(
-                "segment {from_ms}..{to_ms} ms: the trace has 0..{} ms, and a segment at least one of them",
+                "segment {from_ms}..{to_ms} ms is invalid: expected a nonempty range that starts within \
+                 0..{} ms",
                 self.end_ms
             )));
         }
@@ -251,16 +258,16 @@ impl Trace {
                 Change::Remove => present.remove(&event.machine),
             };
         }
-        let mut there: Vec<usize> = present.into_values().collect();
-        there.sort_unstable(); // as they came
-        let there = there.into_iter().map(|at| Event { ms: 0, ..self.events[at].clone() });
+        let mut initial: Vec<usize> = present.into_values().collect();
+        initial.sort_unstable(); // Restore arrival order.
+        let initial = initial.into_iter().map(|at| Event { ms: 0, ..self.events[at].clone() });
         let within = self.events[first..last].iter();
         let within = within.map(|event| Event { ms: event.ms - from_ms, ..event.clone() });
-        Ok(Trace::checked(there.chain(within).collect(), to_ms.min(self.end_ms) - from_ms))
+        Ok(Trace::checked(initial.chain(within).collect(), to_ms.min(self.end_ms) - from_ms))
     }
 
-    /// Mean number of machines from the start to the last event, weighted with time; without time in between, the
-    /// number that is there in the end.
+    /// Returns the time-weighted mean machine count up to the last event, or the final count if all events
+    /// are at time 0.
     pub fn time_average(&self) -> f64 {
         let (mut weighted, mut count, mut since) = (0.0, 0.0, 0);
         for event in &self.events {
@@ -271,11 +278,11 @@ impl Trace {
         if since == 0 { count } else { weighted / since as f64 }
     }
 
-    /// Writes event rows `ms,add|remove,machine[,zone]`, which [`read`](read::read) reads again. The end of a trace is
-    /// its last event there.
+    /// Writes `ms,add|remove,machine[,zone]` rows that [`read`](read::read) can parse. The written trace ends
+    /// at its last event.
     ///
     /// # Errors
-    /// Those of `out`.
+    /// Returns any I/O error from `out`.
     pub fn write(&self, out: &mut impl Write) -> std::io::Result<()> {
         for Event { ms, change, machine, zone } in &self.events {
             let change = if *change == Change::Add { "add" } else { "remove" };
@@ -288,7 +295,7 @@ impl Trace {
     }
 }
 
-/// Who is there while events are taken in; refuses what cannot be.
+/// The set of present machines, used to validate events in order.
 #[derive(Debug, Default)]
 pub(crate) struct Present {
     machines: std::collections::BTreeSet<String>,
@@ -307,14 +314,14 @@ impl Present {
         self.ms = *ms;
         match change {
             Change::Add if !self.machines.insert(machine.clone()) => {
-                Err(format!("`{machine}` is added, but it is there already; it must be removed before"))
+                Err(format!("`{machine}` is added but already present; remove it first"))
             }
             Change::Add if self.machines.len() > capacity as usize => Err(format!(
-                "{} machines with `{machine}`; at most {capacity} can be there",
+                "{} machines with `{machine}` exceed the capacity of {capacity}",
                 self.machines.len()
             )),
             Change::Remove if !self.machines.remove(machine) => {
-                Err(format!("`{machine}` is removed, but it is not there; it must be added before"))
+                Err(format!("`{machine}` is removed but not present; add it first"))
             }
             _ => Ok(()),
         }

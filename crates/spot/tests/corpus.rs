@@ -1,5 +1,5 @@
-//! The corpora of the fuzz targets, and seeded mutations of them, through the readers of traces, profiles and prices: no bytes
-//! make them panic.
+//! Checks that the trace, profile and price readers do not panic on the fuzz corpora or seeded mutations of
+//! them.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -15,8 +15,11 @@ fn feed_trace(bytes: &[u8]) {
         let Ok(source) = read(bytes, "corpus", &options) else { continue };
         for interval_ms in [420_000, 3_600_000] {
             let Ok(availability) = source.availability(interval_ms) else { continue };
-            let facts = Statistics::of(&availability);
-            assert!(facts.time_average >= 0.0 && facts.lowest <= facts.highest, "{facts:?}");
+            let statistics = Statistics::of(&availability);
+            assert!(
+                statistics.time_average >= 0.0 && statistics.lowest <= statistics.highest,
+                "{statistics:?}"
+            );
             if let Content::Events(trace) = &source.content {
                 let whole = trace.segment(0, trace.end_ms()).unwrap();
                 assert_eq!(whole.events(), trace.events());
@@ -38,7 +41,7 @@ fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
     }
 }
 
-/// What is accepted has layouts that train and costs that are numbers.
+/// Checks that an accepted profile has positive throughputs and finite costs.
 fn feed_profile(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     for model in [None, Some("mine")] {
@@ -55,7 +58,7 @@ fn feed_profile(bytes: &[u8]) {
     }
 }
 
-/// What is accepted has prices that are numbers, whenever they are asked for.
+/// Checks that an accepted series has valid prices at all times.
 fn feed_prices(bytes: &[u8]) {
     let Ok(series) = PriceSeries::read(bytes, "corpus") else { return };
     for zone in series.zones() {
@@ -67,8 +70,8 @@ fn feed_prices(bytes: &[u8]) {
 }
 
 fn no_panic(corpus: &str, files: usize, feed: fn(&[u8])) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(corpus);
-    let mut names: Vec<_> = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()).collect();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(corpus);
+    let mut names: Vec<_> = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path()).collect();
     names.sort();
     assert!(names.len() >= files, "{names:?}");
     for (at, path) in names.iter().enumerate() {
@@ -84,16 +87,16 @@ fn no_panic(corpus: &str, files: usize, feed: fn(&[u8])) {
 }
 
 #[test]
-fn traces_and_mutations_of_them_make_the_reader_not_panic() {
+fn trace_reader_never_panics() {
     no_panic("spottrace", 8, feed_trace);
 }
 
 #[test]
-fn profiles_and_mutations_of_them_make_the_reader_not_panic() {
+fn profile_reader_never_panics() {
     no_panic("spotprofile", 8, feed_profile);
 }
 
 #[test]
-fn prices_and_mutations_of_them_make_the_reader_not_panic() {
+fn price_reader_never_panics() {
     no_panic("spotprices", 4, feed_prices);
 }

@@ -1,4 +1,4 @@
-//! The corrected price list: what it says of single changes, and what all policies train under it.
+//! Tests of the corrected cost model: single layout changes and policy throughput.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
@@ -46,14 +46,15 @@ fn models(scale: f64) -> impl Iterator<Item = (Profile, Availability)> {
     })
 }
 
-/// What a run comes to under corrected rules.
+/// Throughputs under corrected rules.
 struct Corrected {
     name: String,
     ideal: f64,
-    /// The published planner told the future: with the layouts of the table, and with all.
+    /// The published planner with perfect foresight, on measured layouts (`truth`) and on all layouts
+    /// (`oracle`).
     truth: f64,
-    told: f64,
-    /// What no plan exceeds.
+    oracle: f64,
+    /// The upper bound on any plan.
     ceiling: f64,
     dunlin: f64,
 }
@@ -66,32 +67,32 @@ impl Corrected {
             name: format!("{} {}", profile.name, notice.word()),
             ideal: rate("ideal"),
             truth: rate("parcae-truth"),
-            told: told_the_future(trace, &costs).unwrap(),
+            oracle: told_the_future(trace, &costs).unwrap(),
             ceiling: ceiling(trace, &costs).unwrap(),
             dunlin: rate("dunlin"),
         }
     }
 
-    /// Of what remains between `from` and the ideal, the share that `rate` closes.
+    /// Returns the fraction of the gap between `from` and the ideal that `rate` closes.
     fn share(&self, from: f64, rate: f64) -> f64 {
         (rate - from) / (self.ideal - from)
     }
 
     fn print(&self) {
-        let Corrected { name, ideal, truth, told, ceiling, dunlin } = self;
+        let Corrected { name, ideal, truth, oracle, ceiling, dunlin } = self;
         println!(
-            "{name}: ideal {ideal:.4}, truth {truth:.4} (with all layouts {told:.4}), ceiling {ceiling:.4}, dunlin {dunlin:.4}: \
+            "{name}: ideal {ideal:.4}, truth {truth:.4} (with all layouts {oracle:.4}), ceiling {ceiling:.4}, dunlin {dunlin:.4}: \
             {:.3} of truth to ideal; with all layouts {:.3}, {:.3} can be had",
             self.share(*truth, *dunlin),
-            self.share(*told, *dunlin),
-            self.share(*told, *ceiling)
+            self.share(*oracle, *dunlin),
+            self.share(*oracle, *ceiling)
         );
     }
 }
 
 #[test]
 #[ignore = "half a minute: ./check long"]
-fn what_remains_to_the_ideal_is_closed_where_layouts_can_do_it() {
+fn simulated_layouts_narrow_the_gap_to_ideal() {
     let mut pooled = (0.0, 0.0);
     for (profile, trace) in models(1.0) {
         let run = Corrected::of(&profile, &trace, Notice::AtEvent);
@@ -99,13 +100,13 @@ fn what_remains_to_the_ideal_is_closed_where_layouts_can_do_it() {
         pooled.0 += (run.dunlin - run.truth) / run.ideal;
         pooled.1 += (run.ideal - run.truth) / run.ideal;
         let has_layers = profile.name.starts_with("gpt");
-        assert!(run.dunlin <= run.ceiling && run.told <= run.ceiling && run.ceiling < run.ideal);
+        assert!(run.dunlin <= run.ceiling && run.oracle <= run.ceiling && run.ceiling < run.ideal);
         assert!(run.share(run.truth, run.dunlin) >= if has_layers { 0.30 } else { -0.1 }, "{}", run.name);
-        // With the same layouts for all there is next to nothing to close: a plan that knows 12 intervals is as good as one that
-        // knows the trace.
-        assert!(run.share(run.told, run.ceiling) <= 0.02, "{}", run.name);
-        assert!(run.share(run.told, run.dunlin) >= -0.1, "{}", run.name);
-        // Against the published price list, all of it counted as one.
+        // With equal layouts, almost no gap is left to close: foresight of 12 intervals is as good as knowing
+        // the whole trace.
+        assert!(run.share(run.oracle, run.ceiling) <= 0.02, "{}", run.name);
+        assert!(run.share(run.oracle, run.dunlin) >= -0.1, "{}", run.name);
+        // Compare with the published cost model, counting all improvements together.
         let old = rate("parcae-truth", &trace, &CostModel::new(&profile), Notice::None);
         assert!(run.share(old, run.dunlin) >= 0.30, "{}: {old}", run.name);
     }
@@ -125,8 +126,8 @@ fn shares_with_every_notice() {
     }
 }
 
-/// Every constant times a half and one and a half; the first `minutes` of each trace.
-fn constants_wrong_by_half(minutes: usize) {
+/// Checks the first `minutes` of each trace with all migration constants scaled by 0.5, 1 and 1.5.
+fn check_scaled_constants(minutes: usize) {
     for scale in [0.5, 1.0, 1.5] {
         for (profile, mut trace) in models(scale) {
             trace.intervals.truncate(minutes);
@@ -152,14 +153,14 @@ fn constants_wrong_by_half(minutes: usize) {
 
 #[test]
 #[ignore = "a minute: ./check long"]
-fn the_order_of_the_policies_stands_if_constants_are_wrong_by_half() {
-    constants_wrong_by_half(120);
+fn policy_ranking_is_robust_to_scaled_constants() {
+    check_scaled_constants(120);
 }
 
 #[test]
 #[ignore = "a minute: prints the table over the whole traces"]
-fn the_order_of_the_policies_stands_over_the_whole_traces() {
-    constants_wrong_by_half(usize::MAX);
+fn policy_ranking_holds_on_full_traces() {
+    check_scaled_constants(usize::MAX);
 }
 
 fn price(costs: &CostModel, machines: u32, lost: u32, from: (u32, u32), to: (u32, u32)) -> f64 {
@@ -168,24 +169,28 @@ fn price(costs: &CostModel, machines: u32, lost: u32, from: (u32, u32), to: (u32
 }
 
 #[test]
-fn single_changes_cost_what_the_list_says() {
+fn single_changes_match_the_cost_formulas() {
     let gpt = Profile::built_in("gpt-1.5b").unwrap();
     let costs = CostModel::with_rules(&gpt, Rules::Corrected);
     let pause = 35.0 + 240.0;
     assert_eq!(price(&costs, 32, 0, (4, 8), (4, 8)), 0.0);
     assert_eq!(price(&costs, 32, 0, (4, 8), (3, 8)), pause);
-    // Every stage keeps three of four machines: pairing anew is all that is needed.
+    // Every stage keeps three of four machines, so regrouping suffices.
     let one = price(&costs, 32, 1, (4, 8), (3, 8));
     assert!((one - pause).abs() < 1e-9, "{one}");
-    // A single pipeline has no survivor of the stage lost: it stops, and a spare gets that stage from the server.
+    // A single pipeline has no replica of the lost stage, so it stops while a spare fetches the stage from
+    // the server.
     let copies: Vec<f64> =
         gpt.cut(8).into_iter().map(|stage| gpt.network.transfer_ms(gpt.bytes(stage))).collect();
     let lost = price(&costs, 9, 1, (1, 8), (1, 8));
     let with = |copy: f64| 8.0 / 9.0 * (gpt.costs.build_ms(8) + copy + pause);
-    let (least, most) =
+    let (min_copy, max_copy) =
         (copies.iter().copied().fold(f64::INFINITY, f64::min), copies.iter().copied().fold(0.0, f64::max));
-    assert!(lost >= with(least) - 1e-6 && lost <= with(most) + 1e-6, "{lost}: {least} to {most}");
-    // Machines of this very interval are waited for.
+    assert!(
+        lost >= with(min_copy) - 1e-6 && lost <= with(max_copy) + 1e-6,
+        "{lost}: {min_copy} to {max_copy}"
+    );
+    // The run waits for machines that arrive in the current interval.
     let grown = [40, 32].map(|machines| price(&costs, machines, 0, (3, 10), (4, 8)));
     assert!(grown[0] == grown[1], "{grown:?}");
     let waited = price(&costs, 30, 0, (3, 10), (4, 8));
@@ -197,7 +202,7 @@ fn single_changes_cost_what_the_list_says() {
 }
 
 #[test]
-fn no_change_costs_more_than_a_start_or_less_than_nothing() {
+fn costs_lie_between_zero_and_a_cold_start() {
     for (profile, _) in models(1.0) {
         let costs = CostModel::with_rules(&profile, Rules::Corrected);
         for &from in profile.layouts().iter().step_by(3) {
@@ -216,7 +221,7 @@ fn no_change_costs_more_than_a_start_or_less_than_nothing() {
     }
 }
 
-/// A model whose layouts all fit on 128 machines: made up, for the number of them.
+/// Returns a synthetic profile with many layouts for about 128 machines.
 fn wide() -> Profile {
     let mut rows = Vec::new();
     for stages in 4..=32u32 {
@@ -232,7 +237,7 @@ fn wide() -> Profile {
     Profile::parse(&text, "wide").unwrap()
 }
 
-fn decides(profile: &Profile, machines: u32) {
+fn assert_decision_fits(profile: &Profile, machines: u32) {
     let costs = CostModel::with_rules(profile, Rules::Corrected);
     let mut decider = decider("dunlin", &costs, 60.0, Notice::AtEvent).unwrap().unwrap();
     let mut counts: Vec<u32> = (0..40).map(|minute| machines - minute % 3).collect();
@@ -247,32 +252,32 @@ fn decides(profile: &Profile, machines: u32) {
 
 #[test]
 fn a_decision_on_32_machines() {
-    decides(&Profile::built_in("gpt-1.5b").unwrap(), 32);
+    assert_decision_fits(&Profile::built_in("gpt-1.5b").unwrap(), 32);
 }
 
 #[test]
 fn a_decision_on_128_machines() {
-    decides(&wide(), 128);
+    assert_decision_fits(&wide(), 128);
 }
 
 #[test]
-fn handing_over_costs_no_more() {
+fn draining_never_increases_cost() {
     for (profile, _) in models(1.0) {
         for rules in [Rules::Published, Rules::Corrected] {
             let plain = CostModel::with_rules(&profile, rules);
-            let handed = plain.clone().handing_over(true);
+            let draining = plain.clone().handing_over(true);
             let mut cheaper = 0;
             for &from in profile.layouts().iter().step_by(3) {
                 for &to in profile.layouts().iter().step_by(2) {
                     let step = Step { machines: 32, lost: 3, from, to };
-                    let (before, after) = (plain.expected_ms(step), handed.expected_ms(step));
+                    let (before, after) = (plain.expected_ms(step), draining.expected_ms(step));
                     let slack = 1e-6;
                     assert!(after <= before + slack, "{from} to {to}: {after}, without {before}");
                     cheaper += usize::from(after < before - 1.0);
                 }
             }
-            // By published rules only two stages without survivor make a difference, and three victims cannot empty two stages
-            // of two machines.
+            // Under published rules, draining helps only if two stages lose all replicas, which three victims
+            // cannot do to stages of two machines.
             let can_gain =
                 rules == Rules::Corrected || profile.layouts().iter().any(|layout| layout.pipelines == 1);
             assert!(cheaper > 0 || !can_gain, "{} {}", profile.name, rules.word());

@@ -1,4 +1,4 @@
-//! Tests of planning; one program, linked once.
+//! Integration tests of the planner, in one binary so that they link once.
 
 mod corpus;
 mod corrected;

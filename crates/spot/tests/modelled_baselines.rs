@@ -1,6 +1,7 @@
-//! The modelled systems on the p3 trace with the measured V100 profiles of `../shared/data`: no published number exists
-//! for them, so only what must hold is checked: nothing trains faster than the best layout of every minute at no cost
-//! (Oobleck may a little, with pipelines that differ), and what a system says of itself holds.
+//! Tests of the baseline models on the p3 trace with the measured V100 profiles.
+//!
+//! No published results exist, so only invariants are checked: the time breakdown adds up, and no system
+//! beats the best layout with free migration (Oobleck may slightly, by mixing depths).
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -9,7 +10,7 @@ use dunlin_spot::baseline::{Bamboo, BambooRules, Oobleck, OobleckRules, Varuna, 
 use dunlin_spot::{Interval, Layout};
 use std::path::Path;
 
-/// The file, or none with a loud word if it is not there.
+/// Returns the text of an external data file, or logs that the test is skipped.
 fn shared(path: &str) -> Option<String> {
     let mut found =
         Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|up| up.join("shared/data").join(path));
@@ -34,7 +35,7 @@ fn minutes(text: &str) -> Vec<Interval> {
     rows.collect()
 }
 
-/// Samples per second of the trace, and where the time went.
+/// Returns the mean throughput and the time breakdown in hours.
 fn replay(trace: &[Interval], mut step: impl FnMut(Interval) -> Spent) -> (f64, [f64; 4]) {
     let (mut samples, mut hours) = (0.0, [0.0; 4]);
     for interval in trace {
@@ -92,7 +93,7 @@ fn the_modelled_systems_stay_below_the_ideal() {
                 (hours.iter().sum::<f64>() - trace.len() as f64 / 60.0).abs() < 1e-6,
                 "{model} {name}: {hours:?}"
             );
-            let fits = (model, name) != ("gpt-6.7b", "bamboo"); // no depth of the profile leaves room there
+            let fits = (model, name) != ("gpt-6.7b", "bamboo"); // That profile has no layout deep enough for Bamboo.
             assert_eq!(rate > 0.0, fits, "{model} {name}");
         }
     }

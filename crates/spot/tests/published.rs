@@ -1,4 +1,4 @@
-//! The published plans and the published price list against the reference table of their replay.
+//! Compares the published plans and cost model with reference replay results.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
@@ -15,7 +15,7 @@ fn shared(path: &str) -> Option<String> {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/data/spot");
     let found = std::fs::read_to_string(root.join(path)).ok();
     if found.is_none() {
-        println!("../shared/data/spot/{path} is absent: the test on it is left out");
+        println!("../shared/data/spot/{path} is absent: skipping the test");
     }
     found
 }
@@ -53,7 +53,7 @@ fn reference_of(model: &str, policy: &str, segment: &str) -> f64 {
 }
 
 #[test]
-fn the_worked_examples_of_the_price_list_are_met() {
+fn cost_model_matches_published_examples() {
     let Some(text) = shared("derived/parcae_cost_constants.json") else { return };
     let constants: Value = serde_json::from_str(&text).unwrap();
     let mut seen = 0;
@@ -64,15 +64,15 @@ fn the_worked_examples_of_the_price_list_are_met() {
         for (name, times) in entry["examples"].as_object().unwrap() {
             let (pipelines, stages) = name.split_once('x').unwrap();
             let layout = Layout::new(pipelines.parse().unwrap(), stages.parse().unwrap());
-            for (key, ours) in [
+            for (key, actual) in [
                 ("intra_ms", costs.intra_stage_ms(layout)),
                 ("restart_remove_ms", costs.restart_ms(layout, Change::Remove)),
                 ("restart_add_ms", costs.restart_ms(layout, Change::Add)),
             ] {
-                let theirs = times[key].as_f64().unwrap();
+                let published = times[key].as_f64().unwrap();
                 assert!(
-                    (ours - theirs).abs() < 1.0,
-                    "{model} {name} {key}: {ours} ms, published {theirs} ms"
+                    (actual - published).abs() < 1.0,
+                    "{model} {name} {key}: {actual} ms, published {published} ms"
                 );
                 seen += 1;
             }
@@ -86,14 +86,14 @@ fn the_fastest_layout_is_the_published_one_in_every_entry() {
     for (model, entries) in golden() {
         let profile = Profile::built_in(model).unwrap();
         for (minute, entry) in entries.iter().enumerate() {
-            let there = interval(&entry["interval"]).after();
-            assert_eq!(profile.best(there), layout(&entry["throughut-opt"]), "{model}, minute {minute}");
+            let available = interval(&entry["interval"]).after();
+            assert_eq!(profile.best(available), layout(&entry["throughut-opt"]), "{model}, minute {minute}");
         }
     }
 }
 
 #[test]
-fn the_published_plans_come_to_the_reference_table() {
+fn published_plans_match_the_reference() {
     for (model, entries) in golden() {
         let profile = Profile::built_in(model).unwrap();
         let costs = CostModel::new(&profile);
@@ -104,10 +104,10 @@ fn the_published_plans_come_to_the_reference_table() {
                 .map(|entry| account.migrate(interval(&entry["interval"]), layout(&entry[plan])).samples)
                 .sum();
             let rate = samples / (60.0 * entries.len() as f64);
-            let wanted = reference(model, plan);
+            let expected = reference(model, plan);
             assert!(
-                (rate / wanted - 1.0).abs() < 0.003,
-                "{model} {plan}: {rate:.3} samples/s, reference {wanted:.3}"
+                (rate / expected - 1.0).abs() < 0.003,
+                "{model} {plan}: {rate:.3} samples/s, reference {expected:.3}"
             );
         }
     }
@@ -136,11 +136,11 @@ const RUNS: [(&str, bool, usize); 5] = [
     ("gpt-6.7b", true, 666),
 ];
 
-/// The segments of the trace: name, first minute, minute after the last.
+/// The trace's segments: name, first minute and exclusive end.
 const SEGMENTS: [(&str, usize, usize); 5] =
     [("full", 0, 683), ("HADP", 330, 390), ("HASP", 90, 150), ("LADP", 480, 540), ("LASP", 600, 660)];
 
-/// The trace that is behind the reference of a model.
+/// Returns the trace used for a model's reference results.
 fn trace_of(variant: bool, minutes: usize) -> Option<Availability> {
     Some(Availability { interval_ms: 60_000, intervals: p3(variant)?[..minutes].to_vec() })
 }
@@ -150,13 +150,17 @@ fn a_plan_with_the_true_future_is_as_good_as_the_published_one() {
     for (model, variant, minutes) in RUNS {
         let Some(trace) = trace_of(variant, minutes) else { return };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
-        let ours = replay("parcae-truth", &trace, &costs, Notice::None).unwrap();
-        let (rate, wanted) = (ours.samples_per_second, reference(model, "liveput-truth"));
-        assert!(rate >= 0.995 * wanted, "{model}: {rate:.3} samples/s, reference {wanted:.3}");
+        let actual = replay("parcae-truth", &trace, &costs, Notice::None).unwrap();
+        let (rate, expected) = (actual.samples_per_second, reference(model, "liveput-truth"));
+        assert!(rate >= 0.995 * expected, "{model}: {rate:.3} samples/s, reference {expected:.3}");
         let Some((_, entries)) = golden().into_iter().find(|(name, _)| *name == model) else { continue };
-        let theirs = entries.iter().map(|entry| layout(&entry["liveput-truth"]));
-        let agree =
-            ours.turns.iter().zip(theirs).filter(|(ours, theirs)| ours.spent.layout == *theirs).count();
+        let published = entries.iter().map(|entry| layout(&entry["liveput-truth"]));
+        let agree = actual
+            .turns
+            .iter()
+            .zip(published)
+            .filter(|(actual, published)| actual.spent.layout == *published)
+            .count();
         if model != "gpt-1.5b" {
             assert!(
                 agree as f64 >= 0.99 * entries.len() as f64,
@@ -168,40 +172,41 @@ fn a_plan_with_the_true_future_is_as_good_as_the_published_one() {
 }
 
 #[test]
-fn ideal_and_reactive_come_to_the_reference_on_every_segment() {
+fn ideal_and_reactive_match_the_reference_on_every_segment() {
     for (model, variant, minutes) in RUNS {
         let Some(trace) = trace_of(variant, minutes) else { return };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
-        for (policy, theirs, slack) in [("ideal", "ideal", 6e-5), ("reactive", "tput-opt", 0.005)] {
-            let ours = replay(policy, &trace, &costs, Notice::None).unwrap();
+        for (policy, published, slack) in [("ideal", "ideal", 6e-5), ("reactive", "tput-opt", 0.005)] {
+            let actual = replay(policy, &trace, &costs, Notice::None).unwrap();
             for (segment, from, to) in SEGMENTS {
-                let (rate, wanted) = (ours.rate(from..to.min(minutes)), reference_of(model, theirs, segment));
-                let off = rate / wanted - 1.0;
+                let (rate, expected) =
+                    (actual.rate(from..to.min(minutes)), reference_of(model, published, segment));
+                let off = rate / expected - 1.0;
                 assert!(
                     off.abs() < slack,
-                    "{model} {policy} {segment}: {rate:.3} samples/s, reference {wanted:.3}"
+                    "{model} {policy} {segment}: {rate:.3} samples/s, reference {expected:.3}"
                 );
             }
         }
     }
 }
 
-/// Cells of models and segments in which `policy` beats the published plans by the factor, of 25; the first segment of
-/// each model is the full trace.
+/// Returns whether `policy` beats the published plans by `factor` in each of the 25 (model, segment) cells.
+/// Each model's first segment is the full trace.
 fn wins(policy: &str, notice: Notice, factor: f64) -> Vec<bool> {
     let mut wins = Vec::new();
     for (model, variant, minutes) in RUNS {
         let Some(trace) = trace_of(variant, minutes) else { return Vec::new() };
         let costs = CostModel::new(&Profile::built_in(model).unwrap());
-        let ours = replay(policy, &trace, &costs, notice).unwrap();
+        let actual = replay(policy, &trace, &costs, notice).unwrap();
         for (segment, from, to) in SEGMENTS {
-            let (rate, theirs) =
-                (ours.rate(from..to.min(minutes)), reference_of(model, "liveput-predict", segment));
+            let (rate, published) =
+                (actual.rate(from..to.min(minutes)), reference_of(model, "liveput-predict", segment));
             println!(
-                "{model} {segment} {policy} {}: {rate:.3} samples/s, published {theirs:.3}",
+                "{model} {segment} {policy} {}: {rate:.3} samples/s, published {published:.3}",
                 notice.word()
             );
-            wins.push(rate > factor * theirs);
+            wins.push(rate > factor * published);
         }
     }
     wins
@@ -219,22 +224,26 @@ fn the_published_forecast_is_beaten_on_segments_too() {
 }
 
 #[test]
-fn chances_close_more_than_half_of_the_gap_between_forecast_and_truth() {
-    for (notice, least) in [(Notice::None, 0.52), (Notice::AtEvent, 0.97)] {
+fn stochastic_policy_closes_over_half_the_gap_to_the_oracle() {
+    for (notice, minimum) in [(Notice::None, 0.52), (Notice::AtEvent, 0.97)] {
         let mut shares = Vec::new();
         for (model, variant, minutes) in RUNS {
             let Some(trace) = trace_of(variant, minutes) else { return };
             let costs = CostModel::new(&Profile::built_in(model).unwrap());
-            let ours = replay("dunlin", &trace, &costs, notice).unwrap().samples_per_second;
+            let actual = replay("dunlin", &trace, &costs, notice).unwrap().samples_per_second;
             let (low, high) = (reference(model, "liveput-predict"), reference(model, "liveput-truth"));
             assert!(
-                ours > low,
-                "{model} {}: {ours:.3} samples/s, the published forecast {low:.3}",
+                actual > low,
+                "{model} {}: {actual:.3} samples/s, the published forecast {low:.3}",
                 notice.word()
             );
-            shares.push((ours - low) / (high - low));
+            shares.push((actual - low) / (high - low));
         }
         let share = shares.iter().sum::<f64>() / shares.len() as f64;
-        assert!(share >= least, "{}: {share:.3} of the gap, {least} is wanted: {shares:.3?}", notice.word());
+        assert!(
+            share >= minimum,
+            "{}: {share:.3} of the gap, expected at least {minimum}: {shares:.3?}",
+            notice.word()
+        );
     }
 }

@@ -1,11 +1,11 @@
-//! The simulated pipeline against Parcae's measured profile in `../shared/data`, after one fitted factor a model.
+//! Compares the pipeline simulation with Parcae's measured profile, after fitting one factor per model.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
 use dunlin_spot::pipeline::{LayerTable, Measured, Settings, fit, layout};
 use std::path::Path;
 
-/// The file, or none with a loud word if it is not there.
+/// Returns the text of an external data file, or logs that the test is skipped.
 fn shared(path: &str) -> Option<String> {
     let mut found =
         Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|up| up.join("shared/data").join(path));
@@ -19,10 +19,10 @@ fn shared(path: &str) -> Option<String> {
 }
 
 #[test]
-fn the_published_profiles_are_met_after_one_fitted_factor() {
+fn fitted_simulation_matches_published_profiles() {
     let Some(text) = shared("spot/derived/parcae_strategy_throughput.csv") else { return };
-    // model, most median error, least rank correlation, most regret: how much slower a layout is that the simulation picks.
-    // The measured times of GPT-6.7B differ by less than 2 % within each D but for one, so their ranks say little.
+    // Columns: model, maximum median error, minimum rank correlation and maximum regret. For all but one D,
+    // GPT-6.7B's measured times differ by less than 2%, so their ranks are uninformative.
     for (model, error, rank, regret) in [("gpt-1.5b", 0.065, 0.95, 0.16), ("gpt-6.7b", 0.03, 0.4, 0.02)] {
         let table = LayerTable::shipped(model).unwrap().unwrap();
         let measured = Measured::read(text.as_bytes(), "profile", model).unwrap();
@@ -35,9 +35,9 @@ fn the_published_profiles_are_met_after_one_fitted_factor() {
     }
 }
 
-/// The other reading of one factor: the table as it is, and the whole iteration scaled.
+/// Fits the factor to the whole iteration time instead of only to compute.
 #[test]
-fn a_factor_on_the_whole_iteration_meets_them_too() {
+fn scaling_the_whole_iteration_also_matches() {
     let Some(text) = shared("spot/derived/parcae_strategy_throughput.csv") else { return };
     for (model, limit) in [("gpt-1.5b", 0.08), ("gpt-6.7b", 0.12)] {
         let table = LayerTable::shipped(model).unwrap().unwrap();
@@ -45,7 +45,8 @@ fn a_factor_on_the_whole_iteration_meets_them_too() {
         let simulated =
             |row: &Measured| layout(&table, &Settings::default(), row.layout).unwrap().iteration_ms.unwrap();
         let ratios: Vec<f64> = measured.iter().map(|row| row.iteration_ms / simulated(row)).collect();
-        // the median error is least at a factor that meets one layout, or two equally badly: steps of 0.1 % come close
+        // The median error is minimal where the factor fits one layout or balances two; 0.1% steps come
+        // close.
         let error_of =
             |factor: f64| median(ratios.iter().map(|ratio| (factor / ratio - 1.0).abs()).collect());
         let factors = (0..2000).map(|step| 0.2 * 1.001f64.powi(step));

@@ -1,4 +1,4 @@
-//! A small part of `examples/study`: new traces, other costs, other supplies.
+//! A subset of `examples/study`: synthetic traces, scaled costs and different supplies.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -18,7 +18,7 @@ fn trace() -> Availability {
 }
 
 #[test]
-fn on_new_traces_it_is_never_much_worse_than_persistence_nor_below_reactive() {
+fn dunlin_keeps_up_with_baselines_on_synthetic_traces() {
     let like = trace();
     for (model, generator, seed, factor) in [
         ("resnet152", "bootstrap", 101, 1.0),
@@ -30,29 +30,30 @@ fn on_new_traces_it_is_never_much_worse_than_persistence_nor_below_reactive() {
         let mut profile = Profile::built_in(model).unwrap();
         profile.costs = profile.costs.scaled(factor);
         let costs = CostModel::new(&profile);
-        let made = GENERATORS.iter().find(|made| made.name == generator).unwrap();
-        let new = made.generate(&like, like.highest(), MINUTES, seed).unwrap().availability(60_000).unwrap();
+        let source = GENERATORS.iter().find(|source| source.name == generator).unwrap();
+        let new =
+            source.generate(&like, like.highest(), MINUTES, seed).unwrap().availability(60_000).unwrap();
         for notice in [Notice::None, Notice::AtEvent] {
             let rate = |policy: &str| replay(policy, &new, &costs, notice).unwrap().samples_per_second;
-            let (ours, persistence, reactive) = (rate("dunlin"), rate("persistence"), rate("reactive"));
-            let what = format!("{model} {generator} seed {seed} costs x {factor} {}", notice.word());
-            assert!(ours >= 0.99 * persistence, "{what}: {ours:.3}, persistence {persistence:.3}");
-            assert!(ours >= reactive, "{what}: {ours:.3}, reactive {reactive:.3}");
+            let (dunlin, persistence, reactive) = (rate("dunlin"), rate("persistence"), rate("reactive"));
+            let context = format!("{model} {generator} seed {seed} costs x {factor} {}", notice.word());
+            assert!(dunlin >= 0.99 * persistence, "{context}: {dunlin:.3}, persistence {persistence:.3}");
+            assert!(dunlin >= reactive, "{context}: {dunlin:.3}, reactive {reactive:.3}");
         }
     }
 }
 
 #[test]
-fn machines_that_stay_train_more_and_cost_their_price() {
+fn on_demand_machines_add_throughput_and_cost() {
     let like = trace().segment(0, 120).unwrap();
     let costs = CostModel::new(&Profile::built_in("gpt-1.5b").unwrap());
-    let of = |on_demand: u32, boot_s: f64| {
+    let replay_supply = |on_demand: u32, boot_s: f64| {
         replay_with("dunlin", &like, &costs, Notice::None, Supply { on_demand, boot_s }).unwrap()
     };
-    let (plain, more, slow) = (of(0, 0.0), of(8, 0.0), of(0, 180.0));
+    let (plain, more, slow) = (replay_supply(0, 0.0), replay_supply(8, 0.0), replay_supply(0, 180.0));
     assert!(more.samples_per_second > plain.samples_per_second);
     assert!(slow.samples_per_second < plain.samples_per_second);
-    // The same machines are paid while they boot.
+    // Booting machines are charged too.
     let dollars =
         |r: &dunlin_spot::replay::Replay| r.dollars_per_million_samples.unwrap() * r.samples_per_second;
     assert!((dollars(&slow) / dollars(&plain) - 1.0).abs() < 1e-9);
@@ -62,11 +63,11 @@ fn machines_that_stay_train_more_and_cost_their_price() {
 }
 
 #[test]
-fn losses_take_machines_in_use_first_and_bad_supplies_are_refused() {
+fn preemptions_take_usable_machines_first_and_invalid_supplies_are_rejected() {
     let like = Availability::from_counts(60_000, &[2, 6, 1, 3, 0]);
     let usable = Supply { on_demand: 0, boot_s: 61.0 }.usable(&like).unwrap();
-    // Four boot when five go: the two in use and three of those; the last one is ready a minute later, the two that come boot
-    // and go.
+    // Five preemptions take the two usable machines and three of the four booting ones. The last is ready a
+    // minute later. The next two arrivals are preempted while booting.
     assert_eq!(usable.counts(), [2, 2, 0, 1, 0]);
     for supply in [
         Supply { on_demand: u32::MAX, boot_s: 0.0 },
@@ -78,7 +79,10 @@ fn losses_take_machines_in_use_first_and_bad_supplies_are_refused() {
     }
     let costs = CostModel::new(&Profile::built_in("bert").unwrap());
     let many = Availability::from_counts(60_000, &[8000, 8193, 8000]);
-    assert!(replay("dunlin", &many, &costs, Notice::None).is_err(), "more than chances are known for");
-    let most = Availability::from_counts(60_000, &[8000, 8192, 8000]);
-    assert!(replay("parcae", &most, &costs, Notice::None).unwrap().samples_per_second > 0.0);
+    assert!(
+        replay("dunlin", &many, &costs, Notice::None).is_err(),
+        "exceeds the size of the probability table"
+    );
+    let at_limit = Availability::from_counts(60_000, &[8000, 8192, 8000]);
+    assert!(replay("parcae", &at_limit, &costs, Notice::None).unwrap().samples_per_second > 0.0);
 }

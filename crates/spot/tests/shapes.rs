@@ -1,4 +1,4 @@
-//! The tables in `data/shapes` are what the simulation gives, and what profiles make of them.
+//! Checks that `data/shapes` matches the simulation, and how profiles use those layouts.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -17,7 +17,7 @@ const TABLES: [(&str, &str); 2] = [
 ];
 
 #[test]
-fn the_shipped_shapes_are_those_of_the_simulation() {
+fn built_in_shapes_match_the_simulation() {
     for (name, text) in TABLES {
         let table = LayerTable::shipped(name).unwrap().unwrap();
         let profile = Profile::built_in(name).unwrap();
@@ -30,16 +30,18 @@ fn the_shipped_shapes_are_those_of_the_simulation() {
         let head = text.lines().find_map(|line| line.strip_prefix("# compute_scale,")).unwrap();
         let (scale, machines) = head.split_once(",machines,").unwrap();
         let settings = Settings { compute_scale: scale.parse().unwrap(), ..Settings::default() };
-        let made = shapes(&table, &settings, &measured, machines.parse().unwrap()).unwrap();
-        let made: Vec<String> =
-            made.iter().map(|shape| format!("{},{:.4}", shape.layout, shape.samples_per_second)).collect();
+        let generated = shapes(&table, &settings, &measured, machines.parse().unwrap()).unwrap();
+        let generated: Vec<String> = generated
+            .iter()
+            .map(|shape| format!("{},{:.4}", shape.layout, shape.samples_per_second))
+            .collect();
         let shipped: Vec<&str> = text.lines().filter(|line| !line.starts_with(['#', 'l'])).collect();
-        assert_eq!(made, shipped, "{name}: the example `shapes` makes the file anew");
+        assert_eq!(generated, shipped, "{name}: regenerate the file with the `shapes` example");
     }
 }
 
 #[test]
-fn profiles_know_shapes_only_if_asked() {
+fn shapes_are_opt_in() {
     for (name, _) in TABLES {
         let plain = Profile::built_in(name).unwrap();
         let shaped = plain.with_shapes();
@@ -58,7 +60,7 @@ fn profiles_know_shapes_only_if_asked() {
             gains += usize::from(fast > slow);
         }
         assert!(gains >= 8, "{name}: {gains}");
-        // Published rules do not know them.
+        // Published rules exclude simulated layouts.
         let costs = CostModel::with_rules(&shaped, Rules::Published);
         assert_eq!(costs.profile().layouts(), plain.layouts());
         let costs = CostModel::with_rules(&plain, Rules::Corrected);
@@ -86,7 +88,7 @@ fn every_machine_works_in_one_stage_at_most() {
 }
 
 #[test]
-fn what_two_layouts_have_in_common_goes_on() {
+fn shared_pipelines_keep_training() {
     let mixed = Layout::mixed((3, 7), (1, 9));
     assert_eq!(mixed.deeper, Run { pipelines: 1, stages: 9 });
     assert_eq!(mixed.common(Layout::new(4, 7)), Layout::new(3, 7));
@@ -97,8 +99,9 @@ fn what_two_layouts_have_in_common_goes_on() {
     let (both, low) = (Layout::mixed((2, 8), (1, 9)), Layout::new(2, 8));
     let pause = 35.0 + 240.0;
     assert_eq!(ms(0, both, both), 0.0);
-    assert_eq!(ms(0, both, low), pause, "the deeper pipeline is let go");
-    // Nine machines build and load a pipeline while the other two train: dearer than a pause, cheaper than if all stop for it.
+    assert_eq!(ms(0, both, low), pause, "the deeper pipeline is dropped");
+    // Nine machines build and load a pipeline while the other two pipelines train. This costs more than a
+    // pause and less than a full stop.
     let grown = ms(0, low, both);
     let stage = costs.profile().network.transfer_ms(costs.profile().bytes(0..6));
     let stopped = costs.profile().costs.build_ms(8) + stage + pause;
@@ -106,7 +109,7 @@ fn what_two_layouts_have_in_common_goes_on() {
 }
 
 #[test]
-fn files_may_name_shapes() {
+fn profile_files_can_define_shapes() {
     let with = |shapes: &str| {
         let text = format!(
             r#"{{"name":"m","global_batch":64,"micro_batch":1,"layers":[{{"count":24,"parameters":1e7}}],
@@ -118,7 +121,7 @@ fn files_may_name_shapes() {
     assert_eq!((profile.best(5), profile.best(4)), (Layout::new(2, 2), Layout::new(2, 2)));
     let shaped = profile.with_shapes();
     assert_eq!((shaped.best(5), shaped.best(3)), (Layout::mixed((1, 2), (1, 3)), Layout::new(1, 3)));
-    assert_eq!(shaped.samples_per_second(Layout::new(2, 2)), 19.0, "measured counts");
+    assert_eq!(shaped.samples_per_second(Layout::new(2, 2)), 19.0, "measurements take precedence");
     let trace = Availability::from_counts(60_000, &[5, 5, 4, 5, 3, 0, 5, 2, 5]);
     let costs = CostModel::with_rules(&profile, Rules::Corrected);
     for notice in [Notice::None, Notice::AtEvent, Notice::Seconds120] {
@@ -132,18 +135,18 @@ fn files_may_name_shapes() {
             }
         }
     }
-    for (shapes, wanted) in [
-        (r#""1x3+1x2": 5"#, "rising stages"),
+    for (shapes, expected) in [
+        (r#""1x3+1x2": 5"#, "ascending depth"),
         (r#""0x3": 5"#, "PIPELINESxSTAGES"),
         (r#""3": 5"#, "PIPELINESxSTAGES"),
-        (r#""1x2+1x2": 5"#, "rising stages"),
+        (r#""1x2+1x2": 5"#, "ascending depth"),
         (r#""99999x1": 5"#, "PIPELINESxSTAGES"),
         (r#""1x2+1x25": 5"#, "25 stages"),
-        (r#""100x4": 5"#, "at most 256"),
+        (r#""100x4": 5"#, "the maximum is 256"),
         (r#""1x3": -5"#, "-5 samples/s"),
         (r#""1x3": 0"#, "0 samples/s"),
     ] {
         let error = with(shapes).unwrap_err();
-        assert!(error.starts_with("profile m: ") && error.contains(wanted), "{shapes}: {error}");
+        assert!(error.starts_with("profile m: ") && error.contains(expected), "{shapes}: {error}");
     }
 }

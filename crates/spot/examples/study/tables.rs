@@ -1,4 +1,4 @@
-//! The tables on how much is trained.
+//! Throughput tables.
 
 use crate::{FIRST_HALF, Study, rates};
 use dunlin_spot::cost::CostModel;
@@ -11,7 +11,7 @@ use dunlin_spot::{Error, Result};
 const ALL: [&str; 7] =
     ["reactive", "persistence", "persistence+hysteresis", "parcae", "dunlin", "parcae-truth", "ideal"];
 
-/// Every policy on each half of the trace, replayed on its own.
+/// Replays every policy on each half of the trace separately.
 pub(crate) fn halves(study: &Study) -> Result<()> {
     let runs = study.runs()?;
     let middle = if study.smoke { 30 } else { FIRST_HALF };
@@ -29,7 +29,7 @@ pub(crate) fn halves(study: &Study) -> Result<()> {
     Ok(())
 }
 
-/// The whole trace with other costs.
+/// Replays the full trace with scaled migration costs.
 pub(crate) fn costs(study: &Study) -> Result<()> {
     let runs = study.runs()?;
     for &notice in &study.notices {
@@ -48,16 +48,17 @@ pub(crate) fn costs(study: &Study) -> Result<()> {
     Ok(())
 }
 
-/// A row a model. Shares of the gap are counted from the published policy without notice to the one told the future.
+/// Prints one row per model. The gap runs from the published policy without notice to the one with perfect
+/// foresight.
 fn gap_table(
     runs: &[(Profile, Availability)],
     notice: Notice,
-    of: impl Fn(&Profile, &Availability) -> Result<(CostModel, Availability)>,
+    setup: impl Fn(&Profile, &Availability) -> Result<(CostModel, Availability)>,
 ) -> Result<()> {
     println!("| model | {} |\n|---{}|", ALL.join(" | "), "|---".repeat(ALL.len()));
     let mut sums = [0.0; ALL.len()];
     for (profile, trace) in runs {
-        let (costs, trace) = of(profile, trace)?;
+        let (costs, trace) = setup(profile, trace)?;
         let found = rates(&ALL, &trace, &costs, notice)?;
         let low = rates(&["parcae"], &trace, &costs, Notice::None)?[0];
         let share = |rate: f64| (rate - low) / (found[5] - low);
@@ -70,19 +71,19 @@ fn gap_table(
     Ok(())
 }
 
-/// Bootstrapped traces.
+/// Evaluates on bootstrapped traces.
 pub(crate) fn boot(study: &Study) -> Result<()> {
-    made(study, "bootstrap", study.seeds)
+    synthetic(study, "bootstrap", study.seeds)
 }
 
-/// The other generators, a few traces each.
+/// Evaluates on a few traces from each of the other generators.
 pub(crate) fn others(study: &Study) -> Result<()> {
     let seeds = study.seeds.div_ceil(20);
-    ["poisson", "batched", "diurnal", "zones"].iter().try_for_each(|name| made(study, name, seeds))
+    ["poisson", "batched", "diurnal", "zones"].iter().try_for_each(|name| synthetic(study, name, seeds))
 }
 
-/// `dunlin` beside others on new traces.
-fn made(study: &Study, name: &str, seeds: u64) -> Result<()> {
+/// Compares `dunlin` with other policies on synthetic traces.
+fn synthetic(study: &Study, name: &str, seeds: u64) -> Result<()> {
     let generator = GENERATORS
         .iter()
         .find(|generator| generator.name == name)

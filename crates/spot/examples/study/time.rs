@@ -1,4 +1,4 @@
-//! How long replays take; `examples/decision_times` is about single decisions.
+//! Replay timings. See `examples/decision_times` for single decisions.
 
 use crate::Study;
 use dunlin_spot::Result;
@@ -7,14 +7,14 @@ use dunlin_spot::policy::Notice;
 use dunlin_spot::replay::replay;
 use std::time::Instant;
 
-#[expect(clippy::disallowed_methods, reason = "it measures")]
-fn milliseconds<T>(of: impl FnOnce() -> T) -> (f64, T) {
+#[expect(clippy::disallowed_methods, reason = "a benchmark reads the clock")]
+fn milliseconds<T>(run: impl FnOnce() -> T) -> (f64, T) {
     let start = Instant::now();
-    let value = of();
+    let value = run();
     (start.elapsed().as_secs_f64() * 1000.0, value)
 }
 
-/// Replays of the models.
+/// Times the replays of each model.
 pub(crate) fn times(study: &Study) -> Result<()> {
     println!("\n### milliseconds of a replay\n");
     println!(

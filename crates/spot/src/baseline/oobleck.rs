@@ -1,23 +1,25 @@
-//! Oobleck, modelled: pipelines of different depth side by side, so that hardly a machine is left over. Unchecked on any
-//! profile (see [`super`]).
+//! A model of Oobleck, which combines pipelines of different depths to use nearly every machine. It is not
+//! validated against measurements (see [`super`]).
 //!
 //! ```text
-//! layout      D pipelines of two neighbouring depths of the profile that fill the machines best; one of depth P
-//!             contributes what it does in a measured fleet: samples/s of (D, P) / D (of the largest such fleet that
-//!             was measured, where D pipelines were not); that its share of the batch is whole micro-batches is ignored
-//! a loss      ends the iteration in progress; reconfigure_s + copy_s, then training goes on from the replicas
-//!             if a stage loses every replica: restart_s, back to the last checkpoint (every checkpoint_iterations)
-//! newcomers   join after reconfigure_s + copy_s if that is faster then; nothing is lost
+//! layout      D pipelines of the two adjacent profiled depths that use the machines best.
+//!             A pipeline of depth P contributes throughput(D, P) / D, taken from the largest
+//!             measured D if this one was not measured. Rounding to micro-batches is ignored.
+//! preemption  aborts the iteration; training continues from replicas after reconfigure_s + copy_s.
+//!             If a stage loses all replicas: restart_s, and a rollback to the last checkpoint
+//!             (written every checkpoint_iterations).
+//! arrival     joins after reconfigure_s + copy_s if that raises throughput; no work is lost
 //! ```
 //!
-//! Read with care: the seconds of [`OobleckRules::for_model`] come from machines joined by 200 Gb/s. Where other
-//! systems are charged what forming groups costs at 10 Gb/s, put that into `reconfigure_s`, or this one is flattered.
+//! The durations in [`OobleckRules::for_model`] come from a 200 Gb/s network. If other systems are charged
+//! for creating groups at 10 Gb/s, add that cost to `reconfigure_s` for a fair comparison.
 //!
-//! Losses are charged in expectation. With k of N lost, w at work in D pipelines, P the deepest:
+//! The model charges expected costs. With k of N machines preempted, w active in D pipelines, and maximum
+//! depth P:
 //!
 //! ```text
-//! P(a working machine is hit)      = 1 - C(N - w, k) / C(N, k)
-//! P(some stage loses all replicas) = 1 - (1 - q)^P,   q = C(N - D, k - D) / C(N, k), 0 for k < D
+//! P(an active machine is preempted) = 1 - C(N - w, k) / C(N, k)
+//! P(some stage loses all replicas)  = 1 - (1 - q)^P,   q = C(N - D, k - D) / C(N, k), 0 for k < D
 //! ```
 
 use super::bamboo::chance_of_none;
@@ -26,24 +28,28 @@ use super::{Debt, events};
 use crate::account::Spent;
 use crate::{Error, Interval, Layout, Result};
 
-/// Constants of [`Oobleck`].
+/// Parameters of [`Oobleck`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct OobleckRules {
-    /// Seconds in which pipelines are formed anew.
+    /// Seconds to rebuild the pipelines.
     pub reconfigure_s: f64,
-    /// Seconds in which missing layers are copied from replicas.
+    /// Seconds to copy missing layers from replicas.
     pub copy_s: f64,
     /// Seconds of a restart from a checkpoint.
     pub restart_s: f64,
-    /// Iterations between checkpoints, which cost nothing here; at least 1.
+    /// Iterations between checkpoints, at least 1. Checkpoints are free in this model.
     pub checkpoint_iterations: u32,
-    /// Losses that are always survived (f): pipelines are chosen so that there are f + 1 where the machines suffice.
+    /// Number of simultaneous failures to tolerate (f). Layouts have at least f + 1 pipelines when enough
+    /// machines are available.
     pub fault_threshold: u32,
 }
 
 impl OobleckRules {
-    /// 1.6 s + 1.3 s a billion parameters (2 s for 345 million to 10 s for 6.7 billion are published); copying one of
-    /// `stages` stages, 12 bytes a parameter at 0.9 GB/s; a restart of 75 s; a checkpoint every 10 iterations; f = 1.
+    /// Returns the parameters for a model of the given size.
+    ///
+    /// Reconfiguration takes 1.6 s plus 1.3 s per billion parameters (published: 2 s for 345 million, 10 s
+    /// for 6.7 billion). Copying one of `stages` stages moves 12 bytes per parameter at 0.9 GB/s. A restart
+    /// takes 75 s, checkpoints are 10 iterations apart, and f = 1.
     pub fn for_model(parameters: f64, stages: u32) -> OobleckRules {
         OobleckRules {
             reconfigure_s: 1.6 + 1.3 * parameters / 1e9,
@@ -58,7 +64,7 @@ impl OobleckRules {
 /// A mix of pipelines.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Mix {
-    /// (pipelines, depth) twice; the second deeper, possibly of no pipeline.
+    /// Two (pipelines, depth) pairs. The second is deeper and may have no pipelines.
     parts: [(u32, u32); 2],
     speed: f64,
 }
@@ -85,12 +91,12 @@ impl Mix {
 impl std::fmt::Display for Mix {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let used = self.parts.iter().filter(|(pipelines, _)| *pipelines > 0);
-        let words: Vec<String> = used.map(|(pipelines, depth)| format!("{pipelines}x{depth}")).collect();
-        f.write_str(&words.join(" + "))
+        let labels: Vec<String> = used.map(|(pipelines, depth)| format!("{pipelines}x{depth}")).collect();
+        f.write_str(&labels.join(" + "))
     }
 }
 
-/// Trains as Oobleck would.
+/// A simulation of training with Oobleck.
 #[derive(Clone, Debug)]
 pub struct Oobleck {
     speeds: Speeds,
@@ -99,27 +105,29 @@ pub struct Oobleck {
     debt: Debt,
     /// Seconds trained since the last iteration ended.
     in_iteration_s: f64,
-    /// Seconds trained since the last checkpoint, at least those.
+    /// Seconds trained since the last checkpoint.
     at_risk_s: f64,
 }
 
 impl Oobleck {
-    /// From measured speeds (samples per second by layout) and the samples of an iteration.
+    /// Creates a simulation from measured throughputs (samples per second by layout) and the global batch
+    /// size.
     ///
     /// # Errors
-    /// [`Error::Data`] for a profile that is empty or holds what cannot be; [`Error::Usage`] for such rules.
+    /// Returns [`Error::Data`] if the profile is empty or invalid, and [`Error::Usage`] if `rules` is
+    /// invalid.
     pub fn new(speeds: &[(Layout, f64)], global_batch: f64, rules: OobleckRules) -> Result<Oobleck> {
         let seconds = [rules.reconfigure_s, rules.copy_s, rules.restart_s];
         if rules.checkpoint_iterations == 0 || !seconds.iter().all(|s| s.is_finite() && *s >= 0.0) {
             return Err(Error::usage(format!(
-                "{rules:?}: seconds of at least 0, a checkpoint after 1 iteration or more"
+                "invalid {rules:?}: durations must be at least 0 and checkpoint_iterations at least 1"
             )));
         }
         let speeds = Speeds::new(speeds, global_batch)?;
         Ok(Oobleck { speeds, rules, running: None, debt: Debt(0.0), in_iteration_s: 0.0, at_risk_s: 0.0 })
     }
 
-    /// One interval of `seconds`; its losses and arrivals happen at its start.
+    /// Simulates an interval of `seconds`, with preemptions and arrivals at its start.
     pub fn step(&mut self, interval: Interval, seconds: f64) -> (Spent, String) {
         let mut spent = Spent::default();
         let why = format!("{}: {}", events(interval), self.change(interval, &mut spent));
@@ -129,16 +137,16 @@ impl Oobleck {
         (spent, why)
     }
 
-    /// The fastest mix of at most `machines`, among those of f + 1 pipelines or more if there are any.
+    /// Returns the fastest mix that fits on `machines`, preferring mixes with at least f + 1 pipelines.
     fn best(&self, machines: u32) -> Option<Mix> {
         let safe = self.rules.fault_threshold.saturating_add(1);
         self.fastest(machines, safe).or_else(|| self.fastest(machines, 1))
     }
 
-    fn fastest(&self, machines: u32, fewest: u32) -> Option<Mix> {
+    fn fastest(&self, machines: u32, min_pipelines: u32) -> Option<Mix> {
         let depths = self.speeds.depths();
-        let most = machines / depths[0];
-        let mixes = (fewest..=most).flat_map(|pipelines| {
+        let max_pipelines = machines / depths[0];
+        let mixes = (min_pipelines..=max_pipelines).flat_map(|pipelines| {
             let depths = &depths;
             (0..depths.len())
                 .filter_map(move |at| self.mix(machines, pipelines, depths[at], depths.get(at + 1)))
@@ -146,14 +154,14 @@ impl Oobleck {
         mixes.max_by(|a, b| a.speed.total_cmp(&b.speed).then(b.machines().cmp(&a.machines())))
     }
 
-    /// Pipelines of `depth`, as many as fit one size deeper, if that is faster. Their speeds add up, so it is best to
-    /// deepen all that fit or none.
+    /// Returns `pipelines` pipelines of `depth`, extending as many as fit to depth `next` if that is faster.
+    /// Throughputs add up, so extending either all that fit or none is optimal.
     fn mix(&self, machines: u32, pipelines: u32, depth: u32, next: Option<&u32>) -> Option<Mix> {
         let left = machines.checked_sub(pipelines.checked_mul(depth)?)?;
-        let each = self.speeds.share(pipelines, depth)?;
+        let each = self.speeds.per_pipeline(pipelines, depth)?;
         let plain = Mix { parts: [(pipelines, depth), (0, depth)], speed: f64::from(pipelines) * each };
         let Some((deeper, faster)) =
-            next.and_then(|next| Some((*next, self.speeds.share(pipelines, *next)?)))
+            next.and_then(|next| Some((*next, self.speeds.per_pipeline(pipelines, *next)?)))
         else {
             return Some(plain);
         };
@@ -166,11 +174,13 @@ impl Oobleck {
     fn change(&mut self, interval: Interval, spent: &mut Spent) -> String {
         let target = self.best(interval.after());
         let reconfigure_s = self.rules.reconfigure_s + self.rules.copy_s;
-        let said = match (self.running, target) {
-            (Some(mix), _) if interval.removed > 0 => self.lose(mix, interval, target.is_some(), spent),
+        let reason = match (self.running, target) {
+            (Some(mix), _) if interval.removed > 0 => {
+                self.handle_preemption(mix, interval, target.is_some(), spent)
+            }
             (Some(mix), Some(better)) if better.speed > mix.speed => {
                 self.debt.0 += reconfigure_s;
-                (self.in_iteration_s, self.at_risk_s) = (0.0, 0.0); // it waits for the end of the iteration
+                (self.in_iteration_s, self.at_risk_s) = (0.0, 0.0); // Joining waits for the iteration to end.
                 format!("newcomers join in {reconfigure_s:.1} s")
             }
             (Some(_), _) => return "goes on".into(),
@@ -183,29 +193,35 @@ impl Oobleck {
         self.running = target;
         match target {
             Some(mix) if mix.pipelines() <= self.rules.fault_threshold => {
-                format!("{said}; {mix}, too few for {} losses at once", self.rules.fault_threshold)
+                format!("{reason}; {mix}, too few for {} losses at once", self.rules.fault_threshold)
             }
-            Some(mix) => format!("{said}; {mix}"),
-            None => format!("{said}; nothing fits any more"),
+            Some(mix) => format!("{reason}; {mix}"),
+            None => format!("{reason}; nothing fits any more"),
         }
     }
 
-    fn lose(&mut self, mix: Mix, interval: Interval, goes_on: bool, spent: &mut Spent) -> String {
+    fn handle_preemption(
+        &mut self,
+        mix: Mix,
+        interval: Interval,
+        can_continue: bool,
+        spent: &mut Spent,
+    ) -> String {
         let before = f64::from(interval.before) + f64::from(interval.added);
         let hit = 1.0 - chance_of_none(before, f64::from(mix.machines()), interval.removed);
-        let gone = match goes_on {
+        let state_lost = match can_continue {
             true => chance_of_no_replica(before, interval.removed, mix.pipelines(), mix.deepest()).min(hit),
-            false => 1.0, // the next start is from a checkpoint
+            false => 1.0, // The next start loads a checkpoint.
         };
-        let lost_s = (hit - gone).max(0.0) * self.in_iteration_s + gone * self.at_risk_s;
+        let lost_s = (hit - state_lost).max(0.0) * self.in_iteration_s + state_lost * self.at_risk_s;
         spent.samples -= lost_s * mix.speed;
         spent.useful_s -= lost_s;
         spent.redone_s += lost_s;
         self.at_risk_s -= lost_s;
         self.in_iteration_s = 0.0;
         let reconfigure_s = self.rules.reconfigure_s + self.rules.copy_s;
-        self.debt.0 += hit * reconfigure_s + gone * self.rules.restart_s;
-        format!("hits a pipeline with chance {hit:.2}, the last replica of a stage with {gone:.2}")
+        self.debt.0 += hit * reconfigure_s + state_lost * self.rules.restart_s;
+        format!("hits a pipeline with chance {hit:.2}, the last replica of a stage with {state_lost:.2}")
     }
 
     fn advance(&mut self, seconds: f64, spent: &mut Spent) {
@@ -226,7 +242,7 @@ impl Oobleck {
     }
 }
 
-/// The chance that some of `stages` stages loses all its replicas when `lost` of `machines` go.
+/// Returns the probability that some stage loses all its replicas when `lost` of `machines` are preempted.
 fn chance_of_no_replica(machines: f64, lost: u32, replicas: u32, stages: u32) -> f64 {
     if lost < replicas {
         return 0.0;

@@ -1,10 +1,10 @@
-//! What the modelled systems do with machines that come and go, on a small made-up profile.
+//! Tests of the baseline models on a small synthetic profile.
 
 use super::*;
 use crate::Layout;
 use dunlin_rng::stream;
 
-/// 1 sample a second a machine at depth 2, 0.9 at depth 3, 0.8 at depth 4; up to 12 machines.
+/// Returns a profile of up to 12 machines, with 1, 0.9 and 0.8 samples/s per machine at depths 2, 3 and 4.
 fn profile() -> Vec<(Layout, f64)> {
     let each = [(2, 1.0), (3, 0.9), (4, 0.8)];
     let layouts = each.iter().flat_map(|(depth, rate)| {
@@ -42,14 +42,14 @@ fn quiet(before: u32) -> Interval {
     Interval { before, added: 0, removed: 0 }
 }
 
-fn come(added: u32) -> Interval {
+fn arrivals(added: u32) -> Interval {
     Interval { before: 0, added, removed: 0 }
 }
 
 #[test]
 fn varuna_pays_a_restart_and_loses_what_no_checkpoint_covers() {
     let mut policy = varuna();
-    let (first, _) = policy.step(come(10), 60.0);
+    let (first, _) = policy.step(arrivals(10), 60.0);
     assert_eq!((first.migrating_s, first.useful_s, first.samples), (30.0, 30.0, 300.0));
     assert_eq!(
         (first.layout, first.machines),
@@ -69,9 +69,9 @@ fn varuna_pays_a_restart_and_loses_what_no_checkpoint_covers() {
 }
 
 #[test]
-fn varuna_saves_before_it_takes_newcomers_in() {
+fn varuna_checkpoints_before_scaling_up() {
     let mut policy = varuna();
-    policy.step(come(4), 61.0);
+    policy.step(arrivals(4), 61.0);
     let (grown, _) = policy.step(Interval { before: 4, added: 4, removed: 0 }, 60.0);
     assert_eq!((grown.redone_s, grown.migrating_s, grown.layout), (0.0, 30.0, Layout::new(4, 2)));
     let (odd, _) = policy.step(Interval { before: 8, added: 1, removed: 0 }, 60.0);
@@ -79,10 +79,10 @@ fn varuna_saves_before_it_takes_newcomers_in() {
 }
 
 #[test]
-fn a_copy_on_its_way_protects_nothing() {
+fn unfinished_checkpoint_protects_nothing() {
     let rules = VarunaRules { checkpoint_copy_s: 100.0, restart_s: 0.0, ..VarunaRules::for_model(0.0, 0) };
     let mut policy = Varuna::new(&profile(), 10.0, rules).unwrap();
-    policy.step(come(10), 60.0); // a snapshot after 10 s, durable after 110 s
+    policy.step(arrivals(10), 60.0); // a snapshot after 10 s, durable after 110 s
     let (lost, _) = policy.step(Interval { before: 10, added: 0, removed: 2 }, 60.0);
     assert_eq!(lost.redone_s, 60.0);
     policy.step(quiet(8), 60.0); // 12.5 s + 100 s: durable after 112.5 s of 120
@@ -93,13 +93,13 @@ fn a_copy_on_its_way_protects_nothing() {
 #[test]
 fn bamboo_goes_deeper_and_slower_but_survives() {
     let mut policy = Bamboo::new(&profile(), BATCH, BambooRules::default()).unwrap();
-    let (first, _) = policy.step(come(12), 60.0);
+    let (first, _) = policy.step(arrivals(12), 60.0);
     assert_eq!((first.idle_s, first.layout), (45.0, Layout::new(4, 3)), "1.5 x the shallowest, after 45 s");
     assert_eq!(first.migrating_s, 15.0);
     let (second, _) = policy.step(quiet(12), 60.0);
     assert!(
         (second.samples - 45.0 * 12.0 * 0.9 * 0.802).abs() < 1e-9,
-        "15 s of meeting were left: {second:?}"
+        "15 s of rendezvous remained: {second:?}"
     );
     let (lost, _) = policy.step(Interval { before: 12, added: 0, removed: 1 }, 60.0);
     let iteration = BATCH / (12.0 * 0.9 * 0.802);
@@ -111,17 +111,17 @@ fn bamboo_goes_deeper_and_slower_but_survives() {
     let (spare, _) = policy.step(Interval { before: 11, added: 0, removed: 1 }, 60.0);
     assert!(
         (spare.migrating_s - 20.0 * 9.0 / 11.0).abs() < 1e-9,
-        "a spare was hit with chance 2/11: {spare:?}"
+        "the victim was a spare with probability 2/11: {spare:?}"
     );
     let shallow: Vec<_> = profile().into_iter().filter(|(layout, _)| layout.stages == 2).collect();
     let mut policy = Bamboo::new(&shallow, BATCH, BambooRules::default()).unwrap();
-    assert_eq!(policy.step(come(12), 60.0).0.idle_s, 60.0, "no depth leaves room");
+    assert_eq!(policy.step(arrivals(12), 60.0).0.idle_s, 60.0, "no depth leaves room");
 }
 
 #[test]
-fn oobleck_fills_the_machines_with_unlike_pipelines() {
+fn oobleck_mixes_depths_to_use_all_machines() {
     let mut policy = oobleck();
-    let (first, why) = policy.step(come(7), 60.0);
+    let (first, why) = policy.step(arrivals(7), 60.0);
     assert_eq!((first.machines, first.layout), (7, Layout::new(3, 2)), "2x2 + 1x3: {}", why);
     assert!((first.samples - 30.0 * 6.7).abs() < 1e-9, "{first:?}");
     let (lost, _) = policy.step(Interval { before: 7, added: 0, removed: 1 }, 60.0);
@@ -129,26 +129,27 @@ fn oobleck_fills_the_machines_with_unlike_pipelines() {
     assert!((lost.redone_s - 30.0 % (BATCH / 6.7)).abs() < 1e-9, "the iteration in progress: {lost:?}");
     let (grown, _) = policy.step(Interval { before: 6, added: 6, removed: 0 }, 60.0);
     assert_eq!((grown.migrating_s, grown.redone_s, grown.layout), (5.0, 0.0, Layout::new(6, 2)));
-    let (gone, _) = policy.step(Interval { before: 12, added: 0, removed: 11 }, 60.0);
-    assert_eq!((gone.idle_s, gone.layout), (60.0, Layout::IDLE));
+    let (stage_lost, _) = policy.step(Interval { before: 12, added: 0, removed: 11 }, 60.0);
+    assert_eq!((stage_lost.idle_s, stage_lost.layout), (60.0, Layout::IDLE));
 }
 
 #[test]
 fn oobleck_without_a_replica_goes_back_to_a_checkpoint() {
     let mut policy = oobleck();
-    policy.step(come(3), 60.0); // one pipeline, of all three
+    policy.step(arrivals(3), 60.0); // one pipeline, of all three
     let (lost, why) = policy.step(Interval { before: 3, added: 0, removed: 1 }, 60.0);
-    // some stage is hit with 1 - (2/3)^3; all that was trained is at risk with that chance, the iteration with the rest
-    let gone = 1.0 - (2.0f64 / 3.0).powi(3);
+    // Some stage is lost with probability 1 - (2/3)^3, which loses all work. Otherwise only the iteration is
+    // lost.
+    let stage_lost = 1.0 - (2.0f64 / 3.0).powi(3);
     let in_iteration = 30.0 % (BATCH / 2.7);
-    let expected = (1.0 - gone) * in_iteration + gone * 30.0;
+    let expected = (1.0 - stage_lost) * in_iteration + stage_lost * 30.0;
     assert!((lost.redone_s - expected).abs() < 1e-9, "{lost:?}, {expected}");
-    assert!((lost.migrating_s - (5.0 + gone * 30.0)).abs() < 1e-9, "{lost:?}");
+    assert!((lost.migrating_s - (5.0 + stage_lost * 30.0)).abs() < 1e-9, "{lost:?}");
     assert!(why.contains("too few for 1 losses"), "{}", why);
 }
 
 #[test]
-fn seconds_add_up_whatever_happens() {
+fn time_breakdown_sums_to_the_interval() {
     let mut rng = stream(11, "baselines", &[]);
     let mut policies = (varuna(), Bamboo::new(&profile(), BATCH, BambooRules::default()).unwrap(), oobleck());
     let (mut machines, mut samples) = (0u32, [0.0f64; 3]);
@@ -179,7 +180,7 @@ fn seconds_add_up_whatever_happens() {
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn invalid_inputs_are_rejected() {
     let rules = VarunaRules::for_model(1e9, 48);
     let speed = |speed: f64| vec![(Layout::new(1, 2), speed)];
     assert!(Varuna::new(&[], BATCH, rules).is_err());

@@ -1,11 +1,12 @@
-//! Varuna, modelled: checkpoint, stop, restart with the best layout. Unchecked on any profile (see [`super`]).
+//! A model of Varuna, which checkpoints, stops and restarts with the best layout. It is not validated against
+//! measurements (see [`super`]).
 //!
 //! ```text
-//! layout      the fastest (D, P) for the machines that are there, P a divisor of the cut points
-//! a loss      stops everything at once; work since the last durable checkpoint is lost; restart_s follows
-//! a newcomer  restarts too if another layout is faster then, but saves first: stall + copy + restart, nothing lost
-//! checkpoint  every checkpoint_iterations iterations training stalls for checkpoint_stall_s; the copy is durable
-//!             checkpoint_copy_s later, and the next one begins no sooner
+//! layout      the fastest (D, P) that fits, where P divides the number of cut points
+//! preemption  stops training, loses the work since the last durable checkpoint, costs restart_s
+//! arrival     if a faster layout fits, saves and restarts: stall + copy + restart, no work lost
+//! checkpoint  stalls training for checkpoint_stall_s every checkpoint_iterations iterations;
+//!             it is durable checkpoint_copy_s later, and the next one cannot start before then
 //! ```
 
 use super::speeds::Speeds;
@@ -13,27 +14,30 @@ use super::{Debt, events};
 use crate::account::Spent;
 use crate::{Error, Interval, Layout, Result};
 
-/// Checkpoints come no closer than this.
-const LEAST_PERIOD_S: f64 = 0.1;
+/// Minimum time between checkpoints, in seconds.
+const MIN_PERIOD_S: f64 = 0.1;
 
-/// Constants of [`Varuna`].
+/// Parameters of [`Varuna`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct VarunaRules {
-    /// Layers between which a pipeline may be cut: P must divide this. 0: every P.
+    /// Number of points at which the model can be partitioned. P must divide it; 0 allows any P.
     pub cut_points: u32,
-    /// Seconds from a stop to training again.
+    /// Seconds from stopping until training resumes.
     pub restart_s: f64,
     /// Iterations between checkpoints, at least 1.
     pub checkpoint_iterations: u32,
     /// Seconds that training waits while state is copied to the host's memory.
     pub checkpoint_stall_s: f64,
-    /// Seconds until that copy is stored where a lost machine does not matter.
+    /// Seconds until that copy reaches durable storage.
     pub checkpoint_copy_s: f64,
 }
 
 impl VarunaRules {
-    /// A restart of 75 s (60 to 90 were measured), a checkpoint every 10 iterations, 0.98 s of stall and 22 s of
-    /// background copy a billion parameters: 3.9 s and 89 s were measured for 4 billion in 16 stages on V100 machines.
+    /// Returns the parameters for a model of the given size.
+    ///
+    /// A restart takes 75 s (measured: 60 to 90 s) and checkpoints are 10 iterations apart. Per billion
+    /// parameters, a checkpoint stalls for 0.98 s and copies in the background for 22 s (measured: 3.9 s and
+    /// 89 s for 4 billion parameters in 16 stages on V100 machines).
     pub fn for_model(parameters: f64, cut_points: u32) -> VarunaRules {
         let billions = parameters / 1e9;
         VarunaRules {
@@ -46,7 +50,7 @@ impl VarunaRules {
     }
 }
 
-/// Trains as Varuna would.
+/// A simulation of training with Varuna.
 #[derive(Clone, Debug)]
 pub struct Varuna {
     speeds: Speeds,
@@ -60,24 +64,26 @@ pub struct Varuna {
     copying: Option<Copy>,
 }
 
-/// A snapshot on its way.
+/// A snapshot that is being copied to durable storage.
 #[derive(Clone, Copy, Debug)]
 struct Copy {
     left_s: f64,
-    /// Seconds of training that it will make safe.
+    /// Seconds of training that the snapshot covers.
     covers_s: f64,
 }
 
 impl Varuna {
-    /// From measured speeds (samples per second by layout) and the samples of an iteration.
+    /// Creates a simulation from measured throughputs (samples per second by layout) and the global batch
+    /// size.
     ///
     /// # Errors
-    /// [`Error::Data`] for a profile that is empty or holds what cannot be; [`Error::Usage`] for such rules.
+    /// Returns [`Error::Data`] if the profile is empty or invalid, and [`Error::Usage`] if `rules` is
+    /// invalid.
     pub fn new(speeds: &[(Layout, f64)], global_batch: f64, rules: VarunaRules) -> Result<Varuna> {
         let seconds = [rules.restart_s, rules.checkpoint_stall_s, rules.checkpoint_copy_s];
         if rules.checkpoint_iterations == 0 || !seconds.iter().all(|s| s.is_finite() && *s >= 0.0) {
             return Err(Error::usage(format!(
-                "{rules:?}: seconds of at least 0, a checkpoint after 1 iteration or more"
+                "invalid {rules:?}: durations must be at least 0 and checkpoint_iterations at least 1"
             )));
         }
         let speeds = Speeds::new(speeds, global_batch)?;
@@ -93,7 +99,7 @@ impl Varuna {
         })
     }
 
-    /// One interval of `seconds`; its losses and arrivals happen at its start.
+    /// Simulates an interval of `seconds`, with preemptions and arrivals at its start.
     pub fn step(&mut self, interval: Interval, seconds: f64) -> (Spent, String) {
         let mut spent = Spent::default();
         let machines = interval.after();
@@ -106,9 +112,9 @@ impl Varuna {
         (spent, why)
     }
 
-    /// Stops and restarts where the events ask for it; says what was done.
+    /// Stops and restarts training if the interval requires it, and returns an explanation.
     fn change(&mut self, interval: Interval, target: Option<(Layout, f64)>, spent: &mut Spent) -> String {
-        let layout = |of: Option<(Layout, f64)>| of.map(|(layout, _)| layout);
+        let layout = |choice: Option<(Layout, f64)>| choice.map(|(layout, _)| layout);
         let restart_s = self.rules.restart_s;
         let (cost_s, how) = match self.running {
             Some((_, speed)) if interval.removed > 0 => {
@@ -144,7 +150,7 @@ impl Varuna {
             return;
         };
         let iteration_s = self.speeds.global_batch / speed;
-        let period_s = (f64::from(self.rules.checkpoint_iterations) * iteration_s).max(LEAST_PERIOD_S);
+        let period_s = (f64::from(self.rules.checkpoint_iterations) * iteration_s).max(MIN_PERIOD_S);
         while seconds > 0.0 {
             let paid = self.debt.pay(seconds);
             spent.migrating_s += paid;
@@ -163,7 +169,7 @@ impl Varuna {
         }
     }
 
-    /// `trained` seconds later: a copy may be complete, a snapshot due.
+    /// Advances the background copy by `trained` seconds and takes a snapshot if one is due.
     fn save(&mut self, trained: f64, period_s: f64) {
         if let Some(copy) = &mut self.copying {
             copy.left_s -= trained;

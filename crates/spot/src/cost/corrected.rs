@@ -1,46 +1,56 @@
-//! The corrected price list: what a change of layout costs if it is done well on the same machines and network.
+//! The corrected cost model: the cost of an efficiently implemented layout change on the same machines and
+//! network.
 //!
-//! A price is milliseconds of training *of the new layout* that are lost. What was published and what differs:
-//! - *Bytes.* Every byte that a machine of the new layout lacks is sent, for all stages and pipelines (published: the longest copy,
-//!   or the last stage's). Roles go to the surviving machines such that the bytes moved are least, exactly.
-//!   All machines receive at the same time. The survivors of an old stage share evenly what is wanted of it; what several
-//!   machines want is passed on from one to the next as it comes in, so it leaves a holder once. State that nobody holds any more comes
-//!   from the parameter server over its one link. The slowest of these links says how long it takes: T.
-//! - *Overlap.* While state moves, the old layout trains as far as its survivors make whole pipelines: D_v = min over
-//!   stages. State then gets [`LINK_SHARE`] of the links, training runs at 1 - [`SLOWED`], and the gradients of the steps made meanwhile
-//!   are sent after it, for the receiver repeats those steps. If stopping is cheaper, training stops for T.
-//! - *Groups* are made beforehand: their fixed part (`base_group_ms`) and `process_ms` are all that is paid: the pause F.
-//! - *Newcomers* find each other (`rendezvous_ms + extra_add_ms`) and build their stage beside training; those that came in an
-//!   earlier interval are ready. Only a layout that wants machines of this very interval waits, and trains on D_v pipelines meanwhile.
-//! - *Building* (`build_ms`) is paid where a machine's stage changes: beside training if that machine does not work
-//!   in the meantime (P stays), stopped if it does (P changes; what it received is then loaded from its host's memory).
-//! - *Layouts* are all that the profile knows, other depths and pipelines of two depths included ([`crate::profile::Profile::with_shapes`]).
-//!   Only `parcae` and `parcae-truth` keep to the measured table, as the published planner does.
+//! Costs are milliseconds of lost training *at the new layout's throughput*. The model differs from the
+//! published one as follows:
+//! - *Bytes.* Every byte that a machine lacks is sent, for all stages and pipelines; the published model
+//!   counts only the longest copy or the last stage's. Stages are assigned to survivors so as to minimize the
+//!   bytes moved, exactly. All machines receive concurrently, and the survivors of an old stage share the
+//!   sending evenly. Data that several machines need is forwarded along a chain, so its source sends it once.
+//!   State with no surviving copy comes from the parameter server over a single link. The slowest link
+//!   determines the transfer time T.
+//! - *Overlap.* During the transfer, the old layout trains on its complete pipelines: D_v = the minimum
+//!   number of survivors in any stage. The transfer then gets [`LINK_SHARE`] of each link and training runs
+//!   at 1 - [`SLOWED`]. The gradients of those steps are sent afterward so that the receiver can replay them.
+//!   If pausing is cheaper, training pauses for T.
+//! - *Groups* are created in advance. Only their fixed part (`base_group_ms`) and `process_ms` are charged,
+//!   as the pause F.
+//! - *Joining machines* rendezvous (`rendezvous_ms + extra_add_ms`) and build their stage in the background.
+//!   Machines that arrived in an earlier interval are ready. A layout waits only for arrivals of the current
+//!   interval, and trains on D_v pipelines meanwhile.
+//! - *Building* (`build_ms`) is charged when a machine's stage changes. It overlaps with training if that
+//!   machine is inactive (P is unchanged). Otherwise (P changes) training pauses, and the received state is
+//!   loaded from host memory.
+//! - *Layouts* include simulated depths and mixed layouts ([`crate::profile::Profile::with_shapes`]). Only
+//!   `parcae` and `parcae-truth` are restricted to measured layouts, like the published planner.
 //!
-//! With s = min(1, rate(D_v, P) / rate(to)), and P' = P:
+//! With s = min(1, rate(D_v, P) / rate(to)) and L the transfer time at the overlapped rate:
 //!
 //! ```text
-//! nothing changed                            0
-//! D' <= D_v: paired anew                     F
-//! else  [F if lost] + (wait + build) (1 - s) + min(T, L (1 - (1 - SLOWED) s)) + F      L: T at the overlapped rate
-//! P' /= P  [F if lost] + wait (1 - s) + min(T, L (1 - (1 - SLOWED) s)) + build + load + F
-//! D_v = 0, or if it is cheaper               wait + build + T + F
+//! no change                 0
+//! P' = P, D' <= D_v         F
+//! P' = P, D' > D_v          [F if preempted] + (wait + build) (1 - s) + min(T, L (1 - (1 - SLOWED) s)) + F
+//! P' != P                   [F if preempted] + wait (1 - s) + min(T, L (1 - (1 - SLOWED) s)) + build + load + F
+//! D_v = 0, or if cheaper    wait + build + T + F
 //! ```
 //!
-//! Pipelines of two depths are treated alike: D_v is taken for each depth, and what both layouts have, K = the fewer pipelines of each
-//! depth, goes on throughout. With s_K = min(1, rate(K) / rate(to)) the other pipelines either stop at once, and all is as if P
-//! stayed with s_K for s, or they train until the state is there and `build + load` costs its 1 - s_K part; the cheaper of both.
+//! For mixed layouts, D_v is computed per depth, and the pipelines K that both layouts share train
+//! throughout. Let s_K = min(1, rate(K) / rate(to)). The other pipelines either stop immediately, which is
+//! the case P' = P with s_K in place of s, or train until the transfer ends, in which case `build + load` is
+//! weighted by 1 - s_K. The cheaper option applies.
 //!
-//! Who is lost: the numbers of victims among the working machines, and how many stages lose how many of them, have their exact
-//! chances (the four likeliest cases for each number of victims are kept); which stages these are is drawn once with a fixed seed.
+//! The number of active victims and their pattern across stages have exact probabilities; the four most
+//! likely patterns are kept for each number. The affected stages are sampled once with a fixed seed.
 //!
-//! With a notice of 25 s or more ([`CostModel::handing_over`]) those who go send as well: no state is without a holder, and if
-//! building and transfer fit into the 25 s, the whole old layout trains meanwhile, not what is left of it.
+//! With a preemption notice of at least 25 s ([`CostModel::handing_over`]), draining machines also send, so
+//! no state is lost. If building and transfer fit in those 25 s, the entire old layout trains meanwhile.
 //!
-//! What happens otherwise, under both lists: if *nothing fits*, the run is idle, costs nothing, and the next start pays for fetching the
-//! model. If a *removal that was planned for does not come*, the layout chosen for it stands, the machine is a spare, and taking it
-//! back in is a change like any other. A migration that *outlasts the interval* goes on in the next; another one on top
-//! of it adds R (`CostModel::restart_ms`), here without the groups.
+//! Both cost models handle these edge cases alike:
+//! - If no layout fits, the run idles at no cost and the next start pays for fetching the model.
+//! - If a predicted preemption does not occur, the chosen layout stays and the machine becomes a spare. Using
+//!   it again is an ordinary layout change.
+//! - A migration that outlasts its interval continues in the next. Interrupting it with another adds R
+//!   (`CostModel::restart_ms`), which here excludes creating groups.
 
 pub(super) mod roles;
 mod victims;
@@ -50,39 +60,41 @@ use crate::{Layout, Run};
 use roles::{Moved, mixed::Span};
 use victims::Case;
 
-/// The share of a link that state gets while training goes on. Gradients and activations keep the links of the built-in
-/// models busy for 14 to 39 % of an iteration; half of the link is left to them, and first.
+/// Fraction of a link available to state transfer during training. Gradients and activations have priority on
+/// the other half; for the built-in profiles they occupy the link for 14 to 39% of an iteration.
 pub const LINK_SHARE: f64 = 0.5;
-/// How much training is slowed meanwhile: messages that collide, and copies between host and device. Overlapped checkpoints
-/// are reported to cost 3.5 % at most (CheckFreq, FAST 2021); a transfer takes the network too, so it is taken as three times that.
+/// Fractional slowdown of training during a transfer, from link contention and host-device copies. Overlapped
+/// checkpoints reportedly cost at most 3.5% (CheckFreq, FAST 2021); this is about three times that because a
+/// transfer also uses the network.
 pub const SLOWED: f64 = 0.1;
-/// A transfer beside training that takes longer is not begun: machines come and go meanwhile. Milliseconds.
-const LONGEST_MS: f64 = 60_000.0;
-/// A machine that hands over knows so long before that it goes, milliseconds.
-const HAND_OVER_MS: f64 = 25_000.0;
-/// From a host's memory to its device, bytes a millisecond: two thirds of PCIe 3 x16 as it is measured.
+/// Maximum duration of an overlapped transfer, in milliseconds. Membership is likely to change during a
+/// longer one.
+const MAX_OVERLAP_MS: f64 = 60_000.0;
+/// Length of the preemption notice available for draining, in milliseconds.
+const DRAIN_NOTICE_MS: f64 = 25_000.0;
+/// Host-to-device bandwidth in bytes per millisecond: two thirds of the measured rate of PCIe 3 x16.
 const HOST_BYTES_PER_MS: f64 = 8e6;
-/// Bytes of a gradient, for each parameter.
+/// Gradient bytes per parameter.
 const GRADIENT_BYTES: f64 = 2.0;
 
-/// What a change costs on the average, milliseconds.
+/// The expected cost of a layout change, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Price {
-    /// If all machines it wants are ready.
+    /// The cost if all required machines are ready.
     pub(crate) ready_ms: f64,
-    /// If some came in this very interval.
+    /// The cost if some required machines arrived in this interval.
     pub(crate) waiting_ms: f64,
 }
 
 impl Price {
-    /// The price of `to` when `left` machines are ready.
+    /// Returns the cost of changing to `to` when `left` machines are ready.
     pub(crate) fn with(self, left: u32, to: Layout) -> f64 {
         if to.machines() > left { self.waiting_ms } else { self.ready_ms }
     }
 }
 
 impl CostModel {
-    /// The mean over all sets of victims.
+    /// Returns the mean cost over all sets of victims.
     pub(super) fn corrected_ms(&self, step: Step) -> f64 {
         let left = |hit| self.ready(step.machines, step.lost, hit, step.from);
         let hits = self.hits(step.machines, step.lost, step.from);
@@ -90,12 +102,13 @@ impl CostModel {
         hits.iter().map(|&(hit, chance)| chance * price(hit)[0].with(left(hit), step.to)).sum()
     }
 
-    /// How many of `lost` victims among `machines` work in `from`, with the chances of that.
+    /// Returns the distribution of the number of victims active in `from` when `lost` of `machines` are
+    /// preempted.
     pub(crate) fn hits(&self, machines: u32, lost: u32, from: Layout) -> Vec<(u32, f64)> {
         victims::hits(self.chances(), machines, lost, from)
     }
 
-    /// The prices of changing from `from`, which has lost `hit` of its machines, to each of `wanted`.
+    /// Returns the cost of changing to each of `wanted` after `from` has lost `hit` machines.
     pub(crate) fn prices_after(
         &self,
         hit: u32,
@@ -115,16 +128,17 @@ impl CostModel {
         wanted.map(mean).collect()
     }
 
-    /// The price if these machines survive. With a notice a machine hands over only if that costs less.
+    /// Returns the cost for one set of survivors. With a preemption notice, machines drain only if that is
+    /// cheaper.
     fn case(&self, case: &Case, from: Layout, to: Layout) -> Price {
-        let alone = self.case_with(false, case, from, to);
+        let undrained = self.case_with(false, case, from, to);
         if !self.hands_over {
-            return alone;
+            return undrained;
         }
-        let handed = self.case_with(true, case, from, to);
+        let drained = self.case_with(true, case, from, to);
         Price {
-            ready_ms: alone.ready_ms.min(handed.ready_ms),
-            waiting_ms: alone.waiting_ms.min(handed.waiting_ms),
+            ready_ms: undrained.ready_ms.min(drained.ready_ms),
+            waiting_ms: undrained.waiting_ms.min(drained.waiting_ms),
         }
     }
 
@@ -133,7 +147,7 @@ impl CostModel {
         if to.is_idle() || (to == from && case.hit == 0) {
             return always(0.0);
         }
-        let left = whole(case, from);
+        let left = complete_pipelines(case, from);
         if left.common(to) == to {
             return always(self.intra_stage_ms(to));
         }
@@ -143,8 +157,9 @@ impl CostModel {
         Price { ready_ms: price(0.0), waiting_ms: price(costs.rendezvous_ms + costs.extra_add_ms) }
     }
 
-    /// The price if `moved` moves after `wait_ms`, of a layout that has lost `hit` machines and whose pipelines `left` are whole.
-    #[expect(clippy::too_many_arguments, reason = "what one change is made of")]
+    /// Returns the cost of transferring `moved` after `wait_ms`, when the old layout has lost `hit` machines
+    /// and the pipelines `left` are complete.
+    #[expect(clippy::too_many_arguments, reason = "the arguments together describe one layout change")]
     fn moving_ms(
         &self,
         hands_over: bool,
@@ -161,35 +176,37 @@ impl CostModel {
         let build = to.runs().map(build).fold(0.0, f64::max);
         let transfer = self.transfer_ms(moved);
         let stopped = wait_ms + build + transfer + pause;
-        let in_time = hands_over && wait_ms + build + transfer / LINK_SHARE <= HAND_OVER_MS;
-        let (now, paired) = match hit {
+        let in_time = hands_over && wait_ms + build + transfer / LINK_SHARE <= DRAIN_NOTICE_MS;
+        let (now, regroup_ms) = match hit {
             0 => (left, 0.0),
             _ if in_time => (from, 0.0),
             _ => (left, pause),
         };
-        let then = self.profile.samples_per_second(to);
-        let share = |layout: Layout| (self.profile.samples_per_second(layout) / then).min(1.0);
-        if then <= 0.0 {
+        let target_rate = self.profile.samples_per_second(to);
+        let share = |layout: Layout| (self.profile.samples_per_second(layout) / target_rate).min(1.0);
+        if target_rate <= 0.0 {
             return stopped;
         }
         let kept = now.common(to);
-        // What is kept trains throughout; the others either stop at once or, as long as state moves, train as well.
+        // Shared pipelines train throughout. The others either stop immediately or train until the transfer
+        // ends.
         let sending = |layout: Layout| {
             let rate = self.profile.samples_per_second(layout);
-            (rate > 0.0).then(|| self.transfer_beside_ms(transfer, share(layout), rate))
+            (rate > 0.0).target_rate(|| self.overlapped_transfer_ms(transfer, share(layout), rate))
         };
-        let at_once = sending(kept)
-            .map_or(stopped, |sending| paired + (wait_ms + build) * (1.0 - share(kept)) + sending + pause);
+        let at_once = sending(kept).map_or(stopped, |sending| {
+            regroup_ms + (wait_ms + build) * (1.0 - share(kept)) + sending + pause
+        });
         if kept == now {
             return stopped.min(at_once);
         }
         let after = (build + moved.largest / HOST_BYTES_PER_MS) * (1.0 - share(kept));
         let later = sending(now)
-            .map_or(stopped, |sending| paired + wait_ms * (1.0 - share(now)) + sending + after + pause);
+            .map_or(stopped, |sending| regroup_ms + wait_ms * (1.0 - share(now)) + sending + after + pause);
         stopped.min(at_once).min(later)
     }
 
-    /// What moves if roles are given as they should be; all of it if nothing is held.
+    /// Returns the bytes moved under the optimal stage assignment. If no state survives, everything moves.
     fn moved(&self, hands_over: bool, case: &Case, from: Layout, to: Layout) -> Moved {
         let ends = |stages: u32| self.stages.get(&stages).map_or(&[][..], |stages| &stages.ends);
         if from.is_mixed() || to.is_mixed() {
@@ -208,28 +225,30 @@ impl CostModel {
         roles::moved(old, survivors, handing, ends(to.stages), to.pipelines)
     }
 
-    /// T: the slowest link.
+    /// Returns T, the transfer time on the busiest link.
     fn transfer_ms(&self, moved: &Moved) -> f64 {
         let busiest = moved.largest.max(moved.sent).max(moved.orphaned);
         self.profile.network.transfer_ms(busiest)
     }
 
-    /// Training lost to a transfer that takes `transfer_ms` of a whole link, while `rate` samples/s are trained, `share` of those to come:
-    /// beside training or not, whichever loses less.
-    fn transfer_beside_ms(&self, transfer_ms: f64, share: f64, rate: f64) -> f64 {
+    /// Returns the training time lost to a transfer that takes `transfer_ms` on a dedicated link, choosing
+    /// the cheaper of overlapping and pausing. Overlapped training runs at `rate` samples/s, which is `share`
+    /// of the new layout's throughput.
+    fn overlapped_transfer_ms(&self, transfer_ms: f64, share: f64, rate: f64) -> f64 {
         let iteration_ms = f64::from(self.profile.global_batch) / rate * 1000.0;
         let bytes = self.profile.bytes_per_parameter.max(GRADIENT_BYTES);
         let link = LINK_SHARE - GRADIENT_BYTES / bytes * transfer_ms / iteration_ms;
         let long_ms = transfer_ms / link;
-        if link <= 0.0 || long_ms > LONGEST_MS {
+        if link <= 0.0 || long_ms > MAX_OVERLAP_MS {
             return transfer_ms;
         }
         transfer_ms.min(long_ms * (1.0 - (1.0 - SLOWED) * share))
     }
 }
 
-/// The pipelines that are whole without moving state: of every run as many as its scarcest stage has survivors.
-fn whole(case: &Case, from: Layout) -> Layout {
+/// Returns the pipelines that can run without moving state: for each depth, the minimum number of survivors
+/// in any stage.
+fn complete_pipelines(case: &Case, from: Layout) -> Layout {
     let mut stages = case.survivors.as_slice();
     let mut runs = from.runs().map(|run| {
         let (of_run, rest) = stages.split_at(stages.len().min(run.stages as usize));
@@ -240,7 +259,8 @@ fn whole(case: &Case, from: Layout) -> Layout {
     Layout::mixed(first, second)
 }
 
-/// The stages of a layout, one run after the other, as runs of bytes; `ends` are those of the stages of a depth.
+/// Returns a layout's stages as byte ranges, ordered by depth. `ends` gives the stages' end offsets for a
+/// depth.
 fn spans<'e>(layout: Layout, machines: &[u32], ends: impl Fn(u32) -> &'e [f64]) -> Vec<Span> {
     let of_run = |run: Run| {
         let ends = ends(run.stages);

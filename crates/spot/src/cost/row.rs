@@ -1,42 +1,42 @@
-//! The published prices of the changes from one layout, made of parts that many of them share.
+//! Published migration costs from one layout, with shared terms cached.
 
 use super::pipeline::{Fall, Fetches};
 use super::stage::Same;
 use super::{Change, CostModel};
 use crate::Layout;
 
-/// A layout as the end of a change: what does not depend on the beginning.
+/// A target layout with the cost terms that do not depend on the source layout.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Target {
     pub(super) layout: Layout,
-    /// R when machines join, and when they only leave.
+    /// The restart time R when machines join; `remove_ms` applies when they only leave.
     pub(super) add_ms: f64,
     pub(super) remove_ms: f64,
-    /// Pairing anew.
+    /// Cost of regrouping without moving state.
     pub(super) intra_ms: f64,
-    /// Starting from nothing.
+    /// Cost of starting from idle.
     start_ms: f64,
-    /// A copy within each stage.
+    /// Cost of replicating each stage across pipelines.
     spread_ms: f64,
-    /// The place of its P among those that the price list knows.
+    /// Index of the layout's depth in the cost model.
     depth: Option<usize>,
 }
 
-/// The changes from one layout when `lost` of `machines` are lost.
+/// The costs of changes from one layout when `lost` of `machines` are preempted.
 #[derive(Clone, Debug)]
 pub(crate) struct Row {
     pub(super) machines: u32,
     pub(super) lost: u32,
     pub(super) from: Layout,
     pub(super) same: Same,
-    /// What the last stages may lose; worked out when it is first wanted.
+    /// Victim patterns of the last stages, computed on demand.
     pub(super) falls: Vec<Fall>,
-    /// By the place of the new P.
+    /// Fetch times by index of the new depth.
     pub(super) fetch_ms: Vec<f64>,
 }
 
 impl CostModel {
-    /// What changes to `layout` have in common.
+    /// Computes the cost terms shared by all changes to `layout`.
     pub(crate) fn target(&self, layout: Layout) -> Target {
         let add_ms = self.restart_ms(layout, Change::Add);
         let found = self.stages.get(&layout.stages);
@@ -53,31 +53,32 @@ impl CostModel {
 }
 
 impl Target {
-    /// No change to it from another layout costs less, by either list: it is at least paired anew.
-    pub(crate) fn least_ms(&self) -> f64 {
+    /// Returns a lower bound, valid in both cost models, on a change from another layout. Every change at
+    /// least regroups.
+    pub(crate) fn lower_bound_ms(&self) -> f64 {
         if self.layout.is_idle() { 0.0 } else { below(self.intra_ms.min(self.add_ms).min(self.remove_ms)) }
     }
 }
 
-/// A little less: a mean of prices may be rounded down.
+/// Lowers a bound slightly to allow for rounding in a mean of costs.
 fn below(ms: f64) -> f64 {
     ms * (1.0 - 1e-9)
 }
 
 impl Row {
-    /// Nothing worked out yet.
+    /// Creates a row with empty caches.
     pub(crate) fn new(machines: u32, lost: u32, from: Layout) -> Row {
         let (same, falls, fetch_ms) = (Same::default(), Vec::new(), Vec::new());
         Row { machines, lost, from, same, falls, fetch_ms }
     }
 
-    /// Forgets what only made the parts of prices: it takes room.
+    /// Frees intermediate results.
     pub(crate) fn trim(&mut self) {
         self.same.trim();
         self.falls = Vec::new();
     }
 
-    /// The mean cost of the change to `to` over all sets of victims.
+    /// Returns the mean cost of changing to `to` over all sets of victims.
     pub(crate) fn price_ms(&mut self, costs: &CostModel, fetches: &mut Fetches, to: &Target) -> f64 {
         if to.layout.is_idle() {
             return 0.0;
@@ -94,14 +95,14 @@ impl Row {
         restart + to.spread_ms + self.fetch_ms(costs, fetches, old, new, depth)
     }
 
-    /// R of the change to `to`.
+    /// Returns the restart time R for changing to `to`.
     pub(super) fn restart_ms(&self, to: &Target) -> f64 {
         let left = self.from.machines().saturating_sub(self.lost);
         if to.layout.machines() > left { to.add_ms } else { to.remove_ms }
     }
 
-    /// The change to `to`, which is another layout, costs no less than this.
-    pub(crate) fn least_ms(&self, to: &Target) -> f64 {
+    /// Returns a lower bound on the cost of changing to a different layout `to`.
+    pub(crate) fn lower_bound_ms(&self, to: &Target) -> f64 {
         if to.layout.is_idle() || self.from.is_idle() {
             return if to.layout.is_idle() { 0.0 } else { below(to.start_ms) };
         }

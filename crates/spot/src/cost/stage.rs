@@ -1,25 +1,26 @@
-//! Migration with the same number of stages: none, intra-stage, inter-stage.
+//! Migration at the same depth: none, intra-stage or inter-stage.
 
 use super::row::{Row, Target};
 use super::{CostModel, Stages};
-use crate::chance::Chances;
+use crate::hypergeometric::Chances;
 use std::collections::BTreeMap;
 
-/// With more losses the chances of each stage are not kept.
-const FEW_LOST: u32 = 16;
+/// Maximum number of victims for which per-stage probabilities are cached.
+const MAX_CACHED_VICTIMS: u32 = 16;
 
-/// What was found of the stages looked at so far: victims used, the longest copy to a stage that lacks machines, and the
-/// copies of stages that nobody holds any more, one after another. Times are kept as bits, to be keys.
-type Seen = (u32, u64, u64);
+/// The state after a prefix of the stages: the number of victims, the longest copy to a stage that is short
+/// of machines, and the total copy time of stages without survivors. Times are stored as bits so that they
+/// can be keys.
+type PrefixState = (u32, u64, u64);
 
-/// What the changes from one layout to others of as many stages have in common. It is the same for all that need more pipelines,
-/// and for all that need so many fewer that no loss matters.
+/// Cached terms for changes at the same depth. All targets with more pipelines share one entry, as do all
+/// targets small enough to be unaffected by the preemptions.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Same {
-    /// The chance that no working machine was lost.
+    /// The probability that no active machine was preempted.
     untouched: Option<f64>,
-    /// By pipelines that a stage may lose, one more; 0: more pipelines are wanted. (Chance that no stage lacks machines, mean
-    /// of the copies otherwise.)
+    /// (Probability that no stage is short of machines, expected copy time), indexed by 1 + the number of
+    /// machines a stage may lose. Index 0 is for targets with more pipelines.
     known: Vec<Option<(f64, f64)>>,
     /// `chances[(stage * side + open) * side + hit]`, side = victims + 1.
     chances: Vec<f64>,
@@ -32,11 +33,12 @@ impl Same {
 }
 
 impl Row {
-    /// The mean cost where P stays.
+    /// Returns the mean cost of a change that keeps P.
     ///
-    /// Let j_s be what stage s loses. Nothing is to be done if D' = D and no j_s > 0; pairing anew is enough if D - j_s >= D'
-    /// everywhere; otherwise the cost is max(longest copy to a lacking stage, sum of copies of stages without survivor) + R. Where
-    /// machines that go hand over, no stage is without survivor, and the sum is left out.
+    /// Let j_s be the number of victims in stage s. The change is free if D' = D and all j_s = 0. Regrouping
+    /// suffices if D - j_s >= D' for all s. Otherwise the cost is R + max(longest copy to a stage that is
+    /// short of machines, sum of copies of stages without survivors). With draining, no stage is lost and the
+    /// sum is omitted.
     pub(super) fn same_stages_ms(&mut self, costs: &CostModel, to: &Target) -> f64 {
         let (have, want) = (self.from.pipelines, to.layout.pipelines);
         let class = if want > have { 0 } else { 1 + (have - want).min(self.lost) as usize };
@@ -58,8 +60,8 @@ impl Row {
         *self.same.untouched.get_or_insert_with(hit)
     }
 
-    /// The chance that every stage keeps `want` machines, and the mean of the copying over all sets of victims (nothing is copied where
-    /// no stage lacks machines).
+    /// Returns the probability that every stage keeps `want` machines, and the mean copy time over all sets
+    /// of victims (zero for sets that leave no stage short).
     fn lacking(&mut self, costs: &CostModel, want: u32) -> (f64, f64) {
         let longest = |stages: &Stages| stages.longest_ms;
         let stages = costs.stages.get(&self.from.stages);
@@ -68,9 +70,9 @@ impl Row {
             let copies = if grows { stages.map_or(0.0, longest) } else { 0.0 };
             return (if grows { 0.0 } else { 1.0 }, copies);
         }
-        self.keep_chances(costs.chances());
-        let most = self.from.pipelines.checked_sub(want);
-        let within = most.map_or(0.0, |most| self.all_within(costs.chances(), most));
+        self.cache_probabilities(costs.chances());
+        let limit = self.from.pipelines.checked_sub(want);
+        let within = limit.map_or(0.0, |limit| self.all_within(costs.chances(), limit));
         let copies = match stages {
             Some(stages) if 1.0 - within > 1e-12 => self.copies_ms(costs, stages, want),
             _ => 0.0,
@@ -78,43 +80,45 @@ impl Row {
         (within, copies)
     }
 
-    /// Works out the chances of each stage, if they are few.
-    fn keep_chances(&mut self, chances: &Chances) {
-        if self.lost > FEW_LOST || !self.same.chances.is_empty() {
+    /// Caches the per-stage probabilities if there are few victims.
+    fn cache_probabilities(&mut self, chances: &Chances) {
+        if self.lost > MAX_CACHED_VICTIMS || !self.same.chances.is_empty() {
             return;
         }
         let side = self.lost + 1;
         let mut all = Vec::with_capacity((self.from.stages * side * side) as usize);
         for stage in 0..self.from.stages {
             let left = self.machines.saturating_sub(stage * self.from.pipelines);
-            for open in 0..side {
-                all.extend((0..side).map(|hit| chances.hit(left, self.from.pipelines, open, hit)));
+            for remaining in 0..side {
+                all.extend((0..side).map(|hit| chances.hit(left, self.from.pipelines, remaining, hit)));
             }
         }
         self.same.chances = all;
     }
 
-    /// The chance that `stage` loses `hit` machines if `open` victims did not fall on those before it.
-    fn chance(&self, chances: &Chances, stage: usize, open: u32, hit: u32) -> f64 {
+    /// Returns the probability that `stage` loses `hit` machines when `remaining` victims remain after the earlier
+    /// stages.
+    fn chance(&self, chances: &Chances, stage: usize, remaining: u32, hit: u32) -> f64 {
         if self.same.chances.is_empty() {
             let left = self.machines.saturating_sub(stage as u32 * self.from.pipelines);
-            return chances.hit(left, self.from.pipelines, open, hit);
+            return chances.hit(left, self.from.pipelines, remaining, hit);
         }
         let side = self.lost as usize + 1;
-        self.same.chances[(stage * side + open as usize) * side + hit as usize]
+        self.same.chances[(stage * side + remaining as usize) * side + hit as usize]
     }
 
-    /// The chance that no stage loses more than `most`: [`Chances::all_within`].
-    fn all_within(&self, chances: &Chances, most: u32) -> f64 {
-        let mut by_used = vec![0.0; self.lost as usize + 1]; // that so many victims were among the stages looked at
+    /// Returns the probability that no stage loses more than `limit` machines, as in [`Chances::all_within`].
+    fn all_within(&self, chances: &Chances, limit: u32) -> f64 {
+        // Distribution of the number of victims in the stages visited so far.
+        let mut by_used = vec![0.0; self.lost as usize + 1];
         by_used[0] = 1.0;
         let mut next = by_used.clone();
         for stage in 0..self.from.stages as usize {
             next.fill(0.0);
             for (used, &probability) in by_used.iter().enumerate().filter(|(_, p)| **p > 0.0) {
-                let open = self.lost - used as u32;
-                for hit in 0..=most.min(open) {
-                    next[used + hit as usize] += probability * self.chance(chances, stage, open, hit);
+                let remaining = self.lost - used as u32;
+                for hit in 0..=limit.min(remaining) {
+                    next[used + hit as usize] += probability * self.chance(chances, stage, remaining, hit);
                 }
             }
             std::mem::swap(&mut by_used, &mut next);
@@ -126,7 +130,7 @@ impl Row {
         if costs.hands_over || self.from.pipelines > self.lost {
             return self.copies_of_held_ms(costs.chances(), stages, want);
         }
-        let mut states: BTreeMap<Seen, f64> = [((0, 0, 0), 1.0)].into();
+        let mut states: BTreeMap<PrefixState, f64> = [((0, 0, 0), 1.0)].into();
         for (stage, &copy_ms) in stages.copy_ms.iter().enumerate() {
             let mut next = BTreeMap::new();
             for ((used, longest, orphaned), probability) in states {
@@ -144,14 +148,15 @@ impl Row {
             }
             states = next;
         }
-        let time = |seen: &Seen| f64::from_bits(seen.1).max(f64::from_bits(seen.2));
-        states.iter().map(|(seen, probability)| probability * time(seen)).sum()
+        let time = |state: &PrefixState| f64::from_bits(state.1).max(f64::from_bits(state.2));
+        states.iter().map(|(state, probability)| probability * time(state)).sum()
     }
 
-    /// The same where some machine of every stage is left.
+    /// Returns the mean copy time when every stage has a surviving copy.
     fn copies_of_held_ms(&self, chances: &Chances, stages: &Stages, want: u32) -> f64 {
         let times = &stages.copy_times;
-        let mut states = vec![0.0; (self.lost as usize + 1) * times.len()]; // by victims used, then by the longest copy
+        // Indexed by victims so far, then by the longest copy.
+        let mut states = vec![0.0; (self.lost as usize + 1) * times.len()];
         states[0] = 1.0;
         let mut next = states.clone();
         for (stage, &time) in stages.copy_time.iter().enumerate() {
@@ -169,11 +174,12 @@ impl Row {
         states.iter().enumerate().map(|(at, probability)| probability * times[at % times.len()]).sum()
     }
 
-    /// What `stage` may lose if those before it lost `used` machines.
+    /// Calls `each` with every victim count of `stage` and its probability, given `used` victims in earlier
+    /// stages.
     fn each_hit(&self, chances: &Chances, stage: usize, used: u32, mut each: impl FnMut(u32, f64)) {
-        let open = self.lost - used;
-        for hit in 0..=self.from.pipelines.min(open) {
-            let chance = self.chance(chances, stage, open, hit);
+        let remaining = self.lost - used;
+        for hit in 0..=self.from.pipelines.min(remaining) {
+            let chance = self.chance(chances, stage, remaining, hit);
             if chance != 0.0 {
                 each(hit, chance);
             }

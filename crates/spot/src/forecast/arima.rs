@@ -5,38 +5,39 @@ use super::smooth::HISTORY;
 use super::{Forecaster, Settings};
 use crate::Interval;
 
-/// d_t - mean = slope (d_(t-1) - mean) + noise, for differences d_1..d_n.
+/// An AR(1) model of the differences d_1..d_n: d_t - mean = slope (d_(t-1) - mean) + noise.
 ///
-/// Fitted by exact maximum likelihood of the normal, stationary process (Hamilton 1994, section 5.2), with mean and
-/// variance worked out: log L = -n/2 log(S/n) + 1/2 log(1 - slope^2), S = (1 - slope^2) z_1^2 + sum (z_t - slope
-/// z_(t-1))^2, z = d - mean. The slope is searched on a grid over -0.999..0.999 and then by golden section.
+/// The fit maximizes the exact likelihood of the stationary Gaussian process (Hamilton 1994, section 5.2),
+/// with mean and variance profiled out: log L = -n/2 log(S/n) + 1/2 log(1 - slope^2), where S = (1 - slope^2)
+/// z_1^2 + sum (z_t - slope z_(t-1))^2 and z = d - mean. A grid search over -0.999..0.999 finds the slope,
+/// and golden-section search refines it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Autoregression {
-    /// How much of a difference carries over.
+    /// The autoregressive coefficient.
     pub slope: f64,
     /// Mean difference; 0 without drift.
     pub mean: f64,
 }
 
-/// Points of the grid on either side of 0, and the largest slope.
+/// Number of grid points on each side of 0.
 const GRID: i32 = 40;
-const STEEPEST: f64 = 0.999;
+const MAX_SLOPE: f64 = 0.999;
 
 impl Autoregression {
-    /// Fits differences, of which there is at least one.
+    /// Fits the model to `differences`, which must not be empty.
     pub fn fit(differences: &[f64], drift: bool) -> Autoregression {
         let at = |slope: f64| Autoregression { slope, mean: mean(differences, slope, drift) };
         let mean = at(0.0).mean;
         if differences.iter().all(|difference| (difference - mean).abs() < 1e-12) {
-            return at(0.0); // nothing to carry over
+            return at(0.0); // Constant differences do not determine a slope.
         }
         let likelihood = |slope: f64| at(slope).log_likelihood(differences);
-        let points = (-GRID..=GRID).map(|point| f64::from(point) / f64::from(GRID) * STEEPEST);
+        let points = (-GRID..=GRID).map(|point| f64::from(point) / f64::from(GRID) * MAX_SLOPE);
         let best =
             points.map(|slope| (likelihood(slope), slope)).reduce(|a, b| if b.0 > a.0 { b } else { a });
         let best = best.map_or(0.0, |point| point.1);
-        let width = STEEPEST / f64::from(GRID);
-        at(golden(likelihood, (best - width).max(-STEEPEST), (best + width).min(STEEPEST)))
+        let width = MAX_SLOPE / f64::from(GRID);
+        at(golden_section_search(likelihood, (best - width).max(-MAX_SLOPE), (best + width).min(MAX_SLOPE)))
     }
 
     fn log_likelihood(&self, differences: &[f64]) -> f64 {
@@ -51,7 +52,7 @@ impl Autoregression {
         -number / 2.0 * (squares / number).max(1e-12).ln() + rest.ln() / 2.0
     }
 
-    /// The next `horizon` values after `last`, whose difference to the one before it is `difference`.
+    /// Predicts the `horizon` values after `last`, given the most recent `difference`.
     pub fn path(&self, last: f64, difference: f64, horizon: usize) -> Vec<f64> {
         let (mut value, mut above) = (last, difference - self.mean);
         let path = (0..horizon).map(|_| {
@@ -63,7 +64,7 @@ impl Autoregression {
     }
 }
 
-/// The mean that is likeliest for `slope` (generalised least squares).
+/// Returns the maximum-likelihood mean for `slope` (generalized least squares).
 fn mean(differences: &[f64], slope: f64, drift: bool) -> f64 {
     if !drift {
         return 0.0;
@@ -74,8 +75,8 @@ fn mean(differences: &[f64], slope: f64, drift: bool) -> f64 {
     ((1.0 + slope) * differences[0] + pairs) / weights
 }
 
-/// Where `value` is highest between `low` and `high`, if it has one hill there.
-fn golden(value: impl Fn(f64) -> f64, mut low: f64, mut high: f64) -> f64 {
+/// Returns the maximizer of a unimodal function between `low` and `high`.
+fn golden_section_search(value: impl Fn(f64) -> f64, mut low: f64, mut high: f64) -> f64 {
     let ratio = (5f64.sqrt() - 1.0) / 2.0;
     for _ in 0..24 {
         let (left, right) = (high - ratio * (high - low), low + ratio * (high - low));
@@ -84,8 +85,8 @@ fn golden(value: impl Fn(f64) -> f64, mut low: f64, mut high: f64) -> f64 {
     (low + high) / 2.0
 }
 
-/// ARIMA(1,1,0) of the last H numbers, fitted anew every time, rounded. With fewer than 4 numbers, or all equal ones:
-/// the last number.
+/// An ARIMA(1,1,0) forecaster, refitted to the last H counts for each forecast and rounded. It repeats the
+/// last count if the history is constant or has fewer than 4 counts.
 #[derive(Clone, Debug)]
 pub struct Arima {
     history: History,
@@ -93,13 +94,13 @@ pub struct Arima {
 }
 
 impl Arima {
-    /// One that has seen nothing.
+    /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings, drift: bool) -> Arima {
         Arima { history: History::new(settings.history.unwrap_or(HISTORY), settings), drift }
     }
 }
 
-/// The forecast for `seen`, or nothing if there is nothing to fit.
+/// Returns the forecast for `seen`, or `None` if the history is too short or constant.
 pub(super) fn forecast(seen: &[f64], drift: bool, horizon: usize) -> Option<Vec<f64>> {
     let differences: Vec<f64> = seen.windows(2).map(|pair| pair[1] - pair[0]).collect();
     if seen.len() < 4 || differences.iter().all(|difference| *difference == 0.0) {
@@ -120,7 +121,7 @@ impl Forecaster for Arima {
 
     fn counts(&mut self, horizon: usize) -> Vec<u32> {
         match forecast(&self.history.newest(usize::MAX), self.drift, horizon) {
-            Some(path) => path.into_iter().map(|value| self.history.whole(value)).collect(),
+            Some(path) => path.into_iter().map(|value| self.history.to_count(value)).collect(),
             None => self.history.repeat(horizon),
         }
     }

@@ -1,24 +1,25 @@
-//! Our own: the distribution of what is lost and gained in every coming interval, learned as it comes.
+//! An online hazard model of preemptions and arrivals.
 //!
-//! Losses and gains are two processes of the same kind ([`side`]): the chance that anything happens in an interval
-//! depends on how long ago it last did, and how many machines it takes follows the sizes seen. Old counts fade; if events
-//! come much more or much less often than the chances said, most is forgotten at once ([`watch`]).
+//! Preemptions and arrivals are separate processes of the same form ([`side`]). The probability of an event
+//! depends on the time since the previous one, and its size follows the observed sizes. Old observations
+//! decay, and most are discarded when the event rate changes sharply ([`change_detection`]).
 
+mod change_detection;
 mod side;
-mod watch;
 
 use super::score::{distributions, gain, lose, quantile};
 use super::{Forecaster, Outlook, Settings};
 use crate::Interval;
 use side::Side;
 
-/// A top that has held for so long that staying below it by luck is less likely than this is taken for the ceiling.
-const LUCK: f64 = 0.05;
-/// Chances below this are left out where the numbers of machines are followed.
+/// The highest observed count is treated as the ceiling once the probability of never exceeding it by chance
+/// falls below this level.
+const CEILING_SIGNIFICANCE: f64 = 0.05;
+/// Smaller probabilities are dropped from the distribution of machine counts.
 const NEGLIGIBLE: f64 = 1e-9;
 
-/// Predicts the distribution of losses and gains. An interval costs well under a microsecond to take in, an outlook of
-/// 12 intervals some tens of microseconds.
+/// A forecaster of the distributions of preemptions and arrivals. An observation takes well under a
+/// microsecond, and a 12-interval outlook takes tens of microseconds.
 #[derive(Clone, Debug)]
 pub struct Hazard {
     losses: Side,
@@ -26,13 +27,13 @@ pub struct Hazard {
     now: u32,
     highest: u32,
     capacity: Option<u32>,
-    /// Log of the chance that nothing was gained all the time at the top, had there been room.
-    luck: f64,
+    /// Log-probability of seeing no arrivals while at the highest count, assuming there is no ceiling.
+    ln_no_arrivals: f64,
     is_new: bool,
 }
 
 impl Hazard {
-    /// One that has seen nothing.
+    /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings) -> Hazard {
         Hazard {
             losses: Side::new(),
@@ -40,12 +41,12 @@ impl Hazard {
             now: 0,
             highest: 0,
             capacity: settings.capacity,
-            luck: 0.0,
+            ln_no_arrivals: 0.0,
             is_new: true,
         }
     }
 
-    /// How often the trace was found to have changed character: losses, gains.
+    /// Returns the number of regime changes detected in preemptions and in arrivals.
     pub fn changes(&self) -> (u32, u32) {
         (self.losses.changes(), self.gains.changes())
     }
@@ -57,12 +58,12 @@ impl Hazard {
             None => seen.before >= self.highest,
         };
         if is_top && seen.added == 0 && seen.removed == 0 {
-            self.luck += (1.0 - self.gains.chance()).ln();
+            self.ln_no_arrivals += (1.0 - self.gains.chance()).ln();
         }
-        // At the top nothing can come, or may be able to: that nothing did says nothing.
+        // At the highest count arrivals may be impossible, so their absence is uninformative.
         self.gains.observe(seen.added, !is_top || seen.added > 0);
         if seen.before + seen.added > self.highest {
-            self.luck = 0.0;
+            self.ln_no_arrivals = 0.0;
         }
     }
 }
@@ -73,11 +74,11 @@ impl Forecaster for Hazard {
     }
 
     fn ceiling(&self) -> Option<u32> {
-        self.capacity.or_else(|| (self.luck < LUCK.ln()).then_some(self.highest))
+        self.capacity.or_else(|| (self.ln_no_arrivals < CEILING_SIGNIFICANCE.ln()).then_some(self.highest))
     }
 
     fn observe(&mut self, seen: Interval) {
-        // Machines that are there from the start on came when nobody looked.
+        // The initial machines are not arrivals.
         if !self.is_new || seen.before > 0 {
             self.learn(seen);
         }
@@ -86,7 +87,7 @@ impl Forecaster for Hazard {
         self.highest = self.highest.max(self.now);
     }
 
-    /// The medians.
+    /// Returns the median counts.
     fn counts(&mut self, horizon: usize) -> Vec<u32> {
         if self.is_new {
             return vec![0; horizon];
@@ -96,16 +97,15 @@ impl Forecaster for Hazard {
         chances.iter().map(|chances| quantile(chances, 0.5) as u32).collect()
     }
 
-    /// What is lost and gained, averaged over the numbers of machines there may then be: of `lost` no more than there
-    /// are, of `gained` no more than there was room for at the
-    /// start of the interval.
+    /// Returns the distributions averaged over the possible machine counts. Preemptions are capped by the
+    /// count, and arrivals by the free capacity at the start of the interval.
     fn outlook(&mut self, now: u32, horizon: usize) -> Vec<Outlook> {
         let ceiling = self.ceiling().map(|ceiling| ceiling.max(now) as usize);
         let (losses, gains) = (self.losses.outlook(horizon), self.gains.outlook(horizon));
         let mut numbers = vec![0.0; now as usize];
         numbers.push(1.0);
-        let coming = losses.zip(gains).map(|(lost, gained)| {
-            // Who was there at the start of an interval leaves no room in it: nothing comes at once for what goes.
+        let outlooks = losses.zip(gains).map(|(lost, gained)| {
+            // A preempted machine cannot be replaced within the same interval.
             let gained = match ceiling {
                 Some(ceiling) => {
                     bounded(&gained, numbers.iter().enumerate().map(|(n, chance)| (ceiling - n, *chance)))
@@ -118,24 +118,23 @@ impl Forecaster for Hazard {
             numbers.iter_mut().filter(|chance| **chance < NEGLIGIBLE).for_each(|chance| *chance = 0.0);
             Outlook { lost, gained }
         });
-        coming.collect()
+        outlooks.collect()
     }
 }
 
-/// `chances` of 0, 1, 2, ... where no more than a bound can be, and each bound has a chance of its own: what is above
-/// the bound falls on it.
+/// Returns the distribution of min(X, B), where X follows `chances` and B follows `bounds`.
 fn bounded(chances: &[f64], bounds: impl Iterator<Item = (usize, f64)>) -> Vec<f64> {
-    // at[k]: the chance that the bound is k; all that are no bound for these chances count as the largest.
-    let most = chances.len() - 1;
+    // at[k] is the probability that the bound is k. Larger bounds count toward the last entry.
+    let last = chances.len() - 1;
     let mut at = vec![0.0; chances.len()];
-    bounds.for_each(|(bound, chance)| at[bound.min(most)] += chance);
+    bounds.for_each(|(bound, chance)| at[bound.min(last)] += chance);
     let (mut reaches, mut tail) = (at.iter().sum::<f64>(), chances.iter().sum::<f64>());
-    let whole = reaches.max(NEGLIGIBLE);
+    let total = reaches.max(NEGLIGIBLE);
     let bounded = chances.iter().zip(at).map(|(chance, bound)| {
         reaches -= bound;
         let kept = chance * reaches.max(0.0) + tail * bound;
         tail -= chance;
-        kept / whole
+        kept / total
     });
     bounded.map(|chance| chance.max(0.0)).collect()
 }
@@ -145,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_above_a_bound_falls_on_it() {
+    fn mass_above_a_bound_moves_to_the_bound() {
         let chances = [0.5, 0.3, 0.2];
         assert_eq!(bounded(&chances, [(0, 1.0)].into_iter()), [1.0, 0.0, 0.0]);
         assert_eq!(bounded(&chances, [(7, 1.0)].into_iter()), chances);

@@ -1,4 +1,5 @@
-//! Parcae's predictor (Duan et al. 2024, as released): ARIMA with drift on the last H numbers, and seven corrections.
+//! Parcae's predictor (Duan et al. 2024, as released): ARIMA with drift on the last H counts, with seven
+//! corrections.
 
 use super::arima;
 use super::history::History;
@@ -7,31 +8,32 @@ use crate::Interval;
 use crate::trace::generate::poisson;
 use dunlin_rng::stream;
 
-/// Farthest that a prediction goes from the first predicted number.
-const FARTHEST: i64 = 3;
+/// Maximum deviation from the first predicted count.
+const MAX_DEVIATION: i64 = 3;
 
-/// Parcae's predictor. In order:
-/// 1. excursions of 3, 2 or 1 intervals that return to where they began are taken out of the history;
-/// 2. if it has a peak, or a trough, beyond both its ends, everything before the last such becomes it;
-/// 3. if it only rises, or only falls, by 5 to 9, predicted additions, or removals, count 3/4, by 10 or more one half;
-///    the factor stays for good;
-/// 4. no later prediction is further than 3 from the first;
-/// 5. predictions are clipped (8 to 32);
-/// 6. if the prediction is flat, but the history was not, removals are drawn: Poisson with the least of standard
-///    deviation, variance and mean of the past removals;
-/// 7. gains and losses are those that lead from each number to the next.
+/// Parcae's predictor. It applies these corrections in order:
+/// 1. Excursions of 3, 2 or 1 intervals that return to their starting level are removed from the history.
+/// 2. If the history has a peak or trough beyond both endpoints, all counts before its last occurrence are
+///    set to it.
+/// 3. If the history rises (or falls) monotonically by 5 to 9, predicted arrivals (or preemptions) are scaled
+///    by 3/4; for 10 or more, by 1/2. The factor persists.
+/// 4. Later predictions stay within 3 of the first.
+/// 5. Predictions are clipped, by default to between 8 and 32.
+/// 6. If the prediction is flat but the history is not, preemptions are sampled from a Poisson distribution.
+///    Its rate is the minimum of the standard deviation, variance and mean of past preemptions.
+/// 7. Arrivals and preemptions are the differences between consecutive counts.
 ///
-/// A flat history, or less than H numbers: the last number.
+/// It repeats the last count if the history is flat or shorter than H.
 #[derive(Clone, Debug)]
 pub struct Parcae {
     history: History,
     settings: Settings,
-    /// What predicted additions and removals are multiplied with.
+    /// Scale factors for predicted arrivals and preemptions.
     factors: (f64, f64),
     seen: u64,
 }
 
-/// Intervals that are looked back for a horizon, as published; for other horizons as many as are looked ahead.
+/// Returns the published history length for `horizon`, or `horizon` itself if none was published.
 pub fn history_for(horizon: usize) -> usize {
     match horizon {
         5 => 10,
@@ -42,14 +44,14 @@ pub fn history_for(horizon: usize) -> usize {
 }
 
 impl Parcae {
-    /// One that has seen nothing.
+    /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings) -> Parcae {
         let history = History::new(MOST_HISTORY, settings);
         Parcae { history, settings: *settings, factors: (1.0, 1.0), seen: 0 }
     }
 
-    /// Keeps the factors of correction 3.
-    fn notice_run(&mut self, seen: &[f64]) {
+    /// Updates the factors of correction 3.
+    fn update_factors(&mut self, seen: &[f64]) {
         let (first, last) = (seen[0], seen[seen.len() - 1]);
         let factor = match (last - first).abs() {
             change if change >= 10.0 => 0.5,
@@ -63,25 +65,25 @@ impl Parcae {
         }
     }
 
-    /// Corrections 3, 4 and 5.
-    fn tempered(&self, path: &[u32]) -> Vec<u32> {
+    /// Applies corrections 3, 4 and 5.
+    fn damped(&self, path: &[u32]) -> Vec<u32> {
         let (mut before, mut now, mut first) =
             (i64::from(self.history.last()), i64::from(self.history.last()), None);
         let clip =
             |count: i64| count.clamp(i64::from(self.settings.clip.0), i64::from(self.settings.clip.1)) as u32;
-        let tempered = path.iter().map(|count| {
+        let damped = path.iter().map(|count| {
             let change = (i64::from(*count) - before) as f64;
             before = i64::from(*count);
             let factor = if change > 0.0 { self.factors.0 } else { self.factors.1 };
             now += (change * factor).round() as i64;
             let first = *first.get_or_insert(now);
-            clip(now.clamp(first - FARTHEST, first + FARTHEST)).max(self.settings.lowest)
+            clip(now.clamp(first - MAX_DEVIATION, first + MAX_DEVIATION)).max(self.settings.lowest)
         });
-        tempered.collect()
+        damped.collect()
     }
 
-    /// Correction 6.
-    fn removals_drawn(&self, path: &mut [u32], seen: &[f64]) {
+    /// Applies correction 6.
+    fn sample_removals(&self, path: &mut [u32], seen: &[f64]) {
         let removals: Vec<f64> = seen.windows(2).map(|pair| (pair[0] - pair[1]).max(0.0)).collect();
         let number = removals.len().max(1) as f64;
         let mean = removals.iter().sum::<f64>() / number;
@@ -96,8 +98,8 @@ impl Parcae {
     }
 }
 
-/// Correction 1.
-fn without_excursions(seen: &mut [f64]) {
+/// Applies correction 1.
+fn remove_excursions(seen: &mut [f64]) {
     for length in [3, 2, 1] {
         for from in 0..seen.len().saturating_sub(length + 1) {
             let end = from + length + 1;
@@ -109,8 +111,8 @@ fn without_excursions(seen: &mut [f64]) {
     }
 }
 
-/// Correction 2.
-fn from_last_turn(seen: &mut [f64]) {
+/// Applies correction 2.
+fn flatten_before_extremum(seen: &mut [f64]) {
     let turns: [fn(f64, f64) -> bool; 2] = [|a, b| a > b, |a, b| a < b];
     for beyond in turns {
         let Some(extreme) = seen.iter().copied().reduce(|a, b| if beyond(b, a) { b } else { a }) else {
@@ -146,15 +148,15 @@ impl Forecaster for Parcae {
             return self.history.repeat(horizon).into_iter().map(|count| count.max(lowest)).collect();
         }
         let mut seen = raw.clone();
-        without_excursions(&mut seen);
-        from_last_turn(&mut seen);
-        self.notice_run(&seen);
+        remove_excursions(&mut seen);
+        flatten_before_extremum(&mut seen);
+        self.update_factors(&seen);
         let path = arima::forecast(&seen, true, horizon);
         let path = path.unwrap_or_else(|| vec![f64::from(self.history.last()); horizon]);
-        let path: Vec<u32> = path.into_iter().map(|value| self.history.whole(value)).collect();
-        let mut path = self.tempered(&path);
+        let path: Vec<u32> = path.into_iter().map(|value| self.history.to_count(value)).collect();
+        let mut path = self.damped(&path);
         if path.iter().all(|count| *count == path[0]) {
-            self.removals_drawn(&mut path, &raw);
+            self.sample_removals(&mut path, &raw);
         }
         path
     }

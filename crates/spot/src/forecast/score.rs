@@ -1,14 +1,14 @@
-//! How good forecasts are: error of the path, and CRPS and coverage of the distribution.
+//! Forecast evaluation: point error, CRPS and coverage.
 
 use super::{Forecaster, Outlook};
 use crate::Interval;
 use serde::Serialize;
 
-/// Which forecasts are scored: those made after interval `first`, and every `stride` later, as long as all of the next
-/// `horizon` intervals are there.
+/// The evaluation schedule. Forecasts are made after interval `first` and then every `stride` intervals,
+/// while `horizon` intervals remain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scoring {
-    /// Index of the interval after which the first forecast is asked for.
+    /// Index of the interval after which the first forecast is made.
     pub first: usize,
     /// Intervals that are forecast (I); at least 1.
     pub horizon: usize,
@@ -17,39 +17,41 @@ pub struct Scoring {
 }
 
 impl Scoring {
-    /// What the published error table was measured with: after every third interval from the `history`-th on.
+    /// Returns the schedule of the published error table: every third interval, starting after `history`
+    /// intervals.
     pub fn published(history: usize, horizon: usize) -> Scoring {
         Scoring { first: history.saturating_sub(1), horizon, stride: 3 }
     }
 }
 
-/// Scores, all in machines, smaller is better; coverage should be at least its name, and little more.
+/// Forecast metrics. Errors are in machines, and smaller is better. Coverage should be at or slightly above
+/// its nominal level.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Score {
     /// Number of forecasts.
     pub forecasts: usize,
     /// Mean absolute error of the path, over forecasts and intervals.
     pub error: f64,
-    /// The same divided by the mean number of machines of all intervals.
+    /// `error` divided by the mean machine count over all intervals.
     pub relative_error: f64,
-    /// Continuous ranked probability score for each interval ahead: mean over forecasts of sum_n (F(n) - [n >= seen])^2.
-    /// That of a certain forecast is its absolute error.
+    /// Continuous ranked probability score per lead time: the mean over forecasts of sum_n (F(n) - [n >=
+    /// observed])^2. For a point forecast it equals the absolute error.
     pub crps: Vec<f64>,
-    /// Share of forecasts whose central half holds the number seen, for each interval ahead.
+    /// Fraction of observations within the central 50% prediction interval, per lead time.
     pub coverage_50: Vec<f64>,
-    /// The same for the central 90 %.
+    /// Fraction of observations within the central 90% prediction interval, per lead time.
     pub coverage_90: Vec<f64>,
-    /// Mean width of the central 90 %, machines, for each interval ahead.
+    /// Mean width of the central 90% prediction interval in machines, per lead time.
     pub width_90: Vec<f64>,
 }
 
 impl Score {
-    /// Mean CRPS over the intervals ahead.
+    /// Returns the mean CRPS over all lead times.
     pub fn mean_crps(&self) -> f64 {
         mean(&self.crps)
     }
 
-    /// Mean coverage of the central half and of the central 90 %.
+    /// Returns the mean coverage of the 50% and 90% prediction intervals.
     pub fn mean_coverage(&self) -> (f64, f64) {
         (mean(&self.coverage_50), mean(&self.coverage_90))
     }
@@ -59,8 +61,7 @@ fn mean(values: &[f64]) -> f64 {
     values.iter().sum::<f64>() / values.len().max(1) as f64
 }
 
-/// Feeds `intervals` to a forecaster that has seen nothing, and scores what it says meanwhile. Without a single
-/// forecast all is 0.
+/// Feeds `intervals` to a new forecaster and scores its forecasts. All metrics are 0 if no forecast is made.
 pub fn score(forecaster: &mut dyn Forecaster, intervals: &[Interval], scoring: &Scoring) -> Score {
     let horizon = scoring.horizon.max(1);
     let mut score = Score {
@@ -94,15 +95,16 @@ impl Score {
         let path = forecaster.counts(future.len());
         let outlook = forecaster.outlook(now, future.len());
         let chances = distributions(now, forecaster.ceiling(), &outlook);
-        let misses = path.iter().zip(future).map(|(count, seen)| f64::from(count.abs_diff(seen.after())));
+        let misses =
+            path.iter().zip(future).map(|(count, observed)| f64::from(count.abs_diff(observed.after())));
         self.error += misses.sum::<f64>() / future.len() as f64;
         self.forecasts += 1;
-        for (at, (chances, seen)) in chances.iter().zip(future).enumerate() {
-            let seen = seen.after() as usize;
-            self.crps[at] += crps(chances, seen);
+        for (at, (chances, observed)) in chances.iter().zip(future).enumerate() {
+            let observed = observed.after() as usize;
+            self.crps[at] += crps(chances, observed);
             let holds = |low: f64, high: f64| {
                 let (low, high) = (quantile(chances, low), quantile(chances, high));
-                (f64::from(u8::from((low..=high).contains(&seen))), (high - low) as f64)
+                (f64::from(u8::from((low..=high).contains(&observed))), (high - low) as f64)
             };
             self.coverage_50[at] += holds(0.25, 0.75).0;
             let (covered, width) = holds(0.05, 0.95);
@@ -112,34 +114,35 @@ impl Score {
     }
 }
 
-fn crps(chances: &[f64], seen: usize) -> f64 {
+fn crps(chances: &[f64], observed: usize) -> f64 {
     let (mut below, mut sum) = (0.0, 0.0);
-    for number in 0..chances.len().max(seen) {
+    for number in 0..chances.len().max(observed) {
         below += chances.get(number).unwrap_or(&0.0);
-        let truth = if number >= seen { 1.0 } else { 0.0 };
+        let truth = if number >= observed { 1.0 } else { 0.0 };
         sum += (below - truth) * (below - truth);
     }
     sum
 }
 
-/// The smallest number that is reached with probability at least `share`.
+/// Returns the smallest count whose cumulative probability is at least `share`.
 pub(super) fn quantile(chances: &[f64], share: f64) -> usize {
     let mut below = 0.0;
     let reached = chances.iter().position(|chance| {
         below += chance;
-        below >= share - 1e-9 // sums of shares are not exact
+        below >= share - 1e-9 // Allow for rounding in the sum.
     });
     reached.unwrap_or(chances.len().saturating_sub(1))
 }
 
-/// The probability of 0, 1, 2, ... machines at the end of each interval of `outlook`, from `now` machines on. Losses
-/// come before gains; nobody loses more than there are, and nothing above `ceiling` (or `now`, if that is more) is gained.
+/// Returns the distribution of the machine count at the end of each interval of `outlook`, starting from
+/// `now`. Preemptions apply before arrivals. The count stays between zero and the larger of `ceiling` and
+/// `now`.
 ///
 /// # Examples
 /// ```
 /// use dunlin_spot::forecast::{Outlook, distributions};
-/// let coming = Outlook { lost: vec![0.5, 0.5], gained: vec![0.5, 0.5] };
-/// assert_eq!(distributions(1, Some(1), &[coming]), [[0.25, 0.75]]);
+/// let next = Outlook { lost: vec![0.5, 0.5], gained: vec![0.5, 0.5] };
+/// assert_eq!(distributions(1, Some(1), &[next]), [[0.25, 0.75]]);
 /// ```
 pub fn distributions(now: u32, ceiling: Option<u32>, outlook: &[Outlook]) -> Vec<Vec<f64>> {
     let mut chances = vec![0.0; now as usize];
@@ -152,15 +155,15 @@ pub fn distributions(now: u32, ceiling: Option<u32>, outlook: &[Outlook]) -> Vec
     steps.collect()
 }
 
-/// The entries that are not 0, with their places.
-fn possible(chances: &[f64]) -> Vec<(usize, f64)> {
+/// Returns the nonzero entries with their indices.
+fn support(chances: &[f64]) -> Vec<(usize, f64)> {
     chances.iter().copied().enumerate().filter(|(_, chance)| *chance > 0.0).collect()
 }
 
-/// After losses.
+/// Returns the distribution of the count after preemptions.
 pub(super) fn lose(chances: &[f64], lost: &[f64]) -> Vec<f64> {
-    let (mut after, lost) = (vec![0.0; chances.len()], possible(lost));
-    for (number, chance) in possible(chances) {
+    let (mut after, lost) = (vec![0.0; chances.len()], support(lost));
+    for (number, chance) in support(chances) {
         for (fewer, share) in &lost {
             after[number.saturating_sub(*fewer)] += chance * share;
         }
@@ -168,12 +171,12 @@ pub(super) fn lose(chances: &[f64], lost: &[f64]) -> Vec<f64> {
     after
 }
 
-/// After gains.
+/// Returns the distribution of the count after arrivals.
 pub(super) fn gain(chances: &[f64], gained: &[f64], ceiling: Option<usize>) -> Vec<f64> {
     let top = chances.len() - 1 + gained.len().saturating_sub(1);
     let top = ceiling.map_or(top, |ceiling| top.min(ceiling.max(chances.len() - 1)));
-    let (mut after, gained) = (vec![0.0; top + 1], possible(gained));
-    for (number, chance) in possible(chances) {
+    let (mut after, gained) = (vec![0.0; top + 1], support(gained));
+    for (number, chance) in support(chances) {
         for (more, share) in &gained {
             after[(number + more).min(top)] += chance * share;
         }

@@ -4,15 +4,15 @@ use super::history::History;
 use super::{Forecaster, Settings};
 use crate::Interval;
 
-/// Intervals looked back unless told otherwise.
+/// Default length of the history window, in intervals.
 pub(super) const HISTORY: usize = 12;
 
-/// The last number stays.
+/// A forecaster that repeats the last count.
 #[derive(Clone, Debug)]
 pub struct Persistence(History);
 
 impl Persistence {
-    /// One that has seen nothing.
+    /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings) -> Persistence {
         Persistence(History::new(1, settings))
     }
@@ -32,12 +32,12 @@ impl Forecaster for Persistence {
     }
 }
 
-/// The mean of the last H numbers, rounded.
+/// A forecaster that predicts the rounded mean of the last H counts.
 #[derive(Clone, Debug)]
 pub struct Mean(History);
 
 impl Mean {
-    /// One that has seen nothing.
+    /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings) -> Mean {
         Mean(History::new(settings.history.unwrap_or(HISTORY), settings))
     }
@@ -55,23 +55,23 @@ impl Forecaster for Mean {
     fn counts(&mut self, horizon: usize) -> Vec<u32> {
         let seen = self.0.newest(usize::MAX);
         let mean = seen.iter().sum::<f64>() / seen.len().max(1) as f64;
-        vec![self.0.whole(mean); horizon]
+        vec![self.0.to_count(mean); horizon]
     }
 }
 
-/// Simple exponential smoothing: level <- level + a (x - level), beginning at the oldest of the H numbers; a from 0.01
-/// to 1 such that the sum of squared errors of one step ahead is smallest.
+/// Simple exponential smoothing of the last H counts: level <- level + a (x - level). The rate a, from 0.01
+/// to 1, minimizes the squared one-step error.
 #[derive(Clone, Debug)]
 pub struct Smoothing(History);
 
 impl Smoothing {
-    /// One that has seen nothing.
+    /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings) -> Smoothing {
         Smoothing(History::new(settings.history.unwrap_or(HISTORY), settings))
     }
 }
 
-/// The last level under smoothing constant `rate`, and the sum of squared errors.
+/// Returns the final level and the sum of squared errors for smoothing constant `rate`.
 fn smoothed(seen: &[f64], rate: f64) -> (f64, f64) {
     let (mut level, mut squares) = (seen.first().copied().unwrap_or(0.0), 0.0);
     for value in seen.iter().skip(1) {
@@ -93,9 +93,9 @@ impl Forecaster for Smoothing {
     fn counts(&mut self, horizon: usize) -> Vec<u32> {
         let seen = self.0.newest(usize::MAX);
         let fits = (1..=100).map(|percent| smoothed(&seen, f64::from(percent) / 100.0));
-        // Of equal fits the one that follows the numbers most closely.
+        // Ties go to the highest rate.
         let best = fits.reduce(|best, fit| if fit.1 <= best.1 { fit } else { best });
-        vec![self.0.whole(best.map_or(0.0, |fit| fit.0)); horizon]
+        vec![self.0.to_count(best.map_or(0.0, |fit| fit.0)); horizon]
     }
 }
 
@@ -111,7 +111,7 @@ const RATES: [f64; 11] = [0.01, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9, 0.9
 const DAMPINGS: [f64; 5] = [0.8, 0.85, 0.9, 0.95, 0.995];
 
 impl DampedHolt {
-    /// One that has seen nothing.
+    /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings) -> DampedHolt {
         DampedHolt(History::new(settings.history.unwrap_or(HISTORY), settings))
     }
@@ -125,8 +125,8 @@ struct Constants {
     damping: f64,
 }
 
-/// One step for the numbers and for the two directions that the start may be moved in, which are numbers of 0 begun at
-/// level 1 and at trend 1: (levels, trends) in, errors out.
+/// Advances three filters by one step and returns their errors. The first tracks the data. The others get
+/// zero input and start at unit level and unit trend, which gives the sensitivity to the initial state.
 fn step(c: Constants, value: f64, levels: &mut [f64; 3], trends: &mut [f64; 3]) -> [f64; 3] {
     let values = [value, 0.0, 0.0];
     std::array::from_fn(|at| {
@@ -138,7 +138,7 @@ fn step(c: Constants, value: f64, levels: &mut [f64; 3], trends: &mut [f64; 3]) 
     })
 }
 
-/// Squared error, last level and last trend with the best start.
+/// Returns the squared error, final level and final trend for the optimal initial state.
 fn holt(seen: &[f64], c: Constants) -> (f64, f64, f64) {
     let (mut levels, mut trends) = ([0.0, 1.0, 0.0], [0.0, 0.0, 1.0]);
     let mut products = [[0.0; 3]; 3];
@@ -195,7 +195,7 @@ impl Forecaster for DampedHolt {
         let path = (0..horizon).map(|_| {
             power *= damping;
             sum += power;
-            self.0.whole(last + sum * slope)
+            self.0.to_count(last + sum * slope)
         });
         path.collect()
     }

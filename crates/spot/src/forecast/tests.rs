@@ -7,7 +7,7 @@ fn p3() -> Availability {
     read(text.as_bytes(), "p3", &ReadOptions::default()).unwrap().availability(60_000).unwrap()
 }
 
-/// Error on the p3 trace, as published: history and horizon alike.
+/// Returns the error on the p3 trace under the published evaluation schedule.
 fn error(name: &str, history: usize, horizon: usize) -> f64 {
     error_after(name, history, history, horizon)
 }
@@ -21,9 +21,9 @@ fn error_after(name: &str, looks_back: usize, history: usize, horizon: usize) ->
 #[test]
 fn errors_on_the_p3_trace_are_the_measured_ones() {
     let exact = [(8, 1.742), (12, 2.288)];
-    for (length, wanted) in exact {
+    for (length, expected) in exact {
         let found = error("persistence", length, length);
-        assert!((found - wanted).abs() <= 0.0006, "persistence {length}: {found}, not {wanted}");
+        assert!((found - expected).abs() <= 0.0006, "persistence {length}: {found}, not {expected}");
     }
     let table = [
         ("smoothing", 1.74, 2.29),
@@ -34,23 +34,23 @@ fn errors_on_the_p3_trace_are_the_measured_ones() {
         ("parcae", 2.08, 2.74),
     ];
     for (name, eight, twelve) in table {
-        for (length, wanted) in [(8, eight), (12, twelve)] {
+        for (length, expected) in [(8, eight), (12, twelve)] {
             let found = error(name, length, length);
-            assert!((found / wanted - 1.0).abs() < 0.05, "{name} {length}: {found}, not {wanted}");
+            assert!((found / expected - 1.0).abs() < 0.05, "{name} {length}: {found}, not {expected}");
         }
     }
     let three = (error_after("mean", 3, 8, 8), error_after("mean", 3, 12, 12));
     assert!((three.0 / 2.08 - 1.0).abs() < 0.05 && (three.1 / 2.55 - 1.0).abs() < 0.05, "{three:?}");
 }
 
-/// The scores of `name` for minutes 330 to 682, having seen the ones before.
+/// Returns the scores of `name` on minutes 330 to 682, after observing the earlier ones.
 fn second_half(name: &str) -> Score {
     let mut forecaster = Kind::named(name).unwrap().make(&Settings::default()).unwrap();
     score(forecaster.as_mut(), &p3().intervals, &Scoring { first: 330, horizon: 12, stride: 1 })
 }
 
 #[test]
-fn distributions_beat_certain_paths() {
+fn probabilistic_forecast_beats_point_forecasts() {
     let (ours, last) = (second_half("hazard"), second_half("persistence"));
     assert!((last.mean_crps() - last.error).abs() < 1e-9, "a certain forecast's CRPS is its error");
     assert!(ours.mean_crps() < 0.85 * last.mean_crps(), "{} {}", ours.mean_crps(), last.mean_crps());
@@ -84,8 +84,8 @@ fn every_forecaster_is_sane_on_every_trace() {
                 let now = trace.intervals.last().unwrap().after();
                 let outlook = forecaster.outlook(now, 12);
                 assert_eq!(outlook.len(), 12);
-                for coming in &outlook {
-                    for chances in [&coming.lost, &coming.gained] {
+                for next in &outlook {
+                    for chances in [&next.lost, &next.gained] {
                         assert!(
                             (chances.iter().sum::<f64>() - 1.0).abs() < 1e-9,
                             "{}: {chances:?}",
@@ -101,7 +101,7 @@ fn every_forecaster_is_sane_on_every_trace() {
         }
         let mut flat = kind.make(&Settings::default()).unwrap();
         (0..40).for_each(|at| flat.observe(quiet.intervals[at]));
-        assert_eq!(flat.counts(4), [5; 4], "{}: what never changes stays", kind.name);
+        assert_eq!(flat.counts(4), [5; 4], "{}: a constant history predicts a constant", kind.name);
     }
 }
 
@@ -120,22 +120,22 @@ fn nothing_above_the_capacity_is_predicted() {
 }
 
 #[test]
-fn settings_that_cannot_be_are_refused() {
-    let wrong = [
-        (Settings { history: Some(0), ..Settings::default() }, "from 1 to 1000"),
+fn invalid_settings_are_rejected() {
+    let invalid = [
+        (Settings { history: Some(0), ..Settings::default() }, "expected 1 to 1000"),
         (Settings { history: Some(1001), ..Settings::default() }, "1001"),
         (Settings { clip: (9, 8), ..Settings::default() }, "9..8"),
     ];
-    for (settings, part) in wrong {
-        let said = FORECASTERS[0].make(&settings).err().unwrap().to_string();
-        assert!(said.contains(part), "{said}");
+    for (settings, part) in invalid {
+        let message = FORECASTERS[0].make(&settings).err().unwrap().to_string();
+        assert!(message.contains(part), "{message}");
     }
-    let said = Kind::named("oracle").err().unwrap().to_string();
-    assert!(said.contains("`oracle`") && said.contains("hazard"), "{said}");
+    let message = Kind::named("oracle").err().unwrap().to_string();
+    assert!(message.contains("`oracle`") && message.contains("hazard"), "{message}");
 }
 
 #[test]
-fn an_autoregression_is_found_again() {
+fn autoregression_recovers_its_parameters() {
     let mut rng = dunlin_rng::stream(5, "forecast-test", &[]);
     let (mut value, mut differences) = (0.0, Vec::new());
     for _ in 0..20_000 {
@@ -152,30 +152,30 @@ fn an_autoregression_is_found_again() {
 
 #[test]
 fn a_hazard_learns_the_rates_of_a_trace_and_its_ceiling() {
-    let made = Batched { removal_chance: 0.3, addition_chance: 0.5, ..Batched::fit(&p3(), 32) };
-    let trace = made.generate(4000, 9);
+    let generator = Batched { removal_chance: 0.3, addition_chance: 0.5, ..Batched::fit(&p3(), 32) };
+    let trace = generator.generate(4000, 9);
     let mut hazard = Hazard::new(&Settings::default());
     trace.intervals.iter().for_each(|interval| hazard.observe(*interval));
-    let coming = &hazard.outlook(20, 1)[0];
-    assert!((coming.lost[0] - 0.7).abs() < 0.1 && (coming.gained[0] - 0.5).abs() < 0.15, "{coming:?}");
-    let mut stays = Hazard::new(&Settings::default());
-    trace.intervals.iter().for_each(|interval| stays.observe(*interval));
+    let next = &hazard.outlook(20, 1)[0];
+    assert!((next.lost[0] - 0.7).abs() < 0.1 && (next.gained[0] - 0.5).abs() < 0.15, "{next:?}");
+    let mut saturated = Hazard::new(&Settings::default());
+    trace.intervals.iter().for_each(|interval| saturated.observe(*interval));
     for _ in 0..60 {
-        stays.observe(Interval { before: 32, added: 0, removed: 0 });
+        saturated.observe(Interval { before: 32, added: 0, removed: 0 });
     }
-    assert_eq!(stays.ceiling(), Some(32));
-    let full = &stays.outlook(32, 1)[0].gained;
-    assert!(full[1..].iter().all(|chance| *chance < 1e-12), "nothing comes where there is no room: {full:?}");
-    assert!(stays.outlook(32, 4)[3].gained[0] > 0.9, "later there may be a little room");
-    let seen = stays.outlook(1, 3);
+    assert_eq!(saturated.ceiling(), Some(32));
+    let full = &saturated.outlook(32, 1)[0].gained;
+    assert!(full[1..].iter().all(|chance| *chance < 1e-12), "no arrivals at capacity: {full:?}");
+    assert!(saturated.outlook(32, 4)[3].gained[0] > 0.9, "later there may be a little room");
+    let seen = saturated.outlook(1, 3);
     assert!(
         seen[0].lost[2..].iter().all(|chance| *chance == 0.0),
-        "nobody loses what is not there: {seen:?}"
+        "preemptions cannot exceed the machine count: {seen:?}"
     );
 }
 
 #[test]
-fn a_change_of_character_is_noticed() {
+fn regime_change_is_detected() {
     let calm = Batched { removal_chance: 0.02, addition_chance: 0.02, ..Batched::fit(&p3(), 64) };
     let wild = Batched { removal_chance: 0.5, addition_chance: 0.5, ..calm.clone() };
     let mut alarms = 0;

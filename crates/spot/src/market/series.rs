@@ -1,36 +1,37 @@
-//! Prices over time, read from rows.
+//! Price histories and their CSV reader.
 
-use crate::trace::read::{Table, days, read_text, shown, time_of_day};
+use crate::trace::read::{Table, days, excerpt, read_text, time_of_day};
 use crate::{Error, Result};
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
-/// Beyond this no machine costs, dollars an hour.
-const MOST_DOLLARS: f64 = 1e6;
-/// Latest time of a row, seconds: 31 years.
-const MOST_SECONDS: f64 = 1e9;
-/// Most rows of a file.
-const MOST_ROWS: usize = 10_000_000;
+/// Maximum price, in dollars per hour.
+const MAX_DOLLARS: f64 = 1e6;
+/// Maximum timestamp, in seconds (31 years).
+const MAX_SECONDS: f64 = 1e9;
+/// Maximum number of rows in a file.
+const MAX_ROWS: usize = 10_000_000;
 
-/// What a machine costs in every zone: a price holds until the next one of its zone, the first also before it.
+/// The price of a machine in each zone over time. A price applies until the zone's next price; the first also
+/// applies to earlier times.
 ///
 /// # Examples
 /// ```
 /// use dunlin_spot::market::PriceSeries;
 /// let rows = "seconds,zone,dollars_per_hour\n0,a,1.0\n90,a,3.0\n";
 /// let series = PriceSeries::read(rows.as_bytes(), "rows").unwrap();
-/// assert_eq!(series.mean("a", 60.0, 120.0), Some(2.0)); // half a minute at each
+/// assert_eq!(series.mean("a", 60.0, 120.0), Some(2.0)); // Half a minute at each price.
 /// ```
 #[derive(Clone, Debug, PartialEq)]
 pub struct PriceSeries {
-    /// By zone: (seconds, dollars an hour), seconds rising; never empty.
+    /// (seconds, dollars per hour) for each zone, sorted by time and never empty.
     zones: BTreeMap<String, Vec<(f64, f64)>>,
-    /// If the rows have dates: that of second 0, in seconds since 1970.
+    /// The Unix time of second 0, if the rows have dates.
     dated: Option<f64>,
     notes: Vec<String>,
 }
 
-/// Where the columns are.
+/// Column positions.
 #[derive(Clone, Copy, Debug)]
 struct Columns {
     count: usize,
@@ -40,7 +41,7 @@ struct Columns {
     price: usize,
 }
 
-/// A row as it was read.
+/// A parsed row.
 struct Row {
     seconds: f64,
     zone: String,
@@ -48,45 +49,44 @@ struct Row {
 }
 
 impl PriceSeries {
-    /// Reads rows with a line of column names above: `seconds` or `date`, `dollars_per_hour`, and `zone` unless there is but one.
+    /// Reads a table with the columns `seconds` or `date`, `dollars_per_hour` and, if there are several
+    /// zones, `zone`.
     ///
-    /// Seconds are counted from the start of the trace; of dates (`2024-05-31T13:45`, UTC, a blank instead of the T is allowed) the
-    /// earliest is that start. Rows may go back in time: they are sorted. Of rows of one zone and time the last one counts. Either is
-    /// told by [`PriceSeries::notes`]. Lines that are empty or start with `#` are passed over. The text
-    /// may be packed, in any encoding, with any separator and with quotes. `name` is for messages.
+    /// Seconds count from the start of the trace. Dates (`2024-05-31T13:45`, UTC; a space may replace the T)
+    /// count from the earliest one. Rows are sorted by time, and the last row for a zone and time wins;
+    /// [`PriceSeries::notes`] reports both corrections. Empty lines and lines starting with `#` are skipped.
+    /// Compression, encoding, separator and quoting are auto-detected. `name` identifies the input in errors.
     ///
     /// # Errors
-    /// [`Error::Data`] with file, line, what was given and what is allowed.
+    /// Returns [`Error::Data`] with the file and line if the input is invalid.
     pub fn read(reader: impl BufRead, name: &str) -> Result<PriceSeries> {
         let (text, notes) = read_text(reader, name)?;
         let table = Table::new(&text, name)?;
-        let wrong = |at: usize, wrong: String| Error::data(format!("{name}:{at}: {wrong}"));
+        let invalid = |at: usize, invalid: String| Error::data(format!("{name}:{at}: {invalid}"));
         let (at, head) = table.first_line();
         if head.is_empty() {
-            return Err(Error::data(format!("{name}: no rows; {WANTED}")));
+            return Err(Error::data(format!("{name}: no rows; {FORMAT_HINT}")));
         }
         if table.names().is_empty() {
-            return Err(wrong(at, format!("`{}`, which names no columns; {WANTED}", shown(head))));
+            return Err(invalid(at, format!("`{}` is not a header; {FORMAT_HINT}", excerpt(head))));
         }
-        let columns = columns(table.names()).map_err(|text| wrong(at, text))?;
+        let columns = columns(table.names()).map_err(|text| invalid(at, text))?;
         let mut rows = Vec::new();
         for fields in table.rows() {
             let fields = fields?;
-            if rows.len() == MOST_ROWS {
-                return Err(wrong(fields.line, format!("more than {MOST_ROWS} rows")));
+            if rows.len() == MAX_ROWS {
+                return Err(invalid(fields.line, format!("more than {MAX_ROWS} rows")));
             }
-            rows.push(row(&fields.fields, columns, &table).map_err(|text| wrong(fields.line, text))?);
+            rows.push(row(&fields.fields, columns, &table).map_err(|text| invalid(fields.line, text))?);
         }
         if rows.is_empty() {
-            return Err(Error::data(format!(
-                "{name}: no row after the names of the columns; a price is needed"
-            )));
+            return Err(Error::data(format!("{name}: no row after the header; add at least one price")));
         }
         let mut series = PriceSeries::sorted(rows, columns.is_date);
         series.notes.splice(..0, notes);
         let last = series.zones.values().filter_map(|prices| prices.last()).map(|price| price.0);
-        if last.fold(0.0, f64::max) > MOST_SECONDS {
-            return Err(Error::data(format!("{name}: the rows span more than {MOST_SECONDS:e} s")));
+        if last.fold(0.0, f64::max) > MAX_SECONDS {
+            return Err(Error::data(format!("{name}: the rows span more than {MAX_SECONDS:e} s")));
         }
         Ok(series)
     }
@@ -97,7 +97,8 @@ impl PriceSeries {
         let back = rows.windows(2).filter(|pair| pair[1].seconds < pair[0].seconds).count();
         if back > 0 {
             notes.push(format!("the prices go back in time at {}; sorted", times(back)));
-            rows.sort_by(|a, b| a.seconds.total_cmp(&b.seconds)); // stable: of equal times the last one stays last
+            // The sort is stable, so the last duplicate stays last.
+            rows.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
         }
         let start = if from_first { rows.first().map_or(0.0, |row| row.seconds) } else { 0.0 };
         let read = rows.len();
@@ -112,14 +113,14 @@ impl PriceSeries {
         let kept: usize = zones.values().map(Vec::len).sum();
         if kept < read {
             notes.push(format!(
-                "{} of a zone and time that another one has; the last counts",
+                "found {} with a duplicate zone and time; using the last price",
                 times(read - kept)
             ));
         }
         PriceSeries { zones, dated: from_first.then_some(start), notes }
     }
 
-    /// The same for a real run that has begun at `unix` seconds since 1970: rows with dates hold from those dates on.
+    /// Aligns dated prices with a run that started at Unix time `unix`.
     ///
     /// # Examples
     /// ```
@@ -136,24 +137,25 @@ impl PriceSeries {
         self
     }
 
-    /// The zones by name; one without a name if the rows have no zones.
+    /// Returns the zone names, or a single empty name if the rows have no zones.
     pub fn zones(&self) -> impl Iterator<Item = &str> {
         self.zones.keys().map(String::as_str)
     }
 
-    /// The zone whose prices a machine has that stands in `zone`, or does not say where; none if there is none, or it is not clear which.
-    /// Prices without zones are for all machines, and those of a single zone also for machines that name none.
+    /// Returns the price zone for a machine in `zone`, or `None` if it is missing or ambiguous. Prices
+    /// without zones apply to all machines, and a single zone's prices also apply to machines without a zone.
     pub fn zone_of(&self, zone: Option<&str>) -> Option<&str> {
         let is_only = self.zones.len() == 1;
         self.zones().find(|own| zone == Some(own) || (is_only && (own.is_empty() || zone.is_none())))
     }
 
-    /// What was put right while reading, in words for the user.
+    /// Returns user-facing notes on corrections made while reading.
     pub fn notes(&self) -> &[String] {
         &self.notes
     }
 
-    /// Dollars an hour in `zone`, averaged over `from_s..to_s` (seconds); none for a zone that has no prices.
+    /// Returns the mean hourly price in `zone` over `from_s..to_s` seconds, or `None` if the zone has no
+    /// prices.
     pub fn mean(&self, zone: &str, from_s: f64, to_s: f64) -> Option<f64> {
         let prices = self.zones.get(zone)?;
         let first = prices.partition_point(|price| price.0 <= from_s).saturating_sub(1);
@@ -165,19 +167,20 @@ impl PriceSeries {
             now = (seconds, dollars);
         }
         if now.0 == from_s {
-            return Some(now.1); // one price all the time, to the bit
+            return Some(now.1); // Return a constant price exactly, without rounding.
         }
         Some((sum + (to_s - now.0) * now.1) / (to_s - from_s))
     }
 }
 
-/// What a file must look like.
-const WANTED: &str = "a line of names, seconds (or date),zone,dollars_per_hour, and rows such as 3600,us-east-1a,0.918 are wanted";
+/// The format hint appended to errors.
+const FORMAT_HINT: &str =
+    "expected the header seconds (or date),zone,dollars_per_hour and rows such as 3600,us-east-1a,0.918";
 
 fn columns(names: &[String]) -> std::result::Result<Columns, String> {
     let names: Vec<String> = names.iter().map(|name| name.to_ascii_lowercase().replace(' ', "_")).collect();
-    let at = |wanted: &str| names.iter().position(|name| name == wanted);
-    // Any other column might tell kinds of machines apart, whose prices would be mixed up.
+    let at = |expected: &str| names.iter().position(|name| name == expected);
+    // Reject other columns: they might distinguish instance types, whose prices must not be mixed.
     let known = [
         "seconds",
         "date",
@@ -190,44 +193,53 @@ fn columns(names: &[String]) -> std::result::Result<Columns, String> {
         "comment",
         "comments",
     ];
-    let odd = names.iter().enumerate().find(|(place, name)| {
-        !known.contains(&name.as_str()) || names[..*place].contains(name) // twice
+    let unexpected = names.iter().enumerate().find(|(index, name)| {
+        !known.contains(&name.as_str()) || names[..*index].contains(name) // Duplicate column.
     });
     let time = at("seconds").xor(at("date"));
-    match (odd, time, at("dollars_per_hour")) {
+    match (unexpected, time, at("dollars_per_hour")) {
         (None, Some(time), Some(price)) => {
             let is_date = at("date").is_some();
             Ok(Columns { count: names.len(), time, is_date, zone: at("zone"), price })
         }
-        (Some((_, name)), ..) => Err(format!("column `{}`; {WANTED}", shown(name))),
-        _ => Err(format!("`{}`; {WANTED}", shown(&names.join(",")))),
+        (Some((_, name)), ..) => {
+            Err(format!("column `{}` is unknown or duplicated; {FORMAT_HINT}", excerpt(name)))
+        }
+        _ => Err(format!("`{}` is not a valid header; {FORMAT_HINT}", excerpt(&names.join(",")))),
     }
 }
 
 fn row(fields: &[String], columns: Columns, table: &Table) -> std::result::Result<Row, String> {
     if fields.len() != columns.count {
-        return Err(format!("{} columns; the line of names has {}", fields.len(), columns.count));
+        return Err(format!("{} columns, but the header has {}", fields.len(), columns.count));
     }
     let time = fields[columns.time].as_str();
     let seconds = if columns.is_date {
-        date(time).ok_or_else(|| format!("date `{}`; one like 2024-05-31T13:45 is needed", shown(time)))?
+        date(time).ok_or_else(|| {
+            format!("date `{}` is invalid: expected a date such as 2024-05-31T13:45", excerpt(time))
+        })?
     } else {
-        let parsed = table.number(time).filter(|seconds| (0.0..=MOST_SECONDS).contains(seconds));
-        parsed.ok_or_else(|| format!("seconds `{}`; 0 to {MOST_SECONDS:e} are allowed", shown(time)))?
+        let parsed = table.number(time).filter(|seconds| (0.0..=MAX_SECONDS).contains(seconds));
+        parsed
+            .ok_or_else(|| format!("seconds `{}` is invalid: expected 0 to {MAX_SECONDS:e}", excerpt(time)))?
     };
     let price = fields[columns.price].as_str();
-    let dollars = table.number(price).filter(|dollars| (0.0..=MOST_DOLLARS).contains(dollars));
+    let dollars = table.number(price).filter(|dollars| (0.0..=MAX_DOLLARS).contains(dollars));
     let dollars = dollars.ok_or_else(|| {
-        format!("dollars_per_hour `{}`; a number from 0 to {MOST_DOLLARS:e} is needed", shown(price))
+        format!(
+            "dollars_per_hour `{}` is invalid: expected a number from 0 to {MAX_DOLLARS:e}",
+            excerpt(price)
+        )
     })?;
     let zone = columns.zone.map_or("", |zone| fields[zone].as_str());
     if columns.zone.is_some() && zone.is_empty() {
-        return Err("the zone has no name; leave the column out if there is one zone alone".into());
+        return Err("the zone has no name; omit the column if there is only one zone".into());
     }
     Ok(Row { seconds, zone: zone.into(), dollars })
 }
 
-/// Seconds since 1970 of 2024-05-31T13:45:10Z or without the seconds or the Z, for which +00:00 may stand.
+/// Parses a date such as 2024-05-31T13:45:10Z as Unix time. Seconds and the suffix (Z or +00:00) are
+/// optional.
 fn date(text: &str) -> Option<f64> {
     let (day, time) = text.split_once([' ', 'T'])?;
     Some((days(day)? * 86_400_000 + time_of_day(time.trim().trim_end_matches("+00:00"))?) as f64 / 1000.0)
@@ -247,17 +259,17 @@ mod tests {
         let series = read(rows).unwrap();
         assert_eq!(series.zones().collect::<Vec<_>>(), ["a", "b"]);
         assert_eq!(series.notes(), ["the prices go back in time at 1 row; sorted"]);
-        for (from, to, wanted) in
+        for (from, to, expected) in
             [(0.0, 60.0, 1.0), (100.0, 160.0, 1.0), (130.0, 190.0, 1.5), (180.0, 240.0, 10.0 / 3.0)]
         {
             let mean = series.mean("a", from, to).unwrap();
-            assert!((mean - wanted).abs() < 1e-12, "{from}..{to}: {mean}, by hand {wanted}");
+            assert!((mean - expected).abs() < 1e-12, "{from}..{to}: {mean}, expected {expected}");
         }
         assert_eq!((series.mean("b", 1e6, 2e6), series.mean("c", 0.0, 1.0)), (Some(5.0), None));
     }
 
     #[test]
-    fn dates_count_from_the_earliest_and_of_equal_ones_the_last_counts() {
+    fn dates_start_at_the_earliest_and_last_duplicate_wins() {
         let rows = "date,dollars_per_hour\n2024-05-31T12:01:00Z,3\n2024-05-31 12:00,1\n2024-05-31T12:01:00+00:00,2\n";
         let series = read(rows).unwrap();
         assert_eq!(series.mean("", 0.0, 60.0), Some(1.0));
@@ -266,11 +278,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_price_is_refused_with_its_line() {
+    fn invalid_rows_are_rejected_with_line_numbers() {
         let cases = [
             ("", "p.csv: no rows"),
             ("seconds,dollars_per_hour\n", "p.csv: no row after"),
-            ("0,a,1\n", "p.csv:1: `0,a,1`, which names no columns"),
+            ("0,a,1\n", "p.csv:1: `0,a,1` is not a header"),
             ("seconds,date,dollars_per_hour\n0,0,1\n", "p.csv:1: `seconds,date"),
             ("seconds,zone\n0,a\n", "p.csv:1: `seconds,zone`"),
             ("seconds,seconds,dollars_per_hour\n", "p.csv:1: column `seconds`"),
@@ -283,16 +295,16 @@ mod tests {
             ("date,dollars_per_hour\n2024-02-30T00:00,1\n", "p.csv:2: date `2024-02-30T00:00`"),
             ("date,dollars_per_hour\n0001-01-01T00:00,1\n9999-01-01T00:00,1\n", "p.csv: the rows span"),
         ];
-        for (rows, wanted) in cases {
+        for (rows, expected) in cases {
             let error = read(rows).unwrap_err().to_string();
-            assert!(error.starts_with(wanted), "{rows:?}: {error}");
+            assert!(error.starts_with(expected), "{rows:?}: {error}");
         }
         assert!(read("seconds,dollars_per_hour\n0,1\n").is_ok());
         assert!(PriceSeries::read(&b"seconds,dollars_per_hour\n\xff,1\n"[..], "p").is_err());
     }
 
     #[test]
-    fn tables_of_spreadsheets_are_read_as_such() {
+    fn spreadsheet_exports_are_parsed() {
         let plain = read("seconds,zone,dollars_per_hour\n0,a b,0.918\n60,a b,1.5\n").unwrap();
         for text in [
             "Seconds,Zone,Dollars per hour,Remarks\n0,a b,0.918,usual\n60,a b,1.5,dear\n",

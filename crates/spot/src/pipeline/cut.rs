@@ -1,32 +1,33 @@
-//! Layers into contiguous stages.
+//! Partitioning of layers into contiguous stages.
 
 use crate::{Error, Result};
 
-/// How layers become stages.
+/// A method of partitioning layers into stages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Cut {
-    /// The slowest stage is as fast as it can be.
+    /// Minimizes the time of the slowest stage.
     #[default]
     Balanced,
-    /// As many layers in every stage as in the next; the first stages have one more where it does not divide.
+    /// Gives each stage the same number of layers. The first stages take the remainder.
     Even,
 }
 
 impl Cut {
-    /// The cut for a word: `balanced`, `even`.
+    /// Parses `balanced` or `even`.
     ///
     /// # Errors
-    /// Another word.
+    /// Returns [`Error::Usage`] for any other value.
     pub fn from_word(word: &str) -> Result<Cut> {
         match word {
             "balanced" => Ok(Cut::Balanced),
             "even" => Ok(Cut::Even),
-            _ => Err(Error::usage(format!("cut {word}: balanced or even"))),
+            _ => Err(Error::usage(format!("cut {word} is invalid: expected balanced or even"))),
         }
     }
 
-    /// Bounds for 1, 2, ... `deepest` stages of the layers with these weights (`deepest` at most their number, weights
-    /// at least 0): `bounds[p - 1]` has p + 1 entries, the first 0, the last the number of layers, growing.
+    /// Returns stage boundaries for each depth from 1 to `deepest`. Entry p - 1 has p + 1 ascending
+    /// boundaries, from 0 to the number of layers. Weights must be nonnegative, and `deepest` must not exceed
+    /// their number.
     pub(crate) fn all(self, weights: &[f64], deepest: usize) -> Vec<Vec<usize>> {
         match self {
             Cut::Balanced => balanced(weights, deepest),
@@ -40,10 +41,12 @@ fn even(layers: usize, stages: usize) -> Vec<usize> {
     (0..=stages).map(|stage| stage * each + stage.min(left)).collect()
 }
 
-/// `best[p][j]` = the least possible weight of the heaviest of p + 1 stages over the first j layers
-///            = min over i of max(best[p - 1][i], weight of layers i..j).
-/// The first grows and the second falls with i, so the minimum is where they cross: O(stages x layers x log layers).
-/// Of equals the smallest i: what is left over goes to the later stages, which hold fewer micro-batches.
+/// Partitions by dynamic programming in O(stages x layers x log layers).
+///
+/// `best[p][j]`, the minimum weight of the heaviest of p + 1 stages over the first j layers, is the minimum
+/// over i of `max(best[p - 1][i], weight of layers i..j)`. The first term increases with i and the second
+/// decreases, so the minimum lies where they cross. Ties go to the smallest i, which gives extra layers to
+/// later stages because they hold fewer micro-batches.
 fn balanced(weights: &[f64], deepest: usize) -> Vec<Vec<usize>> {
     let mut prefix = vec![0.0];
     for weight in weights {
@@ -71,7 +74,7 @@ fn balanced(weights: &[f64], deepest: usize) -> Vec<Vec<usize>> {
     (1..=deepest).map(|stages| bounds(&starts[..stages], layers)).collect()
 }
 
-/// How many of low..high come before the first that is not `before`.
+/// Returns the length of the prefix of `low..high` for which `before` holds.
 fn partition(low: usize, high: usize, before: impl Fn(usize) -> bool) -> usize {
     let (mut from, mut to) = (low, high);
     while from < to {

@@ -1,12 +1,12 @@
-//! The one number that is fitted: how fast the machines are.
+//! Fits the compute scale to measured iteration times.
 
 use super::{LayerTable, Settings, layout};
 use crate::{Error, Layout, Result};
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
-/// Most rows of a file of measured iterations.
-const MOST_ROWS: usize = 1_000_000;
+/// Maximum number of rows in a file of measurements.
+const MAX_ROWS: usize = 1_000_000;
 
 /// A measured iteration.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -18,15 +18,16 @@ pub struct Measured {
 }
 
 impl Measured {
-    /// The rows of `model` in CSV with the columns `model,global_batch,micro_batch,dp,pp,iter_ms,...`.
+    /// Reads the rows for `model` from CSV with the columns
+    /// `model,global_batch,micro_batch,dp,pp,iter_ms,...`.
     ///
     /// # Errors
-    /// [`Error::Data`] with the line number; also if the file has no row of this model.
+    /// Returns [`Error::Data`] if a row is invalid or the file has no rows for `model`.
     pub fn read(input: impl BufRead, name: &str, model: &str) -> Result<Vec<Measured>> {
         let mut rows = Vec::new();
         for (number, line) in input.lines().enumerate() {
-            let place = format!("{name}:{}", number + 1);
-            let line = line.map_err(|error| Error::data(format!("{place}: {error}")))?;
+            let location = format!("{name}:{}", number + 1);
+            let line = line.map_err(|error| Error::data(format!("{location}: {error}")))?;
             let fields: Vec<&str> = line.split(',').map(str::trim).collect();
             if number == 0 && fields.first() == Some(&"model")
                 || line.trim().is_empty()
@@ -37,12 +38,13 @@ impl Measured {
             if fields.first() == Some(&model) {
                 rows.push(Measured::row(&fields).ok_or_else(|| {
                     Error::data(format!(
-                        "{place}: {line:?}; wanted is model,global_batch,micro_batch,dp,pp,iter_ms with dp and pp from 1 and a time above 0"
+                        "{location}: {line:?} is invalid: expected \
+                         model,global_batch,micro_batch,dp,pp,iter_ms with positive dp, pp and iter_ms"
                     ))
                 })?);
             }
-            if number >= MOST_ROWS {
-                return Err(Error::data(format!("{place}: more than {MOST_ROWS} rows")));
+            if number >= MAX_ROWS {
+                return Err(Error::data(format!("{location}: more than {MAX_ROWS} rows")));
             }
         }
         match rows.is_empty() {
@@ -67,23 +69,24 @@ pub struct Fit {
     pub compute_scale: f64,
     /// Median over the layouts of |simulated / measured - 1|.
     pub median_error: f64,
-    /// The largest of them.
+    /// The maximum of those errors.
     pub worst_error: f64,
     /// Spearman's rank correlation of simulated and measured iteration times over all layouts.
     pub rank_correlation: f64,
-    /// The same among the layouts of exactly D pipelines, for every D with at least three of them.
+    /// The rank correlation for each D that has at least three layouts.
     pub by_pipelines: Vec<(u32, f64)>,
-    /// For every number of machines: how much slower, as measured, the layout is that the simulation would pick than
-    /// the measured best (0 = the same, or as good), layouts with at most that many machines.
+    /// For each machine count, the measured relative slowdown of the layout that the simulation selects,
+    /// compared with the best measured layout that fits. 0 means no slowdown.
     pub regret: Vec<(u32, f64)>,
-    /// Measured layouts that the simulation refuses (they count in nothing above).
+    /// Measured layouts that the simulation rejects. They are excluded from the other fields.
     pub refused: Vec<Layout>,
 }
 
-/// Finds the compute scale with the smallest median error: 5 % steps from 0.02 to 50, then 0.25 % steps about the best.
+/// Finds the compute scale with the smallest median error, searching 0.02 to 50 in 5% steps and refining in
+/// 0.25% steps.
 ///
 /// # Errors
-/// [`Error::Data`] if the simulation refuses every measured layout or none was given; else those of
+/// Returns [`Error::Data`] if `measured` is empty or none of its layouts fits, and the errors of
 /// [`layout`](super::layout()).
 pub fn fit(table: &LayerTable, settings: &Settings, measured: &[Measured]) -> Result<Fit> {
     let simulate = |compute_scale: f64, rows: &[Measured]| -> Result<Vec<Option<f64>>> {
@@ -94,8 +97,9 @@ pub fn fit(table: &LayerTable, settings: &Settings, measured: &[Measured]) -> Re
     let (usable, mut refused): (Vec<Measured>, Vec<Measured>) =
         measured.iter().partition(|row| row.layout.stages <= deepest && !row.layout.is_idle());
     let times = simulate(settings.compute_scale, &usable)?;
-    let (fitting, tight): (Vec<_>, Vec<_>) = usable.into_iter().zip(times).partition(|(_, ms)| ms.is_some());
-    refused.extend(tight.into_iter().map(|(row, _)| row));
+    let (fitting, too_large): (Vec<_>, Vec<_>) =
+        usable.into_iter().zip(times).partition(|(_, ms)| ms.is_some());
+    refused.extend(too_large.into_iter().map(|(row, _)| row));
     let rows: Vec<Measured> = fitting.into_iter().map(|(row, _)| row).collect();
     if rows.is_empty() {
         return Err(Error::data(format!("none of {} measured layouts fits in memory", measured.len())));
@@ -134,7 +138,7 @@ pub fn fit(table: &LayerTable, settings: &Settings, measured: &[Measured]) -> Re
     })
 }
 
-/// Of a sorted list that is not empty.
+/// Returns the median of a sorted, nonempty slice.
 fn median(sorted: &[f64]) -> f64 {
     (sorted[(sorted.len() - 1) / 2] + sorted[sorted.len() / 2]) / 2.0
 }
@@ -148,7 +152,7 @@ fn spearman(times: &[f64], rows: &[Measured]) -> f64 {
     if spread == 0.0 { 0.0 } else { products(&a, &b) / spread }
 }
 
-/// Ranks from 1; equals share the mean of theirs.
+/// Returns 1-based ranks, averaging ties.
 fn ranks(values: &[f64]) -> Vec<f64> {
     let rank = |value: &f64| {
         let below = values.iter().filter(|other| *other < value).count() as f64;
@@ -170,12 +174,12 @@ fn by_pipelines(times: &[f64], rows: &[Measured]) -> Vec<(u32, f64)> {
 }
 
 fn regret(times: &[f64], rows: &[Measured]) -> Vec<(u32, f64)> {
-    let most = rows.iter().map(|row| row.layout.machines()).max().unwrap_or(0);
+    let max_machines = rows.iter().map(|row| row.layout.machines()).max().unwrap_or(0);
     let at = |machines: u32| {
         let fitting = || times.iter().zip(rows).filter(move |(_, row)| row.layout.machines() <= machines);
         let picked = fitting().min_by(|a, b| a.0.total_cmp(b.0))?.1.iteration_ms;
         let best = fitting().map(|(_, row)| row.iteration_ms).fold(f64::INFINITY, f64::min);
         Some((machines, picked / best - 1.0))
     };
-    (1..=most).filter_map(at).collect()
+    (1..=max_machines).filter_map(at).collect()
 }

@@ -1,15 +1,16 @@
-//! Pipelines of different depth side by side, simulated.
+//! Simulation of layouts with pipelines of different depths.
 //!
-//! D pipelines share a batch of M micro-batches; one of depth P works m_P of them, and all those of a depth as many:
-//! the split is the one with the shortest iteration, so that speeds decide (sum of pipelines x m_P at least M). Every pipeline
-//! is simulated by itself ([`super::schedule`]); a layer's gradients are reduced once every pipeline has computed them:
+//! D pipelines share M micro-batches. Each pipeline of depth P processes m_P of them, chosen to minimize the
+//! iteration time subject to a total of at least M. Pipelines are simulated independently
+//! ([`super::schedule`]), and a layer's gradients are reduced once every pipeline has computed them:
 //!
 //! ```text
-//! ready(layer) = max over pipelines of the end of the last backward of the stage that holds the layer
-//! iteration    = max over machines of  max over its layers of ready + all-reduce of its gradients over D ranks + optimiser
+//! ready(layer) = max over pipelines of the end of the last backward pass of the layer's stage
+//! iteration    = max over machines of (max of ready over its layers + all-reduce over D ranks + optimizer)
 //! ```
 //!
-//! (2 D ranks for a first stage whose embedding is tied.) With a single depth that is the iteration of [`super::layout()`].
+//! A first stage with a tied embedding reduces over 2 D ranks. For a single depth, the result equals that of
+//! [`super::layout()`].
 
 use super::{LayerTable, Part, Settings, Stage, one_forward_one_backward};
 use crate::{Layout, Run};
@@ -21,28 +22,29 @@ use std::sync::Arc;
 pub struct Mixed {
     /// Milliseconds.
     pub iteration_ms: f64,
-    /// Micro-batches of each pipeline, by the runs of the layout.
+    /// Micro-batches per pipeline, for each depth of the layout.
     pub micro_batches: Vec<u32>,
 }
 
-/// A pipeline of some depth: bounds of its stages, and what they hold.
+/// The stage boundaries and per-stage totals for one depth.
 struct Depth {
     cuts: Vec<usize>,
     parts: Vec<Part>,
 }
 
-/// Simulates mixed layouts of one model, each pipeline once.
+/// A simulator of mixed layouts for one model, which caches each pipeline's schedule.
 pub struct Fleet<'t> {
     table: &'t LayerTable,
     settings: Settings,
-    /// By stages, from 1.
+    /// Indexed by depth minus 1.
     depths: Vec<Depth>,
-    /// By (stages, micro-batches): when each stage ends its last backward pass; none if it does not fit in memory.
+    /// The end time of each stage's last backward pass by (stages, micro-batches), or `None` if the pipeline
+    /// does not fit in memory.
     ends: HashMap<(u32, u32), Option<Arc<[f64]>>>,
 }
 
 impl<'t> Fleet<'t> {
-    /// For pipelines of up to `deepest` stages, at most as many as there are layers.
+    /// Creates a simulator for depths up to `deepest`, capped at the number of layers.
     pub fn new(table: &'t LayerTable, settings: &Settings, deepest: u32) -> Fleet<'t> {
         let deepest = (deepest as usize).min(table.layers.len());
         let depth = |cuts: Vec<usize>| {
@@ -53,13 +55,14 @@ impl<'t> Fleet<'t> {
         Fleet { table, settings: *settings, depths, ends: HashMap::new() }
     }
 
-    /// Micro-batches of an iteration.
+    /// Returns the number of micro-batches per iteration.
     pub fn micro_batches(&self) -> u32 {
         self.table.global_batch.div_ceil(self.table.micro_batch.max(1))
     }
 
-    /// The shortest iteration of `layout`; none if it does not fit in memory, is idle, deeper than there are layers, or has more
-    /// pipelines than micro-batches. `slower(P)` is a factor on the times of a pipeline of P stages.
+    /// Returns the shortest iteration of `layout`, scaling the times of a pipeline of P stages by
+    /// `slower(P)`. Returns `None` if the layout does not fit in memory, is idle, or has more stages than
+    /// layers or more pipelines than micro-batches.
     pub fn iteration(&mut self, layout: Layout, slower: impl Fn(u32) -> f64) -> Option<Mixed> {
         let runs: Vec<Run> = layout.runs().collect();
         if runs.iter().any(|run| run.stages as usize > self.depths.len()) {
@@ -81,7 +84,7 @@ impl<'t> Fleet<'t> {
         best
     }
 
-    /// The splits on both sides of where the two depths compute as long: the more one works the less the other.
+    /// Returns the micro-batch splits on either side of the point where both depths take equally long.
     fn splits(&mut self, low: Run, high: Run, slower: &impl Fn(u32) -> f64) -> Option<Vec<Vec<u32>>> {
         let all = self.micro_batches();
         let other = |each: u32| (all - low.pipelines * each).div_ceil(high.pipelines);
@@ -89,7 +92,7 @@ impl<'t> Fleet<'t> {
             let ends = self.ends(run.stages, each)?;
             Some(ends.iter().copied().fold(0.0, f64::max) * slower(run.stages))
         };
-        let (mut from, mut to) = (1, (all - 1) / low.pipelines); // the other depth works at least one
+        let (mut from, mut to) = (1, (all - 1) / low.pipelines); // The other depth gets at least one micro-batch.
         while from < to {
             let middle = (from + to) / 2;
             if longest(low, middle)? < longest(high, other(middle))? {
@@ -113,14 +116,15 @@ impl<'t> Fleet<'t> {
         let simulate = || {
             let mut work = Vec::with_capacity(parts.len());
             for (index, part) in parts.iter().enumerate() {
-                let need = part.memory(table, settings.recompute, (stages - index as u32).min(micro_batches));
-                if need.gib > table.memory_gib {
+                let usage =
+                    part.memory(table, settings.recompute, (stages - index as u32).min(micro_batches));
+                if usage.gib > table.memory_gib {
                     return None;
                 }
-                let again = if need.recompute { part.forward_ms } else { 0.0 };
+                let recompute_ms = if usage.recompute { part.forward_ms } else { 0.0 };
                 work.push(Stage {
                     forward_ms: part.forward_ms * settings.compute_scale,
-                    backward_ms: (part.backward_ms + again) * settings.compute_scale,
+                    backward_ms: (part.backward_ms + recompute_ms) * settings.compute_scale,
                 });
             }
             Some(one_forward_one_backward(&work, micro_batches as usize, table.hop_ms()).into())

@@ -1,30 +1,31 @@
-//! How long bytes take from one machine to another.
+//! Point-to-point transfer times.
 
 use crate::{Error, Result};
 use std::io::BufRead;
 
-/// Most rows of a table.
-const MOST_ROWS: usize = 10_000;
+/// Maximum number of rows in a table.
+const MAX_ROWS: usize = 10_000;
 
-/// Point-to-point time as a function of size: straight lines between measured points, the first point's time below it,
-/// the last slope beyond the last point.
+/// Transfer time as a function of message size. It interpolates linearly between measurements, is constant
+/// below the first, and extrapolates the last slope.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Network {
-    /// (bytes, milliseconds), bytes strictly growing; at least two.
+    /// At least two (bytes, milliseconds) points, strictly increasing in bytes.
     points: Vec<(f64, f64)>,
 }
 
 impl Network {
-    /// From measured points (bytes, milliseconds) in any order.
+    /// Creates a model from (bytes, milliseconds) measurements in any order.
     ///
     /// # Errors
-    /// Fewer than two points, a size given twice, a size or time that is negative or no number, a last slope that falls.
+    /// Returns [`Error::Data`] if there are fewer than two points, a size is duplicated, a value is negative
+    /// or not finite, or the last slope is negative.
     pub fn new(mut points: Vec<(f64, f64)>) -> Result<Network> {
         if let Some((bytes, ms)) =
             points.iter().find(|(b, ms)| !(b.is_finite() && ms.is_finite() && *b >= 0.0 && *ms >= 0.0))
         {
             return Err(Error::data(format!(
-                "network: {bytes} bytes in {ms} ms; both are numbers of at least 0"
+                "network: {bytes} bytes in {ms} ms is invalid: both must be finite and at least 0"
             )));
         }
         points.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -34,22 +35,26 @@ impl Network {
         match points.as_slice() {
             [.., a, b] if b.1 >= a.1 => Ok(Network { points }),
             [.., a, b] => Err(Error::data(format!(
-                "network: {} bytes take {} ms, but {} bytes only {} ms; the last two rows say how it goes on and must not fall",
+                "network: {} bytes take {} ms, but {} bytes only {} ms; the last two rows are \
+                 extrapolated, so the time must not fall",
                 a.0, a.1, b.0, b.1
             ))),
-            _ => Err(Error::data(format!("network: {} rows; at least 2 sizes", points.len()))),
+            _ => Err(Error::data(format!(
+                "network: {} rows given, but at least 2 sizes are required",
+                points.len()
+            ))),
         }
     }
 
-    /// Reads CSV with the columns `bytes,microseconds`; `#` starts a comment line.
+    /// Reads CSV with the columns `bytes,microseconds`. Lines starting with `#` are comments.
     ///
     /// # Errors
-    /// [`Error::Data`] with the line number.
+    /// Returns [`Error::Data`] if a row is malformed or [`Network::new`] rejects the points.
     pub fn read(input: impl BufRead, name: &str) -> Result<Network> {
         let mut points = Vec::new();
         for (number, line) in input.lines().enumerate() {
-            let place = format!("{name}:{}", number + 1);
-            let line = line.map_err(|error| Error::data(format!("{place}: {error}")))?;
+            let location = format!("{name}:{}", number + 1);
+            let line = line.map_err(|error| Error::data(format!("{location}: {error}")))?;
             let line = line.trim();
             if line.is_empty() || line.starts_with('#') || line == "bytes,microseconds" {
                 continue;
@@ -59,25 +64,26 @@ impl Network {
             });
             let Some((bytes, microseconds)) = numbers else {
                 return Err(Error::data(format!(
-                    "{place}: {line:?}; bytes,microseconds are wanted, as 1024,137.4"
+                    "{location}: {line:?} is invalid: expected bytes,microseconds, such as 1024,137.4"
                 )));
             };
             points.push((bytes, microseconds / 1e3));
-            if points.len() > MOST_ROWS {
-                return Err(Error::data(format!("{place}: more than {MOST_ROWS} rows")));
+            if points.len() > MAX_ROWS {
+                return Err(Error::data(format!("{location}: more than {MAX_ROWS} rows")));
             }
         }
         Network::new(points).map_err(|error| Error::data(format!("{name}: {error}")))
     }
 
-    /// The measured 10 Gb/s network of Parcae's experiments (0.14 ms for small messages, about 0.9 GB/s for large ones).
+    /// Returns the measured 10 Gb/s network of Parcae's experiments (0.14 ms for small messages, about 0.9
+    /// GB/s for large ones).
     pub fn ten_gigabit() -> Network {
         let text = include_str!("../../data/network/10gbit.csv");
-        let plain = || Network { points: vec![(0.0, 0.14), (1.25e9, 1e3)] };
-        Network::read(text.as_bytes(), "10gbit.csv").unwrap_or_else(|_| plain()) // a test reads it
+        let fallback = || Network { points: vec![(0.0, 0.14), (1.25e9, 1e3)] };
+        Network::read(text.as_bytes(), "10gbit.csv").unwrap_or_else(|_| fallback()) // A test checks that the file parses.
     }
 
-    /// Milliseconds that `bytes` take.
+    /// Returns the time to transfer `bytes`, in milliseconds.
     pub fn time_ms(&self, bytes: f64) -> f64 {
         let points = &self.points;
         if bytes <= points[0].0 {

@@ -1,12 +1,12 @@
-//! One forward, one backward (1F1B): the order in which a stage works its micro-batches, simulated.
+//! Simulation of the one-forward-one-backward (1F1B) pipeline schedule.
 //!
-//! Stage s of P starts with min(P - s, micro-batches) forward passes, then alternates: backward of the oldest, forward
-//! of the next; so at most P - s micro-batches are in flight there. A forward pass waits for the one of the stage
-//! before, a backward pass for that of the stage behind, each plus a hop.
+//! Stage s of P starts with min(P - s, micro-batches) forward passes and then alternates backward and forward
+//! passes, so it has at most P - s micro-batches in flight. A forward pass waits for the previous stage and a
+//! backward pass for the next, plus the transfer time.
 //!
-//! Choice: a send runs beside the sender's computing (the hop delays only the receiver). With sends that keep the sender
-//! busy Parcae's profile of GPT-1.5B is met as well after one fitted factor (median error 5.4 %), that of GPT-6.7B less
-//! well (4.2 % against 2.6 %).
+//! Sends overlap with the sender's computation and delay only the receiver. After fitting the compute scale,
+//! blocking sends match Parcae's GPT-1.5B profile equally well (median error 5.4%) but its GPT-6.7B profile
+//! less well (4.2% versus 2.6%).
 
 /// Times of one micro-batch in a stage.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -15,11 +15,12 @@ pub(crate) struct Stage {
     pub(crate) backward_ms: f64,
 }
 
-/// When each stage ends its last backward pass, in milliseconds from the start. `micro_batches` at least 1.
+/// Returns the time at which each stage finishes its last backward pass, in milliseconds. `micro_batches`
+/// must be at least 1.
 pub(crate) fn one_forward_one_backward(stages: &[Stage], micro_batches: usize, hop_ms: f64) -> Vec<f64> {
     let count = stages.len();
     let mut clocks = vec![0.0f64; count];
-    // how many passes each stage has done, and when what they give reaches the neighbour
+    // For each stage, the times at which its completed passes' outputs reach the adjacent stage.
     let mut forwards = vec![Vec::with_capacity(micro_batches); count];
     let mut backwards = vec![Vec::with_capacity(micro_batches); count];
     let mut left = 2 * count * micro_batches;

@@ -1,13 +1,15 @@
-//! Layouts that nobody measured, put beside those that somebody did: other numbers of stages, pipelines of two depths.
+//! Throughput estimates for unmeasured layouts: other depths and mixed layouts.
 //!
-//! A simulated pipeline is corrected by what the simulation is off for measured ones: a pipeline of P stages in a fleet of D pipelines takes
+//! Simulated times are calibrated against measurements. A pipeline of P stages in a layout of D pipelines is
+//! scaled by
 //!
 //! ```text
-//! slower(D, P) = measured iteration of DxP / simulated one        where that was measured, else
-//!                median of slower(D', .) over the measured P      D' the measured number of pipelines nearest to D
+//! slower(D, P) = measured / simulated iteration time of DxP     if DxP was measured, otherwise
+//!                median of slower(D', .) over the measured P    for the measured D' nearest to D
 //! ```
 //!
-//! times as long as simulated. A measured layout so keeps its measured speed, and a mixture lies between those of its depths.
+//! A measured layout therefore keeps its measured throughput, and a mixed layout lies between those of its
+//! depths.
 
 use super::mixed::Fleet;
 use super::{LayerTable, MOST_MACHINES, Measured, Settings};
@@ -23,11 +25,11 @@ pub struct Shape {
     pub samples_per_second: f64,
 }
 
-/// All layouts on at most `machines` machines that were not measured and fit in memory, by machines: pipelines of one or two depths, from
-/// the shallowest that was measured to as many stages as there are layers.
+/// Returns all unmeasured layouts that fit in memory on at most `machines` machines, sorted by machine count.
+/// Each has one or two depths between the smallest measured depth and the number of layers.
 ///
 /// # Errors
-/// [`Error::Usage`] for a number of machines that cannot be; [`Error::Data`] if no measured layout fits.
+/// Returns [`Error::Usage`] if `machines` is out of range, and [`Error::Data`] if no measured layout fits.
 pub fn shapes(
     table: &LayerTable,
     settings: &Settings,
@@ -35,7 +37,9 @@ pub fn shapes(
     machines: u32,
 ) -> Result<Vec<Shape>> {
     if !(1..=MOST_MACHINES).contains(&machines) {
-        return Err(Error::usage(format!("machines {machines}: from 1 to {MOST_MACHINES}")));
+        return Err(Error::usage(format!(
+            "machines {machines} is out of range: expected 1 to {MOST_MACHINES}"
+        )));
     }
     let mut fleet = Fleet::new(table, settings, machines);
     let factors = Factors::new(&mut fleet, measured)?;
@@ -47,7 +51,7 @@ pub fn shapes(
             continue;
         }
         let pipelines = layout.all_pipelines();
-        if let Some(mixed) = fleet.iteration(layout, |stages| factors.of(pipelines, stages)) {
+        if let Some(mixed) = fleet.iteration(layout, |stages| factors.ratio(pipelines, stages)) {
             let samples_per_second = f64::from(table.global_batch) * 1e3 / mixed.iteration_ms;
             found.push(Shape { layout, samples_per_second });
         }
@@ -56,7 +60,7 @@ pub fn shapes(
     Ok(found)
 }
 
-/// All layouts of one or two depths from `shallowest` to `deepest` on `machines`.
+/// Enumerates the layouts of one or two depths in `shallowest..=deepest` that fit on `machines`.
 fn layouts(shallowest: u32, deepest: u32, machines: u32) -> Vec<Layout> {
     let mut all = Vec::new();
     for low in shallowest..=deepest {
@@ -71,25 +75,25 @@ fn layouts(shallowest: u32, deepest: u32, machines: u32) -> Vec<Layout> {
     all
 }
 
-/// What the simulation is off, by pipelines and stages.
+/// Ratios of measured to simulated time, by (pipelines, stages).
 struct Factors {
-    of: BTreeMap<(u32, u32), f64>,
-    /// The median, by pipelines.
+    ratio: BTreeMap<(u32, u32), f64>,
+    /// The median ratio for each number of pipelines.
     medians: BTreeMap<u32, f64>,
     shallowest: u32,
 }
 
 impl Factors {
     fn new(fleet: &mut Fleet<'_>, measured: &[Measured]) -> Result<Factors> {
-        let mut of = BTreeMap::new();
+        let mut ratio = BTreeMap::new();
         let mut by_pipelines: BTreeMap<u32, Vec<f64>> = BTreeMap::new();
         for row in measured.iter().filter(|row| !row.layout.is_mixed()) {
             let Some(simulated) = fleet.iteration(row.layout, |_| 1.0) else { continue };
             let factor = row.iteration_ms / simulated.iteration_ms;
-            of.insert((row.layout.pipelines, row.layout.stages), factor);
+            ratio.insert((row.layout.pipelines, row.layout.stages), factor);
             by_pipelines.entry(row.layout.pipelines).or_default().push(factor);
         }
-        let shallowest = of.keys().map(|key| key.1).min();
+        let shallowest = ratio.keys().map(|key| key.1).min();
         let shallowest = shallowest.ok_or_else(|| {
             Error::data(format!("none of {} measured layouts fits in memory", measured.len()))
         })?;
@@ -98,12 +102,12 @@ impl Factors {
             (factors[(factors.len() - 1) / 2] + factors[factors.len() / 2]) / 2.0
         };
         let medians = by_pipelines.into_iter().map(|(pipelines, factors)| (pipelines, median(factors)));
-        Ok(Factors { of, medians: medians.collect(), shallowest })
+        Ok(Factors { ratio, medians: medians.collect(), shallowest })
     }
 
-    fn of(&self, pipelines: u32, stages: u32) -> f64 {
+    fn ratio(&self, pipelines: u32, stages: u32) -> f64 {
         let nearest = || self.medians.iter().min_by_key(|(at, _)| (at.abs_diff(pipelines), **at));
-        let exact = self.of.get(&(pipelines, stages)).copied();
+        let exact = self.ratio.get(&(pipelines, stages)).copied();
         exact.or_else(|| nearest().map(|(_, factor)| *factor)).unwrap_or(1.0)
     }
 }

@@ -1,19 +1,19 @@
-//! The table of layers that `dunlin spot profile` reads.
+//! The layer table that `dunlin spot profile` reads.
 //!
-//! CSV in two parts; `#` starts a comment line, empty lines are skipped. First settings, one `name,value` a line, then
-//! the header and the layers in order; `count` repeats a layer:
+//! The file is CSV in two parts: settings, one `name,value` per line, and then a header and the layers in
+//! order. `count` repeats a layer. Empty lines and lines starting with `#` are skipped.
 //!
 //! ```text
-//! model,tiny-gpt             required: the name in the table that is printed
-//! global_batch,128           required: samples of an iteration
-//! micro_batch,1              required: samples of a micro-batch; the times below are for one
-//! sequence,1024              required: with hidden, what crosses from stage to stage:
-//! hidden,1600                required:   4 bytes x micro_batch x sequence x hidden, each way
-//! memory_gib,15.5            what a machine can hold
-//! bytes_per_parameter,12     weight and optimiser state (12: float32 and two moments)
+//! model,tiny-gpt             required: the name shown in the output
+//! global_batch,128           required: samples per iteration
+//! micro_batch,1              required: samples per micro-batch; the times below are per micro-batch
+//! sequence,1024              required: with hidden, determines the transfer between stages:
+//! hidden,1600                required:   4 bytes x micro_batch x sequence x hidden in each direction
+//! memory_gib,15.5            memory per machine
+//! bytes_per_parameter,12     weight and optimizer state (12: float32 and two moments)
 //! tied_embedding,yes         the first layer's gradient is reduced over twice as many ranks
-//! all_reduce_gbit,10         rate of the gradient all-reduce, in Gb/s
-//! network,1048576,1428.1     a point of the network: bytes, microseconds; none: a measured 10 Gb/s network
+//! all_reduce_gbit,10         all-reduce bandwidth, in Gb/s
+//! network,1048576,1428.1     a measurement in bytes, microseconds; default: a measured 10 Gb/s network
 //!
 //! layer,count,forward_ms,backward_ms,optimizer_ms,activation_mib,parameters
 //! embedding,1,0.752,0.798,5.655,9,82124800
@@ -24,13 +24,13 @@ use super::Network;
 use crate::{Error, Result};
 use std::io::BufRead;
 
-/// Most layers, counts included.
-const MOST_LAYERS: usize = 1024;
-/// Longest line, bytes.
-const LONGEST_LINE: usize = 4096;
+/// Maximum number of layers, including repetitions.
+const MAX_LAYERS: usize = 1024;
+/// Maximum line length, in bytes.
+const MAX_LINE_BYTES: usize = 4096;
 /// The header of the second part.
 const HEADER: &str = "layer,count,forward_ms,backward_ms,optimizer_ms,activation_mib,parameters";
-/// The tables that come with the crate.
+/// The built-in layer tables.
 const SHIPPED: [(&str, &str); 4] = [
     ("gpt-1.5b", include_str!("../../data/layers/gpt-1.5b.csv")),
     ("gpt-2", include_str!("../../data/layers/gpt-2.csv")),
@@ -41,13 +41,13 @@ const SHIPPED: [(&str, &str); 4] = [
 /// One layer, for one micro-batch.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Layer {
-    /// What it is called.
+    /// The layer's name.
     pub name: String,
     /// Forward pass, milliseconds.
     pub forward_ms: f64,
     /// Backward pass, milliseconds, without recomputation.
     pub backward_ms: f64,
-    /// Optimiser step, milliseconds an iteration.
+    /// Optimizer step, in milliseconds per iteration.
     pub optimizer_ms: f64,
     /// Activations kept from the forward to the backward pass, MiB.
     pub activation_mib: f64,
@@ -55,22 +55,22 @@ pub struct Layer {
     pub parameters: f64,
 }
 
-/// A model as a row of layers, with the network and the machines it runs on.
+/// A model as a sequence of layers, with the network and machines that it runs on.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LayerTable {
-    /// Its name.
+    /// The model's name.
     pub model: String,
     /// Samples of an iteration, over all pipelines.
     pub global_batch: u32,
     /// Samples of a micro-batch.
     pub micro_batch: u32,
-    /// Positions of a sample; 1 where there is no sequence.
+    /// Sequence length; 1 for models without a sequence dimension.
     pub sequence: u32,
-    /// Numbers a position that cross from stage to stage.
+    /// Values per sequence position that pass between stages.
     pub hidden: u32,
-    /// What a machine can hold, GiB.
+    /// Memory per machine, in GiB.
     pub memory_gib: f64,
-    /// Bytes a parameter for weight and optimiser state.
+    /// Bytes per parameter for weights and optimizer state.
     pub bytes_per_parameter: f64,
     /// The first layer shares its weights with the last.
     pub tied_embedding: bool,
@@ -83,55 +83,55 @@ pub struct LayerTable {
 }
 
 impl LayerTable {
-    /// Names of the tables that come with the crate.
+    /// Returns the names of the built-in tables.
     pub fn shipped_names() -> impl Iterator<Item = &'static str> {
         SHIPPED.iter().map(|(name, _)| *name)
     }
 
-    /// A table that comes with the crate; none if there is no such.
+    /// Returns the built-in table called `name`, or `None` if there is none.
     ///
     /// # Errors
-    /// None that a test has not ruled out.
+    /// Fails only if a built-in table is malformed, which a test rules out.
     pub fn shipped(name: &str) -> Option<Result<LayerTable>> {
         let (_, text) = SHIPPED.iter().find(|(known, _)| *known == name)?;
         Some(LayerTable::read(text.as_bytes(), name))
     }
 
-    /// Reads a table; `name` is what messages call it.
+    /// Reads a table. `name` identifies the input in errors.
     ///
     /// # Errors
-    /// [`Error::Data`] with the line number: what was given, what is wrong, what is wanted.
+    /// Returns [`Error::Data`], with the line number where applicable, if the table is invalid.
     pub fn read(input: impl BufRead, name: &str) -> Result<LayerTable> {
         let mut reader = Reader { raw: Raw::default(), in_layers: false };
         for (number, line) in input.lines().enumerate() {
             let line = line.map_err(|error| Error::data(format!("{name}:{}: {error}", number + 1)))?;
-            reader.line(&line).map_err(|wrong| Error::data(format!("{name}:{}: {wrong}", number + 1)))?;
+            reader.line(&line).map_err(|problem| Error::data(format!("{name}:{}: {problem}", number + 1)))?;
         }
-        reader.finish().map_err(|wrong| Error::data(format!("{name}: {wrong}")))
+        reader.finish().map_err(|problem| Error::data(format!("{name}: {problem}")))
     }
 
-    /// Forward + backward of every layer, milliseconds: what a stage is balanced by.
+    /// Returns each layer's forward plus backward time in milliseconds, which is used to balance stages.
     pub(crate) fn weights(&self) -> Vec<f64> {
         self.layers.iter().map(|layer| layer.forward_ms + layer.backward_ms).collect()
     }
 
-    /// Bytes from stage to stage, one micro-batch, one way.
+    /// Returns the bytes that one micro-batch sends between stages in one direction.
     pub fn hop_bytes(&self) -> f64 {
         4.0 * f64::from(self.micro_batch) * f64::from(self.sequence) * f64::from(self.hidden)
     }
 
-    /// Milliseconds of that.
+    /// Returns the time to transfer [`LayerTable::hop_bytes`], in milliseconds.
     pub fn hop_ms(&self) -> f64 {
         self.network.time_ms(self.hop_bytes())
     }
 
-    /// Ring all-reduce of `bytes` over `ranks`: bytes / rate x 2 (ranks - 1) / ranks, in milliseconds.
+    /// Returns the time of a ring all-reduce in milliseconds: bytes / rate x 2 (ranks - 1) / ranks.
     pub fn all_reduce_ms(&self, bytes: f64, ranks: u32) -> f64 {
         let ranks = f64::from(ranks.max(1));
         bytes / (self.all_reduce_gbit / 8.0 * 1e6) * 2.0 * (ranks - 1.0) / ranks
     }
 
-    /// Parameters of all layers.
+    /// Returns the total number of parameters.
     pub fn parameters(&self) -> f64 {
         self.layers.iter().map(|layer| layer.parameters).sum()
     }
@@ -140,7 +140,7 @@ impl LayerTable {
 #[derive(Default)]
 struct Raw {
     model: Option<String>,
-    whole: [Option<u32>; 4], // in the order of WHOLE
+    integers: [Option<u32>; 4], // In the order of `INTEGER_SETTINGS`.
     memory_gib: Option<f64>,
     bytes_per_parameter: Option<f64>,
     tied_embedding: Option<bool>,
@@ -149,8 +149,8 @@ struct Raw {
     layers: Vec<Layer>,
 }
 
-/// Settings that are whole numbers and must be there.
-const WHOLE: [&str; 4] = ["global_batch", "micro_batch", "sequence", "hidden"];
+/// The required integer settings.
+const INTEGER_SETTINGS: [&str; 4] = ["global_batch", "micro_batch", "sequence", "hidden"];
 
 struct Reader {
     raw: Raw,
@@ -159,8 +159,8 @@ struct Reader {
 
 impl Reader {
     fn line(&mut self, line: &str) -> std::result::Result<(), String> {
-        if line.len() > LONGEST_LINE {
-            return Err(format!("a line of {} bytes; at most {LONGEST_LINE}", line.len()));
+        if line.len() > MAX_LINE_BYTES {
+            return Err(format!("a line of {} bytes exceeds the limit of {MAX_LINE_BYTES}", line.len()));
         }
         let line = line.trim().trim_start_matches('\u{feff}');
         if line.is_empty() || line.starts_with('#') {
@@ -173,36 +173,39 @@ impl Reader {
                 self.in_layers = true;
                 Ok(())
             }
-            (false, "layer") => Err(format!("header {line:?}; wanted is {HEADER}")),
+            (false, "layer") => Err(format!("header {line:?} is invalid: expected {HEADER}")),
             (false, "network") => self.network(&fields),
             (false, name) => match fields.as_slice() {
                 [_, value] => self.setting(name, value),
-                _ => Err(format!("{line:?}; a setting is name,value; the layers follow the line {HEADER}")),
+                _ => Err(format!(
+                    "{line:?} is invalid: expected a setting as name,value, or the layer header {HEADER}"
+                )),
             },
         }
     }
 
     fn setting(&mut self, name: &str, value: &str) -> std::result::Result<(), String> {
         let raw = &mut self.raw;
-        if let Some(place) = WHOLE.iter().position(|whole| *whole == name) {
+        if let Some(slot) = INTEGER_SETTINGS.iter().position(|integers| *integers == name) {
             let number = value.parse::<u32>().ok().filter(|number| *number > 0);
-            let number = number.ok_or(format!("{name} {value:?}; a whole number, at least 1, is wanted"))?;
-            return once(&mut raw.whole[place], number, name);
+            let number = number.ok_or(format!("{name} {value:?} is invalid: expected a positive integer"))?;
+            return set_once(&mut raw.integers[slot], number, name);
         }
         match name {
-            "model" if value.is_empty() => Err("model without a name".into()),
-            "model" => once(&mut raw.model, value.to_string(), name),
-            "memory_gib" => once(&mut raw.memory_gib, above_zero(name, value)?, name),
-            "bytes_per_parameter" => once(&mut raw.bytes_per_parameter, above_zero(name, value)?, name),
-            "all_reduce_gbit" => once(&mut raw.all_reduce_gbit, above_zero(name, value)?, name),
+            "model" if value.is_empty() => Err("the model name is empty".into()),
+            "model" => set_once(&mut raw.model, value.to_string(), name),
+            "memory_gib" => set_once(&mut raw.memory_gib, positive(name, value)?, name),
+            "bytes_per_parameter" => set_once(&mut raw.bytes_per_parameter, positive(name, value)?, name),
+            "all_reduce_gbit" => set_once(&mut raw.all_reduce_gbit, positive(name, value)?, name),
             "tied_embedding" => match value {
-                "yes" => once(&mut raw.tied_embedding, true, name),
-                "no" => once(&mut raw.tied_embedding, false, name),
-                _ => Err(format!("tied_embedding {value:?}; yes or no")),
+                "yes" => set_once(&mut raw.tied_embedding, true, name),
+                "no" => set_once(&mut raw.tied_embedding, false, name),
+                _ => Err(format!("tied_embedding {value:?} is invalid: expected yes or no")),
             },
             _ => Err(format!(
-                "setting {name:?}; there are model, {}, memory_gib, bytes_per_parameter, tied_embedding, all_reduce_gbit, network",
-                WHOLE.join(", ")
+                "setting {name:?} is unknown: expected model, {}, memory_gib, bytes_per_parameter, \
+                 tied_embedding, all_reduce_gbit or network",
+                INTEGER_SETTINGS.join(", ")
             )),
         }
     }
@@ -214,18 +217,19 @@ impl Reader {
                 self.raw.network.push(point);
                 Ok(())
             }
-            _ => Err(format!("{:?}; wanted is network,BYTES,MICROSECONDS", fields.join(","))),
+            _ => Err(format!("{:?} is invalid: expected network,BYTES,MICROSECONDS", fields.join(","))),
         }
     }
 
     fn layer(&mut self, fields: &[&str]) -> std::result::Result<(), String> {
         let [name, count, forward, backward, optimizer, activation, parameters] = fields else {
-            return Err(format!("{} fields; a layer has 7: {HEADER}", fields.len()));
+            return Err(format!("{} fields, but a layer needs 7: {HEADER}", fields.len()));
         };
-        let count = count.parse::<usize>().ok().filter(|count| (1..=MOST_LAYERS).contains(count));
-        let count = count.ok_or(format!("count {:?}; a whole number from 1 to {MOST_LAYERS}", fields[1]))?;
-        if self.raw.layers.len() + count > MOST_LAYERS {
-            return Err(format!("more than {MOST_LAYERS} layers"));
+        let count = count.parse::<usize>().ok().filter(|count| (1..=MAX_LAYERS).contains(count));
+        let count = count
+            .ok_or(format!("count {:?} is invalid: expected an integer from 1 to {MAX_LAYERS}", fields[1]))?;
+        if self.raw.layers.len() + count > MAX_LAYERS {
+            return Err(format!("more than {MAX_LAYERS} layers"));
         }
         let layer = Layer {
             name: (*name).to_string(),
@@ -241,9 +245,11 @@ impl Reader {
 
     fn finish(self) -> std::result::Result<LayerTable, String> {
         let raw = self.raw;
-        let need = |place: usize| raw.whole[place].ok_or(format!("no line {},...", WHOLE[place]));
+        let required = |slot: usize| {
+            raw.integers[slot].ok_or(format!("the required setting {} is missing", INTEGER_SETTINGS[slot]))
+        };
         if raw.layers.is_empty() {
-            return Err(format!("no layers; they follow the line {HEADER}"));
+            return Err(format!("no layers found; list them after the line {HEADER}"));
         }
         if raw.layers.iter().all(|layer| layer.forward_ms + layer.backward_ms == 0.0) {
             return Err("every layer takes 0 ms".into());
@@ -253,11 +259,11 @@ impl Reader {
             false => Network::new(raw.network).map_err(|error| error.to_string())?,
         };
         Ok(LayerTable {
-            model: raw.model.ok_or("no line model,...")?,
-            global_batch: need(0)?,
-            micro_batch: need(1)?,
-            sequence: need(2)?,
-            hidden: need(3)?,
+            model: raw.model.ok_or("the required setting model is missing")?,
+            global_batch: required(0)?,
+            micro_batch: required(1)?,
+            sequence: required(2)?,
+            hidden: required(3)?,
             memory_gib: raw.memory_gib.unwrap_or(15.5),
             bytes_per_parameter: raw.bytes_per_parameter.unwrap_or(12.0),
             tied_embedding: raw.tied_embedding.unwrap_or(true),
@@ -268,9 +274,9 @@ impl Reader {
     }
 }
 
-/// Sets what may be set once.
-fn once<T>(place: &mut Option<T>, value: T, name: &str) -> std::result::Result<(), String> {
-    match place.replace(value) {
+/// Stores a setting, rejecting duplicates.
+fn set_once<T>(slot: &mut Option<T>, value: T, name: &str) -> std::result::Result<(), String> {
+    match slot.replace(value) {
         None => Ok(()),
         Some(_) => Err(format!("{name} is given a second time")),
     }
@@ -278,12 +284,12 @@ fn once<T>(place: &mut Option<T>, value: T, name: &str) -> std::result::Result<(
 
 fn number(name: &str, value: &str) -> std::result::Result<f64, String> {
     let number = value.parse::<f64>().ok().filter(|number| (0.0..=1e15).contains(number));
-    number.ok_or(format!("{name} {value:?}; a number from 0 to 1e15 is wanted"))
+    number.ok_or(format!("{name} {value:?} is invalid: expected a number from 0 to 1e15"))
 }
 
-fn above_zero(name: &str, value: &str) -> std::result::Result<f64, String> {
+fn positive(name: &str, value: &str) -> std::result::Result<f64, String> {
     match number(name, value)? {
-        0.0 => Err(format!("{name} 0; a number above 0 is wanted")),
+        0.0 => Err(format!("{name} 0 is invalid: expected a positive number")),
         number => Ok(number),
     }
 }

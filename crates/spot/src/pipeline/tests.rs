@@ -1,4 +1,4 @@
-//! Closed forms, brute force on small tables, and what readers refuse.
+//! Tests against closed forms and brute force, and of input validation.
 
 use super::cut::Cut;
 use super::schedule::{Stage, one_forward_one_backward};
@@ -37,7 +37,7 @@ fn the_slowest_stage_sets_the_pace() {
 }
 
 #[test]
-fn balanced_cuts_are_as_good_as_all_cuts_tried() {
+fn balanced_partition_is_optimal() {
     let mut rng = stream(7, "cuts", &[]);
     for case in 0..60 {
         let layers = 1 + rng.below(9);
@@ -55,26 +55,26 @@ fn balanced_cuts_are_as_good_as_all_cuts_tried() {
                     .map(|ends| weights[ends[0]..ends[1]].iter().sum::<f64>())
                     .fold(0.0, f64::max)
             };
-            let mut least = f64::INFINITY;
+            let mut minimum = f64::INFINITY;
             for chosen in 0u32..1 << (layers - 1) {
                 if chosen.count_ones() as usize + 1 == stages {
                     let inner = (1..layers).filter(|bound| chosen >> (bound - 1) & 1 == 1);
                     let tried: Vec<usize> = std::iter::once(0).chain(inner).chain([layers]).collect();
-                    least = least.min(heaviest(&tried));
+                    minimum = minimum.min(heaviest(&tried));
                 }
             }
-            assert_eq!(heaviest(bounds), least, "seed 7, case {case}: {weights:?} {bounds:?}");
+            assert_eq!(heaviest(bounds), minimum, "seed 7, case {case}: {weights:?} {bounds:?}");
         }
     }
 }
 
 #[test]
-fn even_cuts_put_what_is_left_over_first() {
+fn even_partition_gives_the_remainder_to_early_stages() {
     assert_eq!(Cut::Even.all(&[1.0; 7], 3)[2], [0, 3, 5, 7]);
 }
 
 #[test]
-fn a_profile_holds_every_layout_that_there_are_machines_and_layers_for() {
+fn profile_contains_every_feasible_layout() {
     let entries = profile(&tiny(), &Settings::default(), 6).unwrap();
     let layouts: Vec<(u32, u32)> = entries.iter().map(|e| (e.layout.pipelines, e.layout.stages)).collect();
     assert_eq!(
@@ -91,29 +91,32 @@ fn a_profile_holds_every_layout_that_there_are_machines_and_layers_for() {
 }
 
 #[test]
-fn memory_refuses_then_recomputes() {
+fn memory_limit_triggers_recomputation_or_rejection() {
     let mut table = tiny();
     table.memory_gib = 5.0;
     let four = Layout::new(1, 4);
-    let of = |table: &LayerTable, rule| {
+    let simulate = |table: &LayerTable, rule| {
         layout(table, &Settings { recompute: rule, ..Settings::default() }, four).unwrap()
     };
-    let entry = of(&table, Recompute::Rule);
+    let entry = simulate(&table, Recompute::Rule);
     assert_eq!((entry.memory_gib, entry.recomputing), (4.0, 0), "4 micro-batches in flight, 1 GiB each");
     table.memory_gib = 3.5;
-    let entry = of(&table, Recompute::Rule);
+    let entry = simulate(&table, Recompute::Rule);
     assert_eq!(entry.recomputing, 1, "the first stage alone: {entry:?}");
     assert!(entry.iteration_ms.unwrap() > 33.0 && entry.memory_gib < 3.5);
-    let entry = of(&table, Recompute::Never);
+    let entry = simulate(&table, Recompute::Never);
     assert_eq!(entry.iteration_ms, None);
     assert_eq!(entry.refused.unwrap(), "stage 1 of 4 needs 4.0 GiB, a machine has 3.5");
     table.layers.iter_mut().for_each(|layer| layer.parameters = 1e9);
-    let entry = of(&table, Recompute::Rule);
-    assert!(entry.refused.unwrap().contains("needs 12.2 GiB"), "12 bytes a parameter, and 1 GiB alive");
+    let entry = simulate(&table, Recompute::Rule);
+    assert!(
+        entry.refused.unwrap().contains("needs 12.2 GiB"),
+        "12 bytes per parameter plus 1 GiB of activations"
+    );
 }
 
 #[test]
-fn the_fit_finds_the_factor_it_was_made_with() {
+fn fit_recovers_the_compute_scale() {
     let table = LayerTable::shipped("gpt-2").unwrap().unwrap();
     let settings = Settings { compute_scale: 0.02 * 1.05f64.powi(70), ..Settings::default() };
     let entries = profile(&table, &settings, 12).unwrap();
@@ -150,40 +153,49 @@ fn the_shipped_tables_and_the_network_are_read() {
 }
 
 #[test]
-fn bad_tables_are_refused_with_their_line() {
+fn invalid_tables_are_rejected_with_line_numbers() {
     let good = "model,m\nglobal_batch,8\nmicro_batch,1\nsequence,1\nhidden,1\n";
     let header = "layer,count,forward_ms,backward_ms,optimizer_ms,activation_mib,parameters\n";
     let cases = [
         (String::new(), "t: no layers"),
         (good.into(), "t: no layers"),
         (format!("{good}{header}"), "t: no layers"),
-        (format!("{good}{header}a,1,1,1\n"), "t:7: 4 fields; a layer has 7"),
-        (format!("{good}{header}a,0,1,1,0,0,0\n"), "t:7: count \"0\"; a whole number from 1 to 1024"),
+        (format!("{good}{header}a,1,1,1\n"), "t:7: 4 fields, but a layer needs 7"),
+        (
+            format!("{good}{header}a,0,1,1,0,0,0\n"),
+            "t:7: count \"0\" is invalid: expected an integer from 1 to 1024",
+        ),
         (format!("{good}{header}a,1000,1,1,0,0,0\nb,25,1,1,0,0,0\n"), "t:8: more than 1024 layers"),
-        (format!("{good}{header}a,1,-1,1,0,0,0\n"), "t:7: forward_ms \"-1\"; a number from 0"),
+        (
+            format!("{good}{header}a,1,-1,1,0,0,0\n"),
+            "t:7: forward_ms \"-1\" is invalid: expected a number from 0",
+        ),
         (format!("{good}{header}a,1,nan,1,0,0,0\n"), "t:7: forward_ms \"nan\""),
         (format!("{good}{header}a,1,0,0,0,0,0\n"), "t: every layer takes 0 ms"),
         (format!("{good}hidden,2\n"), "t:6: hidden is given a second time"),
-        (format!("{good}speed,2\n"), "t:6: setting \"speed\"; there are model"),
+        (format!("{good}speed,2\n"), "t:6: setting \"speed\" is unknown: expected model"),
         (format!("{good}layer,forward\n"), "t:6: header"),
-        (format!("{good}memory_gib,0\n"), "t:6: memory_gib 0; a number above 0"),
-        (format!("{good}tied_embedding,1\n"), "t:6: tied_embedding \"1\"; yes or no"),
-        (format!("{good}network,5\n"), "t:6: \"network,5\"; wanted is network,BYTES,MICROSECONDS"),
-        (format!("{good}network,5,1\n{header}a,1,1,1,0,0,0\n"), "t: network: 1 rows; at least 2"),
-        (format!("model,m\n{header}a,1,1,1,0,0,0\n"), "t: no line global_batch"),
-        ("global_batch,4000000000000\n".into(), "t:1: global_batch \"4000000000000\"; a whole number"),
+        (format!("{good}memory_gib,0\n"), "t:6: memory_gib 0 is invalid: expected a positive number"),
+        (format!("{good}tied_embedding,1\n"), "t:6: tied_embedding \"1\" is invalid: expected yes or no"),
+        (format!("{good}network,5\n"), "t:6: \"network,5\" is invalid: expected network,BYTES,MICROSECONDS"),
+        (format!("{good}network,5,1\n{header}a,1,1,1,0,0,0\n"), "t: network: 1 rows given, but at least 2"),
+        (format!("model,m\n{header}a,1,1,1,0,0,0\n"), "t: the required setting global_batch is missing"),
+        (
+            "global_batch,4000000000000\n".into(),
+            "t:1: global_batch \"4000000000000\" is invalid: expected a positive integer",
+        ),
         (format!("# {}\n", "x".repeat(5000)), "t:1: a line of 5002 bytes"),
         ("\u{0}\u{1}".into(), "t:1: "),
     ];
-    for (text, wanted) in cases {
+    for (text, expected) in cases {
         let error = LayerTable::read(text.as_bytes(), "t").unwrap_err().to_string();
-        assert!(error.starts_with(wanted), "{text:?} gave {error:?}, wanted {wanted:?}");
+        assert!(error.starts_with(expected), "{text:?} gave {error:?}, expected {expected:?}");
     }
     assert!(LayerTable::read(&b"\xff\xfe"[..], "t").unwrap_err().to_string().starts_with("t:1: "));
 }
 
 #[test]
-fn settings_that_cannot_be_are_refused() {
+fn invalid_settings_are_rejected() {
     let table = tiny();
     let settings = Settings::default();
     for machines in [0, 1025] {
@@ -195,7 +207,7 @@ fn settings_that_cannot_be_are_refused() {
     assert!(layout(&table, &settings, Layout::IDLE).is_err());
     assert!(layout(&table, &settings, Layout::new(1, 5)).is_err(), "5 stages of 4 layers");
     let many = LayerTable { global_batch: 1_000_000, ..table.clone() };
-    assert!(profile(&many, &settings, 2).unwrap_err().to_string().contains("at most 16384"));
+    assert!(profile(&many, &settings, 2).unwrap_err().to_string().contains("limit of 16384"));
     assert!(fit(&table, &settings, &[]).is_err());
     assert!(Cut::from_word("best").is_err() && Recompute::from_word("maybe").is_err());
     let rows = "model,global_batch,micro_batch,dp,pp,iter_ms\ntiny,8,1,0,2,5\n";

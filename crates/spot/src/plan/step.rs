@@ -1,112 +1,127 @@
-//! One interval of the programme along a path: the best ways to every layout.
+//! One step of the dynamic program: the best partial plan for each layout.
 //!
-//! Ways are tried by what they have trained, most first. A change costs at least what its known part does
-//! ([`Prices::least`]), so most ways cannot be the best to a layout whatever the rest of the price is, and the rest is not worked out. What is
-//! found is what trying all of them would find.
+//! Plans are tried in descending order of samples trained. A cheap lower bound on the migration cost
+//! ([`Prices::lower_bound`]) rules out most of them before the full cost is computed. The result equals that of an
+//! exhaustive search.
 
-use super::Way;
-use super::prices::{Line, Prices};
+use super::PartialPlan;
+use super::cost_cache::{Line, Prices};
 use crate::Interval;
 use crate::account::total_ms;
 use crate::cost::Step;
 
-/// A way so far, and where it stands.
+/// A partial plan and its current layout.
 #[derive(Clone, Copy, Debug)]
 struct Source {
-    way: Way,
+    partial: PartialPlan,
     from: usize,
-    /// Of equal ways that of the layout with the lower number wins, and one that trains over one that moves.
+    /// Tie-breaker: the lower layout index wins, and then training wins over migrating.
     order: usize,
 }
 
-/// The ways to the layouts before an interval.
+/// The partial plans at the start of an interval.
 pub(super) struct Sources {
     interval: Interval,
     interval_s: f64,
-    /// By samples, most first.
-    ways: Vec<Source>,
-    /// By layout: their places among `ways`.
-    stays: Vec<[Option<usize>; 2]>,
-    /// By layout: what is known of the prices from there.
+    /// Sorted by samples, descending.
+    partials: Vec<Source>,
+    /// For each layout, the indices of its training and migrating plans.
+    by_layout: Vec<[Option<usize>; 2]>,
+    /// For each layout, the cached costs of changes from it.
     lines: Vec<Option<Line>>,
 }
 
-/// The best ways to a layout found so far: the one that trains at the end of the interval, and the one that still moves.
+/// The best plans found for one layout: one that is training at the end of the interval and one that is still
+/// migrating.
 #[derive(Clone, Copy, Debug, Default)]
 struct Found {
-    trains: Option<Source>,
-    moves: Option<Source>,
+    training: Option<Source>,
+    migrating: Option<Source>,
 }
 
 impl Sources {
-    /// The ways that train and those that move, by layout.
+    /// Collects the training and migrating plans, both indexed by layout.
     pub(super) fn new(
         interval: Interval,
         interval_s: f64,
-        trains: &[Option<Way>],
-        moves: &[Option<Way>],
+        training: &[Option<PartialPlan>],
+        migrating: &[Option<PartialPlan>],
     ) -> Sources {
-        let mut ways = Vec::new();
-        for (from, pair) in trains.iter().zip(moves).enumerate() {
-            for (way, order) in [pair.0, pair.1].into_iter().zip([2 * from, 2 * from + 1]) {
-                ways.extend(way.map(|way| Source { way, from, order }));
+        let mut partials = Vec::new();
+        for (from, pair) in training.iter().zip(migrating).enumerate() {
+            for (partial, order) in [pair.0, pair.1].into_iter().zip([2 * from, 2 * from + 1]) {
+                partials.extend(partial.map(|partial| Source { partial, from, order }));
             }
         }
-        ways.sort_by(|a, b| b.way.samples.total_cmp(&a.way.samples).then(a.order.cmp(&b.order)));
-        let mut stays = vec![[None; 2]; trains.len()];
-        ways.iter().enumerate().for_each(|(at, source)| stays[source.from][source.order % 2] = Some(at));
-        Sources { interval, interval_s, ways, stays, lines: vec![None; trains.len()] }
+        partials.sort_by(|a, b| b.partial.samples.total_cmp(&a.partial.samples).then(a.order.cmp(&b.order)));
+        let mut by_layout = vec![[None; 2]; training.len()];
+        partials
+            .iter()
+            .enumerate()
+            .for_each(|(at, source)| by_layout[source.from][source.order % 2] = Some(at));
+        Sources { interval, interval_s, partials, by_layout, lines: vec![None; training.len()] }
     }
 
-    /// The best ways to `to` that train at the end and that still move. The latter is left out if it has trained less than the
-    /// former: whatever comes, it stays behind.
-    pub(super) fn best(&mut self, prices: &mut Prices<'_>, to: usize) -> (Option<Way>, Option<Way>) {
+    /// Returns the best plans that end in `to`, training and still migrating. The migrating plan is dropped
+    /// if it has fewer samples, because it can never catch up.
+    pub(super) fn best(
+        &mut self,
+        prices: &mut Prices<'_>,
+        to: usize,
+    ) -> (Option<PartialPlan>, Option<PartialPlan>) {
         let mut found = Found::default();
-        for at in self.stays[to].into_iter().flatten() {
+        for at in self.by_layout[to].into_iter().flatten() {
             found.add(self.extend(prices, at, to));
         }
-        let least_ms = prices.least_of_all(to);
-        for at in 0..self.ways.len() {
-            let Source { way, from, .. } = self.ways[at];
-            if found.beats(way.samples, self.most(prices, way, to, least_ms)) {
+        let lower_bound_ms = prices.global_lower_bound(to);
+        for at in 0..self.partials.len() {
+            let Source { partial, from, .. } = self.partials[at];
+            if found.beats(partial.samples, self.upper_bound(prices, partial, to, lower_bound_ms)) {
                 break;
             }
-            let least_ms = prices.least(self.interval.removed, from, to);
-            if from != to && !found.beats(way.samples, self.most(prices, way, to, least_ms)) {
+            let lower_bound_ms = prices.lower_bound(self.interval.removed, from, to);
+            if from != to
+                && !found.beats(partial.samples, self.upper_bound(prices, partial, to, lower_bound_ms))
+            {
                 found.add(self.extend(prices, at, to));
             }
         }
-        let ahead =
-            |moves: &Source| found.trains.is_none_or(|trains| trains.way.samples <= moves.way.samples);
-        (found.trains.map(|source| source.way), found.moves.filter(ahead).map(|source| source.way))
+        let ahead = |migrating: &Source| {
+            found.training.is_none_or(|training| training.partial.samples <= migrating.partial.samples)
+        };
+        (
+            found.training.map(|source| source.partial),
+            found.migrating.filter(ahead).map(|source| source.partial),
+        )
     }
 
-    /// The samples of `way` after the interval if the change to `to` costs `cost_ms`; none if it still moves then.
-    fn most(&self, prices: &Prices<'_>, way: Way, to: usize, cost_ms: f64) -> Option<f64> {
+    /// Returns the plan's samples after the interval if changing to `to` costs `cost_ms`, or `None` if it
+    /// would still be migrating.
+    fn upper_bound(&self, prices: &Prices<'_>, partial: PartialPlan, to: usize, cost_ms: f64) -> Option<f64> {
         let left = self.interval_s - cost_ms / 1000.0;
-        (left >= 0.0).then(|| way.samples + prices.rate(to) * left)
+        (left >= 0.0).then(|| partial.samples + prices.rate(to) * left)
     }
 
-    /// Way `at` with this interval, in which it changes to `to`.
+    /// Extends plan `at` by this interval, changing to layout `to`.
     fn extend(&mut self, prices: &mut Prices<'_>, at: usize, to: usize) -> Source {
-        let Source { way, from, order } = self.ways[at];
+        let Source { partial, from, order } = self.partials[at];
         let Interval { before: machines, removed: lost, .. } = self.interval;
         let line = self.lines[from].get_or_insert_with(|| prices.take(machines, lost, from));
         let cost_ms = prices.price(line, to);
         let layouts = prices.layouts();
         let step = Step { machines, lost, from: layouts[from], to: layouts[to] };
-        let total_s = total_ms(prices.costs(), way.owed_ms, step.to, cost_ms, step.change()) / 1000.0;
+        let total_s = total_ms(prices.costs(), partial.owed_ms, step.to, cost_ms, step.change()) / 1000.0;
         let left = self.interval_s - total_s;
-        let way = Way {
-            samples: way.samples + prices.rate(to) * left.max(0.0),
+        let partial = PartialPlan {
+            samples: partial.samples + prices.rate(to) * left.max(0.0),
             owed_ms: if left < 0.0 { -left * 1000.0 } else { 0.0 },
-            first: if way.first == usize::MAX { to } else { way.first },
+            first: if partial.first == usize::MAX { to } else { partial.first },
             stages_before: step.from.stages,
         };
-        Source { way, from, order }
+        Source { partial, from, order }
     }
 
-    /// Gives the prices back.
+    /// Returns the borrowed costs to the cache.
     pub(super) fn close(self, prices: &mut Prices<'_>) {
         let Interval { before: machines, removed: lost, .. } = self.interval;
         for (from, line) in self.lines.into_iter().enumerate() {
@@ -119,18 +134,18 @@ impl Sources {
 
 impl Found {
     fn add(&mut self, new: Source) {
-        let slot = if new.way.owed_ms > 0.0 { &mut self.moves } else { &mut self.trains };
+        let slot = if new.partial.owed_ms > 0.0 { &mut self.migrating } else { &mut self.training };
         if slot.is_none_or(|old| new.is_better(&old)) {
             *slot = Some(new);
         }
     }
 
-    /// True if a way with `samples` so far, and at most `most` after the interval, is worse than what was found. `most` is none if
-    /// it can only still move then.
-    fn beats(&self, samples: f64, most: Option<f64>) -> bool {
-        match (self.trains, most) {
-            (Some(trains), most) => most.unwrap_or(samples) < trains.way.samples,
-            (None, None) => self.moves.is_some_and(|moves| samples < moves.way.samples),
+    /// Returns whether the best plans found beat a plan with `samples` so far and at most `upper_bound` after the
+    /// interval. `upper_bound` is `None` if that plan must still be migrating.
+    fn beats(&self, samples: f64, upper_bound: Option<f64>) -> bool {
+        match (self.training, upper_bound) {
+            (Some(training), upper_bound) => upper_bound.unwrap_or(samples) < training.partial.samples,
+            (None, None) => self.migrating.is_some_and(|migrating| samples < migrating.partial.samples),
             (None, Some(_)) => false,
         }
     }
@@ -138,6 +153,7 @@ impl Found {
 
 impl Source {
     fn is_better(&self, other: &Source) -> bool {
-        self.way.is_better(&other.way) || (!other.way.is_better(&self.way) && self.order < other.order)
+        self.partial.is_better(&other.partial)
+            || (!other.partial.is_better(&self.partial) && self.order < other.order)
     }
 }

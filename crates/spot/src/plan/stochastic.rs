@@ -1,20 +1,21 @@
-//! The best layout when the coming changes are known by their chances alone.
+//! Layout selection under uncertain preemptions and arrivals.
 //!
-//! A Markov decision process: state = (machines, layout), each interval loses k and gains g machines with the chances of an
-//! [`Outlook`], and a layout is chosen before the draw (no notice) or after it (notice at the event). With R_r(c, a) the samples of an
-//! interval that changes from layout c to a when r working machines of c were lost,
+//! The problem is a Markov decision process with state (machines, layout). Each interval draws preemptions
+//! and arrivals from an [`Outlook`]. The layout is chosen before the draw (no preemption notice) or after it
+//! (with notice). Let R_r(c, a) be the samples of an interval that changes from layout c to a after r active
+//! machines of c were preempted:
 //!
 //! ```text
 //! after the draw:  V_h(m, c) = E_{m', r} [ max_{a fits m'} R_r(c, a) + V_{h-1}(m', a) ]
-//! before it:       V_h(m, c) = max_a E_{m', r} [ R_r(c, a') + V_{h-1}(m', a') ],   a' = a adapted to m'
+//! before the draw: V_h(m, c) = max_a E_{m', r} [ R_r(c, a') + V_{h-1}(m', a') ],   a' = a adapted to m'
 //! ```
 //!
-//! V is worked out when the outlook has changed and looked up in between. What a machine's loss costs depends on the losses among the
-//! working machines alone, so R_r is worked out once for each r and not for each number of machines. A migration that outlasts
-//! its interval counts as negative training in V; the first step of a decision is priced exactly.
+//! V is cached until the outlook changes. Costs depend only on the number of active victims, so R_r is
+//! computed once per r rather than per machine count. A migration that outlasts its interval is counted
+//! exactly in the first step of a decision and as negative training in V.
 
+mod candidates;
 mod space;
-mod worth;
 
 use super::{Aim, Due, Prices};
 use crate::account::{Standing, adapt, total_ms};
@@ -24,52 +25,52 @@ use crate::{Interval, Layout};
 use space::{Hits, Space};
 use std::ops::RangeInclusive;
 
-/// So many intervals after the certain ones have chances of their own; later ones share one outlook.
-const NEAR: usize = 1;
-/// Chances below this are left out of V.
+/// Number of intervals after the known ones that have their own outlook. Later intervals share one.
+const NEAR_INTERVALS: usize = 1;
+/// Smaller probabilities are dropped from V.
 const NEGLIGIBLE: f64 = 1e-4;
 
-/// With more layouts than this only those worth a thought are considered.
-const MANY_LAYOUTS: usize = 80;
+/// Default number of layouts above which candidates are pruned.
+const PRUNING_THRESHOLD: usize = 80;
 
 /// When a layout is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timing {
-    /// Before it is known what the interval brings.
+    /// Before the interval's preemptions and arrivals are known.
     BeforeDraw,
-    /// After.
+    /// After they are known.
     AfterDraw,
 }
 
-/// The states considered, and V of the far future.
+/// The state space and the long-range value function.
 #[derive(Clone, Debug)]
 struct Solved {
-    /// The chances V was worked out for.
+    /// The outlook for which V was computed.
     outlook: Outlook,
     space: Space,
-    /// What an interval of every layout was worth less.
+    /// The per-layout costs for which V was computed.
     tolls: Vec<f64>,
-    /// `far[h]`: samples in h intervals with the chances of `outlook`, of every state.
+    /// `far[h]` holds each state's expected samples over h intervals under `outlook`.
     far: Vec<Vec<f64>>,
 }
 
-/// Plans with chances.
+/// A planner that maximizes expected reward under a probabilistic forecast.
 #[derive(Clone, Debug)]
 pub struct Stochastic<'a> {
     prices: Prices<'a>,
     interval_s: f64,
     horizon: usize,
     timing: Timing,
-    /// With more layouts only those worth a thought are considered.
-    all_up_to: usize,
+    /// Number of layouts above which candidates are pruned.
+    pruning_threshold: usize,
     aim: Aim,
     hits: Hits,
     solved: Option<Solved>,
-    /// V of the interval after the certain ones.
+    /// V for the first interval after the known ones.
     near: Vec<f64>,
 }
 
-/// A candidate and what is expected of it.
+/// A candidate layout and its expected reward.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Candidate {
     /// The layout.
@@ -79,15 +80,15 @@ pub struct Candidate {
 }
 
 impl<'a> Stochastic<'a> {
-    /// A planner for intervals of `interval_s` seconds that looks `horizon` of them ahead (at least 4).
+    /// Creates a planner for intervals of `interval_s` seconds. A `horizon` below 3 intervals is raised to 3.
     pub fn new(prices: Prices<'a>, interval_s: f64, horizon: usize, timing: Timing) -> Stochastic<'a> {
-        let horizon = horizon.max(NEAR + 2);
+        let horizon = horizon.max(NEAR_INTERVALS + 2);
         Stochastic {
             prices,
             interval_s,
             horizon,
             timing,
-            all_up_to: MANY_LAYOUTS,
+            pruning_threshold: PRUNING_THRESHOLD,
             aim: Aim::Samples,
             hits: Hits::default(),
             solved: None,
@@ -95,31 +96,31 @@ impl<'a> Stochastic<'a> {
         }
     }
 
-    /// The same that considers all layouts of a table of up to `layouts` (default: 80). Of larger tables it considers those
-    /// that train nearly as much as the best and fill the machines there may be, and what they may shrink to.
+    /// Sets the number of layouts up to which all are considered (default: 80). Larger tables are pruned to
+    /// near-optimal layouts that fill the possible machine counts, plus the layouts that those shrink to.
     pub fn considering(self, layouts: usize) -> Stochastic<'a> {
-        Stochastic { all_up_to: layouts, solved: None, ..self }
+        Stochastic { pruning_threshold: layouts, solved: None, ..self }
     }
 
-    /// How many layouts the last decision considered.
+    /// Returns the number of layouts that the last decision considered.
     pub fn considered(&self) -> usize {
         self.solved.as_ref().map_or(0, |solved| solved.space.layouts.len())
     }
 
-    /// Aims at something else from now on; the samples of a [`Candidate`] are then what [`Aim`] makes of them.
+    /// Sets the reward function. [`Candidate::samples`] is then in the units of that [`Aim`].
     pub fn aim(&mut self, aim: Aim) {
         self.aim = aim;
     }
 
-    /// The layouts by number, their rates and costs.
+    /// Returns the cache of layouts, throughputs and migration costs.
     pub fn prices(&self) -> &Prices<'a> {
         &self.prices
     }
 
-    /// Every layout worth a thought for the next interval, best first; never empty.
+    /// Returns the candidate layouts for the next interval, best first. The result is never empty.
     ///
-    /// `certain` are the coming intervals that are known: none before the draw, one or two after it. `outlooks` are the
-    /// chances of those that follow; the last one stands for all later ones. `outlooks` is not empty.
+    /// `certain` holds the known future intervals: none before the draw, and one or two after it. `outlooks`
+    /// covers the following intervals and must not be empty; its last entry applies to all later ones.
     pub fn candidates(
         &mut self,
         standing: Standing,
@@ -149,19 +150,20 @@ impl<'a> Stochastic<'a> {
         all
     }
 
-    /// Samples of the first interval, in which `step`, to the layout of that number, costs `cost_ms`.
+    /// Returns the samples of the first interval when `step`, to the layout with index `number`, costs
+    /// `cost_ms`.
     fn reward(&self, standing: Standing, step: Step, number: usize, cost_ms: f64) -> f64 {
         let total = total_ms(self.prices.costs(), standing.owed_ms, step.to, cost_ms, step.change());
         self.prices.rate(number) * (self.interval_s - total / 1000.0)
     }
 
-    /// What becomes of a layout on `machines`: its number, and V then.
-    fn become_of(&self, number: usize, layout: Layout, machines: u32) -> (usize, f64) {
+    /// Adapts a layout to `machines` and returns the resulting index and its V.
+    fn adapted_value(&self, number: usize, layout: Layout, machines: u32) -> (usize, f64) {
         let space = self.solved.as_ref().map(|solved| &solved.space);
         let known = space.and_then(|space| {
-            let place = space.layouts.binary_search(&number).ok()?;
+            let position = space.layouts.binary_search(&number).ok()?;
             let (adapted, first) = space.adapted(machines)?;
-            Some((space.layouts[adapted[place]], self.near[first + adapted[place]]))
+            Some((space.layouts[adapted[position]], self.near[first + adapted[position]]))
         });
         known.unwrap_or_else(|| {
             let to = adapt(self.prices.costs(), layout, machines);
@@ -169,7 +171,7 @@ impl<'a> Stochastic<'a> {
         })
     }
 
-    /// Before `draws` of (chance, lost, machines after).
+    /// Evaluates the candidates over `draws` of (probability, preemptions, resulting machine count).
     fn before_draw(
         &mut self,
         standing: Standing,
@@ -177,15 +179,15 @@ impl<'a> Stochastic<'a> {
         draws: &[(f64, u32, u32)],
     ) -> Vec<Candidate> {
         let from = self.prices.index(standing.layout);
-        let most = draws.iter().map(|draw| draw.1).max().unwrap_or(0);
-        let mut lines: Vec<_> = (0..=most).map(|lost| self.prices.take(machines, lost, from)).collect();
+        let max_lost = draws.iter().map(|draw| draw.1).max().unwrap_or(0);
+        let mut lines: Vec<_> = (0..=max_lost).map(|lost| self.prices.take(machines, lost, from)).collect();
         let highest = self.solved.as_ref().map_or(machines, |solved| solved.space.highest);
         let mut candidates = Vec::new();
         for wanted in self.actions(highest, standing.layout) {
             let number = self.prices.index(wanted);
             let mut samples = 0.0;
             for &(chance, lost, after) in draws {
-                let (number, value) = self.become_of(number, wanted, after);
+                let (number, value) = self.adapted_value(number, wanted, after);
                 let to = self.prices.layouts()[number];
                 let step = Step { machines, lost, from: standing.layout, to };
                 let cost_ms = self.prices.price(&mut lines[lost as usize], number);
@@ -230,12 +232,12 @@ impl<'a> Stochastic<'a> {
         each.collect()
     }
 
-    /// Layouts worth choosing on `machines`, and the one kept; idle if none fits.
+    /// Returns the candidate layouts on `machines`, including `kept`, or idle if none fits.
     fn actions(&self, machines: u32, kept: Layout) -> Vec<Layout> {
         let Some(solved) = &self.solved else { return vec![Layout::IDLE] };
         let fitting = solved.space.fitting(machines);
         let mut actions: Vec<Layout> =
-            fitting.iter().map(|&place| self.prices.layouts()[solved.space.layouts[place]]).collect();
+            fitting.iter().map(|&position| self.prices.layouts()[solved.space.layouts[position]]).collect();
         if !kept.is_idle() && !actions.contains(&kept) {
             actions.push(kept);
         }
@@ -245,60 +247,67 @@ impl<'a> Stochastic<'a> {
         actions
     }
 
-    /// V of the interval after the certain ones; of the nearest state that was worked out.
+    /// Returns V for the first interval after the known ones, using the nearest computed state.
     fn value(&self, machines: u32, layout: Layout) -> f64 {
         let Some(solved) = &self.solved else { return 0.0 };
         let state = solved.space.state(machines, self.prices.index(layout));
         state.map_or(0.0, |state| self.near[state])
     }
 
-    /// The value of what follows on `machines` with a layout whose V is `value`.
+    /// Returns the future value on `machines` of a layout whose V is `value`.
     fn later(&self, machines: u32, value: f64, due: Due) -> f64 {
-        let most = || {
+        let best_samples = || {
             let layouts = self.prices.layouts();
             let fitting = self.solved.iter().flat_map(|solved| {
-                let places = solved.space.fitting(machines).iter();
-                places.map(|&place| layouts[solved.space.layouts[place]])
+                let positions = solved.space.fitting(machines).iter();
+                positions.map(|&position| layouts[solved.space.layouts[position]])
             });
             fitting.map(|layout| self.value(machines, layout)).fold(0.0, f64::max)
         };
-        self.aim.later(machines, value, most, due)
+        self.aim.later(machines, value, best_samples, due)
     }
 
-    /// True if those of `tolls` are what the aim says, to one per cent of the largest.
-    fn are_tolls(&self, tolls: &[f64]) -> bool {
+    /// Returns whether `tolls` matches the current costs to within 1% of the largest.
+    fn tolls_match(&self, tolls: &[f64]) -> bool {
         let now = self.aim.tolls();
         let near = 0.01 * now.iter().copied().fold(0.0, f64::max);
         now.len() == tolls.len() && now.iter().zip(tolls).all(|(now, toll)| (now - toll).abs() <= near)
     }
 
-    /// Works out V of the far future if the last one does not serve.
+    /// Recomputes the long-range V unless the cached one is still valid.
     fn solve_far(&mut self, machines: u32, present: Layout, outlook: &Outlook) {
         let number = self.prices.index(present);
-        let serves = |solved: &Solved| {
+        let is_valid = |solved: &Solved| {
             let space = &solved.space;
             (space.lowest == 0 || space.lowest + 6 <= machines)
                 && machines + 4 <= space.highest
                 && space.layouts.contains(&number)
-                && self.are_tolls(&solved.tolls)
+                && self.tolls_match(&solved.tolls)
                 && distance(&solved.outlook, outlook) < 0.05
         };
-        if self.solved.as_ref().is_some_and(serves) {
+        if self.solved.as_ref().is_some_and(is_valid) {
             return;
         }
-        let space =
-            Space::new(&mut self.prices, self.interval_s, machines, present, self.all_up_to, &self.aim);
+        let space = Space::new(
+            &mut self.prices,
+            self.interval_s,
+            machines,
+            present,
+            self.pruning_threshold,
+            &self.aim,
+        );
         let mut far = vec![vec![0.0; space.states()]];
-        let coming = space.coming(&self.prices, &mut self.hits, outlook, self.timing, space.all(), None);
+        let transitions =
+            space.transitions(&self.prices, &mut self.hits, outlook, self.timing, space.all(), None);
         for h in 0..self.horizon {
-            far.push(space.before(self.timing, &coming, &far[h]));
+            far.push(space.before(self.timing, &transitions, &far[h]));
         }
         let tolls = self.aim.tolls().to_vec();
         self.solved = Some(Solved { outlook: outlook.clone(), space, tolls, far });
     }
 
-    /// Works out V with `horizon` intervals to go, the first of them with chances of their own, for the numbers of machines `among`.
-    /// With `present` only for what a choice may come to from there.
+    /// Computes V over `horizon` intervals for the machine counts `among`, using `outlook` for the first. If
+    /// `present` is given, only states reachable from it are computed.
     fn solve_near(
         &mut self,
         outlook: &Outlook,
@@ -307,22 +316,24 @@ impl<'a> Stochastic<'a> {
         present: Option<Layout>,
     ) {
         let Some(Solved { space, far, .. }) = &self.solved else { return };
-        let values = &far[horizon - NEAR];
-        let coming = space.coming(&self.prices, &mut self.hits, outlook, self.timing, among, present);
-        self.near = space.before(self.timing, &coming, values);
+        let values = &far[horizon - NEAR_INTERVALS];
+        let transitions =
+            space.transitions(&self.prices, &mut self.hits, outlook, self.timing, among, present);
+        self.near = space.before(self.timing, &transitions, values);
     }
 }
 
-/// Total variation between two outlooks: losses plus gains.
+/// Returns the total variation distance between two outlooks, summed over preemptions and arrivals.
 fn distance(a: &Outlook, b: &Outlook) -> f64 {
-    let apart = |a: &[f64], b: &[f64]| -> f64 {
+    let total_variation = |a: &[f64], b: &[f64]| -> f64 {
         let at = |chances: &[f64], k: usize| chances.get(k).copied().unwrap_or(0.0);
         (0..a.len().max(b.len())).map(|k| (at(a, k) - at(b, k)).abs()).sum::<f64>() / 2.0
     };
-    apart(&a.lost, &b.lost) + apart(&a.gained, &b.gained)
+    total_variation(&a.lost, &b.lost) + total_variation(&a.gained, &b.gained)
 }
 
-/// What an interval may bring to `machines`: (chance, lost, machines after); nothing goes above `highest`.
+/// Returns an interval's outcomes as (probability, preemptions, resulting machine count), with the count
+/// capped at `highest`.
 fn draws(outlook: &Outlook, machines: u32, highest: u32) -> Vec<(f64, u32, u32)> {
     let mut all = Vec::new();
     for (lost, &lose) in outlook.lost.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! The programme against one that tries everything, and what its short cuts rest on.
+//! Tests of the planners against exhaustive search, and of the bounds used for pruning.
 
 use super::*;
 use crate::account::total_ms;
@@ -8,13 +8,13 @@ use crate::profile::{Profile, synthetic};
 use dunlin_rng::stream;
 use std::collections::HashMap;
 
-/// Intervals with losses and gains, drawn with `seed`.
-fn path(seed: u64, machines: u32, most: u32) -> Vec<Interval> {
+/// Returns random intervals with preemptions and arrivals.
+fn path(seed: u64, machines: u32, capacity: u32) -> Vec<Interval> {
     let mut rng = stream(seed, "path", &[]);
     let mut before = machines;
     let each = (0..12).map(|_| {
         let removed = if rng.below(3) == 0 { (rng.below(6) as u32).min(before) } else { 0 };
-        let added = if rng.below(3) == 0 { (rng.below(4) as u32).min(most - before) } else { 0 };
+        let added = if rng.below(3) == 0 { (rng.below(4) as u32).min(capacity - before) } else { 0 };
         let interval = Interval { before, added, removed };
         before = interval.after();
         interval
@@ -22,36 +22,37 @@ fn path(seed: u64, machines: u32, most: u32) -> Vec<Interval> {
     each.collect()
 }
 
-/// The most samples that can be trained along `path`, every way to every layout tried.
-fn tried(costs: &CostModel, standing: Standing, path: &[Interval]) -> f64 {
+/// Returns the maximum samples along `path`, without pruning.
+fn exhaustive_search(costs: &CostModel, standing: Standing, path: &[Interval]) -> f64 {
     let all: Vec<Layout> =
         std::iter::once(Layout::IDLE).chain(costs.profile().layouts().iter().copied()).collect();
     let mut known: HashMap<Step, f64> = HashMap::new();
-    let mut ways = vec![(standing.layout, 0.0, standing.owed_ms)];
+    let mut plans = vec![(standing.layout, 0.0, standing.owed_ms)];
     for interval in path {
         let mut next: HashMap<(Layout, bool), (f64, f64)> = HashMap::new();
         let fits = |layout: &&Layout| !layout.is_idle() && layout.machines() <= interval.after();
         let wanted: Vec<Layout> = all.iter().filter(fits).copied().collect();
-        for &(from, samples, owed_ms) in &ways {
+        for &(from, samples, owed_ms) in &plans {
             for &to in if wanted.is_empty() { &[Layout::IDLE] } else { &wanted[..] } {
                 let step = Step { machines: interval.before, lost: interval.removed, from, to };
                 let cost_ms = *known.entry(step).or_insert_with(|| costs.expected_ms(step));
                 let left = 60.0 - total_ms(costs, owed_ms, to, cost_ms, step.change()) / 1000.0;
                 let rate = costs.profile().samples_per_second(to);
-                let way = (samples + rate * left.max(0.0), (-left * 1000.0).max(0.0));
-                let slot = next.entry((to, way.1 > 0.0)).or_insert(way);
-                if (way.0, -way.1) > (slot.0, -slot.1) {
-                    *slot = way;
+                let partial = (samples + rate * left.max(0.0), (-left * 1000.0).max(0.0));
+                let slot = next.entry((to, partial.1 > 0.0)).or_insert(partial);
+                if (partial.0, -partial.1) > (slot.0, -slot.1) {
+                    *slot = partial;
                 }
             }
         }
-        ways = next.into_iter().map(|((layout, _), (samples, owed_ms))| (layout, samples, owed_ms)).collect();
+        plans =
+            next.into_iter().map(|((layout, _), (samples, owed_ms))| (layout, samples, owed_ms)).collect();
     }
-    ways.into_iter().map(|way| way.1).fold(0.0, f64::max)
+    plans.into_iter().map(|partial| partial.1).fold(0.0, f64::max)
 }
 
 #[test]
-fn the_best_plan_is_found_though_not_every_way_is_tried() {
+fn pruned_search_matches_exhaustive_search() {
     let bert = Profile::built_in("bert").unwrap();
     for (profile, machines, rules, seeds) in [
         (&bert, 30, Rules::Published, 1..4),
@@ -65,10 +66,10 @@ fn the_best_plan_is_found_though_not_every_way_is_tried() {
             for owed_ms in [0.0, 5000.0] {
                 let standing = Standing { layout: profile.best(machines), owed_ms };
                 let found = Planner::new(&costs, 60.0).plan(standing, &path).samples;
-                let wanted = tried(&costs, standing, &path);
+                let wanted = exhaustive_search(&costs, standing, &path);
                 assert!(
                     wanted > 0.0 && (found / wanted - 1.0).abs() < 1e-12,
-                    "{} seed {seed}: {found} samples, {wanted} by trying everything",
+                    "{} seed {seed}: {found} samples, {wanted} by exhaustive search",
                     profile.name
                 );
             }
@@ -77,7 +78,7 @@ fn the_best_plan_is_found_though_not_every_way_is_tried() {
 }
 
 #[test]
-fn no_change_costs_less_than_what_ways_are_left_out_by() {
+fn pruning_bounds_never_exceed_the_cost() {
     for name in ["bert", "resnet152", "gpt-6.7b"] {
         let profile = Profile::built_in(name).unwrap();
         let lists = [(Rules::Published, false), (Rules::Corrected, false), (Rules::Corrected, true)];
@@ -89,11 +90,12 @@ fn no_change_costs_less_than_what_ways_are_left_out_by() {
                 let machines = prices.layouts()[from].machines() + 2;
                 let row = prices.of(machines, lost.min(machines), from, &all);
                 for (&to, cost_ms) in all.iter().zip(row).filter(|(to, _)| **to != from) {
-                    let least = prices.least(lost.min(machines), from, to);
+                    let lower_bound = prices.lower_bound(lost.min(machines), from, to);
                     let layouts = prices.layouts();
-                    let what = format!("{name} {rules:?} {} to {} lost {lost}", layouts[from], layouts[to]);
-                    assert!(least <= cost_ms, "{what}: {least} of {cost_ms} ms");
-                    assert!(prices.least_of_all(to) <= least, "{what}");
+                    let context =
+                        format!("{name} {rules:?} {} to {} lost {lost}", layouts[from], layouts[to]);
+                    assert!(lower_bound <= cost_ms, "{context}: {lower_bound} of {cost_ms} ms");
+                    assert!(prices.global_lower_bound(to) <= lower_bound, "{context}");
                 }
             }
         }
@@ -101,7 +103,7 @@ fn no_change_costs_less_than_what_ways_are_left_out_by() {
 }
 
 #[test]
-fn a_price_is_the_same_alone_and_in_a_row() {
+fn cached_costs_match_direct_costs() {
     let profile = synthetic(40).unwrap();
     let costs = CostModel::new(&profile);
     let mut prices = Prices::new(&costs);
@@ -117,7 +119,7 @@ fn a_price_is_the_same_alone_and_in_a_row() {
 }
 
 #[test]
-fn few_layouts_of_a_large_table_serve_nearly_as_well_as_all() {
+fn pruning_layouts_loses_little_value() {
     let sizes: [f64; 4] = [0.5, 0.25, 0.15, 0.1];
     let side: Vec<f64> = std::iter::once(0.8).chain(sizes.map(|size| 0.2 * size)).collect();
     let outlooks = vec![Outlook { lost: side.clone(), gained: side }; 12];
@@ -126,14 +128,14 @@ fn few_layouts_of_a_large_table_serve_nearly_as_well_as_all() {
     for (timing, machines) in [(Timing::BeforeDraw, 104), (Timing::BeforeDraw, 71), (Timing::AfterDraw, 96)] {
         let planner = Stochastic::new(Prices::new(&costs), 60.0, 12, timing);
         let mut all = planner.clone().considering(usize::MAX);
-        let mut few = planner;
+        let mut pruned = planner;
         let certain = [Interval { before: machines, added: 0, removed: 2 }];
         let certain = if timing == Timing::BeforeDraw { &[][..] } else { &certain };
         let standing = Standing { layout: profile.best(machines - 3), owed_ms: 0.0 };
-        let best = few.candidates(standing, machines, certain, &outlooks)[0].samples;
+        let best = pruned.candidates(standing, machines, certain, &outlooks)[0].samples;
         let wanted = all.candidates(standing, machines, certain, &outlooks)[0].samples;
-        assert!(few.considered() <= 80, "{} layouts considered", few.considered());
-        assert!(all.considered() > 2 * few.considered(), "{} layouts in all", all.considered());
+        assert!(pruned.considered() <= 80, "{} layouts considered", pruned.considered());
+        assert!(all.considered() > 2 * pruned.considered(), "{} layouts in all", all.considered());
         assert!(best >= 0.98 * wanted, "{timing:?} {machines}: {best} samples, {wanted} with all layouts");
     }
 }

@@ -1,4 +1,4 @@
-//! Deciders that plan along one path of numbers of machines, or along none.
+//! Policies that use a point forecast or no forecast.
 
 use super::{Decider, Decision, Sight};
 use crate::Interval;
@@ -7,20 +7,21 @@ use crate::cost::CostModel;
 use crate::forecast::Forecaster;
 use crate::plan::Planner;
 
-/// Intervals the plan looks ahead; the published plans come closest to 12.
+/// Planning horizon, in intervals. 12 best reproduces the published plans.
 const HORIZON: usize = 12;
 
-/// The published planner along a forecast path.
+/// A policy that runs the published planner on a point forecast.
 pub struct Planned<'a> {
     forecaster: Box<dyn Forecaster>,
     planner: Planner<'a>,
     costs: &'a CostModel,
-    /// A change must gain so many seconds of training.
+    /// Minimum gain, in seconds of training, that justifies a layout change.
     hysteresis_s: f64,
 }
 
 impl<'a> Planned<'a> {
-    /// Along the path of `forecaster`; a change must gain `hysteresis_s` seconds of training.
+    /// Creates a policy that uses `forecaster` and changes layout only to gain at least `hysteresis_s`
+    /// seconds of training.
     pub fn new(
         forecaster: Box<dyn Forecaster>,
         costs: &'a CostModel,
@@ -69,13 +70,13 @@ impl Decider for Planned<'_> {
     }
 }
 
-/// The best layout for the machines that are known to be there.
+/// A greedy policy that selects the fastest layout for the known machines.
 pub struct BestNow<'a> {
     costs: &'a CostModel,
 }
 
 impl<'a> BestNow<'a> {
-    /// It looks at the profile alone.
+    /// Creates the policy. It uses only the profile of `costs`.
     pub fn new(costs: &'a CostModel) -> BestNow<'a> {
         BestNow { costs }
     }

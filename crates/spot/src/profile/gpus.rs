@@ -1,44 +1,48 @@
 //! Machines with several GPUs.
 //!
-//! A profile is measured on GPUs; a trace counts machines. A machine of N GPUs is lost whole, so *its GPUs serve one pipeline*: N stages
-//! in a row. Losing it costs one pipeline at most, where one GPU in each of N pipelines would cost up to N, and what neighbouring
-//! stages send each other stays inside. A pipeline of P stages takes ceil(P / N) machines, the last of which may have GPUs to
-//! spare; only where a pipeline is shorter than a machine (P <= N) does a machine hold several, floor(N / P) of them, whole.
+//! A profile is measured per GPU, but a trace counts machines. All N GPUs of a machine are preempted
+//! together, so they hold N consecutive stages of *one* pipeline. A preemption then breaks at most one
+//! pipeline instead of up to N, and traffic between those stages stays local. A pipeline of P stages takes
+//! ceil(P / N) machines, and the last may have spare GPUs. If P <= N, a machine holds floor(N / P) complete
+//! pipelines.
 //!
-//! For the planner a machine is then one stage that cannot be divided: layouts are A x Q, A rows of Q = ceil(P / N) machines each.
-//! Machines are drawn uniformly, so what is left of every such stage is multivariate hypergeometric as before, and every
-//! expectation stays exact. A machine holds the layers of its GPUs; what it has it need not fetch, what its GPUs pass on to each other
-//! is free, and what it lacks comes over its one link.
+//! The planner treats a machine as one indivisible stage, so a layout is A rows of Q = ceil(P / N) machines.
+//! Victims are drawn uniformly, so survivors remain multivariate hypergeometric and all expectations remain
+//! exact. A machine holds the layers of all its GPUs. Transfers within it are free, and missing layers arrive
+//! over its single link.
 
 use super::Profile;
 use crate::{Error, Layout, Result};
 use std::collections::BTreeMap;
 
-/// Most GPUs of a machine.
-const MOST_GPUS: u32 = 64;
+/// Maximum number of GPUs per machine.
+const MAX_GPUS: u32 = 64;
 
 impl Profile {
-    /// The same for machines of `gpus` GPUs, which cost that many times as much; layouts are then rows x machines of a row, and
-    /// [`Profile::on_gpus`] says what they are in GPUs. Throughput is as the table says for the GPUs.
+    /// Returns the profile for machines with `gpus` GPUs, at `gpus` times the price. Layouts become rows x
+    /// machines per row, and [`Profile::on_gpus`] converts them to the GPU layouts that determine throughput.
     ///
-    /// Layouts beside those of the table ([`Profile::with_shapes`]) are left out. Of the P that take Q > 1 machines the largest is taken; of those that fit into one machine the fastest.
+    /// Simulated layouts ([`Profile::with_shapes`]) are dropped. Among depths that need the same number Q > 1
+    /// of machines, the largest is used; among those that fit on one machine, the fastest.
     ///
     /// # Errors
-    /// No GPU, more than 64; no layout that is allowed and fits.
+    /// Returns [`Error::Usage`] unless `gpus` is 1 to 64, and [`Error::Data`] if no allowed layout fits.
     ///
     /// # Examples
     /// ```
     /// use dunlin_spot::{Layout, profile::Profile};
     /// let gpt = Profile::built_in("gpt-1.5b").unwrap().with_gpus(4).unwrap();
-    /// assert_eq!(gpt.best(8), Layout::new(4, 2)); // four rows of two machines:
-    /// assert_eq!(gpt.on_gpus(Layout::new(4, 2)), Layout::new(4, 8)); // four pipelines of eight stages
+    /// assert_eq!(gpt.best(8), Layout::new(4, 2)); // Four rows of two machines.
+    /// assert_eq!(gpt.on_gpus(Layout::new(4, 2)), Layout::new(4, 8)); // Four pipelines of eight stages.
     /// ```
     pub fn with_gpus(&self, gpus: u32) -> Result<Profile> {
         if gpus == 1 {
             return Ok(self.clone());
         }
-        if gpus == 0 || gpus > MOST_GPUS {
-            return Err(Error::usage(format!("{gpus} GPUs in a machine; from 1 to {MOST_GPUS} are allowed")));
+        if gpus == 0 || gpus > MAX_GPUS {
+            return Err(Error::usage(format!(
+                "{gpus} GPUs per machine is out of range: expected 1 to {MAX_GPUS}"
+            )));
         }
         let plain = self.without_shapes();
         let (allowed, measured) = (
@@ -61,12 +65,12 @@ impl Profile {
         Ok(profile)
     }
 
-    /// GPUs of a machine.
+    /// Returns the number of GPUs per machine.
     pub fn gpus(&self) -> u32 {
         self.gpus
     }
 
-    /// Pipelines and stages of a layout of machines: the layout itself where a machine has one GPU.
+    /// Converts a machine layout to a GPU layout. They are equal with one GPU per machine.
     pub fn on_gpus(&self, layout: Layout) -> Layout {
         if self.gpus == 1 {
             return layout;
@@ -75,7 +79,7 @@ impl Profile {
         self.on_gpus.get(&layout).copied().unwrap_or(whole)
     }
 
-    /// What each layout of machines is in GPUs, of those in `all`.
+    /// Maps each machine layout to its GPU layout in `all`.
     fn rows(&self, gpus: u32, all: &[Layout]) -> BTreeMap<Layout, Layout> {
         let machines = |layout: &Layout| layout.stages.div_ceil(gpus);
         let deepest = |wanted: u32| {
@@ -98,7 +102,7 @@ impl Profile {
         rows
     }
 
-    /// Stages of a pipeline that takes so many machines: all rows of as many are of one kind, but for those of one machine.
+    /// Returns the depth of a pipeline that spans `machines` machines. It is unique unless `machines` is 1.
     pub(super) fn stages_on(&self, machines: u32) -> u32 {
         let row = self.on_gpus.iter().find(|(row, _)| row.stages == machines);
         row.map_or(machines * self.gpus, |(_, real)| real.stages)
@@ -112,7 +116,7 @@ mod tests {
     use crate::profile::BUILT_IN;
 
     #[test]
-    fn one_gpu_is_what_it_always_was() {
+    fn one_gpu_leaves_the_profile_unchanged() {
         for (name, _) in BUILT_IN {
             let plain = Profile::built_in(name).unwrap();
             let one = plain.with_gpus(1).unwrap();

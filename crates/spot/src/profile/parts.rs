@@ -1,30 +1,30 @@
-//! The parts of a profile that are tables of constants.
+//! The tables of constants in a profile.
 
 use crate::Layout;
 use serde::Deserialize;
 
-/// What is wrong, in words; the caller adds the place.
+/// A validation result. The caller adds the location to the message.
 type Checked = std::result::Result<(), String>;
 
-/// Beyond this no constant means anything, and sums and products of them might be no numbers.
-pub(super) const MOST: f64 = 1e15;
+/// Upper bound on all constants, which keeps their sums and products finite.
+pub(super) const MAX_AMOUNT: f64 = 1e15;
 
 pub(super) fn is_amount(value: f64) -> bool {
-    (0.0..=MOST).contains(&value)
+    (0.0..=MAX_AMOUNT).contains(&value)
 }
 
-/// Dollars for one machine and hour.
+/// Prices in dollars per machine-hour.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Dollars {
-    /// A machine that may be taken away.
+    /// The spot price.
     pub spot: f64,
-    /// A machine that stays.
+    /// The on-demand price.
     pub on_demand: f64,
 }
 
 impl Default for Dollars {
-    /// p3.2xlarge.
+    /// Returns the prices of AWS p3.2xlarge.
     fn default() -> Dollars {
         Dollars { spot: 0.918, on_demand: 3.06 }
     }
@@ -35,7 +35,10 @@ impl Dollars {
         if is_amount(self.spot) && is_amount(self.on_demand) {
             return Ok(());
         }
-        Err(format!("dollars_per_hour are {} and {}, 0 to {MOST:e} is wanted", self.spot, self.on_demand))
+        Err(format!(
+            "dollars_per_hour are {} and {}; expected 0 to {MAX_AMOUNT:e}",
+            self.spot, self.on_demand
+        ))
     }
 }
 
@@ -46,13 +49,13 @@ pub struct Allowed {
     /// Numbers of stages; empty means all.
     #[serde(default)]
     stages: Vec<u32>,
-    /// The fewest pipelines.
+    /// Minimum number of pipelines.
     #[serde(default)]
     min_pipelines: u32,
 }
 
 impl Allowed {
-    pub(super) fn holds(&self, layout: Layout) -> bool {
+    pub(super) fn allows(&self, layout: Layout) -> bool {
         let stages = self.stages.is_empty() || self.stages.contains(&layout.stages);
         stages && layout.pipelines >= self.min_pipelines
     }
@@ -62,71 +65,71 @@ impl Allowed {
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Layers {
-    /// How many there are.
+    /// Number of layers.
     count: usize,
-    /// Parameters of each.
+    /// Parameters per layer.
     parameters: f64,
 }
 
 impl Layers {
-    /// `count` layers of so many parameters.
+    /// Creates `count` layers with `parameters` parameters each.
     pub(super) fn new(count: usize, parameters: f64) -> Layers {
         Layers { count, parameters }
     }
 }
 
-/// The parameters of every layer.
-pub(super) fn expand(runs: &[Layers], most: usize) -> std::result::Result<Vec<f64>, String> {
+/// Returns the parameter count of each layer.
+pub(super) fn expand(runs: &[Layers], max_layers: usize) -> std::result::Result<Vec<f64>, String> {
     let total = runs.iter().try_fold(0usize, |sum, run| sum.checked_add(run.count)).unwrap_or(usize::MAX);
-    if total == 0 || total > most {
-        return Err(format!("the model has {total} layers, 1 to {most} is wanted"));
+    if total == 0 || total > max_layers {
+        return Err(format!("the model has {total} layers; expected 1 to {max_layers}"));
     }
     if let Some(run) = runs.iter().find(|run| !is_amount(run.parameters)) {
-        return Err(format!("a layer has {} parameters, 0 to {MOST:e} is wanted", run.parameters));
+        return Err(format!("a layer has {} parameters; expected 0 to {MAX_AMOUNT:e}", run.parameters));
     }
     Ok(runs.iter().flat_map(|run| std::iter::repeat_n(run.parameters, run.count)).collect())
 }
 
-/// How the time to make communication groups grows.
+/// How the time to create communication groups scales with the layout.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Groups {
-    /// D + P + 1 + D P groups, so long each.
+    /// A fixed time for each of the D + P + 1 + D P groups.
     ByGroup {
-        /// A group when machines join, milliseconds.
+        /// Milliseconds per group when machines join.
         add_ms: f64,
-        /// A group when machines leave.
+        /// Milliseconds per group when machines leave.
         remove_ms: f64,
     },
-    /// D P machines, so long each.
+    /// A fixed time for each of the D P machines.
     ByMachine {
-        /// A machine when machines join, milliseconds.
+        /// Milliseconds per machine when machines join.
         add_ms: f64,
-        /// A machine when machines leave.
+        /// Milliseconds per machine when machines leave.
         remove_ms: f64,
     },
     /// A step function of D.
     ByPipelines {
-        /// (from so many pipelines on, milliseconds), rising.
+        /// (minimum pipelines, milliseconds), in ascending order.
         steps: Vec<(u32, f64)>,
-        /// Times so much when machines join.
+        /// Multiplier applied when machines join.
         add_factor: f64,
     },
 }
 
-/// Constants of migration, milliseconds (Parcae's code; `../shared/papers/dsmlr-and-parcae.md` B5).
+/// Migration constants in milliseconds, as defined in Parcae's released code.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Costs {
-    /// Work of each process at any change.
+    /// Per-process overhead of any change.
     pub process_ms: f64,
-    /// Finding each other, when machines join.
+    /// Rendezvous time when machines join.
     pub rendezvous_ms: f64,
-    /// More of that, particular to the model.
+    /// Additional model-specific time when machines join.
     pub extra_add_ms: f64,
-    /// The fixed part of making groups.
+    /// The fixed part of creating groups.
     pub base_group_ms: f64,
-    /// The growing part.
+    /// The layout-dependent part of creating groups.
     pub groups: Groups,
     /// Building a stage of the model, by the number of stages.
     pub build_ms: std::collections::BTreeMap<u32, f64>,
@@ -135,7 +138,7 @@ pub struct Costs {
 }
 
 impl Default for Costs {
-    /// For a profile that says nothing: sockets that need no global groups, a second to build.
+    /// Returns the defaults for a profile that specifies no costs.
     fn default() -> Costs {
         Costs {
             process_ms: 240.0,
@@ -174,17 +177,18 @@ impl Costs {
             return Ok(());
         }
         Err(format!(
-            "costs: every time is 0 to {MOST:e} milliseconds; build_ms and steps are not empty and rise"
+            "costs: every time must be 0 to {MAX_AMOUNT:e} milliseconds, and build_ms and steps must be \
+             nonempty and ascending"
         ))
     }
 
-    /// Building a stage when there are `stages`: the entry of the nearest number of stages in the table.
+    /// Returns the time to build a stage, from the table entry whose depth is nearest to `stages`.
     pub fn build_ms(&self, stages: u32) -> f64 {
         let nearest = self.build_ms.iter().min_by_key(|entry| entry.0.abs_diff(stages));
         nearest.map_or(0.0, |(_, ms)| *ms)
     }
 
-    /// Every constant times `factor`: for studies of how much they matter.
+    /// Returns a copy with every time multiplied by `factor`, for sensitivity studies.
     pub fn scaled(&self, factor: f64) -> Costs {
         let mut costs = self.clone();
         for ms in [
@@ -207,17 +211,17 @@ impl Costs {
     }
 }
 
-/// Time of a transfer between two machines: a measured table, straight between its points, in proportion to the
-/// bytes beyond the last.
+/// Transfer time between two machines. It interpolates linearly between measurements and is proportional to
+/// size beyond the last.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(transparent)]
 pub struct Network {
-    /// (bytes, microseconds), bytes rising.
+    /// (bytes, microseconds), ascending in bytes.
     rows: Vec<(f64, f64)>,
 }
 
 impl Default for Network {
-    /// 10 Gb/s with 0.14 ms to start.
+    /// Returns a 10 Gb/s network with 0.14 ms of latency.
     fn default() -> Network {
         Network { rows: vec![(0.0, 140.0), (1e9, 1_116_000.0)] }
     }
@@ -226,7 +230,7 @@ impl Default for Network {
 impl Network {
     pub(super) fn check(&self) -> Checked {
         let rising = self.rows.windows(2).all(|pair| pair[0].0 < pair[1].0);
-        // Beyond the last row times grow in proportion: its bytes are divided by.
+        // Extrapolation divides by the last row's size.
         let long = self.rows.last().is_some_and(|row| row.0 >= 1.0);
         if rising
             && long
@@ -236,11 +240,12 @@ impl Network {
             return Ok(());
         }
         Err(format!(
-            "network: at least two rows [bytes, microseconds], bytes rising to 1 or more, every number 0 to {MOST:e}"
+            "network: expected at least two rows [bytes, microseconds], with sizes ascending to 1 or \
+             more and all values from 0 to {MAX_AMOUNT:e}"
         ))
     }
 
-    /// Milliseconds for `bytes` from one machine to another; 0 for nothing.
+    /// Returns the time to transfer `bytes` in milliseconds, or 0 for an empty transfer.
     pub fn transfer_ms(&self, bytes: f64) -> f64 {
         if bytes <= 0.0 {
             return 0.0;

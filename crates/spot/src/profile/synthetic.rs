@@ -1,34 +1,34 @@
-//! A profile of any size, made of a formula.
+//! Synthetic profiles of any size.
 
 use super::{File, Profile, for_transformers};
 use crate::profile::{Allowed, Costs, Dollars, Layers, MAX_MACHINES, Network};
 use crate::{Error, Result};
 
-/// Layers of the model, and parameters of each: 1.5 billion in all.
+/// Number of layers and parameters per layer, 1.5 billion in total.
 const LAYERS: (u32, f64) = (48, 31.25e6);
-/// Samples of a step and of a pass.
+/// Global batch size and micro-batch size.
 const BATCH: (u32, u32) = (1024, 1);
-/// Seconds of one machine for one sample.
+/// Seconds per sample on one machine.
 const SAMPLE_S: f64 = 0.25;
-/// Seconds of each stage's hand-over for a sample.
-const HAND_OVER_S: f64 = 0.004;
-/// Seconds to sum the gradients of all parameters over many pipelines, if one machine held them all.
-const SUM_S: f64 = 9.6;
-/// Fewest and most stages.
+/// Seconds per sample to send activations between stages.
+const SEND_S: f64 = 0.004;
+/// Seconds to all-reduce the whole model's gradients over many pipelines.
+const ALL_REDUCE_S: f64 = 9.6;
+/// Minimum and maximum depth.
 const STAGES: (u32, u32) = (4, 48);
 
-/// A model of 1.5 billion parameters in 48 layers on up to `machines` machines, with a smooth law for its speed:
-/// D pipelines of P stages train B samples in
+/// Returns a profile for a model of 1.5 billion parameters in 48 layers on up to `machines` machines. D
+/// pipelines of P stages train B samples in
 ///
 /// ```text
 /// t(D, P) = (ceil(B / D) + P - 1) (0.25 / P + 0.004) + 9.6 / P (D - 1) / D   seconds,   B = 1024, 4 <= P <= 48
 /// ```
 ///
-/// (every sample through a pipeline, filling and draining it, and the sum of the gradients over pipelines). More pipelines than samples
-/// are not in the table. Costs of migration are the default ones, the network has 10 Gb/s.
+/// The terms cover the pipeline passes, including fill and drain, and the gradient all-reduce. Layouts with
+/// more pipelines than samples are omitted. Migration costs are the defaults, on a 10 Gb/s network.
 ///
 /// # Errors
-/// Fewer machines than 4, or more than [`MAX_MACHINES`].
+/// Returns [`Error::Usage`] if `machines` is below 4 or above [`MAX_MACHINES`].
 ///
 /// # Examples
 /// ```
@@ -39,7 +39,7 @@ const STAGES: (u32, u32) = (4, 48);
 pub fn synthetic(machines: u32) -> Result<Profile> {
     if !(STAGES.0..=MAX_MACHINES).contains(&machines) {
         return Err(Error::usage(format!(
-            "a synthetic profile of {machines} machines; {} to {MAX_MACHINES} are allowed",
+            "a synthetic profile of {machines} machines is out of range: expected {} to {MAX_MACHINES}",
             STAGES.0
         )));
     }
@@ -66,13 +66,13 @@ pub fn synthetic(machines: u32) -> Result<Profile> {
         shapes: Default::default(),
     };
     let name = file.name.clone();
-    Profile::check(file, &name).map_err(|what| Error::data(format!("profile {name}: {what}")))
+    Profile::check(file, &name).map_err(|problem| Error::data(format!("profile {name}: {problem}")))
 }
 
-/// Samples per second.
+/// Returns the throughput in samples per second.
 fn rate(pipelines: u32, stages: u32) -> f64 {
     let passes = f64::from(BATCH.0.div_ceil(pipelines) + stages - 1);
-    let deep = f64::from(stages);
-    let sum = SUM_S / deep * f64::from(pipelines - 1) / f64::from(pipelines);
-    f64::from(BATCH.0) / (passes * (SAMPLE_S / deep + HAND_OVER_S) + sum)
+    let depth = f64::from(stages);
+    let sum = ALL_REDUCE_S / depth * f64::from(pipelines - 1) / f64::from(pipelines);
+    f64::from(BATCH.0) / (passes * (SAMPLE_S / depth + SEND_S) + sum)
 }

@@ -6,47 +6,47 @@ use crate::profile::{Allowed, Costs, Dollars, Layers, Network};
 /// The columns of the table; others may follow.
 const COLUMNS: [&str; 7] = ["model", "global_batch", "micro_batch", "dp", "pp", "iter_ms", "samples_per_s"];
 
-/// Reads the rows of `model`, or of the only model there is.
+/// Reads the rows for `model`. If it is `None`, the table must contain a single model.
 pub(super) fn parse(text: &str, model: Option<&str>) -> Result<File, String> {
     let mut lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
-    let (_, head) = lines.next().ok_or("it is empty; JSON or CSV is wanted")?;
+    let (_, head) = lines.next().ok_or("the file is empty; expected JSON or CSV")?;
     let head: Vec<&str> = head.split(',').map(str::trim).collect();
     if !head.starts_with(&COLUMNS) {
-        return Err(format!("line 1: the columns are {}; {} are wanted", head.join(","), COLUMNS.join(",")));
+        return Err(format!("line 1: the columns are {}; expected {}", head.join(","), COLUMNS.join(",")));
     }
     let mut file: Option<File> = None;
     for (number, line) in lines {
         let fields: Vec<&str> = line.split(',').map(str::trim).collect();
-        let wrong = |what: String| format!("line {}: {what}", number + 1);
+        let at_line = |problem: String| format!("line {}: {problem}", number + 1);
         if fields.len() < COLUMNS.len() {
-            return Err(wrong(format!("{} fields, {} are wanted", fields.len(), COLUMNS.len())));
+            return Err(at_line(format!("{} fields; expected {}", fields.len(), COLUMNS.len())));
         }
         if model.is_some_and(|model| model != fields[0]) {
             continue;
         }
-        let whole = |at: usize| {
+        let integer = |at: usize| {
             fields[at]
                 .parse::<u32>()
-                .map_err(|_| wrong(format!("{} is {}, a whole number is wanted", COLUMNS[at], fields[at])))
+                .map_err(|_| at_line(format!("{} is {}; expected an integer", COLUMNS[at], fields[at])))
         };
         let rate: f64 = fields[6]
             .parse()
-            .map_err(|_| wrong(format!("samples_per_s is {}, a number is wanted", fields[6])))?;
+            .map_err(|_| at_line(format!("samples_per_s is {}; expected a number", fields[6])))?;
         let file = match &mut file {
             Some(file) => file,
-            None => file.insert(empty(fields[0], whole(1)?, whole(2)?)),
+            None => file.insert(empty(fields[0], integer(1)?, integer(2)?)),
         };
         if file.name != fields[0] {
-            return Err(wrong(format!(
-                "it is about {}, the lines before about {}; --model says which to take",
+            return Err(at_line(format!(
+                "found model {} after rows for {}; select one with --model",
                 fields[0], file.name
             )));
         }
-        file.throughput.push((whole(3)?, whole(4)?, rate));
+        file.throughput.push((integer(3)?, integer(4)?, rate));
     }
     let mut file = file.ok_or_else(|| match model {
-        Some(model) => format!("no line is about {model}"),
-        None => "no line after the first".to_string(),
+        Some(model) => format!("no rows for model {model}"),
+        None => "no rows after the header".to_string(),
     })?;
     if file.layers.is_empty() {
         let deepest = file.throughput.iter().map(|row| row.1).max().unwrap_or(1);
@@ -55,7 +55,7 @@ pub(super) fn parse(text: &str, model: Option<&str>) -> Result<File, String> {
     Ok(file)
 }
 
-/// A profile without throughput: the built-in one of that name, or constants.
+/// Returns a profile without throughputs, based on the built-in profile of that name or on defaults.
 fn empty(name: &str, global_batch: u32, micro_batch: u32) -> File {
     let built_in = BUILT_IN.iter().find(|(known, _)| *known == name);
     let built_in = built_in.and_then(|(_, text)| serde_json::from_str::<File>(text).ok());

@@ -1,13 +1,12 @@
-//! New traces that are like a given one. Every generator is fitted to an [`Availability`] and makes as many new ones as
-//! there are seeds; same seed, same trace.
+//! Synthetic traces fitted to a reference [`Availability`]. The same seed always yields the same trace.
 //!
-//! | generator | what it keeps of the given trace |
+//! | Generator | Properties preserved |
 //! |---|---|
-//! | [`Poisson`] | how often machines come and how soon they go, one by one |
-//! | [`Batched`] | how often some come or go, and how many at once |
-//! | [`Diurnal`] | a daily rise and fall, and how fast it is followed |
-//! | [`Zones`] | losses of many at once, all in one zone |
-//! | [`Bootstrap`] | everything within a stretch of intervals; stretches are put together anew |
+//! | [`Poisson`] | arrival and preemption rates of individual machines |
+//! | [`Batched`] | event rates and batch sizes |
+//! | [`Diurnal`] | the daily cycle and the rate of reversion to it |
+//! | [`Zones`] | correlated preemptions within one zone |
+//! | [`Bootstrap`] | all structure within a block of intervals |
 
 mod bootstrap;
 mod diurnal;
@@ -25,14 +24,14 @@ use super::{Availability, Change, Event, MOST_INTERVALS, Trace};
 use crate::{Error, Interval, Result};
 use dunlin_rng::stream;
 
-/// Fits to a trace and makes a new one: trace, capacity, intervals, seed.
+/// Fits and generates a trace from (reference, capacity, intervals, seed).
 type Make = fn(&Availability, u32, usize, u64) -> Result<Trace>;
 
-/// A generator by its word.
+/// A named trace generator.
 pub struct Generator {
-    /// The word for it on the command line.
+    /// The command-line name.
     pub name: &'static str,
-    /// What it does, in one line.
+    /// A one-line description.
     pub summary: &'static str,
     make: Make,
 }
@@ -41,33 +40,33 @@ pub struct Generator {
 pub const GENERATORS: &[Generator] = &[
     Generator {
         name: "poisson",
-        summary: "machines come and go one by one, at the trace's rates",
+        summary: "independent arrivals and preemptions at the trace's rates",
         make: |like, capacity, length, seed| {
             named(&Poisson::fit(like, capacity).generate(length, seed), seed)
         },
     },
     Generator {
         name: "batched",
-        summary: "several at once, in batches of the trace's sizes",
+        summary: "batched arrivals and preemptions with the trace's batch sizes",
         make: |like, capacity, length, seed| {
             named(&Batched::fit(like, capacity).generate(length, seed), seed)
         },
     },
     Generator {
         name: "diurnal",
-        summary: "around a level that rises and falls with the day",
+        summary: "fluctuation around a daily cycle",
         make: |like, capacity, length, seed| {
             named(&Diurnal::fit(like, capacity).generate(length, seed), seed)
         },
     },
     Generator {
         name: "zones",
-        summary: "three zones; losses of many at once strike one of them",
+        summary: "three zones, with correlated preemptions within a zone",
         make: |like, capacity, length, seed| Zones::fit(like, capacity, 3).generate(length, seed),
     },
     Generator {
         name: "bootstrap",
-        summary: "stretches of the trace itself, put together anew",
+        summary: "resampled blocks of the trace",
         make: |like, capacity, length, seed| {
             named(&Bootstrap::fit(like, capacity).generate(length, seed), seed)
         },
@@ -75,77 +74,81 @@ pub const GENERATORS: &[Generator] = &[
 ];
 
 impl Generator {
-    /// The generator called `name`.
+    /// Looks up a generator by name.
     ///
     /// # Errors
-    /// [`Error::Usage`] with the names there are.
+    /// Returns [`Error::Usage`] if the name is unknown.
     pub fn named(name: &str) -> Result<&'static Generator> {
         let names = || GENERATORS.iter().map(|generator| generator.name).collect::<Vec<_>>().join(", ");
         let found = GENERATORS.iter().find(|generator| generator.name == name);
-        found.ok_or_else(|| Error::usage(format!("no generator `{name}`; there are {}", names())))
+        found.ok_or_else(|| Error::usage(format!("unknown generator `{name}`: expected one of {}", names())))
     }
 
-    /// A new trace of `intervals` intervals, like `like`, with never more than `capacity` machines.
+    /// Generates a trace of `intervals` intervals that resembles `like` and has at most `capacity` machines.
     ///
     /// # Errors
-    /// [`Error::Usage`] if `like` is empty, the capacity below its highest number, or the new trace too long.
+    /// Returns [`Error::Usage`] if `like` is empty or exceeds `capacity`, or if `intervals` is out of range.
     pub fn generate(&self, like: &Availability, capacity: u32, intervals: usize, seed: u64) -> Result<Trace> {
         if like.intervals.is_empty() || intervals == 0 {
-            return Err(Error::usage("a trace to be like, and a new one, need at least one interval"));
+            return Err(Error::usage(
+                "the reference trace and the generated trace each need at least one interval",
+            ));
         }
         if capacity < like.highest() {
             return Err(Error::usage(format!(
-                "capacity {capacity}; the trace has {} at times",
+                "capacity {capacity} is below the trace's peak of {} machines",
                 like.highest()
             )));
         }
         if intervals as u64 > MOST_INTERVALS {
-            return Err(Error::usage(format!("{intervals} intervals; at most {MOST_INTERVALS}")));
+            return Err(Error::usage(format!("{intervals} intervals exceed the limit of {MOST_INTERVALS}")));
         }
         (self.make)(like, capacity, intervals, seed)
     }
 }
 
-/// Gives the machines of `numbers` names, `node1`, `node2`, ...: none is used twice, and those that go are drawn from
-/// those that are there. Within an interval machines go before others come, all at its start.
+/// Converts counts to a trace with the unique machine names `node1`, `node2`, and so on. Victims are drawn
+/// from the machines present. Events occur at the start of their interval, with preemptions before arrivals.
 ///
 /// # Errors
-/// [`Error::Usage`] if more than [`MOST_INTERVALS`] machines come or go.
+/// Returns [`Error::Usage`] if there are more than [`MOST_INTERVALS`] events.
 pub fn named(numbers: &Availability, seed: u64) -> Result<Trace> {
     let events: u64 = numbers.intervals.iter().map(|i| u64::from(i.added) + u64::from(i.removed)).sum();
     if events > MOST_INTERVALS {
-        return Err(Error::usage(format!("{events} events; at most {MOST_INTERVALS} are given names")));
+        return Err(Error::usage(format!(
+            "{events} events exceed the limit of {MOST_INTERVALS} for a trace with machine names"
+        )));
     }
     let mut rng = stream(seed, "trace-names", &[]);
-    let mut naming = Naming::default();
+    let mut builder = TraceBuilder::default();
     for _ in 0..numbers.intervals.first().map_or(0, |first| first.before) {
-        naming.add(0, None);
+        builder.add(0, None);
     }
     for (at, interval) in (0u64..).zip(&numbers.intervals) {
         let ms = numbers.interval_ms.saturating_mul(at);
         let first = interval.removed.min(interval.before);
         for _ in 0..first {
-            naming.remove(ms, rng.below(naming.present.len()));
+            builder.remove(ms, rng.below(builder.present.len()));
         }
         for _ in 0..interval.added {
-            naming.add(ms, None);
+            builder.add(ms, None);
         }
         for _ in first..interval.removed.min(interval.before + interval.added) {
-            naming.remove(ms, rng.below(naming.present.len()));
+            builder.remove(ms, rng.below(builder.present.len()));
         }
     }
-    Trace::new(naming.events, numbers.interval_ms.saturating_mul(numbers.intervals.len() as u64))
+    Trace::new(builder.events, numbers.interval_ms.saturating_mul(numbers.intervals.len() as u64))
 }
 
-/// Machines with names, as events are made.
+/// A builder of events that assigns machine names.
 #[derive(Default)]
-struct Naming {
+struct TraceBuilder {
     events: Vec<Event>,
     present: Vec<(String, Option<String>)>,
     names: u64,
 }
 
-impl Naming {
+impl TraceBuilder {
     fn add(&mut self, ms: u64, zone: Option<String>) {
         self.names += 1;
         let machine = format!("node{}", self.names);
@@ -153,21 +156,21 @@ impl Naming {
         self.present.push((machine, zone));
     }
 
-    /// The one at place `at` of `present` goes; the last one takes its place.
+    /// Removes the machine at index `at` of `present`, moving the last one into its place.
     fn remove(&mut self, ms: u64, at: usize) {
         let (machine, zone) = self.present.swap_remove(at);
         self.events.push(Event { ms, change: Change::Remove, machine, zone });
     }
 }
 
-/// What is common to a trace and those made from it.
+/// The parameters that generated traces share with their reference.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Frame {
     /// Length of an interval, milliseconds.
     pub interval_ms: u64,
     /// Machines at the end of the first interval.
     pub start: u32,
-    /// Most machines.
+    /// Maximum number of machines.
     pub capacity: u32,
 }
 
@@ -177,8 +180,8 @@ impl Frame {
         Frame { interval_ms: like.interval_ms, start, capacity: capacity.max(like.highest()) }
     }
 
-    /// Intervals from `change(interval, machines)` -> (added, removed), as far as there are machines and room. The first
-    /// interval brings the machines of the start.
+    /// Builds intervals from `change(interval, machines)`, which returns (added, removed). Counts are clamped
+    /// between zero and the capacity. The first interval adds the initial machines.
     fn walk(&self, length: usize, mut change: impl FnMut(usize, u32) -> (u32, u32)) -> Availability {
         let mut before = 0;
         let intervals = (0..length).map(|at| {
@@ -193,12 +196,12 @@ impl Frame {
     }
 }
 
-/// The intervals after the first: that one brings the machines of the start.
-fn later(like: &Availability) -> &[Interval] {
+/// Returns all intervals except the first, which only adds the initial machines.
+fn after_first(like: &Availability) -> &[Interval] {
     like.intervals.get(1..).unwrap_or_default()
 }
 
-/// `part / whole`, or 0 of nothing.
-fn share(part: f64, whole: f64) -> f64 {
+/// Returns `part / whole`, or 0 if `whole` is 0.
+fn ratio(part: f64, whole: f64) -> f64 {
     if whole > 0.0 { part / whole } else { 0.0 }
 }

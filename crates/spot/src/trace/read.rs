@@ -1,15 +1,18 @@
-//! Readers. The form is found out from the first row.
+//! Trace readers. The format is auto-detected from the first row.
 //!
-//! | form | a row | what stands for |
+//! | Format | Row | Meaning |
 //! |---|---|---|
-//! | event rows | `ms,add\|remove,machine[,zone]` | one machine comes or goes |
-//! | minutes | `minute,count[,added,removed]` | machines at the end of the minute, and what happened in it |
-//! | polls | `date,time,count` or `date time,count` | machines at that moment |
-//! | JSON series | `{"metadata": {"gap_seconds": 600}, "data": [4, 4, 3]}` or `[4, 4, 3]` | machines every gap |
+//! | event rows | `ms,add\|remove,machine[,zone]` | one arrival or preemption |
+//! | minutes | `minute,count[,added,removed]` | the count at the end of a minute, and its changes |
+//! | polls | `date,time,count` or `date time,count` | the count at that moment |
+//! | JSON series | `{"metadata": {"gap_seconds": 600}, "data": [4, 4, 3]}` or `[4, 4, 3]` | counts at a fixed spacing |
 //!
-//! The text may be packed, in any encoding, with any separator and with quotes. Lines that are empty or start with `#` are
-//! passed over. Names of columns, if they are those of the table above, tell the order; other columns are then left out.
-//! Event rows and minutes must be in order; polls may go back in time: they are sorted, of equal times the last one counts, and [`Source::notes`] says so.
+//! Compression, encoding, separator and quoting are auto-detected. Empty lines and lines starting with `#`
+//! are skipped. A header with the names above determines the column order, and other columns are then
+//! ignored.
+//!
+//! Event rows and minutes must be in time order. Polls are sorted, the last poll for a timestamp wins, and
+//! [`Source::notes`] reports both corrections.
 
 mod events;
 mod minutes;
@@ -24,22 +27,22 @@ pub(crate) use polls::{days, time_of_day};
 use std::io::BufRead;
 pub(crate) use table::{Table, read_text};
 
-/// The interval of the forms that have none of their own, milliseconds.
+/// The default interval for formats that specify none, in milliseconds.
 pub const MINUTE_MS: u64 = 60_000;
 
-/// Whole numbers up to this are exact as doubles: 2^53.
-const MOST_EXACT: f64 = 9_007_199_254_740_992.0;
+/// The limit up to which `f64` represents integers exactly: 2^53.
+const MAX_EXACT_INTEGER: f64 = 9_007_199_254_740_992.0;
 
-/// Most milliseconds of an interval: 31 years, so that no product of intervals overflows.
-const MOST_INTERVAL_MS: u64 = 1_000_000_000_000;
+/// Maximum interval length in milliseconds (31 years), which prevents overflow in products.
+const MAX_INTERVAL_MS: u64 = 1_000_000_000_000;
 
-/// What a reader is told.
+/// Options for reading a trace.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// Milliseconds between the numbers of a bare JSON array, and the interval that polls are put into. Default: an
-    /// error for the array, a minute for polls.
+    /// The spacing of a bare JSON array, which requires it, and the interval for polls, which defaults to one
+    /// minute. In milliseconds.
     pub interval_ms: Option<u64>,
-    /// Most machines that can be there; more are an error. Default: [`MOST_MACHINES`].
+    /// Maximum machine count; a larger count is an error. Default: [`MOST_MACHINES`].
     pub capacity: Option<u32>,
 }
 
@@ -48,39 +51,39 @@ impl ReadOptions {
         self.capacity.unwrap_or(MOST_MACHINES).min(MOST_MACHINES)
     }
 
-    /// Refuses more machines than there can be.
+    /// Rejects a count above the capacity.
     fn check(&self, count: u64) -> std::result::Result<u32, String> {
         let capacity = self.capacity();
         let fits = u32::try_from(count).ok().filter(|count| *count <= capacity);
-        fits.ok_or_else(|| format!("{count} machines; at most {capacity} can be there"))
+        fits.ok_or_else(|| format!("{count} machines exceed the capacity of {capacity}"))
     }
 }
 
-/// What a file held: names, or numbers alone.
+/// The contents of a trace file.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Content {
-    /// Every machine by name.
+    /// Events of named machines.
     Events(Trace),
-    /// Numbers only.
+    /// Machine counts only.
     Counts(Availability),
 }
 
-/// What was read.
+/// A parsed trace file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Source {
-    /// Which form it was: "event rows", "minutes", "polls" or "JSON series".
+    /// The detected format: "event rows", "minutes", "polls" or "JSON series".
     pub form: &'static str,
-    /// What it held.
+    /// The parsed data.
     pub content: Content,
-    /// What was put right while reading, in words for the user.
+    /// User-facing notes on corrections made while reading.
     pub notes: Vec<String>,
 }
 
 impl Source {
-    /// Cut into intervals of `interval_ms`; see [`Trace::availability`] and [`Availability::resample`].
+    /// Returns the counts in intervals of `interval_ms`.
     ///
     /// # Errors
-    /// Those of the two.
+    /// Returns the errors of [`Trace::availability`] or [`Availability::resample`].
     pub fn availability(&self, interval_ms: u64) -> Result<Availability> {
         match &self.content {
             Content::Events(trace) => trace.availability(interval_ms),
@@ -89,27 +92,28 @@ impl Source {
     }
 }
 
-/// A form made of rows: takes one after another. Errors are the end of a sentence that begins with file and line.
+/// A parser for a row-based format. The caller prefixes its errors with the file and line.
 trait Rows {
     fn row(&mut self, fields: &[&str]) -> std::result::Result<(), String>;
     fn finish(self: Box<Self>) -> std::result::Result<Source, String>;
 }
 
-/// Reads a trace of any form. `name` is for messages.
+/// Reads a trace in any supported format. `name` identifies the input in errors.
 ///
 /// # Errors
-/// [`Error::Data`] with file, line, what was given and what is allowed; [`Error::Usage`] for an interval that cannot be.
+/// Returns [`Error::Data`] with the file and line if the input is invalid, and [`Error::Usage`] if the
+/// interval is out of range.
 pub fn read(reader: impl BufRead, name: &str, options: &ReadOptions) -> Result<Source> {
     if let Some(interval_ms) =
-        options.interval_ms.filter(|interval| !(1..=MOST_INTERVAL_MS).contains(interval))
+        options.interval_ms.filter(|interval| !(1..=MAX_INTERVAL_MS).contains(interval))
     {
         return Err(Error::usage(format!(
-            "an interval of {interval_ms} ms; from 1 to {MOST_INTERVAL_MS} are allowed"
+            "an interval of {interval_ms} ms is out of range: expected 1 to {MAX_INTERVAL_MS}"
         )));
     }
     let (text, notes) = read_text(reader, name)?;
     let mut source = if text.trim_start().starts_with(['{', '[']) {
-        series::read(text.trim(), options).map_err(|wrong| Error::data(format!("{name}: {wrong}")))?
+        series::read(text.trim(), options).map_err(|invalid| Error::data(format!("{name}: {invalid}")))?
     } else {
         read_table(&Table::new(&text, name)?, name, options)?
     };
@@ -118,7 +122,7 @@ pub fn read(reader: impl BufRead, name: &str, options: &ReadOptions) -> Result<S
 }
 
 fn read_table(table: &Table, name: &str, options: &ReadOptions) -> Result<Source> {
-    let wrong = |at: usize, wrong: String| Error::data(format!("{name}:{at}: {wrong}"));
+    let invalid = |at: usize, invalid: String| Error::data(format!("{name}:{at}: {invalid}"));
     let order = order(table.names());
     let mut rows: Option<Box<dyn Rows>> = None;
     for row in table.rows() {
@@ -129,39 +133,39 @@ fn read_table(table: &Table, name: &str, options: &ReadOptions) -> Result<Source
             _ => row.fields.iter().map(String::as_str).collect(),
         };
         if rows.is_none() {
-            let known = form_of(&fields, options);
-            rows = Some(known.ok_or_else(|| wrong(row.line, unknown(table.line(row.line))))?);
+            let known = detect_format(&fields, options);
+            rows = Some(known.ok_or_else(|| invalid(row.line, unknown(table.line(row.line))))?);
         }
         if let Some(rows) = &mut rows {
-            rows.row(&fields).map_err(|text| wrong(row.line, text))?;
+            rows.row(&fields).map_err(|text| invalid(row.line, text))?;
         }
     }
     let (at, first) = table.first_line();
     match rows {
         Some(rows) => rows.finish().map_err(|text| Error::data(format!("{name}: {text}"))),
         None if first.is_empty() => Err(Error::data(format!("{name}: no rows; a trace needs at least one"))),
-        None => Err(wrong(at, format!("no rows after `{}`", shown(first)))),
+        None => Err(invalid(at, format!("no rows after `{}`", excerpt(first)))),
     }
 }
 
-/// Names of columns of the forms made of rows; the last of each may be absent.
+/// The required and optional column names of each row-based format.
 const COLUMNS: [(&[&str], &[&str]); 3] = [
     (&["ms", "change", "machine"], &["zone"]),
     (&["minute", "count"], &["added", "removed"]),
     (&["date", "time", "count"], &[]),
 ];
 
-/// Where the columns of a form stand, if `names` has them.
+/// Returns the column indices of the first format that matches `names`.
 fn order(names: &[String]) -> Option<Vec<usize>> {
-    let place = |wanted: &&str| names.iter().position(|name| name.eq_ignore_ascii_case(wanted));
+    let position = |wanted: &&str| names.iter().position(|name| name.eq_ignore_ascii_case(wanted));
     COLUMNS.iter().find_map(|(needed, others)| {
-        let mut order: Vec<usize> = needed.iter().map(place).collect::<Option<_>>()?;
-        order.extend(others.iter().map(place).collect::<Option<Vec<_>>>().unwrap_or_default());
+        let mut order: Vec<usize> = needed.iter().map(position).collect::<Option<_>>()?;
+        order.extend(others.iter().map(position).collect::<Option<Vec<_>>>().unwrap_or_default());
         Some(order)
     })
 }
 
-fn form_of(fields: &[&str], options: &ReadOptions) -> Option<Box<dyn Rows>> {
+fn detect_format(fields: &[&str], options: &ReadOptions) -> Option<Box<dyn Rows>> {
     let is_number = |field: &&str| number(field, Decimals::Point).is_some();
     let is_word = |field: &str| field.starts_with(|c: char| c.is_ascii_alphabetic());
     match fields {
@@ -178,26 +182,29 @@ fn form_of(fields: &[&str], options: &ReadOptions) -> Option<Box<dyn Rows>> {
 
 fn unknown(row: &str) -> String {
     format!(
-        "`{}` is no row of a trace; `ms,add|remove,machine[,zone]`, `minute,count[,added,removed]`, \
-         `date,time,count` with the date as 2024-05-31, or a JSON series are",
-        shown(row)
+        "`{}` is not a trace row: expected `ms,add|remove,machine[,zone]`, \
+         `minute,count[,added,removed]`, `date,time,count` with a date such as 2024-05-31, or a JSON \
+         series",
+        excerpt(row)
     )
 }
 
-/// The user's text, cut where it is long.
-pub(crate) fn shown(text: &str) -> String {
+/// Truncates user input for an error message.
+pub(crate) fn excerpt(text: &str) -> String {
     let cut: String = text.chars().take(60).collect();
     if cut.len() < text.len() { format!("{cut}...") } else { cut }
 }
 
-/// A whole number, at least 0, also written `60000.0`, `6E+04` or `60,000`. `60.000` may be either sixty or sixty thousand.
-fn whole(field: &str, what: &str) -> std::result::Result<u64, String> {
-    let is_unclear = field.rsplit_once('.').is_some_and(|(_, decimals)| decimals.len() == 3);
-    let is_whole = |value: &f64| value.fract() == 0.0 && (0.0..=MOST_EXACT).contains(value) && !is_unclear;
-    let spelled = || number(field, Decimals::Point).filter(is_whole).map(|value| value as u64);
+/// Parses a nonnegative integer, also accepting `60000.0`, `6E+04` and `60,000`. Rejects `60.000`, which
+/// could mean sixty or sixty thousand.
+fn integer(field: &str, what: &str) -> std::result::Result<u64, String> {
+    let is_ambiguous = field.rsplit_once('.').is_some_and(|(_, decimals)| decimals.len() == 3);
+    let is_integer =
+        |value: &f64| value.fract() == 0.0 && (0.0..=MAX_EXACT_INTEGER).contains(value) && !is_ambiguous;
+    let spelled = || number(field, Decimals::Point).filter(is_integer).map(|value| value as u64);
     field
         .parse()
         .ok()
         .or_else(spelled)
-        .ok_or_else(|| format!("{what} `{}`; a whole number, at least 0, is needed", shown(field)))
+        .ok_or_else(|| format!("{what} `{}` is invalid: expected a nonnegative integer", excerpt(field)))
 }

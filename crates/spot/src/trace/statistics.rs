@@ -1,61 +1,61 @@
-//! What a trace is like, in numbers.
+//! Summary statistics of a trace.
 
 use super::{Availability, Trace};
 use crate::{Interval, Result};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Most lags of an autocorrelation.
+/// Maximum autocorrelation lag.
 const LAGS: usize = 12;
 
-/// Facts of a trace. Machines that are there from the start on (those of the first interval) are in `additions`, but in
-/// no batch.
+/// Summary statistics of a trace. The first interval's machines count toward `additions` but not toward batch
+/// statistics.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Statistics {
     /// Length of an interval, milliseconds.
     pub interval_ms: u64,
     /// Number of intervals.
     pub intervals: usize,
-    /// Mean number of machines over time: of a [`Trace`] up to its last event, of numbers alone over all intervals.
+    /// Time-averaged machine count: up to the last event for a [`Trace`], and over all intervals otherwise.
     pub time_average: f64,
-    /// Fewest machines at the end of an interval.
+    /// Minimum end-of-interval count.
     pub lowest: u32,
-    /// Most machines at the end of an interval.
+    /// Maximum end-of-interval count.
     pub highest: u32,
-    /// Machines that came or went.
+    /// Total arrivals and preemptions.
     pub events: u64,
-    /// Machines that came, those at the start among them.
+    /// Total arrivals, including the initial machines.
     pub additions: u64,
-    /// Machines that are there in the first interval.
+    /// Machines present in the first interval.
     pub at_start: u32,
-    /// Machines that were taken away.
+    /// Total preemptions.
     pub removals: u64,
-    /// Intervals in which some came, the first apart.
+    /// Number of intervals with arrivals, excluding the first.
     pub addition_intervals: usize,
-    /// Intervals in which some were taken away.
+    /// Number of intervals with preemptions.
     pub removal_intervals: usize,
-    /// How often so many came in one interval, the first apart.
+    /// Histogram of arrivals per interval, excluding the first.
     pub addition_sizes: BTreeMap<u32, u64>,
-    /// How often so many were taken away in one interval.
+    /// Histogram of preemptions per interval.
     pub removal_sizes: BTreeMap<u32, u64>,
-    /// Intervals from one with a removal to the next such: how often each.
+    /// Histogram of the gaps between intervals with preemptions.
     pub removal_gaps: BTreeMap<u32, u64>,
-    /// Correlation of the change (added less removed) of an interval with that 1, 2, ... intervals later, the first
-    /// interval apart; zeros if nothing changes.
+    /// Autocorrelation of the net change at lags 1, 2, ..., excluding the first interval. All zeros if
+    /// nothing changes.
     pub autocorrelation: Vec<f64>,
 }
 
 impl Statistics {
-    /// Of a trace with names, in intervals of `interval_ms`.
+    /// Computes the statistics of `trace` in intervals of `interval_ms`.
     ///
     /// # Errors
-    /// Those of [`Trace::availability`].
+    /// Returns the errors of [`Trace::availability`].
     pub fn of_trace(trace: &Trace, interval_ms: u64) -> Result<Statistics> {
         let statistics = Statistics::of(&trace.availability(interval_ms)?);
         Ok(Statistics { time_average: trace.time_average(), ..statistics })
     }
 
-    /// Of numbers alone.
+    /// Computes the statistics of machine counts.
     pub fn of(availability: &Availability) -> Statistics {
         let intervals = &availability.intervals;
         let rest = intervals.get(1..).unwrap_or_default();
@@ -64,7 +64,7 @@ impl Statistics {
         let (additions, removals): (u64, u64) =
             (sum(|interval| interval.added), sum(|interval| interval.removed));
         let lost_in: Vec<usize> = (0..intervals.len()).filter(|at| intervals[*at].removed > 0).collect();
-        let addition_sizes = sizes(rest.iter().map(|interval| interval.added));
+        let addition_sizes = histogram(rest.iter().map(|interval| interval.added));
         let changes: Vec<f64> =
             rest.iter().map(|interval| f64::from(interval.added) - f64::from(interval.removed)).collect();
         Statistics {
@@ -80,23 +80,24 @@ impl Statistics {
             addition_intervals: addition_sizes.values().sum::<u64>() as usize,
             removal_intervals: lost_in.len(),
             addition_sizes,
-            removal_sizes: sizes(intervals.iter().map(|interval| interval.removed)),
-            removal_gaps: sizes(lost_in.windows(2).map(|pair| (pair[1] - pair[0]) as u32)),
+            removal_sizes: histogram(intervals.iter().map(|interval| interval.removed)),
+            removal_gaps: histogram(lost_in.windows(2).map(|pair| (pair[1] - pair[0]) as u32)),
             autocorrelation: autocorrelation(&changes, LAGS),
         }
     }
 }
 
-/// How often each number above 0 occurs.
-fn sizes(numbers: impl Iterator<Item = u32>) -> BTreeMap<u32, u64> {
-    let mut sizes = BTreeMap::new();
+/// Returns a histogram of the positive values.
+fn histogram(numbers: impl Iterator<Item = u32>) -> BTreeMap<u32, u64> {
+    let mut histogram = BTreeMap::new();
     for number in numbers.filter(|number| *number > 0) {
-        *sizes.entry(number).or_insert(0) += 1;
+        *histogram.entry(number).or_insert(0) += 1;
     }
-    sizes
+    histogram
 }
 
-/// r_l = sum_t (x_t - m)(x_(t+l) - m) / sum_t (x_t - m)^2, for l from 1 to `lags` and below the length.
+/// Returns r_l = sum_t (x_t - m)(x_(t+l) - m) / sum_t (x_t - m)^2 for each lag l from 1 to `lags` that is
+/// less than the length.
 pub fn autocorrelation(values: &[f64], lags: usize) -> Vec<f64> {
     let mean = values.iter().sum::<f64>() / values.len().max(1) as f64;
     let products = |lag: usize| -> f64 {

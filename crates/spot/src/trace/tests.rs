@@ -1,7 +1,7 @@
 use super::generate::{Batched, Bootstrap, Diurnal, GENERATORS, Generator, Poisson, named};
 use super::*;
 
-/// Minute by minute, the spot trace that everything is checked on.
+/// The per-minute sample trace.
 const P3: &str = include_str!("../../data/p3_minutes.csv");
 
 fn parse(text: &str) -> Result<Source> {
@@ -12,7 +12,7 @@ fn p3() -> Availability {
     parse(P3).unwrap().availability(60_000).unwrap()
 }
 
-/// The text of a shared file, or nothing and a word about it.
+/// Returns the text of an external data file, or logs that the test is skipped.
 fn shared(path: &str) -> Option<String> {
     let path = format!("{}/../../../shared/data/spot/{path}", env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(&path);
@@ -23,49 +23,49 @@ fn shared(path: &str) -> Option<String> {
 }
 
 #[test]
-fn the_facts_of_the_p3_trace() {
-    let facts = Statistics::of(&p3());
-    assert_eq!((facts.intervals, facts.lowest, facts.highest), (683, 10, 32));
-    assert_eq!((facts.events, facts.additions, facts.at_start), (344, 177, 18));
-    assert_eq!((facts.removals, facts.removal_intervals), (167, 79));
-    let sizes: Vec<(u32, u64)> = facts.removal_sizes.clone().into_iter().collect();
+fn p3_trace_has_known_statistics() {
+    let statistics = Statistics::of(&p3());
+    assert_eq!((statistics.intervals, statistics.lowest, statistics.highest), (683, 10, 32));
+    assert_eq!((statistics.events, statistics.additions, statistics.at_start), (344, 177, 18));
+    assert_eq!((statistics.removals, statistics.removal_intervals), (167, 79));
+    let sizes: Vec<(u32, u64)> = statistics.removal_sizes.clone().into_iter().collect();
     assert_eq!(sizes, [(1, 39), (2, 13), (3, 15), (4, 7), (5, 1), (6, 4)]);
     assert_eq!(
-        facts.addition_sizes.iter().map(|(size, times)| u64::from(*size) * times).sum::<u64>(),
+        statistics.addition_sizes.iter().map(|(size, times)| u64::from(*size) * times).sum::<u64>(),
         177 - 18
     );
-    assert_eq!(facts.removal_gaps.values().sum::<u64>(), 78);
-    assert_eq!(facts.autocorrelation.len(), 12);
-    assert!((facts.time_average - 24.0073).abs() < 1e-3, "{}", facts.time_average);
+    assert_eq!(statistics.removal_gaps.values().sum::<u64>(), 78);
+    assert_eq!(statistics.autocorrelation.len(), 12);
+    assert!((statistics.time_average - 24.0073).abs() < 1e-3, "{}", statistics.time_average);
 }
 
 #[test]
-fn event_rows_say_the_same_as_the_minutes() {
+fn event_rows_match_minute_rows() {
     let Some(text) = shared("parcae/p3trace.csv") else { return };
     let source = parse(&text).unwrap();
     assert_eq!((source.form, source.notes.len()), ("event rows", 0));
     assert_eq!(source.availability(60_000).unwrap(), p3());
     let Content::Events(trace) = &source.content else { panic!("{:?}", source.form) };
-    let facts = Statistics::of_trace(trace, 60_000).unwrap();
-    assert!((facts.time_average - 24.03).abs() < 0.005, "{}", facts.time_average);
+    let statistics = Statistics::of_trace(trace, 60_000).unwrap();
+    assert!((statistics.time_average - 24.03).abs() < 0.005, "{}", statistics.time_average);
     let hour = trace.segment(330 * 60_000, 390 * 60_000).unwrap().availability(60_000).unwrap();
     assert_eq!(hour.counts(), p3().segment(330, 390).unwrap().counts());
 }
 
 #[test]
-fn the_traces_of_thirty_that_become_fifteen() {
+fn oobleck_traces_shrink_from_thirty_to_fifteen() {
     for (name, length) in [("10m", 601_200u64), ("30m", 0), ("1h", 0)] {
         let Some(text) = shared(&format!("oobleck/{name}.csv")) else { return };
-        let facts = Statistics::of(&parse(&text).unwrap().availability(60_000).unwrap());
-        assert_eq!((facts.at_start, facts.removals, facts.lowest), (30, 15, 15), "{name}");
+        let statistics = Statistics::of(&parse(&text).unwrap().availability(60_000).unwrap());
+        assert_eq!((statistics.at_start, statistics.removals, statistics.lowest), (30, 15, 15), "{name}");
         if length > 0 {
-            assert_eq!(facts.intervals as u64, (15 * length) / 60_000 + 1);
+            assert_eq!(statistics.intervals as u64, (15 * length) / 60_000 + 1);
         }
     }
 }
 
 #[test]
-fn every_form_is_found_out() {
+fn every_format_is_detected() {
     let cases: [(&str, &str, u64, &[u32]); 11] = [
         ("0,add,a\n60000,add,b\n", "event rows", 60_000, &[1, 2]),
         (
@@ -102,7 +102,10 @@ fn every_form_is_found_out() {
     let source = parse(cases[5].0).unwrap();
     assert_eq!(
         source.notes,
-        ["the polls go back in time at 1 row; sorted", "1 poll at equal times; the last of each counts"]
+        [
+            "the polls go back in time at 1 row; sorted",
+            "1 poll with duplicate timestamps; using the last of each"
+        ]
     );
     let options = ReadOptions { interval_ms: Some(1000), capacity: Some(3) };
     let bare = read("[1,2,3]".as_bytes(), "t", &options).unwrap();
@@ -110,17 +113,17 @@ fn every_form_is_found_out() {
 }
 
 #[test]
-fn tables_of_spreadsheets_are_read_as_such() {
-    let wanted = parse("0,add,a,z\n0,add,b,z\n180000,remove,a,z\n").unwrap().content;
+fn spreadsheet_exports_are_parsed() {
+    let expected = parse("0,add,a,z\n0,add,b,z\n180000,remove,a,z\n").unwrap().content;
     for text in [
         "\"ms\",\"change\",\"machine\",\"zone\"\n\"0\",\"add\",\"a\",\"z\"\n\"0\",\"add\",\"b\",\"z\"\n\"180000\",\"remove\",\"a\",\"z\"\n",
         "zone;machine;note;ms;change\r\nz;a;;0;add\r\nz;b;new;0;add\r\nz;a;;180000;remove\r\n;;;;\r\n",
         "ms\tchange\tmachine\tzone\t\r0\tadd\ta\tz\t\r0\tadd\tb\tz\t\r180000\tremove\ta\tz\t\r",
     ] {
-        assert_eq!(parse(text).unwrap_or_else(|error| panic!("{text}: {error}")).content, wanted, "{text}");
+        assert_eq!(parse(text).unwrap_or_else(|error| panic!("{text}: {error}")).content, expected, "{text}");
     }
     let spelled = "0.0,add,a,z\n0E+00,add,b,z\n\"180,000\",remove,a,z\n";
-    assert_eq!(parse(spelled).unwrap().content, wanted);
+    assert_eq!(parse(spelled).unwrap().content, expected);
     for odd in ["0,add,a\n180.000,remove,a\n", "0,add,a\n#REF!,remove,a\n"] {
         assert!(parse(odd).unwrap_err().to_string().contains("t.csv:2: time `"), "{odd}");
     }
@@ -133,37 +136,37 @@ fn tables_of_spreadsheets_are_read_as_such() {
     assert_eq!((source.content, &source.notes[..]), (minutes.content, &["read as utf-16le".to_string()][..]));
 }
 
-/// Each is refused, with where it is, what was given and what is allowed.
+/// Each error gives the location, the invalid value and the accepted values.
 #[test]
-fn what_is_no_trace_is_refused_in_words() {
+fn invalid_traces_give_clear_errors() {
     let long_line = format!("0,add,{}\n", "x".repeat(5000));
     let many = format!("[{}]", "1,".repeat(20) + "x");
     let cases: [(&str, &[&str]); 40] = [
         ("", &["t.csv: no rows"]),
         ("# nothing\n\n", &["t.csv: no rows"]),
         ("ms,change,node\n", &["t.csv:1", "no rows after `ms,change,node`"]),
-        ("hello world\nfoo\n", &["t.csv:2", "`foo` is no row of a trace", "date,time,count"]),
+        ("hello world\nfoo\n", &["t.csv:2", "`foo` is not a trace row", "date,time,count"]),
         ("1 2 3\n", &["t.csv:1", "`1 2 3`"]),
         ("0,add,a\n5,add,b\n4,add,c\n", &["t.csv:3", "4 ms comes after 5 ms", "sort"]),
-        ("0,add,a\n-5,remove,a\n", &["t.csv:2", "time `-5`", "at least 0"]),
+        ("0,add,a\n-5,remove,a\n", &["t.csv:2", "time `-5`", "nonnegative integer"]),
         ("-1,add,a\n", &["t.csv:1", "time `-1`"]),
-        ("0,add,a\n0,add,a\n", &["t.csv:2", "`a` is added", "there already"]),
-        ("0,add,a\n9,remove,b\n", &["t.csv:2", "`b` is removed", "not there"]),
+        ("0,add,a\n0,add,a\n", &["t.csv:2", "`a` is added", "already present"]),
+        ("0,add,a\n9,remove,b\n", &["t.csv:2", "`b` is removed", "not present"]),
         ("0,add,a\n9,remove,a\n9,remove,a\n", &["t.csv:3", "`a` is removed"]),
         ("0,add,a\n9,explode,a\n", &["t.csv:2", "`explode`", "add or remove"]),
         ("0,add,\n", &["t.csv:1", "no name"]),
         ("0,add,a\n1,add\n", &["t.csv:2", "2 columns"]),
-        ("0,add,a\n1.5,add,b\n", &["t.csv:2", "time `1.5`", "whole number"]),
+        ("0,add,a\n1.5,add,b\n", &["t.csv:2", "time `1.5`", "nonnegative integer"]),
         ("0,add,a\n99999999999999999999999,add,b\n", &["t.csv:2", "time `9999"]),
-        ("0,add,a\n10000000000001,add,b\n", &["t.csv:2", "at most 10000000000000"]),
+        ("0,add,a\n10000000000001,add,b\n", &["t.csv:2", "limit of 10000000000000"]),
         (&long_line, &["t.csv:1", "more than 4096 bytes"]),
-        ("0,2,2,0\n2,2,0,0\n", &["t.csv:2", "minute 2 comes after minute 0; 1 is needed"]),
+        ("0,2,2,0\n2,2,0,0\n", &["t.csv:2", "minute 2 comes after minute 0; expected 1"]),
         ("1,2,2,0\n0,2,0,0\n", &["t.csv:2", "minute 0"]),
         ("0,2,2,0\n1,5,1,0\n", &["t.csv:2", "count 5", "give 3"]),
         ("0,2,5,0\n", &["t.csv:1", "-3 before"]),
         ("0,2,2,0\n1,-1,0,3\n", &["t.csv:2", "count `-1`"]),
-        ("0,4000000000\n", &["t.csv:1", "4000000000 machines", "at most 1000000"]),
-        ("18446744073709551615,1\n0,1\n", &["t.csv:1", "at most 1000000000"]),
+        ("0,4000000000\n", &["t.csv:1", "4000000000 machines", "capacity of 1000000"]),
+        ("18446744073709551615,1\n0,1\n", &["t.csv:1", "limit of 1000000000"]),
         ("2024-02-30,10:00,1\n", &["t.csv:1", "date `2024-02-30`"]),
         ("2024-05-31,25:00,1\n", &["t.csv:1", "time `25:00`", "13:45"]),
         ("2024-05-31,10:00,4\n2024-05-31,10:01,many\n", &["t.csv:2", "count `many`"]),
@@ -177,45 +180,45 @@ fn what_is_no_trace_is_refused_in_words() {
         ("{\"metadata\": {\"gap_seconds\": -60}, \"data\": [1]}", &["gap_seconds -60"]),
         (
             "{\"metadata\": {\"gap_seconds\": 60}, \"data\": [1, -2]}",
-            &["number 2 of the data: -2", "at least 0"],
+            &["number 2 of the data: -2", "nonnegative integer"],
         ),
-        ("{\"metadata\": {\"gap_seconds\": 60}, \"data\": [1.5]}", &["1.5", "whole number"]),
-        ("{\"metadata\": {\"gap_seconds\": 60}, \"data\": [1e300]}", &["machines", "at most 1000000"]),
+        ("{\"metadata\": {\"gap_seconds\": 60}, \"data\": [1.5]}", &["1.5", "nonnegative integer"]),
+        ("{\"metadata\": {\"gap_seconds\": 60}, \"data\": [1e300]}", &["machines", "capacity of 1000000"]),
         (&many, &["t.csv: expected value at line 1"]),
     ];
     for (text, parts) in cases {
-        let said = parse(text).map(|source| source.form).expect_err(text).to_string();
+        let message = parse(text).map(|source| source.form).expect_err(text).to_string();
         for part in parts {
-            assert!(said.contains(part), "{text:?}: {part:?} is missing in {said:?}");
+            assert!(message.contains(part), "{text:?}: {part:?} is missing in {message:?}");
         }
     }
     let bytes = read(&b"0,add,a\n1,add,\0\xe9\n"[..], "t.csv", &ReadOptions::default());
-    assert_eq!(bytes.unwrap_err().to_string(), "t.csv: this is no text");
+    assert_eq!(bytes.unwrap_err().to_string(), "t.csv: not a text file");
     let nested = format!("{}1", "[".repeat(100_000));
     assert!(parse(&nested).is_err());
 }
 
 #[test]
-fn a_capacity_holds_for_every_form() {
+fn capacity_is_enforced_in_every_format() {
     let options = ReadOptions { interval_ms: Some(60_000), capacity: Some(2) };
     let forms =
         ["0,add,a\n0,add,b\n0,add,c\n", "0,1\n1,3\n", "2024-05-31,10:00,1\n2024-05-31,10:01,3\n", "[1, 3]"];
     for text in forms {
-        let said = read(text.as_bytes(), "t", &options).expect_err(text).to_string();
-        assert!(said.contains("3 machines") && said.contains("at most 2"), "{text:?}: {said}");
+        let message = read(text.as_bytes(), "t", &options).expect_err(text).to_string();
+        assert!(message.contains("3 machines") && message.contains("capacity of 2"), "{text:?}: {message}");
     }
     assert!(read("0,add,a\n0,add,b\n".as_bytes(), "t", &options).is_ok());
 }
 
 #[test]
-fn intervals_that_cannot_be_are_refused() {
+fn invalid_intervals_are_rejected() {
     for interval_ms in [0, u64::MAX] {
         let options = ReadOptions { interval_ms: Some(interval_ms), capacity: None };
-        assert!(read("[1, 2]".as_bytes(), "t", &options).unwrap_err().to_string().contains("from 1 to"));
+        assert!(read("[1, 2]".as_bytes(), "t", &options).unwrap_err().to_string().contains("expected 1 to"));
     }
     let source = parse("0,add,a\n9000000000000,remove,a\n").unwrap();
     assert!(source.availability(0).unwrap_err().to_string().contains("at least 1"));
-    assert!(source.availability(1000).unwrap_err().to_string().contains("at most 10000000"));
+    assert!(source.availability(1000).unwrap_err().to_string().contains("limit of 10000000"));
     assert!(p3().segment(10, 10).is_err() && p3().segment(600, 700).is_err());
     assert!(p3().segment(20, 10).is_err());
     let Content::Events(trace) = source.content else { panic!() };
@@ -227,7 +230,7 @@ fn intervals_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn resampling_keeps_what_happened() {
+fn resampling_preserves_event_totals() {
     let minutes = p3();
     for interval_ms in [120_000, 600_000, 30_000, 45_000] {
         let other = minutes.resample(interval_ms).unwrap();
@@ -253,11 +256,11 @@ fn generated_traces_are_like_the_given_one() {
             let new = trace.availability(60_000).unwrap();
             assert_eq!(new.intervals.len(), 683);
             assert!(new.highest() <= 32, "{} {seed}", generator.name);
-            let facts = Statistics::of(&new);
-            assert_eq!(facts.at_start, 18);
-            let ratio = facts.events as f64 / seen.events as f64;
+            let statistics = Statistics::of(&new);
+            assert_eq!(statistics.at_start, 18);
+            let ratio = statistics.events as f64 / seen.events as f64;
             assert!((0.4..2.5).contains(&ratio), "{} {seed}: {ratio} of the events", generator.name);
-            means += facts.time_average / 8.0;
+            means += statistics.time_average / 8.0;
             let mut text = Vec::new();
             trace.write(&mut text).unwrap();
             let again = read(&text[..], "again", &ReadOptions::default()).unwrap();
@@ -275,17 +278,17 @@ fn generated_traces_are_like_the_given_one() {
 }
 
 #[test]
-fn a_generator_finds_its_own_settings_again() {
-    let made = Poisson { hazard: 0.01, additions: 0.2, ..Poisson::fit(&p3(), 60) };
-    let found = Poisson::fit(&made.generate(200_000, 3), 60);
+fn generators_recover_their_parameters() {
+    let original = Poisson { hazard: 0.01, additions: 0.2, ..Poisson::fit(&p3(), 60) };
+    let found = Poisson::fit(&original.generate(200_000, 3), 60);
     assert!(
         (found.hazard / 0.01 - 1.0).abs() < 0.05 && (found.additions / 0.2 - 1.0).abs() < 0.05,
         "{found:?}"
     );
-    let made = Batched::fit(&p3(), 32);
-    let found = Batched::fit(&made.generate(200_000, 3), 32);
-    assert!((found.removal_chance / made.removal_chance - 1.0).abs() < 0.1, "{found:?} {made:?}");
-    let made = Diurnal {
+    let original = Batched::fit(&p3(), 32);
+    let found = Batched::fit(&original.generate(200_000, 3), 32);
+    assert!((found.removal_chance / original.removal_chance - 1.0).abs() < 0.1, "{found:?} {original:?}");
+    let original = Diurnal {
         mean: 20.0,
         amplitude: 8.0,
         peak: 400.0,
@@ -294,7 +297,7 @@ fn a_generator_finds_its_own_settings_again() {
         churn: 0.05,
         ..Diurnal::fit(&p3(), 40)
     };
-    let found = Diurnal::fit(&made.generate(1440 * 20, 3), 40);
+    let found = Diurnal::fit(&original.generate(1440 * 20, 3), 40);
     assert!((found.mean - 20.0).abs() < 1.0 && (found.amplitude - 8.0).abs() < 1.0, "{found:?}");
     assert!((found.peak - 400.0).abs() < 40.0 && (0.03..0.3).contains(&found.pull), "{found:?}");
 }
@@ -312,7 +315,7 @@ fn a_bootstrap_of_one_block_is_the_trace_itself() {
 }
 
 #[test]
-fn machines_that_come_and_go_within_an_interval_get_names() {
+fn short_lived_machines_get_names() {
     let intervals =
         vec![Interval { before: 2, added: 3, removed: 4 }, Interval { before: 1, added: 0, removed: 0 }];
     let numbers = Availability { interval_ms: 1000, intervals };

@@ -1,30 +1,31 @@
-//! Where the machines of a trace stand.
+//! Machine counts by zone.
 
 use super::{Change, MOST_INTERVALS, Trace};
 use crate::{Error, Result};
 use std::collections::BTreeMap;
 
-/// How many machines there are in every zone at the end of every interval.
+/// The machine count in each zone at the end of each interval.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ByZone {
-    /// Names; none for machines whose zone is not known.
+    /// Zone names, with `None` for machines in an unknown zone.
     zones: Vec<Option<String>>,
     /// By interval, in the order of `zones`.
     counts: Vec<Vec<u32>>,
 }
 
 impl ByZone {
-    /// The zones that are named.
+    /// Returns the names of the known zones.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.zones.iter().flatten().map(String::as_str)
     }
 
-    /// True if the zone of some machine is not known.
+    /// Returns whether any machine's zone is unknown.
     pub fn some_unnamed(&self) -> bool {
         self.zones.contains(&None)
     }
 
-    /// Named zones with their machines at the end of interval `at`; after the last interval as at its end.
+    /// Returns each named zone's count at the end of interval `at`, or at the end of the trace if `at` is
+    /// beyond it.
     pub fn at(&self, at: usize) -> impl Iterator<Item = (&str, u32)> {
         let counts = self.counts.get(at).or(self.counts.last());
         let counts = counts.map_or(&[][..], Vec::as_slice);
@@ -33,12 +34,11 @@ impl ByZone {
 }
 
 impl Trace {
-    /// Machines of every zone at the end of every interval of `interval_ms`, as [`Trace::availability`] cuts them. A machine stands
-    /// where the row said that added it.
+    /// Returns the counts by zone, in the same intervals as [`Trace::availability`]. A machine's zone comes
+    /// from the event that added it.
     ///
     /// # Errors
-    /// [`Error::Usage`] for an interval that would cut the trace into more than
-    /// [`MOST_INTERVALS`], or of 0.
+    /// Returns [`Error::Usage`] if `interval_ms` is 0 or yields more than [`MOST_INTERVALS`] counts.
     pub fn by_zone(&self, interval_ms: u64) -> Result<ByZone> {
         let length = self.end_ms.div_ceil(interval_ms.max(1));
         let mut zones: Vec<Option<String>> = self
@@ -51,11 +51,12 @@ impl Trace {
         zones.dedup();
         if interval_ms == 0 || length.saturating_mul(zones.len() as u64) > MOST_INTERVALS {
             return Err(Error::usage(format!(
-                "{length} intervals of {interval_ms} ms and {} zones; at most {MOST_INTERVALS} numbers: take a longer interval",
+                "{length} intervals of {interval_ms} ms in {} zones exceed the limit of \
+                 {MOST_INTERVALS} counts; use a longer interval",
                 zones.len()
             )));
         }
-        let (mut now, mut stands) = (vec![0u32; zones.len()], BTreeMap::new());
+        let (mut now, mut zone_of) = (vec![0u32; zones.len()], BTreeMap::new());
         let mut counts = Vec::with_capacity(length as usize);
         for event in &self.events {
             let at = (event.ms / interval_ms) as usize;
@@ -63,8 +64,8 @@ impl Trace {
             if event.change == Change::Add {
                 let zone = zones.binary_search(&event.zone).unwrap_or(0);
                 now[zone] += 1;
-                stands.insert(&event.machine, zone);
-            } else if let Some(zone) = stands.remove(&event.machine) {
+                zone_of.insert(&event.machine, zone);
+            } else if let Some(zone) = zone_of.remove(&event.machine) {
                 now[zone] -= 1;
             }
         }

@@ -1,23 +1,23 @@
-//! Who takes which role: the assignment of surviving machines to the stages of a new layout that moves the fewest bytes.
+//! Assigns surviving machines to the stages of a new layout so that the fewest bytes move.
 //!
-//! A transportation problem: old stage s has n_s surviving machines, every new stage wants D' of them, and giving stage t to a
-//! machine of stage s saves the bytes that both hold. Both are cuts of one row of layers, so the pairs that have anything in common form
-//! a staircase: in the order of the layers each shares a stage with the one before. On it the problem is solved exactly by dynamic
-//! programming; its state is how many machines (or roles) of the shared stage are left for the pairs to come. Roles that are left
-//! over go to anybody and save nothing. O((P + P') D D').
+//! This is a transportation problem. Old stage s has n_s survivors, each new stage needs D' machines, and
+//! assigning stage t to a machine of stage s saves the bytes that the stages share. Both layouts partition
+//! the same sequence of layers, so the overlapping pairs form a staircase in which consecutive pairs share a
+//! stage. Dynamic programming solves this exactly in O((P + P') D D'); its state is the number of machines
+//! (or slots) of the shared stage left for later pairs. Unfilled slots go to any machine and save nothing.
 
 pub(in crate::cost) mod mixed;
 
-/// What must be sent, in bytes.
+/// Transfer volumes of a migration, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(in crate::cost) struct Moved {
-    /// All of it, over all machines.
+    /// The total over all machines.
     pub(in crate::cost) total: f64,
-    /// What the machine that lacks most receives.
+    /// The maximum that one machine receives.
     pub(in crate::cost) largest: f64,
-    /// What a survivor of the most wanted stage sends.
+    /// The maximum that one machine sends.
     pub(in crate::cost) sent: f64,
-    /// What nobody holds.
+    /// State that has no surviving copy.
     pub(in crate::cost) orphaned: f64,
 }
 
@@ -29,7 +29,7 @@ struct Pair {
     bytes: f64,
 }
 
-/// The node that a pair has in common with the next.
+/// The stage that a pair shares with the next pair.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Shared {
     Old,
@@ -37,23 +37,23 @@ enum Shared {
     Neither,
 }
 
-/// What moves when the survivors of the old stages become `pipelines` machines of every new stage. `old` and `new` are the ends of
-/// the stages in bytes from the first layer on. At least `handing` machines of every old stage can send, those that go included.
+/// Returns the transfer volumes for filling each new stage with `pipelines` machines. `old` and `new` are the
+/// stages' end offsets in bytes. Each old stage has at least `min_senders` senders, including draining machines.
 pub(in crate::cost) fn moved(
     old: &[f64],
     survivors: &[u32],
-    handing: u32,
+    min_senders: u32,
     new: &[f64],
     pipelines: u32,
 ) -> Moved {
     let pairs = staircase(old, new);
-    let given = assign(&pairs, survivors, pipelines);
+    let assigned = assign(&pairs, survivors, pipelines);
     let size = |stage: usize| new[stage] - if stage == 0 { 0.0 } else { new[stage - 1] };
     let mut moved =
         Moved { total: f64::from(pipelines) * new.last().copied().unwrap_or(0.0), ..Moved::default() };
     let mut wanted = vec![0.0; old.len()];
     let mut filled = vec![0; new.len()];
-    for (pair, &machines) in pairs.iter().zip(&given) {
+    for (pair, &machines) in pairs.iter().zip(&assigned) {
         moved.total -= f64::from(machines) * pair.bytes;
         filled[pair.new] += machines;
         if machines > 0 {
@@ -66,7 +66,7 @@ pub(in crate::cost) fn moved(
     let lacking = (0..new.len()).filter(|&stage| filled[stage] < pipelines);
     moved.largest = lacking.map(size).fold(moved.largest, f64::max);
     for (bytes, &senders) in wanted.iter().zip(survivors) {
-        let senders = senders.max(handing);
+        let senders = senders.max(min_senders);
         if senders == 0 {
             moved.orphaned += bytes;
         } else {
@@ -79,7 +79,7 @@ pub(in crate::cost) fn moved(
     moved
 }
 
-/// The pairs in the order of the layers.
+/// Returns the overlapping pairs in layer order.
 fn staircase(old: &[f64], new: &[f64]) -> Vec<Pair> {
     let mut pairs = Vec::with_capacity(old.len() + new.len());
     let (mut s, mut t, mut start) = (0, 0, 0.0);
@@ -94,7 +94,7 @@ fn staircase(old: &[f64], new: &[f64]) -> Vec<Pair> {
     pairs
 }
 
-/// Machines given to each pair such that the bytes saved are most.
+/// Returns the number of machines for each pair that maximizes the bytes saved.
 fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
     let capacity = |pair: &Pair, shared: Shared| match shared {
         Shared::Old => survivors[pair.old],
@@ -102,9 +102,10 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
     };
     // best[c]: bytes saved so far if at least c of the shared stage are left.
     let mut best: Vec<f64> = Vec::new();
-    // Machines given to the pair by what is to be left of the stage it shares with the next.
+    // Machines assigned to each pair, indexed by the capacity left in the stage that it shares with the next
+    // pair.
     let mut choices: Vec<u32> = Vec::with_capacity(pairs.len() * (pipelines as usize + 1));
-    // Where those of a pair begin, and whether it shares the same stage with the next as with the one before.
+    // For each pair, its offset in `choices` and whether it shares the same stage with both neighbors.
     let mut links = Vec::with_capacity(pairs.len());
     let mut after = Vec::new();
     let mut before = Shared::Neither;
@@ -119,7 +120,7 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
         let (have, want) = (capacity(pair, before), capacity(pair, other));
         let next = link(pair, pairs.get(k + 1));
         let keeps = next == before;
-        let most = if next == Shared::Neither {
+        let max_left = if next == Shared::Neither {
             0
         } else if keeps {
             have
@@ -128,7 +129,7 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
         };
         links.push((choices.len(), keeps));
         after.clear();
-        for left in 0..=most {
+        for left in 0..=max_left {
             let (limit, offset) =
                 if keeps { (want.min(have - left), left) } else { (have.min(want - left), 0) };
             let (mut top, mut taken) = (f64::NEG_INFINITY, 0);
@@ -144,25 +145,25 @@ fn assign(pairs: &[Pair], survivors: &[u32], pipelines: u32) -> Vec<u32> {
         std::mem::swap(&mut best, &mut after);
         before = next;
     }
-    read_back(pairs, &choices, &links)
+    backtrack(pairs, &choices, &links)
 }
 
-/// Machines given to each pair by the choices that were made, from the last pair back.
-fn read_back(pairs: &[Pair], choices: &[u32], links: &[(usize, bool)]) -> Vec<u32> {
+/// Recovers the assignment by backtracking from the last pair.
+fn backtrack(pairs: &[Pair], choices: &[u32], links: &[(usize, bool)]) -> Vec<u32> {
     let mut left = 0;
-    let mut given = vec![0; pairs.len()];
+    let mut assigned = vec![0; pairs.len()];
     for k in (0..pairs.len()).rev() {
         let (begin, keeps) = links[k];
-        given[k] = choices[begin + left];
-        left = given[k] as usize + if keeps { left } else { 0 };
+        assigned[k] = choices[begin + left];
+        left = assigned[k] as usize + if keeps { left } else { 0 };
         if k > 0 && link(&pairs[k - 1], pairs.get(k)) == Shared::Neither {
             left = 0;
         }
     }
-    given
+    assigned
 }
 
-/// What `pair` shares with the next.
+/// Returns the stage that `pair` shares with `next`.
 fn link(pair: &Pair, next: Option<&Pair>) -> Shared {
     match next {
         Some(next) if next.old == pair.old => Shared::Old,
@@ -184,14 +185,14 @@ mod tests {
         ends.iter().map(|&end| layers[..end].iter().sum()).collect()
     }
 
-    /// Tries every machine for every role.
-    fn brute(overlap: &dyn Fn(usize, usize) -> f64, survivors: &mut [u32], roles: &[usize]) -> f64 {
+    /// Returns the maximum bytes saved, by exhaustive search.
+    fn brute_force(overlap: &dyn Fn(usize, usize) -> f64, survivors: &mut [u32], roles: &[usize]) -> f64 {
         let Some((&role, rest)) = roles.split_first() else { return 0.0 };
-        let mut best = brute(overlap, survivors, rest);
+        let mut best = brute_force(overlap, survivors, rest);
         for stage in 0..survivors.len() {
             if survivors[stage] > 0 {
                 survivors[stage] -= 1;
-                best = best.max(overlap(stage, role) + brute(overlap, survivors, rest));
+                best = best.max(overlap(stage, role) + brute_force(overlap, survivors, rest));
                 survivors[stage] += 1;
             }
         }
@@ -212,34 +213,37 @@ mod tests {
                 |s: usize, t: usize| (old[s].min(new[t]) - start(&old, s).max(start(&new, t))).max(0.0);
             let roles: Vec<usize> = (0..q).flat_map(|t| std::iter::repeat_n(t, pipelines)).collect();
             let all = pipelines as f64 * new[q - 1];
-            let least = all - brute(&overlap, &mut survivors, &roles);
-            let ours = moved(&old, &survivors, 0, &new, pipelines as u32);
-            let given = assign(&staircase(&old, &new), &survivors, pipelines as u32);
-            assert!((ours.total - least).abs() < 1e-9, "seed {seed}: {ours:?}, least {least}, {given:?}");
+            let minimum = all - brute_force(&overlap, &mut survivors, &roles);
+            let actual = moved(&old, &survivors, 0, &new, pipelines as u32);
+            let assigned = assign(&staircase(&old, &new), &survivors, pipelines as u32);
+            assert!(
+                (actual.total - minimum).abs() < 1e-9,
+                "seed {seed}: {actual:?}, least {minimum}, {assigned:?}"
+            );
             for stage in 0..p {
                 let used: u32 = staircase(&old, &new)
                     .iter()
-                    .zip(&given)
+                    .zip(&assigned)
                     .filter(|(pair, _)| pair.old == stage)
                     .map(|x| x.1)
                     .sum();
-                assert!(used <= survivors[stage], "seed {seed}: {given:?} of {survivors:?}");
+                assert!(used <= survivors[stage], "seed {seed}: {assigned:?} of {survivors:?}");
             }
         }
     }
 
     #[test]
-    fn the_links_carry_what_is_lacking() {
+    fn transfers_cover_missing_state() {
         // Two stages of 10 bytes, two machines each; the second stage loses both of its machines.
         let moved = moved(&[10.0, 20.0], &[2, 0], 0, &[10.0, 20.0], 2);
         assert_eq!(moved, Moved { total: 20.0, largest: 10.0, sent: 0.0, orphaned: 10.0 });
-        // Those who go send it.
+        // Draining machines send the lost stage.
         let moved = super::moved(&[10.0, 20.0], &[2, 0], 2, &[10.0, 20.0], 2);
         assert_eq!((moved.sent, moved.orphaned), (5.0, 0.0));
         // One machine is left of the first stage and one of the second: both stages copy once.
         let moved = super::moved(&[10.0, 20.0], &[1, 1], 0, &[10.0, 20.0], 2);
         assert_eq!(moved, Moved { total: 20.0, largest: 10.0, sent: 10.0, orphaned: 0.0 });
-        // Nobody has anything.
+        // No machine holds any state.
         let moved = super::moved(&[], &[], 0, &[10.0, 20.0], 2);
         assert_eq!((moved.total, moved.largest, moved.orphaned), (40.0, 10.0, 20.0));
     }

@@ -1,26 +1,27 @@
-//! Who may be lost: the cases that a price is the mean of.
+//! The preemption scenarios over which migration costs are averaged.
 
-use crate::chance::Chances;
+use crate::hypergeometric::Chances;
 use crate::{Layout, Run};
 
-/// Up to so many victims among the working machines, the ways they may fall on stages are listed with their chances; more are drawn.
-const LISTED: u32 = 8;
-/// The likeliest of them that are kept, and the draws beyond.
-const KEPT: usize = 4;
-/// Numbers of working victims that are less likely than this are left out.
+/// Maximum number of active victims for which patterns are enumerated. Above it, they are sampled.
+const MAX_ENUMERATED: u32 = 8;
+/// Number of scenarios kept, whether enumerated or sampled.
+const MAX_CASES: usize = 4;
+/// Victim counts with a lower probability are ignored.
 const NEGLIGIBLE: f64 = 1e-6;
 
-/// A set of survivors and its chance.
+/// A set of survivors and its probability.
 #[derive(Clone, Debug)]
 pub(super) struct Case {
     pub(super) chance: f64,
-    /// Victims among the working machines.
+    /// Number of active machines preempted.
     pub(super) hit: u32,
-    /// Machines left of each stage.
+    /// Surviving machines in each stage.
     pub(super) survivors: Vec<u32>,
 }
 
-/// How many of `lost` victims, drawn uniformly from `machines`, work in `from`, with chances that sum to 1.
+/// Returns the normalized distribution of the number of victims active in `from`, when `lost` are drawn
+/// uniformly from `machines`.
 pub(super) fn hits(chances: &Chances, machines: u32, lost: u32, from: Layout) -> Vec<(u32, f64)> {
     let working = from.machines().min(machines);
     let lost = lost.min(machines);
@@ -31,18 +32,20 @@ pub(super) fn hits(chances: &Chances, machines: u32, lost: u32, from: Layout) ->
     hits
 }
 
-/// The cases when `hit` of the machines of `from` are lost.
+/// Returns the scenarios in which `from` loses `hit` machines.
 pub(super) fn cases(chances: &Chances, hit: u32, from: Layout) -> Vec<Case> {
     let hit = hit.min(from.machines());
-    let falls = if hit <= LISTED { listed(chances, from, hit) } else { drawn(from, hit) };
+    let falls =
+        if hit <= MAX_ENUMERATED { enumerate_cases(chances, from, hit) } else { sample_cases(from, hit) };
     falls.into_iter().map(|(chance, survivors)| Case { chance, hit, survivors }).collect()
 }
 
-/// The likeliest ways in which `hit` victims fall on the stages of `from`, with shares that sum to 1: how many stages lose 1, 2, ... is
-/// exact, which ones is drawn with a fixed seed.
-fn listed(chances: &Chances, from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
+/// Returns the most likely patterns of `hit` victims over the stages of `from`, with normalized
+/// probabilities. The number of stages that lose 1, 2, ... machines is exact; the affected stages are sampled
+/// with a fixed seed.
+fn enumerate_cases(chances: &Chances, from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
     let runs: Vec<Run> = from.runs().collect();
-    let mut ways = match runs.as_slice() {
+    let mut patterns = match runs.as_slice() {
         [] => vec![(1.0, Vec::new())],
         [run] => falls(chances, *run, hit),
         [first, rest @ ..] => {
@@ -62,60 +65,61 @@ fn listed(chances: &Chances, from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
             (fewest..=hit.min(first.machines())).flat_map(split).collect()
         }
     };
-    ways.sort_by(|a, b| b.0.total_cmp(&a.0));
-    ways.truncate(KEPT);
-    let total: f64 = ways.iter().map(|way| way.0).sum();
-    ways.iter_mut().for_each(|way| way.0 /= total);
-    ways
+    patterns.sort_by(|a, b| b.0.total_cmp(&a.0));
+    patterns.truncate(MAX_CASES);
+    let total: f64 = patterns.iter().map(|pattern| pattern.0).sum();
+    patterns.iter_mut().for_each(|pattern| pattern.0 /= total);
+    patterns
 }
 
-/// How `hit` victims may fall on the stages of a run, with chances, likeliest first.
+/// Returns patterns of `hit` victims over the stages of `run`, most likely first.
 fn falls(chances: &Chances, run: Run, hit: u32) -> Vec<(f64, Vec<u32>)> {
-    let mut ways = Vec::new();
+    let mut patterns = Vec::new();
     partitions(hit, run.pipelines.min(hit), run.stages, &mut Vec::new(), &mut |parts| {
-        ways.push((chances.falls(run.pipelines, run.stages, parts), parts.to_vec()));
+        patterns.push((chances.falls(run.pipelines, run.stages, parts), parts.to_vec()));
     });
-    ways.sort_by(|a, b| b.0.total_cmp(&a.0));
-    ways.truncate(KEPT);
+    patterns.sort_by(|a, b| b.0.total_cmp(&a.0));
+    patterns.truncate(MAX_CASES);
     let order = order(run.stages, 0);
     let survivors = |parts: &[u32]| {
         let mut left = vec![run.pipelines; run.stages as usize];
         parts.iter().zip(&order).for_each(|(part, &stage)| left[stage] -= part);
         left
     };
-    ways.iter().map(|(chance, parts)| (*chance, survivors(parts))).collect()
+    patterns.iter().map(|(chance, parts)| (*chance, survivors(parts))).collect()
 }
 
-/// All ways to write `sum` as falling parts of at most `largest`, at most `most` of them.
-fn partitions(sum: u32, largest: u32, most: u32, parts: &mut Vec<u32>, each: &mut impl FnMut(&[u32])) {
+/// Calls `each` for every partition of `sum` into at most `max_parts` nonincreasing parts no greater than
+/// `largest`.
+fn partitions(sum: u32, largest: u32, max_parts: u32, parts: &mut Vec<u32>, each: &mut impl FnMut(&[u32])) {
     if sum == 0 {
         return each(parts);
     }
-    if most == 0 {
+    if max_parts == 0 {
         return;
     }
     for part in (1..=largest.min(sum)).rev() {
         parts.push(part);
-        partitions(sum - part, part, most - 1, parts, each);
+        partitions(sum - part, part, max_parts - 1, parts, each);
         parts.pop();
     }
 }
 
-/// The stages in an order that a seed makes.
+/// Returns a seeded permutation of the stages.
 fn order(stages: u32, draw: u64) -> Vec<usize> {
     let mut order: Vec<usize> = (0..stages as usize).collect();
     dunlin_rng::stream(draw, "victims", &[u64::from(stages)]).shuffle(&mut order);
     order
 }
 
-/// Draws of `hit` working machines, each as likely.
-fn drawn(from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
+/// Returns equally weighted samples of `hit` victims among the active machines.
+fn sample_cases(from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
     let runs: Vec<Run> = from.runs().collect();
     let stages: Vec<u32> = runs.iter().flat_map(|run| vec![run.pipelines; run.stages as usize]).collect();
     // The stage of every machine.
-    let (mut seats, mut first) = (Vec::new(), 0);
+    let (mut stage_of, mut first) = (Vec::new(), 0);
     for run in &runs {
-        seats.extend((0..run.machines()).map(|machine| (first + machine % run.stages) as usize));
+        stage_of.extend((0..run.machines()).map(|machine| (first + machine % run.stages) as usize));
         first += run.stages;
     }
     let draw = |seed: usize| {
@@ -123,10 +127,10 @@ fn drawn(from: Layout, hit: u32) -> Vec<(f64, Vec<u32>)> {
         let names = [u64::from(from.pipelines), u64::from(from.stages), u64::from(hit)];
         dunlin_rng::stream(seed as u64, "victims drawn", &names).shuffle(&mut machines);
         let mut left = stages.clone();
-        machines.iter().take(hit as usize).for_each(|machine| left[seats[*machine as usize]] -= 1);
-        (1.0 / KEPT as f64, left)
+        machines.iter().take(hit as usize).for_each(|machine| left[stage_of[*machine as usize]] -= 1);
+        (1.0 / MAX_CASES as f64, left)
     };
-    (0..KEPT).map(draw).collect()
+    (0..MAX_CASES).map(draw).collect()
 }
 
 #[cfg(test)]
@@ -134,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chances_of_the_ways_sum_to_one() {
+    fn pattern_probabilities_sum_to_one() {
         let chances = Chances::new(64);
         for (layout, hit) in [(Layout::new(4, 8), 5), (Layout::new(2, 12), 8), (Layout::new(1, 6), 6)] {
             let mut sum = 0.0;
@@ -146,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn cases_lose_what_they_say() {
+    fn cases_match_their_victim_count() {
         let chances = Chances::new(64);
         for (machines, lost, from) in [
             (32, 3, Layout::new(4, 7)),

@@ -1,36 +1,37 @@
-//! One kind of event, losses or gains: how often, and how many at once.
+//! The rate and size distribution of one event type: preemptions or arrivals.
 
-use super::watch::Watch;
+use super::change_detection::ChangeDetector;
 
-/// Last ages (intervals since the last event) of the buckets; the last bucket has no end.
+/// Inclusive upper bounds of the age buckets, in intervals since the last event. One more bucket is
+/// unbounded.
 const BUCKETS: [usize; 4] = [0, 1, 4, 15];
-/// Ages that are told apart.
+/// Number of distinct ages.
 const AGES: usize = BUCKETS[BUCKETS.len() - 1] + 2;
-/// What is left of a count after an interval: half of it after 173.
-const FADE: f64 = 0.996;
-/// What is left of a size's count after an event.
-const SIZE_FADE: f64 = 0.99;
-/// Before anything is seen: chance of an event in an interval, and how many intervals that is worth.
+/// Decay factor per interval, for a half-life of 173 intervals.
+const DECAY: f64 = 0.996;
+/// Decay factor of the size counts per event.
+const SIZE_DECAY: f64 = 0.99;
+/// The prior event probability per interval, and its weight in intervals.
 const PRIOR: (f64, f64) = (0.1, 10.0);
-/// How many intervals of a bucket the chance over all buckets is worth in it.
+/// Weight, in intervals, with which each bucket shrinks toward the overall rate.
 const SHRINK: f64 = 10.0;
-/// How many events the assumed sizes (k with chance 2^-k) are worth.
+/// Weight, in events, of the size prior P(k) = 2^-k.
 const SIZE_PRIOR: f64 = 3.0;
-/// Assumed sizes end here.
-const ASSUMED: usize = 8;
-/// Larger events count as this large, so that a size costs what it should.
-const LARGEST: usize = 4096;
-/// What is kept when the trace has changed character.
-const KEPT: f64 = 0.1;
+/// Largest size in the prior.
+const MAX_PRIOR_SIZE: usize = 8;
+/// Event sizes are capped at this value to bound time and memory.
+const MAX_EVENT_SIZE: usize = 4096;
+/// Fraction of the counts retained after a regime change.
+const RETAINED_ON_CHANGE: f64 = 0.1;
 
 #[derive(Clone, Debug)]
 pub(super) struct Side {
     events: [f64; BUCKETS.len() + 1],
     exposures: [f64; BUCKETS.len() + 1],
-    /// Faded count of every size; the one of 0 stays 0.
+    /// Decayed count of each event size. Entry 0 stays 0.
     sizes: Vec<f64>,
     age: usize,
-    watch: Watch,
+    change_detection: ChangeDetector,
     changes: u32,
 }
 
@@ -43,9 +44,9 @@ impl Side {
         Side {
             events: [0.0; BUCKETS.len() + 1],
             exposures: [0.0; BUCKETS.len() + 1],
-            sizes: vec![0.0; ASSUMED + 1],
+            sizes: vec![0.0; MAX_PRIOR_SIZE + 1],
             age: AGES - 1,
-            watch: Watch::default(),
+            change_detection: ChangeDetector::default(),
             changes: 0,
         }
     }
@@ -54,28 +55,29 @@ impl Side {
         self.changes
     }
 
-    /// Takes in an interval in which `size` machines were concerned; `possible` says whether any could be.
+    /// Records an interval with an event of `size` machines (0 for none). `possible` is whether an event
+    /// could have occurred.
     pub(super) fn observe(&mut self, size: u32, possible: bool) {
         let happened = size > 0;
-        if possible && self.watch.has_changed(happened, self.overall()) {
+        if possible && self.change_detection.has_changed(happened, self.overall()) {
             self.changes += 1;
-            self.forget(KEPT);
+            self.forget(RETAINED_ON_CHANGE);
         }
-        self.forget_a_little();
+        self.decay();
         if possible {
             self.exposures[bucket(self.age)] += 1.0;
         }
         self.age = (self.age + 1).min(AGES - 1);
         if happened {
-            self.happen((size as usize).min(LARGEST));
+            self.record_event((size as usize).min(MAX_EVENT_SIZE));
         }
     }
 
-    fn happen(&mut self, size: usize) {
-        // The age has moved on already; the event belongs to the one before.
+    fn record_event(&mut self, size: usize) {
+        // The age was already incremented; the event belongs to the previous age.
         let before = bucket(self.age.saturating_sub(1));
         self.events[before] += 1.0;
-        self.sizes.iter_mut().for_each(|count| *count *= SIZE_FADE);
+        self.sizes.iter_mut().for_each(|count| *count *= SIZE_DECAY);
         if self.sizes.len() <= size {
             self.sizes.resize(size + 1, 0.0);
         }
@@ -83,8 +85,8 @@ impl Side {
         self.age = 0;
     }
 
-    fn forget_a_little(&mut self) {
-        self.events.iter_mut().chain(&mut self.exposures).for_each(|count| *count *= FADE);
+    fn decay(&mut self) {
+        self.events.iter_mut().chain(&mut self.exposures).for_each(|count| *count *= DECAY);
     }
 
     fn forget(&mut self, kept: f64) {
@@ -95,39 +97,39 @@ impl Side {
             .for_each(|count| *count *= kept);
     }
 
-    /// The chance of an event in an interval, whatever the age.
+    /// Returns the event probability per interval over all ages.
     fn overall(&self) -> f64 {
         let (events, exposures) = (self.events.iter().sum::<f64>(), self.exposures.iter().sum::<f64>());
         (events + PRIOR.0 * PRIOR.1) / (exposures + PRIOR.1)
     }
 
-    /// The chance of an event for every bucket.
+    /// Returns the event probability of each bucket.
     fn chances(&self) -> [f64; BUCKETS.len() + 1] {
         let overall = self.overall();
         std::array::from_fn(|at| (self.events[at] + SHRINK * overall) / (self.exposures[at] + SHRINK))
     }
 
-    /// The chance of an event in the coming interval.
+    /// Returns the event probability for the next interval.
     pub(super) fn chance(&self) -> f64 {
         self.chances()[bucket(self.age)]
     }
 
-    /// The chances of every size, given that there is an event.
+    /// Returns the size distribution, conditional on an event.
     fn size_chances(&self) -> Vec<f64> {
-        let whole = self.sizes.iter().sum::<f64>() + SIZE_PRIOR;
+        let total = self.sizes.iter().sum::<f64>() + SIZE_PRIOR;
         let assumed = |size: usize| match size {
             0 => 0.0,
-            // The last one takes what is beyond.
-            ASSUMED => 2f64.powi(1 - ASSUMED as i32),
-            size if size < ASSUMED => 2f64.powi(-(size as i32)),
+            // The last size absorbs the tail.
+            MAX_PRIOR_SIZE => 2f64.powi(1 - MAX_PRIOR_SIZE as i32),
+            size if size < MAX_PRIOR_SIZE => 2f64.powi(-(size as i32)),
             _ => 0.0,
         };
         let sizes = self.sizes.iter().enumerate();
-        sizes.map(|(size, count)| (count + SIZE_PRIOR * assumed(size)) / whole).collect()
+        sizes.map(|(size, count)| (count + SIZE_PRIOR * assumed(size)) / total).collect()
     }
 
-    /// The chances of 0, 1, 2, ... machines in each of the next `horizon` intervals: the age is followed as a Markov
-    /// chain that goes back to 0 with an event.
+    /// Returns the distribution of affected machines in each of the next `horizon` intervals. The age is a
+    /// Markov chain that resets to 0 on an event.
     pub(super) fn outlook(&self, horizon: usize) -> impl Iterator<Item = Vec<f64>> + use<> {
         let (chances, sizes) = (self.chances(), self.size_chances());
         let mut ages = [0.0; AGES];

@@ -1,10 +1,10 @@
-//! Mixed fleets worked out by hand, and against all splits tried.
+//! Tests of mixed layouts against closed forms and exhaustive search.
 
 use super::super::{LayerTable, Measured, Settings, layout, shapes};
 use super::Fleet;
 use crate::{Layout, Run};
 
-/// Six layers of 1 ms forward and 2 ms backward, no network, nothing to reduce; ten micro-batches.
+/// Returns six layers of 1 ms forward and 2 ms backward, with ten micro-batches and no communication cost.
 fn six() -> LayerTable {
     let text = "model,six\nglobal_batch,10\nmicro_batch,1\nsequence,1\nhidden,1\nnetwork,0,0\nnetwork,1000000,0\n\
         tied_embedding,no\n\
@@ -13,7 +13,7 @@ fn six() -> LayerTable {
 }
 
 #[test]
-fn two_pipelines_of_two_and_three_stages_take_the_time_worked_out_by_hand() {
+fn mixed_iteration_matches_closed_form() {
     let table = six();
     let mut fleet = Fleet::new(&table, &Settings::default(), 6);
     // m micro-batches take (m + 1) 9 ms in two stages, (m + 2) 6 ms in three: 4 and 6 of them 45 and 48 ms, 3 and 7 of
@@ -41,7 +41,7 @@ fn a_layer_is_reduced_when_every_pipeline_has_its_gradients() {
 }
 
 #[test]
-fn a_single_depth_is_simulated_as_before() {
+fn single_depth_matches_uniform_simulation() {
     for name in ["gpt-1.5b", "gpt-2"] {
         let table = LayerTable::shipped(name).unwrap().unwrap();
         let settings = Settings { compute_scale: 0.3, ..Settings::default() };
@@ -49,37 +49,37 @@ fn a_single_depth_is_simulated_as_before() {
         for shape in [(1, 16), (2, 7), (4, 3), (5, 1), (3, 2)] {
             let shape = Layout::new(shape.0, shape.1);
             let plain = layout(&table, &settings, shape).unwrap().iteration_ms;
-            let ours = fleet.iteration(shape, |_| 1.0).map(|mixed| mixed.iteration_ms);
-            assert_eq!(plain, ours, "{name} {shape}");
+            let actual = fleet.iteration(shape, |_| 1.0).map(|mixed| mixed.iteration_ms);
+            assert_eq!(plain, actual, "{name} {shape}");
         }
     }
 }
 
 #[test]
-fn no_split_tried_is_faster() {
+fn split_matches_exhaustive_search() {
     let table = LayerTable { global_batch: 24, ..six() };
     let mut fleet = Fleet::new(&table, &Settings::default(), 6);
     for (low, high) in
         [((1, 1), (1, 5)), ((2, 2), (1, 3)), ((1, 2), (2, 6)), ((3, 1), (2, 4)), ((4, 1), (1, 2))]
     {
-        let ours = fleet.iteration(Layout::mixed(low, high), |_| 1.0).unwrap();
+        let actual = fleet.iteration(Layout::mixed(low, high), |_| 1.0).unwrap();
         let runs = [low, high].map(|(pipelines, stages)| Run { pipelines, stages });
-        let mut least = f64::INFINITY;
+        let mut minimum = f64::INFINITY;
         for each in 1..24 / low.0 + 1 {
             let left = 24u32.saturating_sub(each * low.0);
             if left > 0 {
                 let split = [each, left.div_ceil(high.0)];
-                least = least.min(fleet.time(&runs, &split, &|_| 1.0).unwrap());
+                minimum = minimum.min(fleet.time(&runs, &split, &|_| 1.0).unwrap());
             }
         }
-        assert_eq!(ours.iteration_ms, least, "{low:?} {high:?}");
-        let worked = ours.micro_batches[0] * low.0 + ours.micro_batches[1] * high.0;
-        assert!(worked >= 24, "{ours:?} leaves samples out");
+        assert_eq!(actual.iteration_ms, minimum, "{low:?} {high:?}");
+        let worked = actual.micro_batches[0] * low.0 + actual.micro_batches[1] * high.0;
+        assert!(worked >= 24, "{actual:?} leaves samples out");
     }
 }
 
 #[test]
-fn what_cannot_be_has_no_iteration() {
+fn infeasible_layouts_have_no_iteration() {
     let table = six();
     let mut fleet = Fleet::new(&table, &Settings::default(), 6);
     for layout in
@@ -94,7 +94,7 @@ fn what_cannot_be_has_no_iteration() {
 }
 
 #[test]
-fn shapes_are_all_that_was_not_measured_and_lie_between_what_was() {
+fn shapes_cover_unmeasured_layouts_and_interpolate() {
     let table = six();
     let mut fleet = Fleet::new(&table, &Settings::default(), 6);
     // Measured: half as fast as simulated, whatever the layout.
@@ -105,13 +105,13 @@ fn shapes_are_all_that_was_not_measured_and_lie_between_what_was() {
         })
         .to_vec();
     let all = shapes(&table, &Settings::default(), &measured, 7).unwrap();
-    let words: Vec<String> = all.iter().map(|shape| shape.layout.to_string()).collect();
-    assert_eq!(words, ["1x4", "1x2+1x3", "1x5", "1x2+1x4", "1x6", "1x2+1x5", "1x3+1x4", "2x2+1x3"]);
+    let names: Vec<String> = all.iter().map(|shape| shape.layout.to_string()).collect();
+    assert_eq!(names, ["1x4", "1x2+1x3", "1x5", "1x2+1x4", "1x6", "1x2+1x5", "1x3+1x4", "2x2+1x3"]);
     let rate =
-        |word: &str| all.iter().find(|shape| shape.layout.to_string() == word).unwrap().samples_per_second;
+        |label: &str| all.iter().find(|shape| shape.layout.to_string() == label).unwrap().samples_per_second;
     assert_eq!(rate("1x2+1x3"), 10.0 * 1e3 / 96.0);
-    let of = |at: usize| 10.0 * 1e3 / measured[at].iteration_ms;
-    assert!(of(1) < rate("1x2+1x3") && rate("1x2+1x3") < of(3));
+    let measured_rate = |at: usize| 10.0 * 1e3 / measured[at].iteration_ms;
+    assert!(measured_rate(1) < rate("1x2+1x3") && rate("1x2+1x3") < measured_rate(3));
     assert!(shapes(&table, &Settings::default(), &[], 7).is_err());
     assert!(shapes(&table, &Settings::default(), &measured, 0).is_err());
 }

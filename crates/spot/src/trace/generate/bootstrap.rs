@@ -1,38 +1,38 @@
-//! New traces from stretches of an old one.
+//! Block bootstrap of a trace.
 
-use super::{Frame, later};
+use super::{Frame, after_first};
 use crate::Interval;
 use crate::trace::Availability;
 use dunlin_rng::stream;
 
-/// Intervals of a stretch, unless told otherwise: half an hour of minutes keeps bursts together.
+/// Default block length in intervals. Half an hour keeps bursts together.
 const BLOCK: usize = 30;
 
-/// Moving-block bootstrap of the changes (Kuensch 1989): stretches of `block` intervals that begin anywhere are drawn
-/// with replacement and put one after another. A change that would lead below `lowest` or above the capacity is
-/// reflected: gains and losses change places.
+/// A moving-block bootstrap of the changes (Kuensch 1989). Blocks of `block` intervals are sampled with
+/// replacement and concatenated. If a change would take the count below `lowest` or above the capacity, its
+/// arrivals and preemptions are swapped.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Bootstrap {
     /// Interval, start and capacity.
     pub frame: Frame,
-    /// Fewest machines. Default: 0.
+    /// Minimum machine count. Default: 0.
     pub lowest: u32,
-    /// Intervals of a stretch. Default: 30, or as many as there are.
+    /// Block length in intervals. Default: 30, or the trace's length if shorter.
     pub block: usize,
     /// Added and removed in every interval of the given trace but the first.
     pub changes: Vec<(u32, u32)>,
 }
 
 impl Bootstrap {
-    /// The changes of `like`.
+    /// Fits the generator to `like`.
     pub fn fit(like: &Availability, capacity: u32) -> Bootstrap {
         let changes: Vec<(u32, u32)> =
-            later(like).iter().map(|Interval { added, removed, .. }| (*added, *removed)).collect();
+            after_first(like).iter().map(|Interval { added, removed, .. }| (*added, *removed)).collect();
         let block = BLOCK.min(changes.len().max(1));
         Bootstrap { frame: Frame::of(like, capacity), lowest: 0, block, changes }
     }
 
-    /// A new availability.
+    /// Generates `intervals` intervals.
     pub fn generate(&self, intervals: usize, seed: u64) -> Availability {
         let mut rng = stream(seed, "trace-bootstrap", &[]);
         let block = self.block.clamp(1, self.changes.len().max(1));

@@ -1,7 +1,7 @@
-//! Rise and fall with the time of day.
+//! Traces with a daily cycle.
 
 use super::draw::poisson;
-use super::{Frame, later, share};
+use super::{Frame, after_first, ratio};
 use crate::Interval;
 use crate::trace::Availability;
 use crate::trace::statistics::autocorrelation;
@@ -11,9 +11,9 @@ use std::f64::consts::TAU;
 /// Milliseconds of a day.
 const DAY_MS: f64 = 86_400_000.0;
 
-/// Machines around a level: level(t) = mean + amplitude cos(2 pi (t - peak) / period), t in intervals. In an interval
-/// with n machines as many go as a Poisson draw with mean churn + pull max(0, n - level) says, and as many come with
-/// churn + pull max(0, level - n).
+/// A generator that reverts to level(t) = mean + amplitude cos(2 pi (t - peak) / period), with t in
+/// intervals. With n machines, preemptions are Poisson with mean churn + pull max(0, n - level), and arrivals
+/// are Poisson with mean churn + pull max(0, level - n).
 #[derive(Clone, Debug, PartialEq)]
 pub struct Diurnal {
     /// Interval, start and capacity.
@@ -22,33 +22,33 @@ pub struct Diurnal {
     pub mean: f64,
     /// How far the level goes above and below the mean, machines.
     pub amplitude: f64,
-    /// When it is highest, intervals.
+    /// Time of the peak, in intervals.
     pub peak: f64,
     /// From one peak to the next, intervals.
     pub period: f64,
-    /// Share of the distance to the level that is made good in an interval.
+    /// Fraction of the gap to the level that closes per interval.
     pub pull: f64,
-    /// Machines that come, and go, in an interval for no reason.
+    /// Background rate of both arrivals and preemptions, per interval.
     pub churn: f64,
 }
 
 impl Diurnal {
-    /// The daily wave that fits `like` best (least squares). A trace shorter than a day is taken for a whole one.
+    /// Fits a daily cycle to `like` by least squares. A trace shorter than a day is treated as one period.
     pub fn fit(like: &Availability, capacity: u32) -> Diurnal {
         let counts: Vec<f64> = like.intervals.iter().map(|interval| f64::from(interval.after())).collect();
         let length = counts.len().max(1) as f64;
         let period = (DAY_MS / like.interval_ms as f64).clamp(2.0, length.max(2.0));
         let mean = counts.iter().sum::<f64>() / length;
         // Over whole periods cosine and sine are orthogonal to each other and to a constant.
-        let whole = ((length / period).floor() * period).max(1.0) as usize;
-        let wave = |of: fn(f64) -> f64| -> f64 {
-            let parts = counts.iter().take(whole).enumerate();
-            parts.map(|(at, count)| (count - mean) * of(TAU * at as f64 / period)).sum::<f64>() * 2.0
-                / whole as f64
+        let window = ((length / period).floor() * period).max(1.0) as usize;
+        let wave = |basis: fn(f64) -> f64| -> f64 {
+            let parts = counts.iter().take(window).enumerate();
+            parts.map(|(at, count)| (count - mean) * basis(TAU * at as f64 / period)).sum::<f64>() * 2.0
+                / window as f64
         };
         let (cosine, sine) = (wave(f64::cos), wave(f64::sin));
         let mut fitted = Diurnal {
-            frame: Frame::of(like, capacity),
+            frame: Frame::basis(like, capacity),
             mean,
             amplitude: cosine.hypot(sine),
             peak: sine.atan2(cosine).rem_euclid(TAU) / TAU * period,
@@ -61,20 +61,23 @@ impl Diurnal {
     }
 
     fn fit_changes(&mut self, like: &Availability, counts: &[f64]) {
-        let rest: Vec<f64> = counts.iter().enumerate().map(|(at, count)| count - self.level(at)).collect();
-        self.pull = (1.0 - autocorrelation(&rest, 1).first().copied().unwrap_or(0.0)).clamp(0.0, 1.0);
+        let residuals: Vec<f64> =
+            counts.iter().enumerate().map(|(at, count)| count - self.level(at)).collect();
+        self.pull = (1.0 - autocorrelation(&residuals, 1).first().copied().unwrap_or(0.0)).clamp(0.0, 1.0);
         let changes = |interval: &Interval| f64::from(interval.added + interval.removed) / 2.0;
-        let changes = share(later(like).iter().map(changes).sum(), later(like).len() as f64);
-        let pulled = share(rest.iter().map(|rest| rest.abs() / 2.0).sum(), rest.len() as f64) * self.pull;
+        let changes = ratio(after_first(like).iter().map(changes).sum(), after_first(like).len() as f64);
+        let pulled =
+            ratio(residuals.iter().map(|residuals| residuals.abs() / 2.0).sum(), residuals.len() as f64)
+                * self.pull;
         self.churn = (changes - pulled).max(0.0);
     }
 
-    /// The level at interval `at`, machines.
+    /// Returns the target machine count at interval `at`.
     pub fn level(&self, at: usize) -> f64 {
         self.mean + self.amplitude * (TAU * (at as f64 - self.peak) / self.period).cos()
     }
 
-    /// A new availability.
+    /// Generates `intervals` intervals.
     pub fn generate(&self, intervals: usize, seed: u64) -> Availability {
         let mut rng = stream(seed, "trace-diurnal", &[]);
         self.frame.walk(intervals, |at, now| {

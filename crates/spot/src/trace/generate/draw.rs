@@ -3,15 +3,15 @@
 use dunlin_rng::Stream;
 use std::collections::BTreeMap;
 
-/// Most draws one by one; above, the normal distribution is near enough.
-const MANY: f64 = 60.0;
+/// Mean above which the normal approximation is used.
+const NORMAL_THRESHOLD: f64 = 60.0;
 
-/// Poisson with mean `rate`; 0 for what is no positive number.
+/// Samples a Poisson variable with mean `rate`. Returns 0 unless `rate` is positive.
 pub(crate) fn poisson(rng: &mut Stream, rate: f64) -> u32 {
     if rate.is_nan() || rate <= 0.0 {
         return 0;
     }
-    if rate > MANY {
+    if rate > NORMAL_THRESHOLD {
         return (rate + rate.sqrt() * rng.normal()).round().max(0.0) as u32;
     }
     let floor = (-rate).exp();
@@ -23,18 +23,18 @@ pub(crate) fn poisson(rng: &mut Stream, rate: f64) -> u32 {
     count
 }
 
-/// How many of `number` happen, each with `chance`.
+/// Samples the successes in `number` trials with probability `chance`.
 pub(super) fn binomial(rng: &mut Stream, number: u32, chance: f64) -> u32 {
     let mean = f64::from(number) * chance;
-    if mean > MANY && mean < f64::from(number) - MANY {
+    if mean > NORMAL_THRESHOLD && mean < f64::from(number) - NORMAL_THRESHOLD {
         let drawn = mean + (mean * (1.0 - chance)).sqrt() * rng.normal();
         return (drawn.round().max(0.0) as u32).min(number);
     }
     (0..number).filter(|_| rng.unit() < chance).count() as u32
 }
 
-/// One of the numbers, as often as it occurs; 0 of none.
-pub(super) fn one_of(rng: &mut Stream, sizes: &BTreeMap<u32, u64>) -> u32 {
+/// Samples a key of `sizes` in proportion to its count. Returns 0 if there are none.
+pub(super) fn sample_size(rng: &mut Stream, sizes: &BTreeMap<u32, u64>) -> u32 {
     let all: u64 = sizes.values().sum();
     if all == 0 {
         return 0;

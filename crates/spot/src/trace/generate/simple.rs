@@ -1,41 +1,41 @@
-//! Generators whose intervals have nothing to do with each other.
+//! Generators with independent intervals.
 
-use super::draw::{binomial, one_of, poisson};
-use super::{Frame, later, share};
+use super::draw::{binomial, poisson, sample_size};
+use super::{Frame, after_first, ratio};
 use crate::trace::{Availability, Statistics};
 use dunlin_rng::stream;
 use std::collections::BTreeMap;
 
-/// Machines come one by one at a fixed rate while there is room; each that is there goes with a fixed chance.
+/// A generator with Poisson arrivals below capacity and a fixed preemption probability per machine.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Poisson {
     /// Interval, start and capacity.
     pub frame: Frame,
-    /// Mean number that come in an interval with room.
+    /// Mean arrivals per interval while below capacity.
     pub additions: f64,
-    /// Chance that a machine is taken away in an interval.
+    /// Probability that a machine is preempted in an interval.
     pub hazard: f64,
 }
 
 impl Poisson {
-    /// The rates of `like`.
+    /// Fits the rates to `like`.
     pub fn fit(like: &Availability, capacity: u32) -> Poisson {
         let frame = Frame::of(like, capacity);
-        let with_room = later(like).iter().filter(|interval| interval.before < frame.capacity).count();
+        let with_room = after_first(like).iter().filter(|interval| interval.before < frame.capacity).count();
         let (mut added, mut removed, mut machines) = (0.0, 0.0, 0.0);
-        for interval in later(like) {
+        for interval in after_first(like) {
             added += f64::from(interval.added);
             removed += f64::from(interval.removed);
             machines += f64::from(interval.before);
         }
         Poisson {
             frame,
-            additions: share(added, with_room as f64),
-            hazard: share(removed, machines).min(1.0),
+            additions: ratio(added, with_room as f64),
+            hazard: ratio(removed, machines).min(1.0),
         }
     }
 
-    /// A new availability.
+    /// Generates `intervals` intervals.
     pub fn generate(&self, intervals: usize, seed: u64) -> Availability {
         let mut rng = stream(seed, "trace-poisson", &[]);
         self.frame.walk(intervals, |_, now| {
@@ -45,46 +45,45 @@ impl Poisson {
     }
 }
 
-/// Some come with a fixed chance while there is room, some go with a fixed chance; how many, is drawn from what was
-/// seen.
+/// A generator of arrival and preemption batches with fixed probabilities and empirical sizes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batched {
     /// Interval, start and capacity.
     pub frame: Frame,
-    /// Chance that some come in an interval with room.
+    /// Probability of an arrival batch per interval while below capacity.
     pub addition_chance: f64,
-    /// Chance that some go in an interval.
+    /// Probability of a preemption batch per interval.
     pub removal_chance: f64,
-    /// How often so many came at once.
+    /// Histogram of arrival batch sizes.
     pub addition_sizes: BTreeMap<u32, u64>,
-    /// How often so many went at once.
+    /// Histogram of preemption batch sizes.
     pub removal_sizes: BTreeMap<u32, u64>,
 }
 
 impl Batched {
-    /// The chances and sizes of `like`.
+    /// Fits the probabilities and sizes to `like`.
     pub fn fit(like: &Availability, capacity: u32) -> Batched {
         let frame = Frame::of(like, capacity);
-        let seen = Statistics::of(like);
-        let with_room = later(like).iter().filter(|interval| interval.before < frame.capacity).count();
-        let removals = later(like).iter().filter(|interval| interval.removed > 0).count();
+        let statistics = Statistics::of(like);
+        let with_room = after_first(like).iter().filter(|interval| interval.before < frame.capacity).count();
+        let removals = after_first(like).iter().filter(|interval| interval.removed > 0).count();
         Batched {
             frame,
-            addition_chance: share(seen.addition_intervals as f64, with_room as f64),
-            removal_chance: share(removals as f64, later(like).len() as f64),
-            addition_sizes: seen.addition_sizes,
-            removal_sizes: seen.removal_sizes,
+            addition_chance: ratio(statistics.addition_intervals as f64, with_room as f64),
+            removal_chance: ratio(removals as f64, after_first(like).len() as f64),
+            addition_sizes: statistics.addition_sizes,
+            removal_sizes: statistics.removal_sizes,
         }
     }
 
-    /// A new availability.
+    /// Generates `intervals` intervals.
     pub fn generate(&self, intervals: usize, seed: u64) -> Availability {
         let mut rng = stream(seed, "trace-batched", &[]);
         self.frame.walk(intervals, |_, _| {
-            let comes = rng.unit() < self.addition_chance;
-            let added = if comes { one_of(&mut rng, &self.addition_sizes) } else { 0 };
-            let goes = rng.unit() < self.removal_chance;
-            (added, if goes { one_of(&mut rng, &self.removal_sizes) } else { 0 })
+            let has_arrivals = rng.unit() < self.addition_chance;
+            let added = if has_arrivals { sample_size(&mut rng, &self.addition_sizes) } else { 0 };
+            let has_preemptions = rng.unit() < self.removal_chance;
+            (added, if has_preemptions { sample_size(&mut rng, &self.removal_sizes) } else { 0 })
         })
     }
 }

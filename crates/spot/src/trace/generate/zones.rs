@@ -1,87 +1,88 @@
-//! Losses that strike one zone.
+//! Traces with preemptions correlated by zone.
 
-use super::draw::{binomial, one_of};
-use super::{Batched, Frame, Naming, later, share};
+use super::draw::{binomial, sample_size};
+use super::{Batched, Frame, TraceBuilder, after_first, ratio};
 use crate::trace::{Availability, Trace};
 use crate::{Interval, Result};
 use dunlin_rng::{Stream, stream};
 
-/// Machines in several zones. Each goes alone with a small chance; now and then a zone is struck, and each of its
-/// machines goes with a large one. New ones come in batches, each batch into a zone of its own.
+/// A multi-zone generator. Machines are preempted independently with a small probability, and with a large
+/// one during a zone-wide event. Each arrival batch goes to one zone.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Zones {
-    /// How new ones come; interval, start and capacity.
+    /// The arrival process, including the interval length, initial count and capacity.
     pub arrivals: Batched,
     /// Number of zones.
     pub zones: u32,
-    /// Chance that a machine goes alone in an interval.
+    /// Probability that a machine is preempted independently in an interval.
     pub hazard: f64,
-    /// Chance that a zone is struck in an interval; which one is drawn.
+    /// Probability per interval of a zone-wide event in a random zone.
     pub strike: f64,
-    /// Chance that a machine of a struck zone goes.
+    /// Probability that a machine in the affected zone is preempted.
     pub loss: f64,
 }
 
 impl Zones {
-    /// Losses of at least two at once in `like` are taken for strikes, single ones for machines that went alone.
+    /// Fits the generator to `like`, treating two or more preemptions in an interval as a zone-wide event.
     pub fn fit(like: &Availability, capacity: u32, zones: u32) -> Zones {
         let zones = zones.max(1);
-        let machines: f64 = later(like).iter().map(|interval| f64::from(interval.before)).sum();
-        let struck: Vec<&Interval> = later(like).iter().filter(|interval| interval.removed >= 2).collect();
-        let alone = later(like).iter().filter(|interval| interval.removed == 1).count();
+        let machines: f64 = after_first(like).iter().map(|interval| f64::from(interval.before)).sum();
+        let struck: Vec<&Interval> =
+            after_first(like).iter().filter(|interval| interval.removed >= 2).collect();
+        let isolated = after_first(like).iter().filter(|interval| interval.removed == 1).count();
         let lost: f64 = struck.iter().map(|interval| f64::from(interval.removed)).sum();
-        let there: f64 = struck.iter().map(|interval| f64::from(interval.before)).sum();
+        let exposed: f64 = struck.iter().map(|interval| f64::from(interval.before)).sum();
         Zones {
             arrivals: Batched::fit(like, capacity),
             zones,
-            hazard: share(alone as f64, machines),
-            strike: share(struck.len() as f64, later(like).len() as f64),
-            loss: share(lost * f64::from(zones), there).min(1.0),
+            hazard: ratio(isolated as f64, machines),
+            strike: ratio(struck.len() as f64, after_first(like).len() as f64),
+            loss: ratio(lost * f64::from(zones), exposed).min(1.0),
         }
     }
 
-    /// A new trace, with the zones `zone1`, `zone2`, ...
+    /// Generates a trace with the zones `zone1`, `zone2`, and so on.
     ///
     /// # Errors
-    /// None for a generator that was fitted; an event that cannot be would be our own mistake.
+    /// A fitted generator does not fail; an invalid event would be a bug.
     pub fn generate(&self, intervals: usize, seed: u64) -> Result<Trace> {
         let mut rng = stream(seed, "trace-zones", &[]);
         let Frame { interval_ms, start, .. } = self.arrivals.frame;
-        let mut naming = Naming::default();
+        let mut builder = TraceBuilder::default();
         for number in 0..start {
-            naming.add(0, Some(zone(number % self.zones)));
+            builder.add(0, Some(zone(number % self.zones)));
         }
         for at in 1..intervals {
             let ms = interval_ms.saturating_mul(at as u64);
-            self.lose(&mut rng, &mut naming, ms);
-            self.gain(&mut rng, &mut naming, ms);
+            self.preempt(&mut rng, &mut builder, ms);
+            self.gain(&mut rng, &mut builder, ms);
         }
-        Trace::new(naming.events, interval_ms.saturating_mul(intervals as u64))
+        Trace::new(builder.events, interval_ms.saturating_mul(intervals as u64))
     }
 
-    fn lose(&self, rng: &mut Stream, naming: &mut Naming, ms: u64) {
-        for _ in 0..binomial(rng, naming.present.len() as u32, self.hazard) {
-            naming.remove(ms, rng.below(naming.present.len()));
+    fn preempt(&self, rng: &mut Stream, builder: &mut TraceBuilder, ms: u64) {
+        for _ in 0..binomial(rng, builder.present.len() as u32, self.hazard) {
+            builder.remove(ms, rng.below(builder.present.len()));
         }
         if rng.unit() >= self.strike {
             return;
         }
         let struck = zone(rng.below(self.zones as usize) as u32);
-        for at in (0..naming.present.len()).rev() {
-            if naming.present[at].1.as_ref() == Some(&struck) && rng.unit() < self.loss {
-                naming.remove(ms, at);
+        for at in (0..builder.present.len()).rev() {
+            if builder.present[at].1.as_ref() == Some(&struck) && rng.unit() < self.loss {
+                builder.remove(ms, at);
             }
         }
     }
 
-    fn gain(&self, rng: &mut Stream, naming: &mut Naming, ms: u64) {
+    fn gain(&self, rng: &mut Stream, builder: &mut TraceBuilder, ms: u64) {
         if rng.unit() >= self.arrivals.addition_chance {
             return;
         }
-        let room = self.arrivals.frame.capacity.saturating_sub(naming.present.len() as u32);
+        let room = self.arrivals.frame.capacity.saturating_sub(builder.present.len() as u32);
         let into = zone(rng.below(self.zones as usize) as u32);
-        for _ in 0..one_of(rng, &self.arrivals.addition_sizes).min(room) {
-            naming.add(ms, Some(into.clone()));
+        for _ in 0..sample_size(rng, &self.arrivals.addition_sizes).min(room) {
+            builder.add(ms, Some(into.clone()));
         }
     }
 }

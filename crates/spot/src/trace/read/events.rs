@@ -1,10 +1,10 @@
-//! `ms,add|remove,machine[,zone]`.
+//! Parser for `ms,add|remove,machine[,zone]` rows.
 
-use super::{Content, ReadOptions, Rows, Source, shown, whole};
+use super::{Content, ReadOptions, Rows, Source, excerpt, integer};
 use crate::trace::{Change, Event, Present, Trace};
 
-/// Most milliseconds: about 300 years, so that no sum of times overflows.
-const MOST_MS: u64 = 10_000_000_000_000;
+/// Maximum timestamp in milliseconds (about 300 years), which prevents overflow in sums.
+const MAX_MS: u64 = 10_000_000_000_000;
 
 pub(super) struct Events {
     options: ReadOptions,
@@ -22,16 +22,16 @@ fn event(fields: &[&str]) -> Result<Event, String> {
     let (ms, change, machine, zone) = match fields {
         [ms, change, machine] => (ms, change, machine, None),
         [ms, change, machine, zone] => (ms, change, machine, Some(*zone).filter(|zone| !zone.is_empty())),
-        _ => return Err(format!("{} columns; ms,add|remove,machine[,zone] are needed", fields.len())),
+        _ => return Err(format!("{} columns; expected ms,add|remove,machine[,zone]", fields.len())),
     };
-    let ms = whole(ms, "time")?;
-    if ms > MOST_MS {
-        return Err(format!("time {ms} ms; at most {MOST_MS}"));
+    let ms = integer(ms, "time")?;
+    if ms > MAX_MS {
+        return Err(format!("time {ms} ms exceeds the limit of {MAX_MS}"));
     }
     let change = match change.to_ascii_lowercase().as_str() {
         "add" => Change::Add,
         "remove" => Change::Remove,
-        _ => return Err(format!("`{}`; add or remove is needed", shown(change))),
+        _ => return Err(format!("`{}` is invalid: expected add or remove", excerpt(change))),
     };
     if machine.is_empty() {
         return Err("the machine has no name".into());

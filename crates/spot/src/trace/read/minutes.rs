@@ -1,11 +1,11 @@
-//! `minute,count[,added,removed]`.
+//! Parser for `minute,count[,added,removed]` rows.
 
-use super::{Content, MINUTE_MS, ReadOptions, Rows, Source, whole};
+use super::{Content, MINUTE_MS, ReadOptions, Rows, Source, integer};
 use crate::Interval;
 use crate::trace::{Availability, MOST_INTERVALS};
 
-/// Most that the first minute may be: minutes since 1970 are below it.
-const MOST_MINUTE: u64 = 1_000_000_000;
+/// Maximum first minute, large enough for minutes since 1970.
+const MAX_FIRST_MINUTE: u64 = 1_000_000_000;
 
 pub(super) struct Minutes {
     options: ReadOptions,
@@ -21,17 +21,17 @@ impl Minutes {
     fn check_minute(&mut self, minute: u64) -> Result<(), String> {
         if self.intervals.is_empty() {
             self.first = minute;
-            return if minute <= MOST_MINUTE {
+            return if minute <= MAX_FIRST_MINUTE {
                 Ok(())
             } else {
-                Err(format!("minute {minute}; at most {MOST_MINUTE}"))
+                Err(format!("minute {minute} exceeds the limit of {MAX_FIRST_MINUTE}"))
             };
         }
-        let wanted = self.first + self.intervals.len() as u64;
-        if minute != wanted {
+        let expected = self.first + self.intervals.len() as u64;
+        if minute != expected {
             return Err(format!(
-                "minute {minute} comes after minute {}; {wanted} is needed: one row a minute",
-                wanted - 1
+                "minute {minute} comes after minute {}; expected {expected}, with one row per minute",
+                expected - 1
             ));
         }
         if self.intervals.len() as u64 >= MOST_INTERVALS {
@@ -46,10 +46,10 @@ impl Rows for Minutes {
         let (minute, count, changes) = match fields {
             [minute, count] => (minute, count, None),
             [minute, count, added, removed] => (minute, count, Some((added, removed))),
-            _ => return Err(format!("{} columns; minute,count[,added,removed] are needed", fields.len())),
+            _ => return Err(format!("{} columns; expected minute,count[,added,removed]", fields.len())),
         };
-        self.check_minute(whole(minute, "minute")?)?;
-        let count = self.options.check(whole(count, "count")?)?;
+        self.check_minute(integer(minute, "minute")?)?;
+        let count = self.options.check(integer(count, "count")?)?;
         let before = self.intervals.last().map(Interval::after);
         let Some((added, removed)) = changes else {
             let before = before.unwrap_or(0);
@@ -57,9 +57,11 @@ impl Rows for Minutes {
             self.intervals.push(Interval { before, added, removed });
             return Ok(());
         };
-        let (added, removed) =
-            (self.options.check(whole(added, "added")?)?, self.options.check(whole(removed, "removed")?)?);
-        // The first row says how many were there before it.
+        let (added, removed) = (
+            self.options.check(integer(added, "added")?)?,
+            self.options.check(integer(removed, "removed")?)?,
+        );
+        // The first row implies the initial count.
         let before = before.map_or(i64::from(count) + i64::from(removed) - i64::from(added), i64::from);
         let after = before + i64::from(added) - i64::from(removed);
         if before < 0 || after != i64::from(count) {

@@ -1,28 +1,28 @@
-//! `date,time,count` or `date time,count`: what somebody saw who asked again and again. A number holds until the next.
+//! Parser for polled counts: `date,time,count` or `date time,count`. A count applies until the next poll.
 
-use super::{Content, MINUTE_MS, ReadOptions, Rows, Source, shown, whole};
+use super::{Content, MINUTE_MS, ReadOptions, Rows, Source, excerpt, integer};
 use crate::trace::{MOST_INTERVALS, merged};
 
 pub(super) struct Polls {
     options: ReadOptions,
     /// Milliseconds since 1970, machines.
     polls: Vec<(i64, u32)>,
-    went_back: usize,
+    out_of_order: usize,
 }
 
 impl Polls {
     pub(super) fn new(options: ReadOptions) -> Polls {
-        Polls { options, polls: Vec::new(), went_back: 0 }
+        Polls { options, polls: Vec::new(), out_of_order: 0 }
     }
 }
 
-/// True for what begins like 2024-05-31 or 2024/05/31.
+/// Returns whether `field` starts like 2024-05-31 or 2024/05/31.
 pub(super) fn is_date(field: &str) -> bool {
     let bytes = field.as_bytes();
     bytes.len() >= 8 && bytes[..4].iter().all(u8::is_ascii_digit) && matches!(bytes[4], b'-' | b'/')
 }
 
-/// Days from 1970-01-01, for years 1 to 9999; `None` for a day that is not in the calendar.
+/// Parses a date in years 1 to 9999 as days since 1970-01-01. Returns `None` if it is invalid.
 pub(crate) fn days(text: &str) -> Option<i64> {
     let mut parts = text.split(['-', '/']).map(|part| part.parse::<u16>().ok().map(i64::from));
     let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
@@ -39,12 +39,12 @@ pub(crate) fn days(text: &str) -> Option<i64> {
     Some(past * 365 + leaps + before + day - 1 - 719_162)
 }
 
-/// Milliseconds of a day from 13:45, 13:45:10 or 13:45:10.250.
+/// Parses 13:45, 13:45:10 or 13:45:10.250 as milliseconds since midnight.
 pub(crate) fn time_of_day(text: &str) -> Option<i64> {
     let mut parts = text.trim_end_matches('Z').split(':');
-    let mut whole =
-        |most: u16| parts.next()?.parse::<u16>().ok().filter(|value| *value <= most).map(i64::from);
-    let minutes = whole(23)? * 60 + whole(59)?;
+    let mut integer =
+        |max: u16| parts.next()?.parse::<u16>().ok().filter(|value| *value <= max).map(i64::from);
+    let minutes = integer(23)? * 60 + integer(59)?;
     let seconds = match parts.next() {
         None => 0.0,
         Some(text) => text.parse::<f64>().ok().filter(|seconds| (0.0..61.0).contains(seconds))?,
@@ -60,15 +60,17 @@ impl Rows for Polls {
                 let (date, time) = both.split_once([' ', 'T']).ok_or("no time of day after the date")?;
                 (date, time.trim(), count)
             }
-            _ => return Err(format!("{} columns; date,time,count are needed", fields.len())),
+            _ => return Err(format!("{} columns; expected date,time,count", fields.len())),
         };
-        let day =
-            days(date).ok_or_else(|| format!("date `{}`; one like 2024-05-31 is needed", shown(date)))?;
-        let time = time_of_day(time)
-            .ok_or_else(|| format!("time `{}`; one like 13:45 or 13:45:10 is needed", shown(time)))?;
-        let count = self.options.check(whole(count, "count")?)?;
+        let day = days(date).ok_or_else(|| {
+            format!("date `{}` is invalid: expected a date such as 2024-05-31", excerpt(date))
+        })?;
+        let time = time_of_day(time).ok_or_else(|| {
+            format!("time `{}` is invalid: expected a time such as 13:45 or 13:45:10", excerpt(time))
+        })?;
+        let count = self.options.check(integer(count, "count")?)?;
         let ms = day * 86_400_000 + time;
-        self.went_back += usize::from(self.polls.last().is_some_and(|last| ms < last.0));
+        self.out_of_order += usize::from(self.polls.last().is_some_and(|last| ms < last.0));
         self.polls.push((ms, count));
         Ok(())
     }
@@ -76,9 +78,9 @@ impl Rows for Polls {
     fn finish(mut self: Box<Self>) -> Result<Source, String> {
         let mut notes = Vec::new();
         let times = |count: usize, what: &str| format!("{count} {what}{}", if count == 1 { "" } else { "s" });
-        if self.went_back > 0 {
-            self.polls.sort_by_key(|poll| poll.0); // stable: of equal times the last one stays last
-            notes.push(format!("the polls go back in time at {}; sorted", times(self.went_back, "row")));
+        if self.out_of_order > 0 {
+            self.polls.sort_by_key(|poll| poll.0); // The sort is stable, so the last duplicate stays last.
+            notes.push(format!("the polls go back in time at {}; sorted", times(self.out_of_order, "row")));
         }
         let read = self.polls.len();
         let mut kept: Vec<(i64, u32)> = Vec::with_capacity(read);
@@ -90,7 +92,7 @@ impl Rows for Polls {
         }
         if kept.len() < read {
             notes.push(format!(
-                "{} at equal times; the last of each counts",
+                "{} with duplicate timestamps; using the last of each",
                 times(read - kept.len(), "poll")
             ));
         }
@@ -99,7 +101,8 @@ impl Rows for Polls {
         let interval_ms = self.options.interval_ms.unwrap_or(MINUTE_MS);
         if end_ms.div_ceil(interval_ms) > MOST_INTERVALS {
             return Err(format!(
-                "the polls span {end_ms} ms; at most {MOST_INTERVALS} intervals of {interval_ms} ms"
+                "the polls span {end_ms} ms, which exceeds the limit of {MOST_INTERVALS} intervals of \
+                 {interval_ms} ms"
             ));
         }
         let mut before = 0;

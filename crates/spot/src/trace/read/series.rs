@@ -1,6 +1,7 @@
-//! `{"metadata": {"gap_seconds": 600}, "data": [4, 4, 3]}`, or the array alone with the gap given.
+//! Parser for `{"metadata": {"gap_seconds": 600}, "data": [4, 4, 3]}`, or a bare array with the spacing given
+//! separately.
 
-use super::{Content, MOST_INTERVAL_MS, ReadOptions, Source};
+use super::{Content, MAX_INTERVAL_MS, ReadOptions, Source};
 use crate::trace::{Availability, MOST_INTERVALS};
 
 #[derive(serde::Deserialize)]
@@ -16,15 +17,15 @@ struct Metadata {
 }
 
 pub(super) fn read(text: &str, options: &ReadOptions) -> Result<Source, String> {
-    let wrong = |error: serde_json::Error| {
+    let invalid = |error: serde_json::Error| {
         format!(
             "{error}; a JSON series is {{\"metadata\": {{\"gap_seconds\": 600}}, \"data\": [4, 4, 3]}} or [4, 4, 3]"
         )
     };
     let (data, gap) = if text.starts_with('[') {
-        (serde_json::from_str(text).map_err(wrong)?, None)
+        (serde_json::from_str(text).map_err(invalid)?, None)
     } else {
-        let series: Series = serde_json::from_str(text).map_err(wrong)?;
+        let series: Series = serde_json::from_str(text).map_err(invalid)?;
         (series.data, series.metadata.gap_seconds.map(gap_ms).transpose()?)
     };
     let interval_ms = gap.or(options.interval_ms).ok_or(
@@ -34,13 +35,13 @@ pub(super) fn read(text: &str, options: &ReadOptions) -> Result<Source, String> 
         return Err("the series is empty; a trace needs at least one number".into());
     }
     if data.len() as u64 > MOST_INTERVALS {
-        return Err(format!("{} numbers; at most {MOST_INTERVALS}", data.len()));
+        return Err(format!("{} counts exceed the limit of {MOST_INTERVALS}", data.len()));
     }
     let counts: Vec<u32> = data
         .iter()
         .enumerate()
         .map(|(at, number)| {
-            count(*number, options).map_err(|wrong| format!("number {} of the data: {wrong}", at + 1))
+            count(*number, options).map_err(|invalid| format!("number {} of the data: {invalid}", at + 1))
         })
         .collect::<Result<_, _>>()?;
     let counts = Availability::from_counts(interval_ms, &counts);
@@ -49,15 +50,18 @@ pub(super) fn read(text: &str, options: &ReadOptions) -> Result<Source, String> 
 
 fn gap_ms(seconds: f64) -> Result<u64, String> {
     let ms = (seconds * 1000.0).round();
-    if !(1.0..=MOST_INTERVAL_MS as f64).contains(&ms) {
-        return Err(format!("gap_seconds {seconds}; from 0.001 to {} is allowed", MOST_INTERVAL_MS / 1000));
+    if !(1.0..=MAX_INTERVAL_MS as f64).contains(&ms) {
+        return Err(format!(
+            "gap_seconds {seconds} is out of range: expected 0.001 to {}",
+            MAX_INTERVAL_MS / 1000
+        ));
     }
     Ok(ms as u64)
 }
 
 fn count(number: f64, options: &ReadOptions) -> Result<u32, String> {
     if number < 0.0 || number.fract() != 0.0 {
-        return Err(format!("{number}; a whole number, at least 0, is needed"));
+        return Err(format!("{number} is invalid: expected a nonnegative integer"));
     }
-    options.check(number as u64) // what is too large saturates, and is refused
+    options.check(number as u64) // An oversized value saturates and is rejected.
 }

@@ -1,36 +1,37 @@
-//! How the number of machines moves in the long run, learned as it comes: for deadlines that are hours away.
+//! Online estimation of long-run availability, for deadlines that are hours away.
 
 use crate::plan::Drift;
 
-/// Minutes in which a difference to the mean shrinks to 1/e, before anything is seen.
-const RETURNS_MINUTES: f64 = 120.0;
-/// Squared deviations that this is worth.
-const RETURNS_WEIGHT: f64 = 1000.0;
-/// The first number of machines is worth so many minutes of the mean.
+/// Prior time constant of mean reversion, in minutes.
+const REVERSION_MINUTES: f64 = 120.0;
+/// Weight of that prior, as a sum of squared deviations.
+const REVERSION_WEIGHT: f64 = 1000.0;
+/// Weight of the first count in the mean, in minutes.
 const FIRST_MINUTES: f64 = 60.0;
-/// Variance of a minute's change before anything is seen, and how many changes that is worth.
-const CHANGE: (f64, f64) = (1.0, 10.0);
-/// There may be so many more machines than ever were.
-const ROOM: u32 = 8;
+/// Prior variance of the change per minute, and its weight in observations.
+const VARIANCE_PRIOR: (f64, f64) = (1.0, 10.0);
+/// Headroom above the highest observed count.
+const HEADROOM: u32 = 8;
 
-/// Sums over the intervals seen; see [`Drift`] for the model.
+/// An estimator of [`Drift`] from running sums.
 #[derive(Clone, Debug)]
+#[doc(alias = "DriftEstimator")]
 pub struct Walk {
-    stay: u32,
+    on_demand: u32,
     minutes: f64,
     first: Option<f64>,
     last: f64,
     highest: u32,
     count: f64,
-    /// Of machines x before and changes d: x, d, x², x d, d².
+    /// Sums of x, d, x², x d and d², where x is the previous count and d its change.
     sums: [f64; 5],
 }
 
 impl Walk {
-    /// Of machines of which `stay` are never taken away.
-    pub fn new(stay: u32, interval_s: f64) -> Walk {
+    /// Creates an estimator for a cluster with `on_demand` on-demand machines.
+    pub fn new(on_demand: u32, interval_s: f64) -> Walk {
         Walk {
-            stay,
+            on_demand,
             minutes: interval_s / 60.0,
             first: None,
             last: 0.0,
@@ -40,7 +41,7 @@ impl Walk {
         }
     }
 
-    /// An interval has ended with so many.
+    /// Records the machine count at the end of an interval.
     pub fn observe(&mut self, machines: u32) {
         let now = f64::from(machines);
         if self.first.is_some() {
@@ -53,19 +54,21 @@ impl Walk {
         self.highest = self.highest.max(machines);
     }
 
-    /// Least squares with what was assumed before, now that there are `machines`.
+    /// Returns the least-squares estimate, combined with the priors, given the current count `machines`.
     pub fn drift(&self, machines: u32) -> Drift {
         let [x, d, xx, xd, dd] = self.sums;
         let weight = FIRST_MINUTES / self.minutes;
         let mean = (weight * self.first.unwrap_or(f64::from(machines)) + x) / (weight + self.count);
         let squares = xx - 2.0 * mean * x + mean * mean * self.count;
         let products = xd - mean * d;
-        let returns = self.minutes / RETURNS_MINUTES;
-        let slope = ((products - returns * RETURNS_WEIGHT) / (squares + RETURNS_WEIGHT)).clamp(-1.0, -1e-4);
+        let reversion = self.minutes / REVERSION_MINUTES;
+        let slope =
+            ((products - reversion * REVERSION_WEIGHT) / (squares + REVERSION_WEIGHT)).clamp(-1.0, -1e-4);
         let noise = dd - 2.0 * slope * products + slope * slope * squares;
-        let variance = (noise.max(0.0) + CHANGE.0 * self.minutes * CHANGE.1) / (self.count + CHANGE.1);
-        let highest = self.highest.max(machines) + ROOM;
-        Drift { mean, keeps: 1.0 + slope, variance, lowest: self.stay.min(highest), highest }
+        let variance = (noise.max(0.0) + VARIANCE_PRIOR.0 * self.minutes * VARIANCE_PRIOR.1)
+            / (self.count + VARIANCE_PRIOR.1);
+        let highest = self.highest.max(machines) + HEADROOM;
+        Drift { mean, keeps: 1.0 + slope, variance, lowest: self.on_demand.min(highest), highest }
     }
 }
 
@@ -74,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_walk_is_known_again() {
+    fn recovers_parameters_of_a_simulated_process() {
         let mut stream = dunlin_rng::stream(3, "walk", &[]);
         let (mut walk, mut now) = (Walk::new(2, 60.0), 20.0);
         for _ in 0..5000 {
@@ -89,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_seen_is_what_was_assumed_and_stillness_is_believed() {
+    fn starts_at_the_prior_and_learns_a_constant_count() {
         let mut walk = Walk::new(0, 60.0);
         let drift = walk.drift(16);
         assert_eq!((drift.mean, drift.variance), (16.0, 1.0));

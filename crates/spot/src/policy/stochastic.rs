@@ -1,4 +1,4 @@
-//! The decider that plans with chances: `dunlin`.
+//! The `dunlin` policy, which plans with a probabilistic forecast.
 
 use super::{Decider, Decision, Notice, Sight};
 use crate::account::{Standing, adapt};
@@ -7,24 +7,25 @@ use crate::forecast::Forecaster;
 use crate::plan::{Candidate, Planner, Prices, Stochastic, Timing};
 use crate::{Interval, Layout};
 
-/// Intervals the plan looks ahead.
+/// Planning horizon, in intervals.
 const HORIZON: usize = 12;
 
-/// With notice, seconds of training that the plan must promise over one that takes the machines to stay as they are. Both come
-/// to nearly the same then, and a smaller promise is as often broken as kept. Without notice every promise counts.
+/// With preemption notices, the seconds of training by which a plan must beat the plan for a constant machine
+/// count. The two are then nearly equal, and smaller predicted gains are noise. Without notices, there is no
+/// margin.
 const MARGIN_S: f64 = 6.0;
 
-/// Plans with the chances of losses and gains, which it learns on the way.
+/// A policy that plans with preemption and arrival probabilities learned online.
 pub struct Chances<'a> {
     costs: &'a CostModel,
     forecaster: Box<dyn Forecaster>,
     planner: Stochastic<'a>,
-    /// What it is held against, if a plan must promise more.
-    plain: Option<Planner<'a>>,
+    /// The constant-count planner used for comparison when the margin applies.
+    baseline: Option<Planner<'a>>,
 }
 
 impl<'a> Chances<'a> {
-    /// With the outlooks of `forecaster`.
+    /// Creates a policy that uses the outlooks of `forecaster`.
     pub fn new(
         forecaster: Box<dyn Forecaster>,
         costs: &'a CostModel,
@@ -35,23 +36,24 @@ impl<'a> Chances<'a> {
         Chances {
             costs,
             forecaster,
-            plain: (notice != Notice::None).then(|| Planner::new(costs, interval_s)),
+            baseline: (notice != Notice::None).then(|| Planner::new(costs, interval_s)),
             planner: Stochastic::new(Prices::new(costs), interval_s, HORIZON, timing),
         }
     }
 }
 
 impl Chances<'_> {
-    /// The best candidate, or what is planned if the machines stay, unless it is worse by more than the margin.
+    /// Returns the constant-count plan if it is within the margin of the best candidate, and otherwise the
+    /// best candidate.
     fn chosen(&mut self, candidates: &[Candidate], standing: Standing, sight: Sight<'_>) -> Candidate {
         let best = candidates[0];
-        let Some(plain) = &mut self.plain else { return best };
+        let Some(baseline) = &mut self.baseline else { return best };
         let before = sight.known_machines();
         let mut path = sight.certain.to_vec();
         path.resize(HORIZON.max(path.len()), Interval { before, added: 0, removed: 0 });
-        let plain = plain.plan(standing, &path).layout;
+        let baseline = baseline.plan(standing, &path).layout;
         let margin = MARGIN_S * self.costs.profile().samples_per_second(best.layout);
-        let near = |other: &&Candidate| other.layout == plain && best.samples - other.samples < margin;
+        let near = |other: &&Candidate| other.layout == baseline && best.samples - other.samples < margin;
         candidates.iter().find(near).copied().unwrap_or(best)
     }
 }
@@ -72,8 +74,8 @@ impl Decider for Chances<'_> {
             return Decision { layout: Layout::IDLE, why, forecast: Vec::new() };
         }
         let rate = self.costs.profile().samples_per_second(best.layout).max(f64::MIN_POSITIVE);
-        let than = |other: Layout| candidates.iter().find(|candidate| candidate.layout == other);
-        let why = match than(kept) {
+        let candidate_for = |other: Layout| candidates.iter().find(|candidate| candidate.layout == other);
+        let why = match candidate_for(kept) {
             _ if best.layout != candidates[0].layout => format!(
                 "{} would train {:.1} s more in {HORIZON} intervals, {MARGIN_S} s are wanted: as if the machines stay",
                 candidates[0].layout,

@@ -1,6 +1,6 @@
-//! Replays under terms of their own: an objective, prices that change.
+//! Replays with a custom objective or time-varying prices.
 
-use super::{Finish, Replay, Supply, aimed, replay_with};
+use super::{Finish, Replay, Supply, objective, replay_with};
 use crate::cost::CostModel;
 use crate::market::Market;
 use crate::objective::Objective;
@@ -8,23 +8,28 @@ use crate::policy::Notice;
 use crate::trace::Availability;
 use crate::{Error, Result};
 
-/// What a replay is held to besides trace and notice.
+/// Options for a replay.
 #[derive(Clone, Copy, Debug, Default)]
+#[doc(alias = "ReplayOptions")]
 pub struct Terms<'m> {
-    /// What `dunlin` plans for; the other policies plan for samples, always.
+    /// The objective of `dunlin`. Other policies always maximize samples.
     pub objective: Objective,
-    /// Machines that stay, and the time to boot. For objectives besides samples `dunlin` pays for machines that stay when it uses them.
+    /// On-demand machines and boot time. With a cost or deadline objective, `dunlin` pays for on-demand
+    /// machines only while using them.
     pub supply: Supply,
-    /// What machines cost in every interval of the trace. Default: what the profile says, always.
+    /// Prices for each interval of the trace. Default: the profile's constant prices.
     pub market: Option<&'m Market>,
 }
 
-/// As [`replay_with`](super::replay_with), under `terms`. Every machine that is there is paid, but by `dunlin` with an objective besides samples:
-/// it pays for those of its layout, and may take those it has released again as long as they are there. `on-demand` has the profile's
+/// Replays `policy` like [`replay_with`](super::replay_with), with the options in `terms`.
+///
+/// All available machines are charged, except that `dunlin` with a cost or deadline objective pays only for
+/// its layout and can reacquire released machines while they remain available. `on-demand` uses the profile's
 /// price.
 ///
 /// # Errors
-/// As [`replay_with`](super::replay_with); a deadline after the end of the trace.
+/// Returns the errors of [`replay_with`](super::replay_with), and [`Error::Usage`] if the deadline is after
+/// the end of the trace.
 pub fn replay_on(
     policy: &str,
     trace: &Availability,
@@ -38,7 +43,8 @@ pub fn replay_on(
         && seconds > length_s * (1.0 + 1e-9)
     {
         return Err(Error::usage(format!(
-            "a deadline after {} h; the trace has {:.2} h",
+            "the deadline is at {} h, but the trace has {:.2} h; use an earlier deadline or a longer \
+             trace",
             seconds / 3600.0,
             length_s / 3600.0
         )));
@@ -53,7 +59,7 @@ pub fn replay_on(
                 &flat
             }
         };
-        return aimed::replay(&usable, costs, notice, &terms, market);
+        return objective::replay(&usable, costs, notice, &terms, market);
     }
     let mut replay = replay_with(policy, trace, costs, notice, terms.supply)?;
     if let (Some(market), true) = (terms.market, policy != "on-demand") {
@@ -67,7 +73,7 @@ pub fn replay_on(
 }
 
 impl Replay {
-    /// Puts the dollars of every interval in.
+    /// Sets the cost of each interval and updates the totals.
     pub(super) fn billed(&mut self, each: Vec<f64>) {
         let samples: f64 = self.turns.iter().map(|turn| turn.spent.samples).sum();
         self.dollars = each.iter().sum();

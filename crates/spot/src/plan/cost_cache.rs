@@ -1,28 +1,31 @@
-//! Migration costs looked up by number, each worked out once.
+//! Memoized migration costs, indexed by layout.
 
 use crate::Layout;
 use crate::cost::{CostModel, Fetches, Price, Row, Rules, Target};
 use std::collections::HashMap;
 
-/// The layouts of a profile by number (0 is idle, then by machines), their rates, and what changes between them cost.
+/// A cache of a profile's layouts, their throughputs and the migration costs between them. Costs are in
+/// milliseconds, not money.
 ///
-/// Prices are worked out when they are first wanted. By published rules a price is made of parts that many changes share,
-/// and the parts are kept.
+/// Index 0 is the idle layout, and the rest are sorted by machine count. Costs are computed on demand. Under
+/// published rules, the terms that several changes share are cached too.
 #[derive(Clone, Debug)]
+#[doc(alias = "CostCache")]
 pub struct Prices<'a> {
     costs: &'a CostModel,
     layouts: Vec<Layout>,
     rates: Vec<f64>,
-    numbers: HashMap<Layout, usize>,
+    indices: HashMap<Layout, usize>,
     targets: Vec<Target>,
     fetches: Fetches,
-    /// By (machines, lost, from). By published rules the machines do not matter without losses, and are 0.
+    /// Keyed by (machines, lost, from). Under published rules without preemptions, the machine count is
+    /// irrelevant and stored as 0.
     lines: HashMap<(u32, u32, usize), Line>,
-    /// By corrected rules, by (victims among the working machines, from): what was asked for so far.
+    /// Costs computed so far under corrected rules, keyed by (active victims, from).
     after: HashMap<(u32, usize), Vec<Option<Price>>>,
 }
 
-/// The changes from one layout.
+/// The costs of changes from one layout.
 #[derive(Clone, Debug)]
 pub(super) enum Line {
     Published(Row),
@@ -30,18 +33,18 @@ pub(super) enum Line {
 }
 
 impl<'a> Prices<'a> {
-    /// Nothing worked out yet.
+    /// Creates an empty cache.
     pub fn new(costs: &'a CostModel) -> Prices<'a> {
         let layouts: Vec<Layout> =
             std::iter::once(Layout::IDLE).chain(costs.profile().layouts().iter().copied()).collect();
         let rates = layouts.iter().map(|&layout| costs.profile().samples_per_second(layout)).collect();
-        let numbers = layouts.iter().enumerate().map(|(number, &layout)| (layout, number)).collect();
+        let indices = layouts.iter().enumerate().map(|(number, &layout)| (layout, number)).collect();
         let targets = layouts.iter().map(|&layout| costs.target(layout)).collect();
         Prices {
             costs,
             layouts,
             rates,
-            numbers,
+            indices,
             targets,
             fetches: Fetches::default(),
             lines: HashMap::new(),
@@ -49,34 +52,34 @@ impl<'a> Prices<'a> {
         }
     }
 
-    /// The price list.
+    /// Returns the cost model.
     pub fn costs(&self) -> &'a CostModel {
         self.costs
     }
 
-    /// The layouts by number.
+    /// Returns the layouts in index order.
     pub fn layouts(&self) -> &[Layout] {
         &self.layouts
     }
 
-    /// Samples per second of the layout of that number.
+    /// Returns the throughput of the layout with index `number`, in samples per second.
     pub fn rate(&self, number: usize) -> f64 {
         self.rates[number]
     }
 
-    /// The number of a layout; idle's if it is not in the table.
+    /// Returns the index of `layout`, or 0 (idle) if it is unknown.
     pub fn index(&self, layout: Layout) -> usize {
-        self.numbers.get(&layout).copied().unwrap_or(0)
+        self.indices.get(&layout).copied().unwrap_or(0)
     }
 
-    /// Numbers of the layouts that fit on `machines`; idle alone if none does.
+    /// Returns the indices of the layouts that fit on `machines`, or only idle if none fits.
     pub fn fitting(&self, machines: u32) -> std::ops::Range<usize> {
         let end = self.layouts.partition_point(|layout| layout.machines() <= machines);
         if end <= 1 { 0..1 } else { 1..end }
     }
 
-    /// The costs of the changes from layout `from` to those `wanted`, in their order, milliseconds, when `lost` of
-    /// `machines` are lost.
+    /// Returns the cost in milliseconds of changing from layout `from` to each of `wanted`, when `lost` of
+    /// `machines` are preempted.
     pub fn of(&mut self, machines: u32, lost: u32, from: usize, wanted: &[usize]) -> Vec<f64> {
         if self.costs.rules() == Rules::Corrected {
             return self.corrected(machines, lost, from, wanted);
@@ -87,7 +90,7 @@ impl<'a> Prices<'a> {
         prices
     }
 
-    /// A price of the changes on `line`.
+    /// Returns the cost of changing from the layout of `line` to `to`.
     pub(super) fn price(&mut self, line: &mut Line, to: usize) -> f64 {
         match line {
             Line::Published(row) => row.price_ms(self.costs, &mut self.fetches, &self.targets[to]),
@@ -95,7 +98,7 @@ impl<'a> Prices<'a> {
         }
     }
 
-    /// Takes out what is known of the changes from `from`; to be [`Prices::put`] back.
+    /// Removes the cached costs of changes from `from`. Return them with [`Prices::put`].
     pub(super) fn take(&mut self, machines: u32, lost: u32, from: usize) -> Line {
         let known = self.lines.remove(&self.key(machines, lost, from));
         known.unwrap_or_else(|| match self.costs.rules() {
@@ -115,25 +118,26 @@ impl<'a> Prices<'a> {
     }
 
     fn key(&self, machines: u32, lost: u32, from: usize) -> (u32, u32, usize) {
-        let no_matter = lost == 0 && self.costs.rules() == Rules::Published;
-        if no_matter { (0, 0, from) } else { (machines, lost, from) }
+        let count_is_irrelevant = lost == 0 && self.costs.rules() == Rules::Published;
+        if count_is_irrelevant { (0, 0, from) } else { (machines, lost, from) }
     }
 
-    /// The change from `from` to `to`, another one, costs no less than this when `lost` machines are lost.
-    pub(super) fn least(&self, lost: u32, from: usize, to: usize) -> f64 {
+    /// Returns a lower bound on the cost of changing from `from` to a different layout `to` after `lost`
+    /// preemptions.
+    pub(super) fn lower_bound(&self, lost: u32, from: usize, to: usize) -> f64 {
         match self.costs.rules() {
-            Rules::Published => Row::new(0, lost, self.layouts[from]).least_ms(&self.targets[to]),
-            Rules::Corrected => self.targets[to].least_ms(),
+            Rules::Published => Row::new(0, lost, self.layouts[from]).lower_bound_ms(&self.targets[to]),
+            Rules::Corrected => self.targets[to].lower_bound_ms(),
         }
     }
 
-    /// No change to `to` from another layout costs less than this.
-    pub(super) fn least_of_all(&self, to: usize) -> f64 {
-        self.targets[to].least_ms()
+    /// Returns a lower bound on the cost of changing to `to` from any other layout.
+    pub(super) fn global_lower_bound(&self, to: usize) -> f64 {
+        self.targets[to].lower_bound_ms()
     }
 
-    /// By corrected rules a price depends on how many victims worked, and on whether newcomers are waited for: the mean
-    /// over the former of what was worked out once for all numbers of machines.
+    /// Returns costs under corrected rules. They depend only on the number of active victims and on whether
+    /// the run waits for arrivals, so cached entries serve all machine counts.
     fn corrected(&mut self, machines: u32, lost: u32, from: usize, wanted: &[usize]) -> Vec<f64> {
         let (costs, layouts) = (self.costs, &self.layouts);
         let mut means = vec![0.0; wanted.len()];

@@ -1,6 +1,6 @@
-//! The decider for objectives besides samples: `dunlin` for dollars per sample, or to be done in time.
+//! The `dunlin` policy for cost and deadline objectives.
 
-use super::walk::Walk;
+use super::drift::Walk;
 use super::{Decision, Notice, Sight};
 use crate::account::{Standing, adapt};
 use crate::cost::CostModel;
@@ -11,18 +11,18 @@ use crate::plan::{Aim, Drift, Due, Odds, Prices, Stochastic, Timing, Use};
 use crate::{Interval, Layout};
 use std::sync::Arc;
 
-/// Intervals the forecaster looks ahead.
-const FORECAST: usize = 12;
-/// Intervals a plan for dollars looks ahead: a start must have time to pay.
-const LONG: usize = 60;
-/// Samples that migration leaves, and how many seconds of training that is worth: before anything was seen.
-const LEFT: (f64, f64) = (0.95, 1800.0);
-/// The odds are worked out anew after so many intervals.
-const RENEW: f64 = 30.0;
-/// Most ways to use machines that the odds tell apart.
-const MOST_USES: usize = 40;
+/// Forecast horizon, in intervals.
+const FORECAST_HORIZON: usize = 12;
+/// Planning horizon for the cost objective, in intervals. It must be long enough to recover a startup cost.
+const COST_HORIZON: usize = 60;
+/// Prior fraction of time not lost to migration, and its weight in seconds.
+const EFFICIENCY_PRIOR: (f64, f64) = (0.95, 1800.0);
+/// Intervals after which the deadline table is recomputed.
+const REFRESH_INTERVALS: f64 = 30.0;
+/// Maximum number of machine-use options in the deadline table.
+const MAX_USES: usize = 40;
 
-/// What a run has come to, and what machines cost.
+/// A run's totals so far and the current prices.
 #[derive(Clone, Copy, Debug)]
 pub struct Books<'m> {
     /// Samples trained.
@@ -35,22 +35,22 @@ pub struct Books<'m> {
     pub useful_s: f64,
     /// Seconds with a layout.
     pub working_s: f64,
-    /// Of the machines that the policy knows of.
+    /// Prices of the machines known to the policy.
     pub bill: &'m Bill,
 }
 
-/// The odds, and what they were worked out for.
+/// A deadline table and the inputs for which it was computed.
 #[derive(Debug)]
-struct Known {
+struct DeadlineTable {
     odds: Arc<Odds>,
     drift: Drift,
-    /// Intervals that were left.
+    /// Intervals that remained at the time.
     intervals: f64,
-    /// The money of all machines.
+    /// The hourly cost of all machines, in units of probability.
     money: f64,
 }
 
-/// Plans for an [`Objective`] with chances; machines that its layout does not use are released.
+/// A stochastic policy for an [`Objective`]. It releases the machines that its layout does not use.
 pub struct Aimed<'a> {
     costs: &'a CostModel,
     forecaster: Box<dyn Forecaster>,
@@ -58,16 +58,16 @@ pub struct Aimed<'a> {
     objective: Objective,
     interval_s: f64,
     walk: Walk,
-    /// Samples and dollars of an hour of the layout that was cheapest at first.
+    /// Samples and dollars for one hour of the initially cheapest layout.
     first_hour: Option<(f64, f64)>,
-    /// Chance for a dollar.
+    /// Units of probability per dollar.
     money: Option<f64>,
-    known: Option<Known>,
+    table: Option<DeadlineTable>,
     chance: Option<f64>,
 }
 
 impl<'a> Aimed<'a> {
-    /// With the outlooks of `forecaster`; `stay` machines are never taken away.
+    /// Creates a policy that uses `forecaster`, with `stay` on-demand machines.
     pub fn new(
         forecaster: Box<dyn Forecaster>,
         costs: &'a CostModel,
@@ -77,7 +77,8 @@ impl<'a> Aimed<'a> {
         stay: u32,
     ) -> Aimed<'a> {
         let timing = if notice == Notice::None { Timing::BeforeDraw } else { Timing::AfterDraw };
-        let horizon = if matches!(objective, Objective::Dollars { .. }) { LONG } else { FORECAST };
+        let horizon =
+            if matches!(objective, Objective::Dollars { .. }) { COST_HORIZON } else { FORECAST_HORIZON };
         Aimed {
             costs,
             forecaster,
@@ -87,25 +88,28 @@ impl<'a> Aimed<'a> {
             walk: Walk::new(stay, interval_s),
             first_hour: None,
             money: None,
-            known: None,
+            table: None,
             chance: None,
         }
     }
 
-    /// Takes in an interval as soon as it is certain, once, in order.
+    /// Records an interval. Call it once per interval, in order, as soon as the interval is known.
     pub fn observe(&mut self, interval: Interval) {
         self.forecaster.observe(interval);
         self.walk.observe(interval.after());
     }
 
-    /// The layout for the interval that begins.
+    /// Selects the layout for the interval that is starting.
     pub fn decide(&mut self, standing: Standing, sight: Sight<'_>, books: &Books<'_>) -> Decision {
-        let waits = |why: String| Decision { layout: Layout::IDLE, why, forecast: Vec::new() };
-        let words = match self.objective {
+        let idle_decision = |why: String| Decision { layout: Layout::IDLE, why, forecast: Vec::new() };
+        let status = match self.objective {
             Objective::Samples => String::new(),
             Objective::Dollars { per_million } => {
                 let Some(worth) = self.worth(per_million, sight.known_machines(), books) else {
-                    return waits(format!("nothing fits on {} machines: waits", sight.known_machines()));
+                    return idle_decision(format!(
+                        "nothing fits on {} machines: waits",
+                        sight.known_machines()
+                    ));
                 };
                 self.planner.aim(Aim::Tolls(self.tolls(worth, books.bill)));
                 format!("a million samples are worth ${:.4}", 1e6 * worth)
@@ -116,36 +120,36 @@ impl<'a> Aimed<'a> {
                     intervals: (seconds - books.seconds) / self.interval_s,
                 };
                 if due.samples <= 0.0 {
-                    return waits("done".into());
+                    return idle_decision("done".into());
                 }
                 if due.intervals <= 0.0 {
-                    return waits("too late".into());
+                    return idle_decision("too late".into());
                 }
-                let chance = self.aim_at(due, sight.known_machines(), books);
+                let chance = self.set_deadline(due, sight.known_machines(), books);
                 self.chance = Some(chance);
                 format!("done in time with chance {:.1} %", 100.0 * chance)
             }
         };
-        let outlooks = self.forecaster.outlook(sight.known_machines(), FORECAST);
+        let outlooks = self.forecaster.outlook(sight.known_machines(), FORECAST_HORIZON);
         let candidates = self.planner.candidates(standing, sight.machines, sight.certain, &outlooks);
         let first = sight.certain.first().map_or(sight.machines, Interval::after);
         let kept = adapt(self.costs, standing.layout, first);
         let best = candidates[0];
         let why = match (best.layout.is_idle(), best.layout == kept) {
-            (true, _) if kept.is_idle() => format!("{words}: waits"),
-            (true, _) => format!("{words}: releases all machines"),
-            (_, true) => format!("{words}: stays"),
-            _ => format!("{words}: better than {kept}"),
+            (true, _) if kept.is_idle() => format!("{status}: waits"),
+            (true, _) => format!("{status}: releases all machines"),
+            (_, true) => format!("{status}: stays"),
+            _ => format!("{status}: better than {kept}"),
         };
         Decision { layout: best.layout, why, forecast: Vec::new() }
     }
 
-    /// The chance to be done in time as the last decision saw it, if that is the objective.
+    /// Returns the probability of meeting the deadline at the last decision, if the objective is a deadline.
     pub fn chance(&self) -> Option<f64> {
         self.chance
     }
 
-    /// λ, dollars a sample; none before any layout fits.
+    /// Returns λ in dollars per sample, or `None` until a layout fits.
     fn worth(&mut self, per_million: Option<f64>, machines: u32, books: &Books<'_>) -> Option<f64> {
         if let Some(worth) = per_million {
             return Some(worth / 1e6);
@@ -162,7 +166,7 @@ impl<'a> Aimed<'a> {
         Some(HEADROOM * (books.dollars + dollars) / (books.samples + samples))
     }
 
-    /// What every layout costs in an interval, dollars.
+    /// Returns each layout's cost per interval, in dollars.
     fn dollars(&self, bill: &Bill) -> Vec<f64> {
         let idle = bill.dollars_per_hour(0);
         let hours = self.interval_s / 3600.0;
@@ -170,54 +174,57 @@ impl<'a> Aimed<'a> {
         layouts.map(|layout| (bill.dollars_per_hour(layout.machines()) - idle) * hours).collect()
     }
 
-    /// The same in samples. Where samples are worth nothing machines are free, or were.
+    /// Returns each layout's cost per interval, in samples. `worth` can be 0 if machines have been free so
+    /// far.
     fn tolls(&self, worth: f64, bill: &Bill) -> Vec<f64> {
         let worth = worth.max(1e-30);
         self.dollars(bill).into_iter().map(|dollars| (dollars / worth).min(1e30)).collect()
     }
 
-    /// Aims at being done in time; the chance of that.
-    fn aim_at(&mut self, due: Due, machines: u32, books: &Books<'_>) -> f64 {
+    /// Sets the planner's deadline reward and returns the probability of meeting the deadline.
+    fn set_deadline(&mut self, due: Due, machines: u32, books: &Books<'_>) -> f64 {
         let drift = self.walk.drift(machines);
         let spot = self.costs.profile().dollars_per_hour.spot;
         let money = *self.money.get_or_insert_with(|| {
             let hourly = books.bill.dollars_per_hour(drift.highest).max(spot * f64::from(drift.highest));
-            let most = hourly * due.intervals * self.interval_s / 3600.0;
-            if most > 0.0 { MONEY / most } else { 0.0 }
+            let maximum = hourly * due.intervals * self.interval_s / 3600.0;
+            if maximum > 0.0 { MONEY / maximum } else { 0.0 }
         });
         let costs: Vec<f64> = self.dollars(books.bill).into_iter().map(|dollars| money * dollars).collect();
         let all = money * books.bill.dollars_per_hour(drift.highest);
-        let serves = |known: &Known| {
-            known.intervals - due.intervals < RENEW
-                && due.intervals > 0.5 * known.intervals
-                && (known.drift.mean - drift.mean).abs() < 1.0
-                && (known.drift.lowest, known.drift.highest) == (drift.lowest, drift.highest)
-                && (known.money - all).abs() <= 0.1 * known.money
+        let is_valid = |table: &DeadlineTable| {
+            table.intervals - due.intervals < REFRESH_INTERVALS
+                && due.intervals > 0.5 * table.intervals
+                && (table.drift.mean - drift.mean).abs() < 1.0
+                && (table.drift.lowest, table.drift.highest) == (drift.lowest, drift.highest)
+                && (table.money - all).abs() <= 0.1 * table.money
         };
-        if !self.known.as_ref().is_some_and(serves) {
+        if !self.table.as_ref().is_some_and(is_valid) {
             let uses = self.uses(&costs, drift.highest, books);
-            let near = uses.last().map_or(0.0, |most| FORECAST as f64 * most.samples);
+            let near = uses.last().map_or(0.0, |maximum| FORECAST_HORIZON as f64 * maximum.samples);
             let odds = Arc::new(Odds::new(drift, &uses, due.samples + near, due.intervals));
-            self.known = Some(Known { odds, drift, intervals: due.intervals, money: all });
+            self.table = Some(DeadlineTable { odds, drift, intervals: due.intervals, money: all });
         }
-        let Some(known) = &self.known else { return 0.0 };
-        self.planner.aim(Aim::Finish { odds: known.odds.clone(), due, money: costs });
-        known.odds.at(due.intervals, machines, due.samples).chance
+        let Some(table) = &self.table else { return 0.0 };
+        self.planner.aim(Aim::Finish { odds: table.odds.clone(), due, money: costs });
+        table.odds.at(due.intervals, machines, due.samples).chance
     }
 
-    /// Ways to use up to `highest` machines that bring more than any with fewer, as far as migration has left of it.
+    /// Returns the options for using up to `highest` machines that outperform all smaller ones, discounted
+    /// for migration time.
     fn uses(&self, costs: &[f64], highest: u32, books: &Books<'_>) -> Vec<Use> {
-        let left = (books.useful_s + LEFT.0 * LEFT.1) / (books.working_s + LEFT.1);
+        let efficiency = (books.useful_s + EFFICIENCY_PRIOR.0 * EFFICIENCY_PRIOR.1)
+            / (books.working_s + EFFICIENCY_PRIOR.1);
         let prices = self.planner.prices();
         let mut uses: Vec<Use> = Vec::new();
         for (number, layout) in prices.layouts().iter().enumerate().skip(1) {
-            let samples = left * prices.rate(number) * self.interval_s;
+            let samples = efficiency * prices.rate(number) * self.interval_s;
             if layout.machines() <= highest && uses.last().is_none_or(|last| samples > last.samples) {
                 uses.retain(|used| used.machines < layout.machines());
                 uses.push(Use { machines: layout.machines(), samples, money: costs[number] });
             }
         }
-        let every = uses.len().div_ceil(MOST_USES).max(1);
+        let every = uses.len().div_ceil(MAX_USES).max(1);
         let last = uses.len().wrapping_sub(1);
         let few = uses.into_iter().enumerate().filter(|(at, _)| at % every == 0 || *at == last);
         few.map(|(_, used)| used).collect()

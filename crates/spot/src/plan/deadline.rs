@@ -1,42 +1,44 @@
-//! The chance to train so many samples in time, worked out for every number of machines, samples due and time left.
+//! The probability of meeting a deadline, tabulated by machine count, remaining samples and remaining time.
 //!
-//! Machines follow a first-order autoregression ([`Drift`]) between the fewest and the most. With K the chances of going from m to m'
-//! machines in a step of time, n the machines used and r(n) the samples of half a step,
+//! The machine count follows a bounded first-order autoregression ([`Drift`]). Let K be its transition kernel
+//! for one time step, n the number of machines used, and r(n) the samples trained in half a step:
 //!
 //! ```text
 //! Z_h(m, s) = E_{m' ~ K(m)} [ max_{n fits m'} V_{h-1}(m', s − r(n)) − money(n) ]
 //! V_h(m, s) = max_{n fits m} Z_h(m, s − r(n)) − money(n),      V(m, s <= 0) = 1,   V_0(m, s > 0) = 0
 //! ```
 //!
-//! that is, the second half of a step is trained on the machines there are then. Samples due lie on a grid, straight between its
-//! points. The chance alone goes along with the value, for the same choices.
+//! The second half of each step thus trains on the new machine count. Remaining samples lie on a grid with
+//! linear interpolation. The probability of finishing is tracked alongside the value, under the same
+//! decisions.
 
-/// Steps of time at most.
-const STEPS: usize = 32;
-/// Points of the grid for the samples of half a step.
-const POINTS: f64 = 5.0;
-/// Most points of the grid.
-const MOST_POINTS: usize = 1024;
-/// Numbers of machines at most: with more they are taken in groups.
-const MOST_ROWS: u32 = 48;
+/// Maximum number of time steps.
+const MAX_STEPS: usize = 32;
+/// Grid points per half step of training.
+const POINTS_PER_HALF_STEP: f64 = 5.0;
+/// Maximum number of grid points.
+const MAX_POINTS: usize = 1024;
+/// Maximum number of distinct machine counts. Larger ranges are bucketed.
+const MAX_ROWS: u32 = 48;
 
-/// How the number of machines moves: m' − mean = keeps (m − mean) + noise, an interval.
+/// An AR(1) model of the machine count per interval: m' − mean = keeps (m − mean) + noise.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Drift {
-    /// Machines in the long run.
+    /// The long-run mean count.
     pub mean: f64,
-    /// What is left of a difference to it after an interval, 0 to 1.
+    /// The autoregressive coefficient, from 0 to 1.
     pub keeps: f64,
     /// Variance of the noise, machines squared.
     pub variance: f64,
-    /// The fewest machines.
+    /// The minimum count.
     pub lowest: u32,
-    /// The most.
+    /// The maximum count.
     pub highest: u32,
 }
 
 impl Drift {
-    /// Chances of every row (a number of machines) `intervals` after there were `machines`; what lies outside falls on the ends.
+    /// Returns the distribution over the counts in `rows`, `intervals` after the count was `machines`. The
+    /// end rows absorb the tails.
     fn chances(&self, rows: &[u32], machines: u32, intervals: f64) -> Vec<f64> {
         let left = self.keeps.powf(intervals);
         let mean = self.mean + (f64::from(machines) - self.mean) * left;
@@ -48,10 +50,10 @@ impl Drift {
             let upto = match rows.get(row + 1) {
                 None => 1.0,
                 Some(&next) if deviation < 1e-3 => {
-                    // Certain: shared by the two numbers around it.
+                    // Without noise, split the mass between the two adjacent counts.
                     ((f64::from(next) - mean) / f64::from(next - here)).clamp(0.0, 1.0)
                 }
-                Some(&next) => normal_below((f64::from(here + next) / 2.0 - mean) / deviation),
+                Some(&next) => normal_cdf((f64::from(here + next) / 2.0 - mean) / deviation),
             };
             let chance = (upto - below).max(0.0);
             below = upto.max(below);
@@ -62,7 +64,7 @@ impl Drift {
 }
 
 /// The probability that a standard normal variable is below `z`: Abramowitz and Stegun 7.1.26, to 1.5e-7.
-fn normal_below(z: f64) -> f64 {
+fn normal_cdf(z: f64) -> f64 {
     let x = z.abs() / std::f64::consts::SQRT_2;
     let t = 1.0 / (1.0 + 0.327_591_1 * x);
     let series = t
@@ -72,28 +74,29 @@ fn normal_below(z: f64) -> f64 {
     if z > 0.0 { 1.0 - tail } else { tail }
 }
 
-/// So many machines in use: what an interval of them brings and costs.
+/// One option for using machines, with its output and cost per interval.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Use {
     /// Machines.
     pub machines: u32,
     /// Samples of an interval.
     pub samples: f64,
-    /// What it costs, in chance.
+    /// Cost per interval, in units of probability.
     pub money: f64,
 }
 
-/// A value, and the chance in it.
+/// The value of a state and its probability of meeting the deadline.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Odd {
-    /// Chance less money.
+    /// The probability minus the cost term.
     pub value: f64,
-    /// The chance to be done in time.
+    /// The probability of meeting the deadline.
     pub chance: f64,
 }
 
-/// The table.
+/// A table of values and probabilities of meeting a deadline.
 #[derive(Clone, Debug)]
+#[doc(alias = "DeadlineTable")]
 pub struct Odds {
     rows: Vec<u32>,
     points: usize,
@@ -101,28 +104,28 @@ pub struct Odds {
     grid: f64,
     /// Intervals of a step.
     step: f64,
-    /// `levels[h][row * points + j]`: with h steps left, j grid steps due.
+    /// `levels[h][row * points + j]` is the entry with h time steps and j grid steps of samples remaining.
     levels: Vec<Vec<Odd>>,
 }
 
 impl Odds {
-    /// For up to `intervals` intervals and `samples` samples. `uses` are the ways to use machines, fewest first, each bringing more than those
-    /// before; not to use any is always allowed and free. O(steps x points x (rows² + rows x uses)).
+    /// Builds the table for up to `intervals` intervals and `samples` samples, in O(steps x points x (rows² +
+    /// rows x uses)). `uses` must increase in both machines and samples. Idling is always allowed and free.
     pub fn new(drift: Drift, uses: &[Use], samples: f64, intervals: f64) -> Odds {
-        let steps = (intervals.ceil() as usize).clamp(1, STEPS);
+        let steps = (intervals.ceil() as usize).clamp(1, MAX_STEPS);
         let step = (intervals / steps as f64).max(f64::MIN_POSITIVE);
-        let width = ((drift.highest - drift.lowest) / MOST_ROWS + 1) as usize;
+        let width = ((drift.highest - drift.lowest) / MAX_ROWS + 1) as usize;
         let mut rows: Vec<u32> = (drift.lowest..=drift.highest).step_by(width).collect();
         if rows.last() != Some(&drift.highest) {
             rows.push(drift.highest);
         }
-        let most = uses.last().map_or(0.0, |most| most.samples) * step / 2.0;
-        // What most machines bring in the long run falls on the grid.
-        let usual = uses.iter().rev().find(|found| f64::from(found.machines) <= drift.mean.ceil());
-        let usual = usual.map_or(most, |usual| usual.samples * step / 2.0);
-        let due = samples.min(2.0 * steps as f64 * most).max(0.0);
-        let grid = (usual / POINTS).max(due / MOST_POINTS as f64).max(f64::MIN_POSITIVE);
-        let points = (due / grid).ceil().min(MOST_POINTS as f64) as usize + 2;
+        let max_samples = uses.last().map_or(0.0, |max_samples| max_samples.samples) * step / 2.0;
+        // Align the grid with the throughput at the long-run mean count.
+        let typical = uses.iter().rev().find(|found| f64::from(found.machines) <= drift.mean.ceil());
+        let typical = typical.map_or(max_samples, |typical| typical.samples * step / 2.0);
+        let due = samples.min(2.0 * steps as f64 * max_samples).max(0.0);
+        let grid = (typical / POINTS_PER_HALF_STEP).max(due / MAX_POINTS as f64).max(f64::MIN_POSITIVE);
+        let points = (due / grid).ceil().min(MAX_POINTS as f64) as usize + 2;
         let mut odds = Odds { rows, points, grid, step, levels: Vec::with_capacity(steps + 1) };
         odds.levels.push(odds.last());
         let kernel: Vec<Vec<f64>> =
@@ -135,13 +138,13 @@ impl Odds {
         odds
     }
 
-    /// No time left: done, or not.
+    /// Returns the values at the deadline: 1 if no samples remain, otherwise 0.
     fn last(&self) -> Vec<Odd> {
         let odd = |at: usize| if at.is_multiple_of(self.points) { DONE } else { Odd::default() };
         (0..self.rows.len() * self.points).map(odd).collect()
     }
 
-    /// The expectation over the machines there are next.
+    /// Returns the expectation over the next machine count.
     fn mean(&self, kernel: &[Vec<f64>], values: &[Odd]) -> Vec<Odd> {
         let mut means = vec![Odd::default(); values.len()];
         for (chances, mean) in kernel.iter().zip(means.chunks_mut(self.points)) {
@@ -153,7 +156,7 @@ impl Odds {
                     mean.chance += chance * value.chance;
                 }
             }
-            // What was left out is shared out: what is certain stays certain.
+            // Renormalize for the dropped terms so that certain outcomes keep probability 1.
             let total = mean[0].chance;
             if total > 0.0 {
                 mean.iter_mut()
@@ -163,16 +166,16 @@ impl Odds {
         means
     }
 
-    /// The best use of half a step for every row and number of samples due.
+    /// Maximizes over `uses` for half a step, for every machine count and grid point.
     fn best(&self, values: &[Odd], uses: &[Use]) -> Vec<Odd> {
-        let mut best = values.to_vec(); // of no machine
+        let mut best = values.to_vec(); // Start from the value of idling.
         let rows = self.rows.iter().zip(values.chunks(self.points)).zip(best.chunks_mut(self.points));
         for ((&machines, row), best) in rows {
             for used in uses.iter().take_while(|used| used.machines <= machines) {
                 let shift = used.samples * self.step / 2.0 / self.grid;
                 let money = used.money * self.step / 2.0;
                 for (due, best) in best.iter_mut().enumerate().skip(1) {
-                    let then = between(row, due as f64 - shift);
+                    let then = interpolate(row, due as f64 - shift);
                     if then.value - money > best.value {
                         *best = Odd { value: then.value - money, chance: then.chance };
                     }
@@ -182,7 +185,7 @@ impl Odds {
         best
     }
 
-    /// With `samples` due in `intervals` on `machines`; of the nearest state that was worked out.
+    /// Returns the interpolated entry for `samples` remaining in `intervals` on `machines`.
     pub fn at(&self, intervals: f64, machines: u32, samples: f64) -> Odd {
         if samples <= 0.0 {
             return DONE;
@@ -192,31 +195,32 @@ impl Odds {
         }
         let row = self.rows.partition_point(|&row| row < machines).min(self.rows.len() - 1);
         let due = samples / self.grid;
-        let of = |level: usize| between(&self.levels[level][row * self.points..][..self.points], due);
+        let at_level =
+            |level: usize| interpolate(&self.levels[level][row * self.points..][..self.points], due);
         let level = (intervals / self.step).min((self.levels.len() - 1) as f64);
         let (low, share) = (level.floor() as usize, level.fract());
-        if share == 0.0 { of(low) } else { mixed(of(low), of(low + 1), share) }
+        if share == 0.0 { at_level(low) } else { lerp(at_level(low), at_level(low + 1), share) }
     }
 }
 
-/// Nothing is due.
+/// The entry for a finished run.
 const DONE: Odd = Odd { value: 1.0, chance: 1.0 };
 
-fn mixed(a: Odd, b: Odd, share: f64) -> Odd {
+fn lerp(a: Odd, b: Odd, share: f64) -> Odd {
     let mix = |a: f64, b: f64| a + share * (b - a);
     Odd { value: mix(a.value, b.value), chance: mix(a.chance, b.chance) }
 }
 
-/// At `due` grid steps, straight between the points; less than one is taken as one, for what is not done is not done; beyond the
-/// last point never done.
-fn between(row: &[Odd], due: f64) -> Odd {
+/// Interpolates linearly at `due` grid steps. A positive remainder below one step rounds up so that it never
+/// counts as finished. Beyond the last point, the probability is 0.
+fn interpolate(row: &[Odd], due: f64) -> Odd {
     if due <= 0.0 {
         return DONE;
     }
     let due = due.max(1.0);
     let low = due.floor() as usize;
     match (row.get(low), row.get(low + 1)) {
-        (Some(&a), Some(&b)) => mixed(a, b, due - low as f64),
+        (Some(&a), Some(&b)) => lerp(a, b, due - low as f64),
         (Some(&last), None) if due == low as f64 => last,
         _ => Odd::default(),
     }
@@ -226,7 +230,7 @@ fn between(row: &[Odd], due: f64) -> Odd {
 mod tests {
     use super::*;
 
-    const STILL: Drift = Drift { mean: 4.0, keeps: 1.0, variance: 0.0, lowest: 0, highest: 8 };
+    const CONSTANT: Drift = Drift { mean: 4.0, keeps: 1.0, variance: 0.0, lowest: 0, highest: 8 };
 
     fn uses(money: f64) -> Vec<Use> {
         (1..=8)
@@ -235,8 +239,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_certain_has_chance_one_and_what_cannot_be_none() {
-        let odds = Odds::new(STILL, &uses(0.0), 4000.0, 100.0);
+    fn constant_supply_gives_probability_zero_or_one() {
+        let odds = Odds::new(CONSTANT, &uses(0.0), 4000.0, 100.0);
         assert_eq!(odds.at(100.0, 4, 4000.0), DONE, "four machines, 40 samples an interval");
         assert_eq!(odds.at(100.0, 4, 4100.0).chance, 0.0);
         assert_eq!((odds.at(100.0, 3, 4000.0).chance, odds.at(100.0, 5, 4000.0).chance), (0.0, 1.0));
@@ -245,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn chances_are_those_of_drawn_paths() {
+    fn probabilities_match_monte_carlo() {
         let drift = Drift { mean: 4.0, keeps: 0.95, variance: 0.3, lowest: 0, highest: 8 };
         let odds = Odds::new(drift, &uses(0.0), 3200.0, 60.0);
         let mut stream = dunlin_rng::stream(5, "odds", &[]);
@@ -269,18 +273,18 @@ mod tests {
     }
 
     #[test]
-    fn money_decides_where_the_chance_is_the_same() {
+    fn cost_breaks_probability_ties() {
         // Two machines are enough for 1500 samples in 100 intervals; eight cost four times as much.
-        let odds = Odds::new(Drift { mean: 8.0, ..STILL }, &uses(1e-5), 1500.0, 100.0);
+        let odds = Odds::new(Drift { mean: 8.0, ..CONSTANT }, &uses(1e-5), 1500.0, 100.0);
         let found = odds.at(100.0, 8, 1500.0);
         assert!(found.chance > 0.999, "{found:?}");
         assert!((1.0 - found.value - 150.0 * 1e-5).abs() < 1e-4, "150 machine-intervals are paid: {found:?}");
-        // Nothing is spent on what cannot be.
+        // Nothing is spent on an unreachable deadline.
         assert_eq!(odds.at(10.0, 1, 1500.0), Odd::default());
     }
 
     #[test]
-    fn many_machines_are_taken_in_groups() {
+    fn large_machine_counts_are_bucketed() {
         let drift = Drift { mean: 500.0, keeps: 0.99, variance: 9.0, lowest: 0, highest: 1000 };
         let uses: Vec<Use> =
             [100, 500, 900].map(|n| Use { machines: n, samples: f64::from(n), money: 0.0 }).to_vec();

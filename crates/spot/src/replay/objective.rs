@@ -1,4 +1,4 @@
-//! `dunlin` with an objective besides samples: only the machines of its layout are paid.
+//! Replays `dunlin` with a cost or deadline objective, charging only for the machines in its layout.
 
 use super::{Finish, Replay, Terms, Turn, summary};
 use crate::account::{Account, Spent};
@@ -10,16 +10,16 @@ use crate::policy::{Aimed, Books, Decision, Notice, Sight};
 use crate::trace::Availability;
 use crate::{Interval, Result};
 
-/// What adds up.
+/// Running totals.
 #[derive(Clone, Copy, Debug, Default)]
-struct Sums {
+struct Totals {
     samples: f64,
     dollars: f64,
     useful_s: f64,
     working_s: f64,
 }
 
-/// Replays it on `trace`, the machines that can be used; `market` has the bills.
+/// Replays the policy on the usable machines `trace`, at the prices of `market`.
 pub(super) fn replay(
     trace: &Availability,
     costs: &CostModel,
@@ -35,7 +35,7 @@ pub(super) fn replay(
     let mut decider =
         Aimed::new(forecaster, costs, interval_s, notice, terms.objective, terms.supply.on_demand);
     let mut account = Account::new(costs, interval_s);
-    let (mut observed, mut sums, mut chance) = (0, Sums::default(), None);
+    let (mut observed, mut totals, mut chance) = (0, Totals::default(), None);
     let (mut turns, mut dollars_each) = (Vec::new(), Vec::new());
     for (now, &interval) in trace.intervals.iter().enumerate() {
         let known = (now + notice.certain_intervals()).max(1).min(trace.intervals.len());
@@ -44,17 +44,17 @@ pub(super) fn replay(
             observed += 1;
         }
         let sight = Sight { machines: interval.before, certain: &trace.intervals[now.min(known)..known] };
-        let Sums { samples, dollars, useful_s, working_s } = sums;
+        let Totals { samples, dollars, useful_s, working_s } = totals;
         let bill = &market.bills()[observed.max(1) - 1];
         let seconds = now as f64 * interval_s;
         let books = Books { samples, dollars, seconds, useful_s, working_s, bill };
         let Decision { layout, why, forecast } = decider.decide(account.standing(), sight, &books);
         chance = chance.or(decider.chance());
         let mut spent = account.migrate(interval, layout);
-        let paid = ends_when_done(&mut spent, terms.objective, samples);
+        let unbilled_s = truncate_at_target(&mut spent, terms.objective, samples);
         let hourly = market.bills()[now].dollars_per_hour(spent.machines);
-        let cost = hourly * (interval_s - paid) / 3600.0;
-        sums.add(&spent, cost);
+        let cost = hourly * (interval_s - unbilled_s) / 3600.0;
+        totals.add(&spent, cost);
         dollars_each.push(cost);
         turns.push(Turn { interval, spent, why, forecast });
     }
@@ -68,7 +68,7 @@ pub(super) fn replay(
     Ok(replay)
 }
 
-impl Sums {
+impl Totals {
     fn add(&mut self, spent: &Spent, dollars: f64) {
         self.samples += spent.samples;
         self.dollars += dollars;
@@ -77,13 +77,13 @@ impl Sums {
     }
 }
 
-/// Machines that are there and not rented.
+/// Returns the number of available machines that are not rented.
 fn spare(turn: &Turn) -> f64 {
     f64::from(Interval::after(&turn.interval).saturating_sub(turn.spent.machines))
 }
 
-/// Stops at the sample that was wanted last; the seconds of the interval that are left then, for which nothing is paid.
-fn ends_when_done(spent: &mut Spent, objective: Objective, before: f64) -> f64 {
+/// Truncates the interval at the last required sample and returns the remaining, uncharged seconds.
+fn truncate_at_target(spent: &mut Spent, objective: Objective, before: f64) -> f64 {
     let Objective::Deadline { samples, .. } = objective else { return 0.0 };
     let due = samples - before;
     if due <= 0.0 || spent.samples <= due {

@@ -1,13 +1,14 @@
-//! Exact chances of drawing machines without replacement.
+//! Exact probabilities for sampling machines without replacement.
 
-/// Logarithms of factorials, so that chances of many machines do not overflow.
+/// A calculator of hypergeometric probabilities. It uses log-factorials to avoid overflow.
 #[derive(Clone, Debug)]
+#[doc(alias = "Hypergeometric")]
 pub struct Chances {
     ln_factorial: Vec<f64>,
 }
 
 impl Chances {
-    /// For up to `machines` machines.
+    /// Creates a calculator for up to `machines` machines.
     pub fn new(machines: u32) -> Chances {
         let mut ln_factorial = vec![0.0; machines as usize + 1];
         for n in 1..ln_factorial.len() {
@@ -21,14 +22,14 @@ impl Chances {
         at(n) - at(k) - at(n - k)
     }
 
-    /// The probability that exactly `hit` of `drawn` machines, drawn uniformly from `total`, are among `marked` of them
-    /// (hypergeometric): C(marked, hit) C(total - marked, drawn - hit) / C(total, drawn).
+    /// Returns the probability that exactly `hit` of `drawn` machines, sampled uniformly from `total`, are
+    /// among `marked` given machines: C(marked, hit) C(total - marked, drawn - hit) / C(total, drawn).
     ///
     /// # Examples
     /// ```
-    /// let chances = dunlin_spot::chance::Chances::new(10);
-    /// assert!((chances.hit(4, 2, 1, 1) - 0.5).abs() < 1e-12); // one of four is drawn: half of the time it is one of the two
-    /// assert_eq!(chances.hit(4, 2, 1, 2), 0.0);
+    /// let table = dunlin_spot::hypergeometric::Chances::new(10);
+    /// assert!((table.hit(4, 2, 1, 1) - 0.5).abs() < 1e-12); // One draw from four, two of them marked.
+    /// assert_eq!(table.hit(4, 2, 1, 2), 0.0);
     /// ```
     pub fn hit(&self, total: u32, marked: u32, drawn: u32, hit: u32) -> f64 {
         if hit > marked || hit > drawn || drawn > total || marked > total || drawn - hit > total - marked {
@@ -39,14 +40,17 @@ impl Chances {
         ln.exp()
     }
 
-    /// The probability that, of `stages` stages of `size` machines each, one loses `parts[0]`, another `parts[1]` and so on, and the others
-    /// nothing, whichever these are, when as many machines are drawn uniformly from all of them:
-    /// stages! / (product of m_j! over j = 0, 1, ...) x product of C(size, part) / C(all, drawn), m_j the stages that lose j.
+    /// Returns the probability that uniform preemptions among `stages` stages of `size` machines follow the
+    /// pattern `parts`: any one stage loses `parts[0]` machines, another `parts[1]`, and so on, and the rest
+    /// lose none.
+    ///
+    /// With m_j the number of stages that lose j machines, this is stages! / (product of m_j! over j = 0, 1,
+    /// ...) x product of C(size, part) / C(all, drawn).
     ///
     /// # Examples
     /// ```
-    /// let chances = dunlin_spot::chance::Chances::new(10);
-    /// assert!((chances.falls(2, 2, &[1, 1]) - 2.0 / 3.0).abs() < 1e-12); // two of four, in different pairs
+    /// let table = dunlin_spot::hypergeometric::Chances::new(10);
+    /// assert!((table.falls(2, 2, &[1, 1]) - 2.0 / 3.0).abs() < 1e-12); // Two of four, in different stages.
     /// ```
     pub fn falls(&self, size: u32, stages: u32, parts: &[u32]) -> f64 {
         let drawn: u32 = parts.iter().sum();
@@ -60,20 +64,22 @@ impl Chances {
         (self.ln_factorial[stages as usize] - ways + within - self.ln_choose(size * stages, drawn)).exp()
     }
 
-    /// The probability that no stage loses more than its allowance when `drawn` machines are drawn uniformly from a pool of
-    /// `total`. `stages` has (machines of the stage in the pool, most it may lose); the others of the pool may be lost freely.
+    /// Returns the probability that no stage exceeds its limit when `drawn` of `total` machines are preempted
+    /// uniformly. `stages` yields (machines in the stage, maximum it may lose); the remaining machines have
+    /// no limit.
     ///
-    /// Stages are taken one after another; given what the earlier ones lost, the next one's loss is hypergeometric.
+    /// Conditional on the earlier stages, the number of preemptions in each stage is hypergeometric.
     pub fn all_within(&self, total: u32, drawn: u32, stages: impl Iterator<Item = (u32, u32)>) -> f64 {
-        let mut left = total; // machines of the pool not looked at yet
-        let mut by_used = vec![0.0; drawn as usize + 1]; // probability that so many victims were among those looked at
+        let mut left = total; // Machines not yet visited.
+        // Distribution of the number of preemptions in the stages visited so far.
+        let mut by_used = vec![0.0; drawn as usize + 1];
         by_used[0] = 1.0;
-        for (size, most) in stages {
+        for (size, limit) in stages {
             let mut next = vec![0.0; drawn as usize + 1];
             for (used, &probability) in by_used.iter().enumerate().filter(|(_, p)| **p > 0.0) {
-                let open = drawn - used as u32;
-                for lost in 0..=most.min(size).min(open) {
-                    next[used + lost as usize] += probability * self.hit(left, size, open, lost);
+                let remaining = drawn - used as u32;
+                for lost in 0..=limit.min(size).min(remaining) {
+                    next[used + lost as usize] += probability * self.hit(left, size, remaining, lost);
                 }
             }
             by_used = next;

@@ -1,4 +1,4 @@
-//! What could be done if the future were known: no policies, but what policies are held against.
+//! Perfect-foresight bounds against which policies are compared.
 
 use super::{Turn, summary};
 use crate::account::Account;
@@ -7,15 +7,15 @@ use crate::plan::{Planner, Prices};
 use crate::trace::Availability;
 use crate::{Error, Interval, Result};
 
-/// Intervals that the published planner is told.
-const TOLD: usize = 12;
+/// Number of future intervals given to the published planner.
+const LOOKAHEAD: usize = 12;
 
-/// The published planner on the true future, 12 intervals of it.
+/// Replays the published planner with the next 12 intervals known.
 pub(super) fn planned(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
     let mut planner = Planner::new(costs, interval_s);
     let mut account = Account::new(costs, interval_s);
     let each = (0..trace.intervals.len()).map(|now| {
-        let path = &trace.intervals[now..trace.intervals.len().min(now + TOLD)];
+        let path = &trace.intervals[now..trace.intervals.len().min(now + LOOKAHEAD)];
         let planned = planner.plan(account.standing(), path);
         let forecast = path.iter().map(Interval::after).collect();
         let spent = account.migrate(path[0], planned.layout);
@@ -24,10 +24,10 @@ pub(super) fn planned(trace: &Availability, costs: &CostModel, interval_s: f64) 
     each.collect()
 }
 
-/// `parcae-truth` with every layout that the rules know, in samples per second.
+/// Returns the throughput of `parcae-truth` with all layouts of the cost model, in samples per second.
 ///
 /// # Errors
-/// An empty trace.
+/// Returns [`Error::Data`] if the trace is empty.
 pub fn told_the_future(trace: &Availability, costs: &CostModel) -> Result<f64> {
     check(trace)?;
     let interval_s = trace.interval_ms as f64 / 1000.0;
@@ -35,20 +35,21 @@ pub fn told_the_future(trace: &Availability, costs: &CostModel) -> Result<f64> {
     Ok(summary("parcae-truth", turns, costs, interval_s).samples_per_second)
 }
 
-/// Samples per second that no plan exceeds at these prices, not even one that knows the whole trace.
+/// Returns an upper bound on the samples per second of any plan under `costs`, even one that knows the whole
+/// trace.
 ///
-/// The best sequence of layouts that may be chosen, by dynamic programming over all intervals:
+/// Dynamic programming finds the best sequence of selectable layouts in O(intervals x layouts^2):
 ///
 /// ```text
 /// V_t(b) = max over a of  V_{t-1}(a) + rate(b) (interval - min(interval, cost of a to b)),   b fits the machines of interval t,
 ///                         or rate(b) interval for a first start
 /// ```
 ///
-/// What a migration lasts longer than its interval is forgiven, and that one on top of another adds a restart too: so it is a
-/// bound. Victims are drawn, so costs are means over who is lost. O(intervals x layouts^2).
+/// The result is a bound because it ignores migration time beyond an interval and the restart that an
+/// interrupted migration adds. Costs are averaged over the sets of victims.
 ///
 /// # Errors
-/// An empty trace.
+/// Returns [`Error::Data`] if the trace is empty.
 ///
 /// # Examples
 /// ```
@@ -64,11 +65,12 @@ pub fn ceiling(trace: &Availability, costs: &CostModel) -> Result<f64> {
     let interval_s = trace.interval_ms as f64 / 1000.0;
     let mut prices = Prices::new(costs);
     let count = prices.layouts().len();
-    // Samples by layout, of plans that have started. The first start is free, whenever it is.
+    // The best sample count for each layout, among plans that have started. The first start is free at any
+    // time.
     let mut values = vec![f64::NEG_INFINITY; count];
     for &interval in &trace.intervals {
         let fitting = prices.fitting(interval.after());
-        let wanted: Vec<usize> = (0..fitting.end).collect(); // idle too
+        let wanted: Vec<usize> = (0..fitting.end).collect(); // Includes idle.
         let mut next = vec![f64::NEG_INFINITY; count];
         fitting.for_each(|to| next[to] = prices.rate(to) * interval_s);
         for from in (0..count).filter(|&from| values[from] > f64::NEG_INFINITY) {
@@ -80,13 +82,13 @@ pub fn ceiling(trace: &Availability, costs: &CostModel) -> Result<f64> {
         }
         values = next;
     }
-    let most = values.into_iter().fold(0.0, f64::max);
-    Ok(most / (interval_s * trace.intervals.len() as f64))
+    let best = values.into_iter().fold(0.0, f64::max);
+    Ok(best / (interval_s * trace.intervals.len() as f64))
 }
 
 fn check(trace: &Availability) -> Result<()> {
     if trace.intervals.is_empty() {
-        return Err(Error::data("the trace has no interval; at least one is wanted"));
+        return Err(Error::data("the trace has no intervals; at least one is required"));
     }
     Ok(())
 }

@@ -1,0 +1,85 @@
+//! Reward functions of the stochastic planner.
+
+use super::Odds;
+use std::sync::Arc;
+
+/// The remaining work and the time left for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Due {
+    /// Samples still to train.
+    pub samples: f64,
+    /// Intervals left, possibly fractional.
+    pub intervals: f64,
+}
+
+impl Due {
+    /// Returns the remaining work after an interval that trains `samples`.
+    fn after_interval(self, samples: f64) -> Due {
+        Due { samples: self.samples - samples, intervals: self.intervals - 1.0 }
+    }
+}
+
+/// The reward that the planner maximizes. The default is samples trained.
+#[derive(Clone, Debug, Default)]
+#[doc(alias = "Reward")]
+pub enum Aim {
+    /// Samples.
+    #[default]
+    Samples,
+    /// Samples minus each layout's cost per interval, expressed in samples.
+    Tolls(Vec<f64>),
+    /// The probability of meeting a deadline, minus a cost term.
+    Finish {
+        /// The probabilities of finishing from later states.
+        odds: Arc<Odds>,
+        /// The work and time remaining now.
+        due: Due,
+        /// Each layout's cost per interval in units of probability, indexed as in `Prices`.
+        money: Vec<f64>,
+    },
+}
+
+impl Aim {
+    /// Returns each layout's cost per interval in samples, or an empty slice if cost is ignored.
+    pub(super) fn tolls(&self) -> &[f64] {
+        if let Aim::Tolls(tolls) = self { tolls } else { &[] }
+    }
+
+    /// Returns whether idling can be better than training.
+    pub(super) fn may_wait(&self) -> bool {
+        !matches!(self, Aim::Samples)
+    }
+
+    /// Returns the remaining work.
+    pub(super) fn due(&self) -> Due {
+        if let Aim::Finish { due, .. } = self { *due } else { Due::default() }
+    }
+
+    /// Returns the reward of an interval in which layout `number` trains `samples`, and the work remaining
+    /// afterward.
+    pub(super) fn now(&self, number: usize, samples: f64, due: Due) -> (f64, Due) {
+        match self {
+            Aim::Samples => (samples, due),
+            Aim::Tolls(tolls) => (samples - tolls[number], due),
+            Aim::Finish { money, .. } => (-money[number], due.after_interval(samples)),
+        }
+    }
+
+    /// Returns the future value on `machines`. `samples` is this layout's expected output over the horizon,
+    /// and `best_samples` returns that of the best layout.
+    pub(super) fn later(
+        &self,
+        machines: u32,
+        samples: f64,
+        best_samples: impl FnOnce() -> f64,
+        due: Due,
+    ) -> f64 {
+        match self {
+            Aim::Samples | Aim::Tolls(_) => samples,
+            Aim::Finish { odds, .. } => {
+                let behind = (best_samples() - samples).max(0.0);
+                odds.at(due.intervals, machines, due.samples + behind).value
+            }
+        }
+    }
+}
