@@ -36,15 +36,15 @@ impl Outlook {
     /// Creates an outlook in which the given counts have probability 1.
     pub fn certain(lost: u32, gained: u32) -> Outlook {
         let point_mass = |number: u32| {
-            let mut chances = vec![0.0; number as usize + 1];
-            chances[number as usize] = 1.0;
-            chances
+            let mut probabilities = vec![0.0; number as usize + 1];
+            probabilities[number as usize] = 1.0;
+            probabilities
         };
         Outlook { lost: point_mass(lost), gained: point_mass(gained) }
     }
 }
 
-/// Predicts the number of machines.
+/// A predictor of machine availability.
 pub trait Forecaster: Send {
     /// Returns the name used in tables and on the command line.
     fn name(&self) -> &'static str;

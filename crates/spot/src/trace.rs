@@ -190,7 +190,7 @@ impl Trace {
     /// # Errors
     /// Returns [`Error::Data`] with the 1-based number of the first invalid event.
     pub fn new(events: Vec<Event>, end_ms: u64) -> Result<Trace> {
-        let mut present = Present::default();
+        let mut present = PresentMachines::default();
         for (at, event) in events.iter().enumerate() {
             present
                 .take(event, MOST_MACHINES)
@@ -297,12 +297,12 @@ impl Trace {
 
 /// The set of present machines, used to validate events in order.
 #[derive(Debug, Default)]
-pub(crate) struct Present {
+pub(crate) struct PresentMachines {
     machines: std::collections::BTreeSet<String>,
     ms: u64,
 }
 
-impl Present {
+impl PresentMachines {
     pub(crate) fn take(&mut self, event: &Event, capacity: u32) -> std::result::Result<(), String> {
         let Event { ms, change, machine, .. } = event;
         if *ms < self.ms {

@@ -139,7 +139,7 @@ impl Bamboo {
         let before = f64::from(interval.before) + f64::from(interval.added);
         let Some((layout, speed)) = self.running else { return };
         let (lost, working) = (f64::from(interval.removed), f64::from(layout.machines()));
-        let hit = 1.0 - chance_of_none(before, working, interval.removed);
+        let hit = 1.0 - miss_probability(before, working, interval.removed);
         let adjacent_pairs = working * lost * (lost - 1.0) / (before * (before - 1.0)).max(1.0);
         let state_lost = if layout.stages > 1 { 1.0 - (-adjacent_pairs).exp() } else { 0.0 };
         let iteration_s = self.speeds.global_batch / speed;
@@ -188,7 +188,7 @@ impl Bamboo {
 
 /// Returns C(n - w, k) / C(n, k), the probability that `k` preemptions among `n` machines miss `w` given
 /// machines.
-pub(super) fn chance_of_none(n: f64, w: f64, k: u32) -> f64 {
+pub(super) fn miss_probability(n: f64, w: f64, k: u32) -> f64 {
     (0..k)
         .map(|drawn| ((n - w - f64::from(drawn)) / (n - f64::from(drawn)).max(1.0)).clamp(0.0, 1.0))
         .product()

@@ -22,7 +22,7 @@
 //! P(some stage loses all replicas)  = 1 - (1 - q)^P,   q = C(N - D, k - D) / C(N, k), 0 for k < D
 //! ```
 
-use super::bamboo::chance_of_none;
+use super::bamboo::miss_probability;
 use super::speeds::Speeds;
 use super::{Debt, events};
 use crate::account::Spent;
@@ -208,9 +208,9 @@ impl Oobleck {
         spent: &mut Spent,
     ) -> String {
         let before = f64::from(interval.before) + f64::from(interval.added);
-        let hit = 1.0 - chance_of_none(before, f64::from(mix.machines()), interval.removed);
+        let hit = 1.0 - miss_probability(before, f64::from(mix.machines()), interval.removed);
         let state_lost = match can_continue {
-            true => chance_of_no_replica(before, interval.removed, mix.pipelines(), mix.deepest()).min(hit),
+            true => stage_loss_probability(before, interval.removed, mix.pipelines(), mix.deepest()).min(hit),
             false => 1.0, // The next start loads a checkpoint.
         };
         let lost_s = (hit - state_lost).max(0.0) * self.in_iteration_s + state_lost * self.at_risk_s;
@@ -243,7 +243,7 @@ impl Oobleck {
 }
 
 /// Returns the probability that some stage loses all its replicas when `lost` of `machines` are preempted.
-fn chance_of_no_replica(machines: f64, lost: u32, replicas: u32, stages: u32) -> f64 {
+fn stage_loss_probability(machines: f64, lost: u32, replicas: u32, stages: u32) -> f64 {
     if lost < replicas {
         return 0.0;
     }

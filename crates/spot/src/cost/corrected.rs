@@ -99,7 +99,7 @@ impl CostModel {
         let left = |hit| self.ready(step.machines, step.lost, hit, step.from);
         let hits = self.hits(step.machines, step.lost, step.from);
         let price = |hit| self.prices_after(hit, step.from, std::iter::once(step.to));
-        hits.iter().map(|&(hit, chance)| chance * price(hit)[0].with(left(hit), step.to)).sum()
+        hits.iter().map(|&(hit, probability)| probability * price(hit)[0].with(left(hit), step.to)).sum()
     }
 
     /// Returns the distribution of the number of victims active in `from` when `lost` of `machines` are
@@ -120,8 +120,8 @@ impl CostModel {
             let mut mean = Price { ready_ms: 0.0, waiting_ms: 0.0 };
             for case in &cases {
                 let price = self.case(case, from, to);
-                mean.ready_ms += case.chance * price.ready_ms;
-                mean.waiting_ms += case.chance * price.waiting_ms;
+                mean.ready_ms += case.probability * price.ready_ms;
+                mean.waiting_ms += case.probability * price.waiting_ms;
             }
             mean
         };
@@ -192,7 +192,7 @@ impl CostModel {
         // ends.
         let sending = |layout: Layout| {
             let rate = self.profile.samples_per_second(layout);
-            (rate > 0.0).target_rate(|| self.overlapped_transfer_ms(transfer, share(layout), rate))
+            (rate > 0.0).then(|| self.overlapped_transfer_ms(transfer, share(layout), rate))
         };
         let at_once = sending(kept).map_or(stopped, |sending| {
             regroup_ms + (wait_ms + build) * (1.0 - share(kept)) + sending + pause

@@ -19,9 +19,9 @@ const MAX_DENSE_CACHE: usize = 4096;
 
 /// The number of victims in each tracked stage (padded with zeros) and its probability.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Fall {
+pub(super) struct VictimPattern {
     lost: [u32; TRACKED_STAGES],
-    chance: f64,
+    probability: f64,
 }
 
 /// Cached fetch times, keyed by (old depth, new depth, old pipelines capped at the new depth).
@@ -83,43 +83,44 @@ impl Row {
         if self.lost == 0 || have.saturating_sub(self.lost) >= fetch.wanted {
             return fetch.ms(costs, old, new, have, [0; TRACKED_STAGES]);
         }
-        if self.falls.is_empty() {
-            self.falls = self.falls(costs.chances());
+        if self.patterns.is_empty() {
+            self.patterns = self.patterns(costs.chances());
         }
         let mut sums = [0.0; TRACKED_STAGES]; // Nested partial sums, one per tracked stage.
-        let mut before = self.falls.first().map_or([0; TRACKED_STAGES], |fall| fall.lost);
-        for fall in &self.falls {
-            let same = fall.lost.iter().zip(&before).take_while(|(now, before)| now == before).count();
+        let mut before = self.patterns.first().map_or([0; TRACKED_STAGES], |pattern| pattern.lost);
+        for pattern in &self.patterns {
+            let same = pattern.lost.iter().zip(&before).take_while(|(now, before)| now == before).count();
             for level in ((same + 1)..TRACKED_STAGES).rev() {
                 sums[level - 1] += std::mem::take(&mut sums[level]);
             }
-            sums[TRACKED_STAGES - 1] += fall.chance * fetch.ms(costs, old, new, have, fall.lost);
-            before = fall.lost;
+            sums[TRACKED_STAGES - 1] += pattern.probability * fetch.ms(costs, old, new, have, pattern.lost);
+            before = pattern.lost;
         }
         sums.into_iter().rev().fold(0.0, |inner, sum| sum + inner)
     }
 
     /// Enumerates the victim patterns of the tracked stages.
-    fn falls(&self, chances: &Chances) -> Vec<Fall> {
-        let mut falls = vec![(Fall { lost: [0; TRACKED_STAGES], chance: 1.0 }, self.machines, self.lost)];
+    fn patterns(&self, chances: &Chances) -> Vec<VictimPattern> {
+        let mut patterns =
+            vec![(VictimPattern { lost: [0; TRACKED_STAGES], probability: 1.0 }, self.machines, self.lost)];
         let have = self.from.pipelines;
         for level in 0..TRACKED_STAGES.min(self.from.stages as usize) {
-            let mut next = Vec::with_capacity(4 * falls.len());
-            for (fall, total, open) in falls {
+            let mut next = Vec::with_capacity(4 * patterns.len());
+            for (pattern, total, open) in patterns {
                 for hit in 0..=have.min(open) {
-                    let chance = chances.hit(total, have, open, hit);
-                    if chance * fall.chance < 1e-9 {
+                    let probability = chances.hit(total, have, open, hit);
+                    if probability * pattern.probability < 1e-9 {
                         continue;
                     }
-                    let mut lost = fall.lost;
+                    let mut lost = pattern.lost;
                     lost[level] = hit;
-                    let fall = Fall { lost, chance: fall.chance * chance };
-                    next.push((fall, total.saturating_sub(have), open - hit));
+                    let pattern = VictimPattern { lost, probability: pattern.probability * probability };
+                    next.push((pattern, total.saturating_sub(have), open - hit));
                 }
             }
-            falls = next;
+            patterns = next;
         }
-        falls.into_iter().map(|(fall, ..)| fall).collect()
+        patterns.into_iter().map(|(pattern, ..)| pattern).collect()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Published migration costs from one layout, with shared terms cached.
 
-use super::pipeline::{Fall, Fetches};
-use super::stage::Same;
+use super::pipeline::{Fetches, VictimPattern};
+use super::stage::SameDepthCache;
 use super::{Change, CostModel};
 use crate::Layout;
 
@@ -28,9 +28,9 @@ pub(crate) struct Row {
     pub(super) machines: u32,
     pub(super) lost: u32,
     pub(super) from: Layout,
-    pub(super) same: Same,
+    pub(super) same_depth: SameDepthCache,
     /// Victim patterns of the last stages, computed on demand.
-    pub(super) falls: Vec<Fall>,
+    pub(super) patterns: Vec<VictimPattern>,
     /// Fetch times by index of the new depth.
     pub(super) fetch_ms: Vec<f64>,
 }
@@ -68,14 +68,14 @@ fn below(ms: f64) -> f64 {
 impl Row {
     /// Creates a row with empty caches.
     pub(crate) fn new(machines: u32, lost: u32, from: Layout) -> Row {
-        let (same, falls, fetch_ms) = (Same::default(), Vec::new(), Vec::new());
-        Row { machines, lost, from, same, falls, fetch_ms }
+        let (same_depth, patterns, fetch_ms) = (SameDepthCache::default(), Vec::new(), Vec::new());
+        Row { machines, lost, from, same_depth, patterns, fetch_ms }
     }
 
     /// Frees intermediate results.
     pub(crate) fn trim(&mut self) {
-        self.same.trim();
-        self.falls = Vec::new();
+        self.same_depth.trim();
+        self.patterns = Vec::new();
     }
 
     /// Returns the mean cost of changing to `to` over all sets of victims.

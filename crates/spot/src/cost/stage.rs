@@ -16,7 +16,7 @@ type PrefixState = (u32, u64, u64);
 /// Cached terms for changes at the same depth. All targets with more pipelines share one entry, as do all
 /// targets small enough to be unaffected by the preemptions.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Same {
+pub(super) struct SameDepthCache {
     /// The probability that no active machine was preempted.
     untouched: Option<f64>,
     /// (Probability that no stage is short of machines, expected copy time), indexed by 1 + the number of
@@ -26,7 +26,7 @@ pub(super) struct Same {
     chances: Vec<f64>,
 }
 
-impl Same {
+impl SameDepthCache {
     pub(super) fn trim(&mut self) {
         self.chances = Vec::new();
     }
@@ -42,12 +42,12 @@ impl Row {
     pub(super) fn same_stages_ms(&mut self, costs: &CostModel, to: &Target) -> f64 {
         let (have, want) = (self.from.pipelines, to.layout.pipelines);
         let class = if want > have { 0 } else { 1 + (have - want).min(self.lost) as usize };
-        if self.same.known.len() <= class {
-            self.same.known.resize(class + 1, None);
+        if self.same_depth.known.len() <= class {
+            self.same_depth.known.resize(class + 1, None);
         }
-        let known = self.same.known[class];
+        let known = self.same_depth.known[class];
         let (within, copies) = known.unwrap_or_else(|| self.lacking(costs, want));
-        self.same.known[class] = Some((within, copies));
+        self.same_depth.known[class] = Some((within, copies));
         let none = if have == want { self.untouched(costs.chances()) } else { 0.0 };
         let intra = (within - none).max(0.0) * to.intra_ms;
         let lacking = 1.0 - within;
@@ -57,7 +57,7 @@ impl Row {
     fn untouched(&mut self, chances: &Chances) -> f64 {
         let (machines, lost, working) = (self.machines, self.lost, self.from.machines());
         let hit = || if lost == 0 { 1.0 } else { chances.hit(machines, working, lost, 0) };
-        *self.same.untouched.get_or_insert_with(hit)
+        *self.same_depth.untouched.get_or_insert_with(hit)
     }
 
     /// Returns the probability that every stage keeps `want` machines, and the mean copy time over all sets
@@ -82,7 +82,7 @@ impl Row {
 
     /// Caches the per-stage probabilities if there are few victims.
     fn cache_probabilities(&mut self, chances: &Chances) {
-        if self.lost > MAX_CACHED_VICTIMS || !self.same.chances.is_empty() {
+        if self.lost > MAX_CACHED_VICTIMS || !self.same_depth.chances.is_empty() {
             return;
         }
         let side = self.lost + 1;
@@ -93,18 +93,18 @@ impl Row {
                 all.extend((0..side).map(|hit| chances.hit(left, self.from.pipelines, remaining, hit)));
             }
         }
-        self.same.chances = all;
+        self.same_depth.chances = all;
     }
 
     /// Returns the probability that `stage` loses `hit` machines when `remaining` victims remain after the earlier
     /// stages.
     fn chance(&self, chances: &Chances, stage: usize, remaining: u32, hit: u32) -> f64 {
-        if self.same.chances.is_empty() {
+        if self.same_depth.chances.is_empty() {
             let left = self.machines.saturating_sub(stage as u32 * self.from.pipelines);
             return chances.hit(left, self.from.pipelines, remaining, hit);
         }
         let side = self.lost as usize + 1;
-        self.same.chances[(stage * side + remaining as usize) * side + hit as usize]
+        self.same_depth.chances[(stage * side + remaining as usize) * side + hit as usize]
     }
 
     /// Returns the probability that no stage loses more than `limit` machines, as in [`Chances::all_within`].

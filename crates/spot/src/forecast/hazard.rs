@@ -7,10 +7,10 @@
 mod change_detection;
 mod side;
 
-use super::score::{distributions, gain, lose, quantile};
+use super::score::{apply_arrivals, apply_preemptions, distributions, quantile};
 use super::{Forecaster, Outlook, Settings};
 use crate::Interval;
-use side::Side;
+use side::EventProcess;
 
 /// The highest observed count is treated as the ceiling once the probability of never exceeding it by chance
 /// falls below this level.
@@ -22,8 +22,8 @@ const NEGLIGIBLE: f64 = 1e-9;
 /// microsecond, and a 12-interval outlook takes tens of microseconds.
 #[derive(Clone, Debug)]
 pub struct Hazard {
-    losses: Side,
-    gains: Side,
+    losses: EventProcess,
+    gains: EventProcess,
     now: u32,
     highest: u32,
     capacity: Option<u32>,
@@ -36,8 +36,8 @@ impl Hazard {
     /// Creates a forecaster with no observations.
     pub fn new(settings: &Settings) -> Hazard {
         Hazard {
-            losses: Side::new(),
-            gains: Side::new(),
+            losses: EventProcess::new(),
+            gains: EventProcess::new(),
             now: 0,
             highest: 0,
             capacity: settings.capacity,
@@ -58,7 +58,7 @@ impl Hazard {
             None => seen.before >= self.highest,
         };
         if is_top && seen.added == 0 && seen.removed == 0 {
-            self.ln_no_arrivals += (1.0 - self.gains.chance()).ln();
+            self.ln_no_arrivals += (1.0 - self.gains.probability()).ln();
         }
         // At the highest count arrivals may be impossible, so their absence is uninformative.
         self.gains.observe(seen.added, !is_top || seen.added > 0);
@@ -93,8 +93,8 @@ impl Forecaster for Hazard {
             return vec![0; horizon];
         }
         let outlook = self.outlook(self.now, horizon);
-        let chances = distributions(self.now, self.ceiling(), &outlook);
-        chances.iter().map(|chances| quantile(chances, 0.5) as u32).collect()
+        let probabilities = distributions(self.now, self.ceiling(), &outlook);
+        probabilities.iter().map(|probabilities| quantile(probabilities, 0.5) as u32).collect()
     }
 
     /// Returns the distributions averaged over the possible machine counts. Preemptions are capped by the
@@ -107,36 +107,40 @@ impl Forecaster for Hazard {
         let outlooks = losses.zip(gains).map(|(lost, gained)| {
             // A preempted machine cannot be replaced within the same interval.
             let gained = match ceiling {
-                Some(ceiling) => {
-                    bounded(&gained, numbers.iter().enumerate().map(|(n, chance)| (ceiling - n, *chance)))
-                }
+                Some(ceiling) => bounded(
+                    &gained,
+                    numbers.iter().enumerate().map(|(n, probability)| (ceiling - n, *probability)),
+                ),
                 None => gained,
             };
-            let left = lose(&numbers, &lost);
+            let left = apply_preemptions(&numbers, &lost);
             let lost = bounded(&lost, numbers.iter().copied().enumerate());
-            numbers = gain(&left, &gained, ceiling);
-            numbers.iter_mut().filter(|chance| **chance < NEGLIGIBLE).for_each(|chance| *chance = 0.0);
+            numbers = apply_arrivals(&left, &gained, ceiling);
+            numbers
+                .iter_mut()
+                .filter(|probability| **probability < NEGLIGIBLE)
+                .for_each(|probability| *probability = 0.0);
             Outlook { lost, gained }
         });
         outlooks.collect()
     }
 }
 
-/// Returns the distribution of min(X, B), where X follows `chances` and B follows `bounds`.
-fn bounded(chances: &[f64], bounds: impl Iterator<Item = (usize, f64)>) -> Vec<f64> {
+/// Returns the distribution of min(X, B), where X follows `probabilities` and B follows `bounds`.
+fn bounded(probabilities: &[f64], bounds: impl Iterator<Item = (usize, f64)>) -> Vec<f64> {
     // at[k] is the probability that the bound is k. Larger bounds count toward the last entry.
-    let last = chances.len() - 1;
-    let mut at = vec![0.0; chances.len()];
-    bounds.for_each(|(bound, chance)| at[bound.min(last)] += chance);
-    let (mut reaches, mut tail) = (at.iter().sum::<f64>(), chances.iter().sum::<f64>());
+    let last = probabilities.len() - 1;
+    let mut at = vec![0.0; probabilities.len()];
+    bounds.for_each(|(bound, probability)| at[bound.min(last)] += probability);
+    let (mut reaches, mut tail) = (at.iter().sum::<f64>(), probabilities.iter().sum::<f64>());
     let total = reaches.max(NEGLIGIBLE);
-    let bounded = chances.iter().zip(at).map(|(chance, bound)| {
+    let bounded = probabilities.iter().zip(at).map(|(probability, bound)| {
         reaches -= bound;
-        let kept = chance * reaches.max(0.0) + tail * bound;
-        tail -= chance;
+        let kept = probability * reaches.max(0.0) + tail * bound;
+        tail -= probability;
         kept / total
     });
-    bounded.map(|chance| chance.max(0.0)).collect()
+    bounded.map(|probability| probability.max(0.0)).collect()
 }
 
 #[cfg(test)]
@@ -145,10 +149,10 @@ mod tests {
 
     #[test]
     fn mass_above_a_bound_moves_to_the_bound() {
-        let chances = [0.5, 0.3, 0.2];
-        assert_eq!(bounded(&chances, [(0, 1.0)].into_iter()), [1.0, 0.0, 0.0]);
-        assert_eq!(bounded(&chances, [(7, 1.0)].into_iter()), chances);
-        let mixed = bounded(&chances, [(1, 0.5), (2, 0.5)].into_iter());
+        let probabilities = [0.5, 0.3, 0.2];
+        assert_eq!(bounded(&probabilities, [(0, 1.0)].into_iter()), [1.0, 0.0, 0.0]);
+        assert_eq!(bounded(&probabilities, [(7, 1.0)].into_iter()), probabilities);
+        let mixed = bounded(&probabilities, [(1, 0.5), (2, 0.5)].into_iter());
         for (found, wanted) in mixed.iter().zip([0.5, 0.4, 0.1]) {
             assert!((found - wanted).abs() < 1e-12, "{mixed:?}");
         }

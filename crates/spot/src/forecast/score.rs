@@ -94,16 +94,16 @@ impl Score {
     fn add(&mut self, forecaster: &mut dyn Forecaster, now: u32, future: &[Interval]) {
         let path = forecaster.counts(future.len());
         let outlook = forecaster.outlook(now, future.len());
-        let chances = distributions(now, forecaster.ceiling(), &outlook);
+        let probabilities = distributions(now, forecaster.ceiling(), &outlook);
         let misses =
             path.iter().zip(future).map(|(count, observed)| f64::from(count.abs_diff(observed.after())));
         self.error += misses.sum::<f64>() / future.len() as f64;
         self.forecasts += 1;
-        for (at, (chances, observed)) in chances.iter().zip(future).enumerate() {
+        for (at, (probabilities, observed)) in probabilities.iter().zip(future).enumerate() {
             let observed = observed.after() as usize;
-            self.crps[at] += crps(chances, observed);
+            self.crps[at] += crps(probabilities, observed);
             let holds = |low: f64, high: f64| {
-                let (low, high) = (quantile(chances, low), quantile(chances, high));
+                let (low, high) = (quantile(probabilities, low), quantile(probabilities, high));
                 (f64::from(u8::from((low..=high).contains(&observed))), (high - low) as f64)
             };
             self.coverage_50[at] += holds(0.25, 0.75).0;
@@ -114,10 +114,10 @@ impl Score {
     }
 }
 
-fn crps(chances: &[f64], observed: usize) -> f64 {
+fn crps(probabilities: &[f64], observed: usize) -> f64 {
     let (mut below, mut sum) = (0.0, 0.0);
-    for number in 0..chances.len().max(observed) {
-        below += chances.get(number).unwrap_or(&0.0);
+    for number in 0..probabilities.len().max(observed) {
+        below += probabilities.get(number).unwrap_or(&0.0);
         let truth = if number >= observed { 1.0 } else { 0.0 };
         sum += (below - truth) * (below - truth);
     }
@@ -125,13 +125,13 @@ fn crps(chances: &[f64], observed: usize) -> f64 {
 }
 
 /// Returns the smallest count whose cumulative probability is at least `share`.
-pub(super) fn quantile(chances: &[f64], share: f64) -> usize {
+pub(super) fn quantile(probabilities: &[f64], share: f64) -> usize {
     let mut below = 0.0;
-    let reached = chances.iter().position(|chance| {
-        below += chance;
+    let reached = probabilities.iter().position(|probability| {
+        below += probability;
         below >= share - 1e-9 // Allow for rounding in the sum.
     });
-    reached.unwrap_or(chances.len().saturating_sub(1))
+    reached.unwrap_or(probabilities.len().saturating_sub(1))
 }
 
 /// Returns the distribution of the machine count at the end of each interval of `outlook`, starting from
@@ -145,40 +145,41 @@ pub(super) fn quantile(chances: &[f64], share: f64) -> usize {
 /// assert_eq!(distributions(1, Some(1), &[next]), [[0.25, 0.75]]);
 /// ```
 pub fn distributions(now: u32, ceiling: Option<u32>, outlook: &[Outlook]) -> Vec<Vec<f64>> {
-    let mut chances = vec![0.0; now as usize];
-    chances.push(1.0);
+    let mut probabilities = vec![0.0; now as usize];
+    probabilities.push(1.0);
     let ceiling = ceiling.map(|ceiling| ceiling.max(now) as usize);
     let steps = outlook.iter().map(|coming| {
-        chances = gain(&lose(&chances, &coming.lost), &coming.gained, ceiling);
-        chances.clone()
+        probabilities =
+            apply_arrivals(&apply_preemptions(&probabilities, &coming.lost), &coming.gained, ceiling);
+        probabilities.clone()
     });
     steps.collect()
 }
 
 /// Returns the nonzero entries with their indices.
-fn support(chances: &[f64]) -> Vec<(usize, f64)> {
-    chances.iter().copied().enumerate().filter(|(_, chance)| *chance > 0.0).collect()
+fn support(probabilities: &[f64]) -> Vec<(usize, f64)> {
+    probabilities.iter().copied().enumerate().filter(|(_, probability)| *probability > 0.0).collect()
 }
 
 /// Returns the distribution of the count after preemptions.
-pub(super) fn lose(chances: &[f64], lost: &[f64]) -> Vec<f64> {
-    let (mut after, lost) = (vec![0.0; chances.len()], support(lost));
-    for (number, chance) in support(chances) {
+pub(super) fn apply_preemptions(probabilities: &[f64], lost: &[f64]) -> Vec<f64> {
+    let (mut after, lost) = (vec![0.0; probabilities.len()], support(lost));
+    for (number, probability) in support(probabilities) {
         for (fewer, share) in &lost {
-            after[number.saturating_sub(*fewer)] += chance * share;
+            after[number.saturating_sub(*fewer)] += probability * share;
         }
     }
     after
 }
 
 /// Returns the distribution of the count after arrivals.
-pub(super) fn gain(chances: &[f64], gained: &[f64], ceiling: Option<usize>) -> Vec<f64> {
-    let top = chances.len() - 1 + gained.len().saturating_sub(1);
-    let top = ceiling.map_or(top, |ceiling| top.min(ceiling.max(chances.len() - 1)));
+pub(super) fn apply_arrivals(probabilities: &[f64], gained: &[f64], ceiling: Option<usize>) -> Vec<f64> {
+    let top = probabilities.len() - 1 + gained.len().saturating_sub(1);
+    let top = ceiling.map_or(top, |ceiling| top.min(ceiling.max(probabilities.len() - 1)));
     let (mut after, gained) = (vec![0.0; top + 1], support(gained));
-    for (number, chance) in support(chances) {
+    for (number, probability) in support(probabilities) {
         for (more, share) in &gained {
-            after[(number + more).min(top)] += chance * share;
+            after[(number + more).min(top)] += probability * share;
         }
     }
     after

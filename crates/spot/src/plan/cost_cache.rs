@@ -20,14 +20,14 @@ pub struct Prices<'a> {
     fetches: Fetches,
     /// Keyed by (machines, lost, from). Under published rules without preemptions, the machine count is
     /// irrelevant and stored as 0.
-    lines: HashMap<(u32, u32, usize), Line>,
+    lines: HashMap<(u32, u32, usize), CostRow>,
     /// Costs computed so far under corrected rules, keyed by (active victims, from).
     after: HashMap<(u32, usize), Vec<Option<Price>>>,
 }
 
 /// The costs of changes from one layout.
 #[derive(Clone, Debug)]
-pub(super) enum Line {
+pub(super) enum CostRow {
     Published(Row),
     Corrected(Vec<f64>),
 }
@@ -91,27 +91,27 @@ impl<'a> Prices<'a> {
     }
 
     /// Returns the cost of changing from the layout of `line` to `to`.
-    pub(super) fn price(&mut self, line: &mut Line, to: usize) -> f64 {
+    pub(super) fn price(&mut self, line: &mut CostRow, to: usize) -> f64 {
         match line {
-            Line::Published(row) => row.price_ms(self.costs, &mut self.fetches, &self.targets[to]),
-            Line::Corrected(prices) => prices[to],
+            CostRow::Published(row) => row.price_ms(self.costs, &mut self.fetches, &self.targets[to]),
+            CostRow::Corrected(prices) => prices[to],
         }
     }
 
     /// Removes the cached costs of changes from `from`. Return them with [`Prices::put`].
-    pub(super) fn take(&mut self, machines: u32, lost: u32, from: usize) -> Line {
+    pub(super) fn take(&mut self, machines: u32, lost: u32, from: usize) -> CostRow {
         let known = self.lines.remove(&self.key(machines, lost, from));
         known.unwrap_or_else(|| match self.costs.rules() {
-            Rules::Published => Line::Published(Row::new(machines, lost, self.layouts[from])),
+            Rules::Published => CostRow::Published(Row::new(machines, lost, self.layouts[from])),
             Rules::Corrected => {
                 let all: Vec<usize> = (0..self.layouts.len()).collect();
-                Line::Corrected(self.corrected(machines, lost, from, &all))
+                CostRow::Corrected(self.corrected(machines, lost, from, &all))
             }
         })
     }
 
-    pub(super) fn put(&mut self, machines: u32, lost: u32, from: usize, mut line: Line) {
-        if let Line::Published(row) = &mut line {
+    pub(super) fn put(&mut self, machines: u32, lost: u32, from: usize, mut line: CostRow) {
+        if let CostRow::Published(row) = &mut line {
             row.trim();
         }
         self.lines.insert(self.key(machines, lost, from), line);
@@ -141,7 +141,7 @@ impl<'a> Prices<'a> {
     fn corrected(&mut self, machines: u32, lost: u32, from: usize, wanted: &[usize]) -> Vec<f64> {
         let (costs, layouts) = (self.costs, &self.layouts);
         let mut means = vec![0.0; wanted.len()];
-        for (hit, chance) in costs.hits(machines, lost, layouts[from]) {
+        for (hit, probability) in costs.hits(machines, lost, layouts[from]) {
             let row = self.after.entry((hit, from)).or_insert_with(|| vec![None; layouts.len()]);
             let missing: Vec<usize> = wanted.iter().copied().filter(|&to| row[to].is_none()).collect();
             if !missing.is_empty() {
@@ -150,7 +150,7 @@ impl<'a> Prices<'a> {
             }
             let left = costs.ready(machines, lost, hit, layouts[from]);
             for (mean, &to) in means.iter_mut().zip(wanted) {
-                *mean += chance * row[to].map_or(0.0, |price| price.with(left, layouts[to]));
+                *mean += probability * row[to].map_or(0.0, |price| price.with(left, layouts[to]));
             }
         }
         means

@@ -63,7 +63,7 @@ impl Drift {
     }
 }
 
-/// The probability that a standard normal variable is below `z`: Abramowitz and Stegun 7.1.26, to 1.5e-7.
+/// Returns the probability that a standard normal variable is below `z`: Abramowitz and Stegun 7.1.26, to 1.5e-7.
 fn normal_cdf(z: f64) -> f64 {
     let x = z.abs() / std::f64::consts::SQRT_2;
     let t = 1.0 / (1.0 + 0.327_591_1 * x);

@@ -5,7 +5,7 @@
 //! exhaustive search.
 
 use super::PartialPlan;
-use super::cost_cache::{Line, Prices};
+use super::cost_cache::{CostRow, Prices};
 use crate::Interval;
 use crate::account::total_ms;
 use crate::cost::Step;
@@ -28,7 +28,7 @@ pub(super) struct Sources {
     /// For each layout, the indices of its training and migrating plans.
     by_layout: Vec<[Option<usize>; 2]>,
     /// For each layout, the cached costs of changes from it.
-    lines: Vec<Option<Line>>,
+    lines: Vec<Option<CostRow>>,
 }
 
 /// The best plans found for one layout: one that is training at the end of the interval and one that is still

@@ -186,14 +186,14 @@ impl<'a> Stochastic<'a> {
         for wanted in self.actions(highest, standing.layout) {
             let number = self.prices.index(wanted);
             let mut samples = 0.0;
-            for &(chance, lost, after) in draws {
+            for &(probability, lost, after) in draws {
                 let (number, value) = self.adapted_value(number, wanted, after);
                 let to = self.prices.layouts()[number];
                 let step = Step { machines, lost, from: standing.layout, to };
                 let cost_ms = self.prices.price(&mut lines[lost as usize], number);
                 let reward = self.reward(standing, step, number, cost_ms);
                 let (reward, due) = self.aim.now(number, reward, self.aim.due());
-                samples += chance * (reward + self.later(after, value, due));
+                samples += probability * (reward + self.later(after, value, due));
             }
             candidates.push(Candidate { layout: wanted, samples });
         }
@@ -338,10 +338,10 @@ fn draws(outlook: &Outlook, machines: u32, highest: u32) -> Vec<(f64, u32, u32)>
     let mut all = Vec::new();
     for (lost, &lose) in outlook.lost.iter().enumerate() {
         for (gained, &gain) in outlook.gained.iter().enumerate() {
-            let chance = lose * gain;
-            if chance >= NEGLIGIBLE {
+            let probability = lose * gain;
+            if probability >= NEGLIGIBLE {
                 let lost = (lost as u32).min(machines);
-                all.push((chance, lost, (machines - lost + gained as u32).min(highest.max(machines))));
+                all.push((probability, lost, (machines - lost + gained as u32).min(highest.max(machines))));
             }
         }
     }

@@ -13,7 +13,7 @@ const NEGLIGIBLE: f64 = 1e-6;
 /// A set of survivors and its probability.
 #[derive(Clone, Debug)]
 pub(super) struct Case {
-    pub(super) chance: f64,
+    pub(super) probability: f64,
     /// Number of active machines preempted.
     pub(super) hit: u32,
     /// Surviving machines in each stage.
@@ -37,7 +37,7 @@ pub(super) fn cases(chances: &Chances, hit: u32, from: Layout) -> Vec<Case> {
     let hit = hit.min(from.machines());
     let falls =
         if hit <= MAX_ENUMERATED { enumerate_cases(chances, from, hit) } else { sample_cases(from, hit) };
-    falls.into_iter().map(|(chance, survivors)| Case { chance, hit, survivors }).collect()
+    falls.into_iter().map(|(probability, survivors)| Case { probability, hit, survivors }).collect()
 }
 
 /// Returns the most likely patterns of `hit` victims over the stages of `from`, with normalized
@@ -52,13 +52,13 @@ fn enumerate_cases(chances: &Chances, from: Layout, hit: u32) -> Vec<(f64, Vec<u
             let other = rest[0];
             let fewest = hit.saturating_sub(other.machines());
             let split = |of_first: u32| {
-                let chance = chances.hit(from.machines(), first.machines(), hit, of_first);
+                let probability = chances.hit(from.machines(), first.machines(), hit, of_first);
                 let others = falls(chances, other, hit - of_first);
                 let both = move |(a, left): (f64, Vec<u32>)| {
                     others
                         .clone()
                         .into_iter()
-                        .map(move |(b, more)| (chance * a * b, [&left[..], &more].concat()))
+                        .map(move |(b, more)| (probability * a * b, [&left[..], &more].concat()))
                 };
                 falls(chances, *first, of_first).into_iter().flat_map(both)
             };
@@ -86,7 +86,7 @@ fn falls(chances: &Chances, run: Run, hit: u32) -> Vec<(f64, Vec<u32>)> {
         parts.iter().zip(&order).for_each(|(part, &stage)| left[stage] -= part);
         left
     };
-    patterns.iter().map(|(chance, parts)| (*chance, survivors(parts))).collect()
+    patterns.iter().map(|(probability, parts)| (*probability, survivors(parts))).collect()
 }
 
 /// Calls `each` for every partition of `sum` into at most `max_parts` nonincreasing parts no greater than
@@ -165,7 +165,7 @@ mod tests {
             assert!((hits.iter().map(|hit| hit.1).sum::<f64>() - 1.0).abs() < 1e-12, "{from}: {hits:?}");
             for (hit, _) in hits {
                 let cases = cases(&chances, hit, from);
-                let total: f64 = cases.iter().map(|case| case.chance).sum();
+                let total: f64 = cases.iter().map(|case| case.probability).sum();
                 assert!((total - 1.0).abs() < 1e-12, "{from}: {total}");
                 for case in cases {
                     assert_eq!(case.survivors.iter().sum::<u32>(), from.machines() - hit);

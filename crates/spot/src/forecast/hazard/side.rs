@@ -25,7 +25,7 @@ const MAX_EVENT_SIZE: usize = 4096;
 const RETAINED_ON_CHANGE: f64 = 0.1;
 
 #[derive(Clone, Debug)]
-pub(super) struct Side {
+pub(super) struct EventProcess {
     events: [f64; BUCKETS.len() + 1],
     exposures: [f64; BUCKETS.len() + 1],
     /// Decayed count of each event size. Entry 0 stays 0.
@@ -39,9 +39,9 @@ fn bucket(age: usize) -> usize {
     BUCKETS.iter().position(|last| age <= *last).unwrap_or(BUCKETS.len())
 }
 
-impl Side {
-    pub(super) fn new() -> Side {
-        Side {
+impl EventProcess {
+    pub(super) fn new() -> EventProcess {
+        EventProcess {
             events: [0.0; BUCKETS.len() + 1],
             exposures: [0.0; BUCKETS.len() + 1],
             sizes: vec![0.0; MAX_PRIOR_SIZE + 1],
@@ -104,18 +104,18 @@ impl Side {
     }
 
     /// Returns the event probability of each bucket.
-    fn chances(&self) -> [f64; BUCKETS.len() + 1] {
+    fn probabilities(&self) -> [f64; BUCKETS.len() + 1] {
         let overall = self.overall();
         std::array::from_fn(|at| (self.events[at] + SHRINK * overall) / (self.exposures[at] + SHRINK))
     }
 
     /// Returns the event probability for the next interval.
-    pub(super) fn chance(&self) -> f64 {
-        self.chances()[bucket(self.age)]
+    pub(super) fn probability(&self) -> f64 {
+        self.probabilities()[bucket(self.age)]
     }
 
     /// Returns the size distribution, conditional on an event.
-    fn size_chances(&self) -> Vec<f64> {
+    fn size_probabilities(&self) -> Vec<f64> {
         let total = self.sizes.iter().sum::<f64>() + SIZE_PRIOR;
         let assumed = |size: usize| match size {
             0 => 0.0,
@@ -131,13 +131,13 @@ impl Side {
     /// Returns the distribution of affected machines in each of the next `horizon` intervals. The age is a
     /// Markov chain that resets to 0 on an event.
     pub(super) fn outlook(&self, horizon: usize) -> impl Iterator<Item = Vec<f64>> + use<> {
-        let (chances, sizes) = (self.chances(), self.size_chances());
+        let (probabilities, sizes) = (self.probabilities(), self.size_probabilities());
         let mut ages = [0.0; AGES];
         ages[self.age] = 1.0;
         (0..horizon).map(move |_| {
             let mut later = [0.0; AGES];
             for (age, share) in ages.iter().enumerate() {
-                let event = share * chances[bucket(age)];
+                let event = share * probabilities[bucket(age)];
                 later[0] += event;
                 later[(age + 1).min(AGES - 1)] += share - event;
             }

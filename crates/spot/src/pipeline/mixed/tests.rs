@@ -31,7 +31,7 @@ fn mixed_iteration_matches_closed_form() {
 
 #[test]
 fn a_layer_is_reduced_when_every_pipeline_has_its_gradients() {
-    // 1.25 MB a layer at 10 Gb/s: 1 ms x 2 (2 - 1) / 2 = 1 ms a layer over two pipelines.
+    // 1.25 MB per layer at 10 Gb/s: 1 ms x 2 (2 - 1) / 2 = 1 ms per layer over two pipelines.
     let mut table = six();
     table.layers.iter_mut().for_each(|layer| layer.parameters = 0.625e6);
     let mut fleet = Fleet::new(&table, &Settings::default(), 6);

@@ -36,7 +36,7 @@ impl Hits {
 /// One possible outcome of a state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Outcome {
-    chance: f64,
+    probability: f64,
     /// Number of active machines preempted.
     hit: usize,
     /// Row of the resulting machine count.
@@ -182,9 +182,9 @@ impl Space {
         for machines in among {
             let (row, draws) = (self.row(machines), draws(outlook, machines, self.highest));
             let mut after = vec![0.0; rows.len()];
-            draws.iter().for_each(|&(chance, _, machines)| after[self.row(machines)] += chance);
-            let likely = after.into_iter().enumerate().filter(|(_, chance)| *chance > 0.0);
-            rows[row] = likely.map(|(row, chance)| (chance, row)).collect();
+            draws.iter().for_each(|&(probability, _, machines)| after[self.row(machines)] += probability);
+            let likely = after.into_iter().enumerate().filter(|(_, probability)| *probability > 0.0);
+            rows[row] = likely.map(|(row, probability)| (probability, row)).collect();
             for position in (0..count).filter(|position| wanted[row * count + position]) {
                 let outcomes = &mut outcomes[row * kinds + self.kinds[position]];
                 if outcomes.is_empty() {
@@ -232,8 +232,10 @@ impl Space {
                 chances[hit * rows + row_of(draw) - first] += draw.0 * share;
             }
         }
-        let likely = chances.into_iter().enumerate().filter(|(_, chance)| *chance > 0.0);
-        likely.map(|(at, chance)| Outcome { chance, hit: at / rows, row: first + at % rows }).collect()
+        let likely = chances.into_iter().enumerate().filter(|(_, probability)| *probability > 0.0);
+        likely
+            .map(|(at, probability)| Outcome { probability, hit: at / rows, row: first + at % rows })
+            .collect()
     }
 
     /// Returns the outcomes of a state.
@@ -260,18 +262,20 @@ impl Space {
             redundant.fill(f64::NEG_INFINITY);
             let (c, fit) = (state % count, self.fit[min_count]);
             let mut chances = [0.0; SIDE]; // Distribution of the number of active victims.
-            outcomes.iter().for_each(|outcome| chances[outcome.hit] += outcome.chance);
-            for (chance, of) in chances.iter().zip(&self.chosen).filter(|(chance, _)| **chance > 0.0) {
-                add(&mut means[..fit], *chance, &of[c * actions..]);
+            outcomes.iter().for_each(|outcome| chances[outcome.hit] += outcome.probability);
+            for (probability, of) in
+                chances.iter().zip(&self.chosen).filter(|(probability, _)| **probability > 0.0)
+            {
+                add(&mut means[..fit], *probability, &of[c * actions..]);
             }
             // The remaining actions shrink in outcomes where they do not fit.
-            for &Outcome { chance, hit, row } in outcomes {
+            for &Outcome { probability, hit, row } in outcomes {
                 let fits = self.fit[row].max(fit);
-                add(&mut means[fit..fits], chance, &self.chosen[hit][c * actions + fit..]);
+                add(&mut means[fit..fits], probability, &self.chosen[hit][c * actions + fit..]);
                 let (adapted, rewards) =
                     (&self.adapted[row * count..][..count], &self.rewards[hit][c * count..][..count]);
                 let each = means[fits..].iter_mut().zip(&self.actions[fits..]);
-                each.for_each(|(mean, &a)| *mean += chance * rewards[adapted[a]]);
+                each.for_each(|(mean, &a)| *mean += probability * rewards[adapted[a]]);
             }
         }
         means
@@ -312,7 +316,8 @@ impl Space {
         let mut earlier = Vec::with_capacity(values.len());
         for state in 0..values.len() {
             let outcomes = self.outcomes(&transitions.outcomes, state);
-            let value = |outcome: &Outcome| outcome.chance * best(outcome.hit, outcome.row, state % count);
+            let value =
+                |outcome: &Outcome| outcome.probability * best(outcome.hit, outcome.row, state % count);
             earlier.push(outcomes.iter().map(value).sum());
         }
         earlier
@@ -330,9 +335,9 @@ impl Space {
             .collect();
         let mut after = vec![0.0; transitions.rows.len() * actions];
         for (rows, sums) in transitions.rows.iter().zip(after.chunks_mut(actions)) {
-            for &(chance, row) in rows {
+            for &(probability, row) in rows {
                 let left = &left[row * actions..][..actions];
-                sums.iter_mut().zip(left).for_each(|(sum, value)| *sum += chance * value);
+                sums.iter_mut().zip(left).for_each(|(sum, value)| *sum += probability * value);
             }
         }
         let value = |state: usize| {

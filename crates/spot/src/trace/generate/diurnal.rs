@@ -48,7 +48,7 @@ impl Diurnal {
         };
         let (cosine, sine) = (wave(f64::cos), wave(f64::sin));
         let mut fitted = Diurnal {
-            frame: Frame::basis(like, capacity),
+            frame: Frame::of(like, capacity),
             mean,
             amplitude: cosine.hypot(sine),
             peak: sine.atan2(cosine).rem_euclid(TAU) / TAU * period,

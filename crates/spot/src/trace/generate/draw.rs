@@ -23,14 +23,14 @@ pub(crate) fn poisson(rng: &mut Stream, rate: f64) -> u32 {
     count
 }
 
-/// Samples the successes in `number` trials with probability `chance`.
-pub(super) fn binomial(rng: &mut Stream, number: u32, chance: f64) -> u32 {
-    let mean = f64::from(number) * chance;
+/// Samples the successes in `number` trials with probability `probability`.
+pub(super) fn binomial(rng: &mut Stream, number: u32, probability: f64) -> u32 {
+    let mean = f64::from(number) * probability;
     if mean > NORMAL_THRESHOLD && mean < f64::from(number) - NORMAL_THRESHOLD {
-        let drawn = mean + (mean * (1.0 - chance)).sqrt() * rng.normal();
+        let drawn = mean + (mean * (1.0 - probability)).sqrt() * rng.normal();
         return (drawn.round().max(0.0) as u32).min(number);
     }
-    (0..number).filter(|_| rng.unit() < chance).count() as u32
+    (0..number).filter(|_| rng.unit() < probability).count() as u32
 }
 
 /// Samples a key of `sizes` in proportion to its count. Returns 0 if there are none.

@@ -1,20 +1,20 @@
 //! Parser for `ms,add|remove,machine[,zone]` rows.
 
 use super::{Content, ReadOptions, Rows, Source, excerpt, integer};
-use crate::trace::{Change, Event, Present, Trace};
+use crate::trace::{Change, Event, PresentMachines, Trace};
 
 /// Maximum timestamp in milliseconds (about 300 years), which prevents overflow in sums.
 const MAX_MS: u64 = 10_000_000_000_000;
 
 pub(super) struct Events {
     options: ReadOptions,
-    present: Present,
+    present: PresentMachines,
     events: Vec<Event>,
 }
 
 impl Events {
     pub(super) fn new(options: ReadOptions) -> Events {
-        Events { options, present: Present::default(), events: Vec::new() }
+        Events { options, present: PresentMachines::default(), events: Vec::new() }
     }
 }
 
