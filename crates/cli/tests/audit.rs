@@ -100,22 +100,22 @@ fn a_run_is_proven_and_its_time_and_money_are_told() {
     write(&folder, history("heron", "taken away"));
     let bare = dunlin(&folder, "audit run").exits(0);
     holds(&bare.out, "every sample exactly once in 2 complete epochs; 96 samples of the next, none twice");
-    holds(&bare.out, "there is no run/profile.json: no comparison");
+    holds(&bare.out, "run/profile.json not found: other policies cannot be compared");
     assert!(!bare.out.contains('$'), "{bare}");
 
     folder.write("run/profile.json", PROFILE);
     let told = dunlin(&folder, "audit run").exits(0);
     for part in [
-        "state                        ended: all steps are done",
+        "state                        finished: all steps completed",
         "steps                        20 of 20, 2.9 epochs",
-        "0 now; 3 machines came, 1 went, 1 of them after a notice",
-        "1 decision, 0 for another layout",
+        "0 active; 3 machines joined, 1 left (1 after a preemption notice)",
+        "1 decision, 0 of which changed the layout",
         "machine-seconds ",
         "this run                                  296 ",
-        "machines that stay (on-demand) ",
-        "checkpoints alone (reactive) ",
+        "on-demand machines (on-demand) ",
+        "checkpoints only (reactive) ",
         "no forecast (persistence) ",
-        "changes for free (ideal) ",
+        "free layout changes (ideal) ",
     ] {
         holds(&told.out, part);
     }
@@ -159,14 +159,15 @@ fn a_ledger_that_was_tampered_with_is_told_from_a_true_one() {
     let broken = dunlin(&folder, "audit run").exits(1);
     holds(
         &broken.err,
-        "dunlin: run: the ledger does not prove that every sample was trained on once: step 5: found other samples",
+        "dunlin: run: the ledger does not prove that every sample was trained on once: step 5: found \
+         different samples",
     );
-    holds(&broken.out, "proof                        broken at step 5: ");
+    holds(&broken.out, "proof                        verification failed at step 5: ");
     holds(&broken.out, "machine-seconds ");
     // A step that is left out.
     let without: Vec<&str> = lines.iter().copied().filter(|line| !is_step(line, 12)).collect();
     folder.write("run/ledger.jsonl", without.join("\n"));
-    holds(&dunlin(&folder, "audit run").exits(1).err, "step 12: found step 13 in its place");
+    holds(&dunlin(&folder, "audit run").exits(1).err, "step 12: found step 13 instead");
     assert_eq!(object(&dunlin(&folder, "audit run --json").exits(1).out)["proof"]["step"], 12);
 }
 
@@ -180,15 +181,15 @@ fn a_run_that_goes_on_is_audited_as_far_as_it_is() {
     folder.write("run/ledger.jsonl", &text[..text.len() - 30]);
     let told = dunlin(&folder, "audit run").exits(0);
     holds(&told.out, "every sample exactly once in 1 complete epoch; 16 samples of the next, none twice");
-    holds(&told.out, "ledger.jsonl: 1 line left out (line 14 first)");
+    holds(&told.out, "ledger.jsonl: skipped 1 line, starting at line 14");
     let shown = dunlin(&folder, "show run").exits(0);
     for part in [
-        "state                        no end recorded: it goes on, or was killed; the last line is ",
+        "state                        no end recorded: still running or killed; the last entry is ",
         "steps                        8 of 20, 1.1 epochs",
-        "warning                      ledger.jsonl: 1 line left out (line 14 first)",
+        "warning                      ledger.jsonl: skipped 1 line, starting at line 14",
         "     2                       heron, east: training\n",
         "     3                       gull, east: waiting\n",
-        "   0:00:20                   layout 2x1 from step 0 on: two are the quickest",
+        "   0:00:20                   layout 2x1 from step 0: two are the quickest",
     ] {
         holds(&shown.out, part);
     }
@@ -198,15 +199,15 @@ fn a_run_that_goes_on_is_audited_as_far_as_it_is() {
 fn what_is_no_ledger_is_refused_in_words() {
     let folder = Folder::new();
     let none = dunlin(&folder, "audit .").exits(2);
-    holds(&none.err, "dunlin: .: there is no ledger.jsonl in it; `dunlin spot run` writes one");
-    holds(&dunlin(&folder, "audit absent").exits(2).err, "absent: there is no ledger.jsonl in it");
+    holds(&none.err, "dunlin: .: no ledger.jsonl found; only `dunlin spot run` writes one");
+    holds(&dunlin(&folder, "audit absent").exits(2).err, "absent: no ledger.jsonl found");
     folder.write("ledger.jsonl", "{\"at\":1.0,\"event\":\"of another time\"}\n");
     holds(
         &dunlin(&folder, "audit .").exits(2).err,
-        "none of its lines (1) is one of a ledger of this version",
+        "none of its lines (1) is a valid ledger entry for this version",
     );
     folder.write("ledger.jsonl", "");
-    holds(&dunlin(&folder, "audit .").exits(0).out, "nothing to prove: no step stands in the ledger");
+    holds(&dunlin(&folder, "audit .").exits(0).out, "nothing to verify: the ledger has no steps");
 }
 
 #[test]
@@ -219,12 +220,12 @@ fn the_page_shows_every_machine_and_what_users_wrote_stays_text() {
     let page = folder.text("run/report.html");
     for part in [
         "machine 3 (gull, east): waiting from ",
-        "machine 1 (home, east): training that was repeated from ",
-        "told at 124.0 seconds that it goes",
-        "gone at 125.0 seconds: &lt;/title&gt;&lt;script&gt;",
-        "2x1 from step 10 on, at 130.0 seconds: &lt;/title&gt;",
+        "machine 1 (home, east): repeating lost work from ",
+        "preemption notice at 124.0 seconds",
+        "left at 125.0 seconds: &lt;/title&gt;&lt;script&gt;",
+        "2x1 from step 10, at 130.0 seconds: &lt;/title&gt;",
         "<title>step 19: loss 0.0500, 1.6 samples/s</title>",
-        "the planner stays with 2x1: nothing is quicker",
+        "the planner keeps 2x1: nothing is quicker",
     ] {
         holds(&page, part);
     }
@@ -239,7 +240,7 @@ fn a_trained_model_whose_machines_came_and_went_is_shown_with_them() {
     let folder = Folder::new();
     dunlin(&folder, "train softmax --train sample:digits --epochs 2 --quiet --out run").exits(0);
     let before = dunlin(&folder, "show run --html").exits(0);
-    assert!(!folder.text("run/report.html").contains("What the machines did"));
+    assert!(!folder.text("run/report.html").contains("Machine activity"));
     write(
         &folder,
         vec![
@@ -253,12 +254,12 @@ fn a_trained_model_whose_machines_came_and_went_is_shown_with_them() {
         shown.out.starts_with(before.out.trim_end_matches("wrote run/report.html\n").trim_end()),
         "{shown}"
     );
-    holds(&shown.out, "machine 1 (heron) is gone: taken away; it had handed over what it had");
+    holds(&shown.out, "machine 1 (heron) left: taken away; it had been drained");
     let page = folder.text("run/report.html");
-    ["What the machines did", "went on with what was left", "\"name\":\"train_objective\""]
+    ["Machine activity", "went on with what was left", "\"name\":\"train_objective\""]
         .iter()
         .for_each(|part| holds(&page, part));
     let json = object(&dunlin(&folder, "show run --json").exits(0).out);
     assert_eq!((&json["state"], &json["ledger"]["machines"][0]["host"]), (&"ended".into(), &"heron".into()));
-    holds(&dunlin(&folder, "audit run").exits(0).out, "nothing to prove");
+    holds(&dunlin(&folder, "audit run").exits(0).out, "nothing to verify");
 }

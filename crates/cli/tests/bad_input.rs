@@ -120,15 +120,15 @@ fn what_rotation_does_not_take() {
             "--clocks-per-epoch 4 with --strategy rotation",
             "an epoch has R sub-steps",
             "R is 8",
-            "leave it out",
+            "remove the option",
         ]);
         folder
             .say(&format!("{mf} {place} --servers 2"))
-            .refused(&["--servers 2 with --strategy rotation", "nothing to serve"]);
+            .refused(&["--servers 2 cannot be used with --strategy rotation", "dedicated servers require"]);
     }
     folder
         .say("train softmax --train a.svm --strategy rotation")
-        .refused(&["softmax does not run under rotation"]);
+        .refused(&["softmax does not support rotation"]);
     folder.say(&format!("{mf}:3")).refused(&["rotation takes no \":3\""]);
 }
 
@@ -142,7 +142,7 @@ fn words_that_are_not_known() {
     refused("train", &["the model is missing"]);
     refused("models mg", &["mg", "mf"]);
     refused("train mf --train r.tsv --set rnk=3", &["rnk", "did you mean rank?", "regularisation"]);
-    refused("train mf --train r.tsv --set rank", &["--set rank", "key=value"]);
+    refused("train mf --train r.tsv --set rank", &["'rank' for --set", "key=value"]);
     refused(
         "train mf --train r.tsv --set rank=many",
         &["--set rank=many", "many", "1 to 4096", "default is 32"],
@@ -168,7 +168,7 @@ fn words_that_are_not_known() {
     refused("train mf --train r.tsv --format tsv", &["tsv", "svmlight", "ratings"]);
     refused("train mf --train r.tsv --isa avx3", &["avx3", "portable"]);
     refused("train mf --train r.tsv --seconds -1", &["-1"]);
-    refused("train mf --train r.tsv --seconds nan", &["--seconds NaN", "above 0"]);
+    refused("train mf --train r.tsv --seconds nan", &["'NaN' for --seconds", "above 0"]);
     refused("train mf --train r.tsv --workers two", &["two", "--workers"]);
     refused("train mf --train r.tsv --epoch 3", &["--epoch", "--epochs"]);
     refused("trian mf", &["trian", "train"]);
@@ -185,24 +185,27 @@ fn parts_that_do_not_go_together() {
     refused("train mf --train r.tsv --workers 3 --lanes 2", &["--lanes 2", "--workers 3"]);
     refused("train mf --train r.tsv --lanes 300", &["--lanes 300", "blocks"]);
     refused("train mf --train r.tsv --workers 0", &["--workers 0", "1 to 1000"]);
-    refused("train mf --train r.tsv --workers 2 --cluster sim:3", &["--workers 2", "sim:3", "3"]);
+    refused("train mf --train r.tsv --workers 2 --cluster sim:3", &["--workers is 2", "sim:3", "3"]);
     refused(
         "train mf --train r.tsv --workers 2 --servers 1 --strategy allreduce",
-        &["--servers 1", "nothing"],
+        &["--servers 1", "cannot be used with --strategy allreduce"],
     );
     refused("train mf --train r.tsv --servers 1", &["--servers 1", "--lanes 1"]);
     refused(
         "train mf --train r.tsv --rank 5 --cluster hosts:one.txt",
-        &["--rank 5", "one.txt has 1", "from 0"],
+        &["'5' for --rank", "one.txt has 1", "from 0"],
     );
-    refused("predict r.tsv r.tsv", &["r.tsv", "model.json", "run folder"]);
+    refused("predict r.tsv r.tsv", &["r.tsv", "model.json", "run directory"]);
     refused("train mf --train synth:mf?n=9&n=8", &["synth:mf", "n is given twice"]);
     refused("train mf --train r.tsv --servers 1 --cluster hosts:one.txt", &["one.txt", "no worker"]);
     refused("train mf --train r.tsv --cluster hosts:bad.txt", &["bad.txt:1", "here", "host:port"]);
     refused("train mf --train - --workers 2 --cluster processes", &["standard input", "processes"]);
     refused("train mf --train r.tsv --resume", &["--resume", "--out"]);
     refused("train mf --train r.tsv --eval-every 0", &["--eval-every", "at least 1"]);
-    refused("train softmax --train synth:softmax --strategy ssp:2", &["softmax", "ssp", "allows"]);
+    refused(
+        "train softmax --train synth:softmax --strategy ssp:2",
+        &["softmax", "ssp", "supported strategies"],
+    );
     refused("predict empty r.tsv", &["empty", "model.json"]);
     refused("eval nowhere r.tsv", &["nowhere", "model.json"]);
     let servers = "train mf --train r.tsv --workers 2 --servers 0 --strategy allreduce";
@@ -226,8 +229,8 @@ fn flags_that_would_decide_nothing() {
         ("--net 1gbit", "sim:N"),
         ("--stragglers 0.1:5x", "sim:N"),
         ("--compute-ns 5", "sim:N"),
-        ("--label x", "labelled rows"),
-        ("--zero-based", "labelled rows"),
+        ("--label x", "labeled rows"),
+        ("--zero-based", "labeled rows"),
     ] {
         let name = flag.split(' ').next().unwrap();
         refused(&format!("train mf --train r.tsv {flag}"), &[name, place, "mf on --cluster threads"]);
@@ -266,7 +269,7 @@ fn names_that_are_empty_and_numbers_below_zero() {
         let said = folder.run(&["train", "mf", "--train", "r.tsv", flag, "-1"]).refused(&[
             flag,
             "-1",
-            "whole number",
+            "non-negative integer",
         ]);
         assert!(!said.err.contains("tip"), "{said}");
     }
@@ -274,7 +277,7 @@ fn names_that_are_empty_and_numbers_below_zero() {
         let arguments = ["train", "mf", "--train", "r.tsv", flag, "18446744073709551615", "--out", "o"];
         refused(&arguments, &[flag, "at most 1000000000"]);
     }
-    refused(&["train", "mf", "--train", "r.tsv", "--seconds", "-1"], &["--seconds -1", "above 0"]);
+    refused(&["train", "mf", "--train", "r.tsv", "--seconds", "-1"], &["'-1' for --seconds", "above 0"]);
     refused(
         &["train", "mf", "--train", "r.tsv", "--epochs", "99999999999999999999"],
         &["--epochs", "too large"],
@@ -286,13 +289,16 @@ fn places_that_cannot_be_written_are_refused_before_training() {
     let folder = Folder::new();
     folder.write("r.tsv", GOOD_RATINGS);
     let refused = |line: &str, parts: &[&str]| drop(folder.say(line).refused(parts));
-    refused("train mf --train r.tsv --out /proc/x", &["--out /proc/x", "cannot be made"]);
+    refused("train mf --train r.tsv --out /proc/x", &["--out /proc/x", "cannot create the directory"]);
     refused("train mf --train r.tsv --out r.tsv", &["--out r.tsv", "this is a file"]);
-    refused("train mf --train r.tsv --out r.tsv/o", &["--out r.tsv/o", "cannot be made"]);
-    refused("train mf --train r.tsv --out /proc", &["--out /proc", "nothing can be written there"]);
-    refused("compare mf --train r.tsv --out /proc/x", &["--out /proc/x", "cannot be made"]);
-    refused("compare mf --train r.tsv --html no/page.html", &["--html no/page.html", "cannot write it"]);
-    refused("data r.tsv --write no/copy.tsv", &["--write no/copy.tsv", "cannot write it"]);
+    refused("train mf --train r.tsv --out r.tsv/o", &["--out r.tsv/o", "cannot create the directory"]);
+    refused("train mf --train r.tsv --out /proc", &["--out /proc", "the directory is not writable"]);
+    refused("compare mf --train r.tsv --out /proc/x", &["--out /proc/x", "cannot create the directory"]);
+    refused(
+        "compare mf --train r.tsv --html no/page.html",
+        &["--html no/page.html", "cannot write the file"],
+    );
+    refused("data r.tsv --write no/copy.tsv", &["--write no/copy.tsv", "cannot write the file"]);
     // What was made to find out is gone again.
     folder.say("train mf --train none.tsv --out a/b/c").refused(&["none.tsv"]);
     assert!(!folder.path("a").exists());
@@ -304,10 +310,7 @@ fn an_evaluation_that_comes_late_is_told_of() {
     folder.write("r.tsv", GOOD_RATINGS);
     let late = folder.say("train mf --train r.tsv --epochs 2 --eval-every 9 --until train_rmse<=9").exits(0);
     let line = late.err.lines().nth(1).unwrap_or_default(); // behind how the data were understood
-    assert!(
-        line.contains("--eval-every 9 is more than --epochs 2") && line.contains("train_rmse<=9"),
-        "{late}"
-    );
+    assert!(line.contains("--eval-every 9 exceeds --epochs 2") && line.contains("train_rmse<=9"), "{late}");
     let quiet = folder.say("train mf --train r.tsv --epochs 2 --eval-every 2").exits(0);
     assert!(!quiet.err.contains("--eval-every"), "{quiet}");
 }
@@ -319,12 +322,15 @@ fn a_refused_run_leaves_its_folder_free() {
     folder.say("train mf --train r.tsv --out o --quiet --until rsme<=0.9").refused(&["rsme"]);
     folder.say("train mf --train r.tsv --out o --set rank=0").refused(&["rank"]);
     folder.say("train mf --train r.tsv --out o").exits(0);
-    let said =
-        folder.say("train mf --train r.tsv --out o").refused(&["o: there is a run", "it has ended", "--out"]);
+    let said = folder.say("train mf --train r.tsv --out o").refused(&[
+        "o: this directory already contains a run",
+        "it has finished",
+        "--out",
+    ]);
     assert!(!said.err.contains("training"), "{said}");
     folder
         .say("train mf --train r.tsv --out o --workers 2 --cluster processes")
-        .refused(&["o: there is a run"]);
+        .refused(&["o: this directory already contains a run"]);
 }
 
 #[test]

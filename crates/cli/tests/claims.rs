@@ -54,7 +54,8 @@ fn of_two_runs_that_start_at_once_one_wins() {
         assert_eq!(codes, [Some(0), Some(2), Some(2)], "{} {} {}", ran[0], ran[1], ran[2]);
         for lost in ran.iter().filter(|ran| ran.code == Some(2)) {
             // The last where it came only once the winner had ended.
-            let reasons = ["another run is writing here", "there is a run in this folder", "has ended"];
+            let reasons =
+                ["another run is writing here", "this directory already contains a run", "has finished"];
             assert!(reasons.iter().any(|reason| lost.last_line().contains(reason)), "{lost}");
         }
         let started = folder.text(&format!("o{round}/events.jsonl")).matches("\"event\":\"started\"").count();
@@ -70,14 +71,14 @@ fn files_of_the_user_are_not_written_over() {
     std::fs::create_dir(folder.path("u")).unwrap();
     folder.write("u/notes.md", "mine").write("u/users.csv", "mine").write("u/report.html", "mine");
     for (names, parts) in [
-        (&["users.tsv"][..], &["--out u: users.tsv would be written over"][..]),
+        (&["users.tsv"][..], &["--out u: users.tsv would be overwritten"][..]),
         (&["model.json", "users.tsv"], &["model.json and users.tsv would"]),
         (
             &["a.txt", "b.tsv", "run.json", "z.tsv"],
-            &["a.txt, b.tsv, run.json and 1 more", "no run that wrote them"],
+            &["a.txt, b.tsv, run.json and 1 more", "no run wrote them"],
         ),
         (&["checkpoints"], &["checkpoints would"]),
-        (&["events.jsonl"], &["there is a run"]),
+        (&["events.jsonl"], &["already contains a run"]),
     ] {
         for name in names {
             match *name {
@@ -99,7 +100,7 @@ fn files_of_the_user_are_not_written_over() {
         assert_eq!(folder.path("u").read_dir().unwrap().count(), 3, "nothing was made there");
     }
     folder.write("u/items.tsv", "mine");
-    folder.say(&format!("{line} --out u --resume")).refused(&["items.tsv would be written over"]);
+    folder.say(&format!("{line} --out u --resume")).refused(&["items.tsv would be overwritten"]);
     std::fs::remove_file(folder.path("u/items.tsv")).unwrap();
     folder.say(&format!("{line} --out u")).exits(0);
     assert_eq!(folder.text("u/notes.md"), "mine");
@@ -111,12 +112,12 @@ fn an_order_that_cannot_be_written_or_followed_is_refused_before_training() {
     let line = "train mf --train synth:mf?n=3000&users=200&items=50 --set rate=0.01 --lanes 4 --epochs 2 --quiet \
                 --strategy rotation:async";
     for order in ["nowhere/order", "."] {
-        let parts = ["--log-order", order, "cannot write it"];
+        let parts = ["--log-order", order, "cannot write the file"];
         folder.say(&format!("{line} --workers 2 --log-order {order}")).refused(&parts);
     }
     folder.say(&format!("{line} --workers 2 --out o --checkpoint-epochs 1 --log-order o/order")).exits(0);
     let order = folder.text("o/order");
-    let parts = ["--log-order o/order with --resume", "an order begins where its run began"];
+    let parts = ["--log-order o/order with --resume", "a visit log covers a run from its start"];
     folder.say(&format!("{line} --out o --resume --log-order o/order")).refused(&parts);
     assert_eq!(folder.text("o/order"), order, "a refused run changes nothing");
     let replay = |line: &str| folder.say(&format!("{line} --replay o/order"));
@@ -125,10 +126,10 @@ fn an_order_that_cannot_be_written_or_followed_is_refused_before_training() {
     let middle = order.len() / 2;
     for (damaged, part) in [
         (&order.as_bytes()[..middle], "o/order"),
-        (&order.as_bytes()[..order[..middle].rfind('\n').unwrap() + 1], "it is cut or was changed"),
+        (&order.as_bytes()[..order[..middle].rfind('\n').unwrap() + 1], "the file is truncated or modified"),
         (&order.as_bytes()[..10], "this run writes"),
-        (b"\xff\xfe\x00\x01", "this is no text"),
-        (b"dunlin order 1: 4 lanes, 32 row blocks, seed 1\n", "write the order again with --log-order"),
+        (b"\xff\xfe\x00\x01", "not a text file"),
+        (b"dunlin order 1: 4 lanes, 32 row blocks, seed 1\n", "record it again with --log-order"),
     ] {
         folder.write("o/order", damaged);
         replay(line).refused(&["--replay o/order", part]);
@@ -149,7 +150,7 @@ fn a_damaged_model_is_told() {
         let last = bytes.len() - 3;
         bytes[last] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
-        eval().exits(1).tells(&["model.safetensors: damaged", "checksum", "model.json says"]);
+        eval().exits(1).tells(&["model.safetensors: damaged", "checksum", "model.json lists"]);
         std::fs::write(&path, &bytes[..last]).unwrap();
         eval().exits(1).tells(&["model.safetensors: damaged"]);
         // The card of an older program says nothing of it.
@@ -171,7 +172,7 @@ fn a_run_for_nothing_leaves_its_folder_free() {
     let kmeans = "train kmeans --train twice.csv --out k --set clusters";
     folder.say(&format!("{kmeans}=3")).exits(2);
     folder.say(&format!("{kmeans}=2")).exits(0);
-    folder.say(&format!("{kmeans}=2")).refused(&["there is a run in this folder"]);
+    folder.say(&format!("{kmeans}=2")).refused(&["this directory already contains a run"]);
     let mf = "train mf --train synth:mf?n=3000&users=200&items=50 --out m --set";
     folder.say(&format!("{mf} rate=9 --set schedule=constant")).exits(5);
     folder.say(&format!("{mf} rate=0.01 --epochs 2")).exits(0);

@@ -13,7 +13,7 @@ fn every_strategy_has_a_row_a_curve_and_a_bar() {
     assert_eq!((lines.len(), lines[7]), (8, "wrote page.html"), "{}", compared.out);
     holds(lines[0], "mf on synth:mf?users=60&items=40&n=3000&seed=1, sim:2, 2 workers, 2 lanes");
     holds(lines[1], "target: train_objective <= ");
-    holds(lines[1], "; times are virtual, made by the simulator");
+    holds(lines[1], "; times are simulated");
     for (line, strategy) in lines[4..].iter().zip(["bsp", "ssp:3,items=2", "asp"]) {
         assert!(line.starts_with(strategy) && line.ends_with("epochs"), "{}", compared.out);
         assert!(
@@ -27,7 +27,7 @@ fn every_strategy_has_a_row_a_curve_and_a_bar() {
         holds(&page, &format!("\"name\":\"{strategy}\""));
         holds(&page, &format!("<title>{strategy}: compute "));
     }
-    holds(&page, "times are virtual");
+    holds(&page, "times are simulated");
     assert!(!page.contains("http://") && !page.contains("https://") && !page.contains("src="));
     dunlin(&folder, "show runs/2-ssp-3-items-2").exits(0);
 
@@ -53,7 +53,7 @@ fn rotation_is_compared_with_others() {
     assert!(lines[4].starts_with("bsp") && lines[5].starts_with("rotation"), "{compared}");
     assert!(lines[5].ends_with("epochs") && lines[5].contains("  -  "), "no staleness: {compared}");
     let shown = dunlin(&folder, "show runs/2-rotation").exits(0);
-    holds(&shown.out, "lanes                        2, 4 row blocks that go round once an epoch\n");
+    holds(&shown.out, "lanes                        2, 4 row blocks rotated once per epoch\n");
     assert!(!shown.out.contains("staleness"), "{shown}");
     let json = dunlin(&folder, "show runs/2-rotation --json").exits(0).object();
     assert_eq!((&json["row_blocks"], &json["clocks_per_epoch"]), (&4.into(), &4.into()), "{json}");
@@ -87,26 +87,29 @@ fn what_cannot_be_is_refused_before_anything_runs() {
     for (arguments, message) in [
         (
             "compare softmax --train sample:digits --strategies bsp,psp --out x",
-            "did you mean asp?: there is bsp, ssp:S",
+            "did you mean asp?: expected bsp, ssp:S",
         ),
         (
             "compare softmax --train sample:digits --strategies bsp,asp --out x",
-            "softmax does not run under asp",
+            "softmax does not support asp",
         ),
         (
             "compare softmax --train sample:digits --strategies bsp,, --out x",
-            "strategies with commas between",
+            "--strategies: expected a comma-separated list",
         ),
-        ("compare softmax --train sample:digits --strategy bsp --out x", "compare takes --strategies"),
-        ("compare softmax --train - --out x", "can be read once"),
+        (
+            "compare softmax --train sample:digits --strategy bsp --out x",
+            "not supported by compare; use --strategies",
+        ),
+        ("compare softmax --train - --out x", "cannot use standard input"),
         ("compare softmax --train nothing.svm --strategies bsp", "nothing.svm"),
         (
             "compare softmax --train sample:digits --metric train_acuracy --out x",
-            "did you mean train_accuracy? (there is train_objective, ",
+            "did you mean train_accuracy? (expected one of train_objective, ",
         ),
         (
             "compare softmax --train sample:digits --metric test_accuracy --out x",
-            "those of test data need --test",
+            "test metrics require --test",
         ),
     ] {
         let refused = dunlin(&folder, arguments).exits(2);
@@ -132,8 +135,8 @@ fn the_slowest_workers_of_a_step_are_not_waited_for() {
     let [all, most] = [&all, &most].map(|run| number(run, "/metrics/train_accuracy"));
     assert!(most > all - 0.05, "{most}, {all} with all");
     for (wrong, why) in [
-        ("--workers 2", "some workers must be waited for"),
-        ("--workers 4 --lanes 4", "give each two or more"),
+        ("--workers 2", "the backup count must be less than the number of workers"),
+        ("--workers 4 --lanes 4", "each worker needs at least two"),
     ] {
         let line = format!("train mlp --train sample:digits --strategy allreduce:backup=2 {wrong}");
         folder.say(&line).exits(2).tells(&[why]);

@@ -41,10 +41,10 @@ fn a_killed_rank_is_named() {
             sleep(Duration::from_millis(1500));
             kill_process(children[rank - 1], Signal::KILL).unwrap();
         });
-        let named = format!("rank {rank} was lost: its connection closed");
-        let ran = ran.exits(4).tells(&[&named, "it held lane"]);
+        let named = format!("rank {rank} failed: its connection closed");
+        let ran = ran.exits(4).tells(&[&named, "last status: lane"]);
         assert!(!ran.err.contains("aborted") && ran.out.is_empty(), "{ran}");
-        assert_eq!(ran.err.matches("was lost").count(), 1, "one terminal, one line: {ran}");
+        assert_eq!(ran.err.matches(" failed: ").count(), 1, "one terminal, one line: {ran}");
     }
 }
 
@@ -54,10 +54,13 @@ fn a_rank_killed_under_rotation_is_named_with_its_row_block() {
         sleep(Duration::from_millis(1500)); // as above
         kill_process(children[0], Signal::KILL).unwrap();
     });
-    let ran =
-        ran.exits(4).tells(&["rank 1 was lost: its connection closed", "it held lane", " with row block "]);
-    assert_eq!(ran.err.matches("was lost").count(), 1, "one terminal, one line: {ran}");
-    assert!(ran.err.contains("rotation, 12 row blocks that go round once an epoch"), "{ran}");
+    let ran = ran.exits(4).tells(&[
+        "rank 1 failed: its connection closed",
+        "last status: lane",
+        " with row block ",
+    ]);
+    assert_eq!(ran.err.matches(" failed: ").count(), 1, "one terminal, one line: {ran}");
+    assert!(ran.err.contains("rotation, 12 row blocks rotated once per epoch"), "{ran}");
 }
 
 #[test]
@@ -68,7 +71,7 @@ fn a_rank_killed_while_the_run_begins_is_named() {
         let children = running.until_children(2);
         sleep(Duration::from_millis(milliseconds));
         kill_process(children[0], Signal::KILL).unwrap();
-        running.end().exits(4).tells(&["rank 1 was lost"]);
+        running.end().exits(4).tells(&["rank 1 failed"]);
         assert_gone(&children);
     }
 }
@@ -89,7 +92,7 @@ fn a_launcher_killed_while_the_run_begins_leaves_nobody() {
 #[test]
 fn a_stopped_rank_is_named() {
     let ran = befall("--strategy ssp:3", |_, children| kill_process(children[1], Signal::STOP).unwrap());
-    ran.exits(4).tells(&["rank 2 was lost: no sign of life"]);
+    ran.exits(4).tells(&["rank 2 failed: no heartbeat"]);
 }
 
 #[test]
@@ -113,9 +116,9 @@ fn ctrl_c_once_saves_and_leaves() {
         running.until_said("epoch    2 ");
         running.signal_group(Signal::INT); // as a terminal does it: children get it too
         let ran = running.end().exits(3);
-        let resume = format!("go on with --out {out} --resume");
+        let resume = format!("resume with --out {out} --resume");
         let ran = ran.tells(&["interrupted after epoch", &resume]);
-        assert!(ran.err.contains("once more to abort") && ran.err.contains("checkpoint epochs-"), "{ran}");
+        assert!(ran.err.contains("again to abort") && ran.err.contains("checkpoint epochs-"), "{ran}");
         let saved = std::fs::read_dir(folder.path(out).join("checkpoints")).unwrap().count();
         assert_eq!(saved, 1, "{ran}");
     }
@@ -129,7 +132,7 @@ fn ctrl_c_twice_aborts() {
     running.until_said("training mf");
     let children = running.until_children(2);
     running.signal_group(Signal::INT);
-    running.until_said("once more to abort");
+    running.until_said("again to abort");
     sleep(Duration::from_millis(1100)); // sooner it is the same wish
     running.signal_group(Signal::INT);
     let ran = running.end().exits(1);
@@ -162,7 +165,11 @@ fn a_diverging_rank_elsewhere_decides_the_exit_code() {
             let line = format!(
                 "train mf --train uneven.tsv --set unit=1 --workers 2 --cluster {cluster} --strategy {strategy}"
             );
-            folder.say(&format!("{line} --quiet")).exits(5).tells(&["mf", "lower rate", "no checkpoint"]);
+            folder.say(&format!("{line} --quiet")).exits(5).tells(&[
+                "mf",
+                "lower rate",
+                "no earlier checkpoint",
+            ]);
         }
     }
 }
@@ -235,7 +242,7 @@ fn a_full_disk_harms_no_earlier_checkpoint() {
         std::fs::remove_file(&filler).unwrap();
     }
     let ran = folder.say(&format!("{line} --resume --epochs 4")).exits(0);
-    assert!(ran.err.contains("going on after epoch 2"), "{ran}");
+    assert!(ran.err.contains("resuming after epoch 2"), "{ran}");
     drop(disk);
 }
 
@@ -247,7 +254,7 @@ fn a_disk_that_is_read_only() {
     for more in ["", "--workers 2 --cluster processes"] {
         let ran =
             folder.say(&format!("train mf --train synth:mf?n=500 --out disk/o --quiet {more}")).exits(2);
-        let ran = ran.tells(&["--out disk/o: the folder cannot be made", "Read-only"]);
+        let ran = ran.tells(&["--out disk/o: cannot create the directory", "Read-only"]);
         assert_eq!(ran.err.lines().count(), 1, "{ran}");
     }
 }
@@ -295,7 +302,7 @@ fn ctrl_c_ends_the_wait_for_other_hosts() {
         let running = folder.begin(&line);
         sleep(Duration::from_millis(2000)); // it waits for the other now
         running.signal(Signal::INT);
-        running.end().exits(3).tells(&["interrupted while the ranks joined"]);
+        running.end().exits(3).tells(&["interrupted during the rendezvous"]);
     }
 }
 
@@ -331,6 +338,6 @@ fn a_port_in_use() {
     let line = "train mf --train synth:mf?n=500 --cluster hosts:hosts.txt";
     let ran = folder.say(&format!("{line} --rank 0")).exits(1);
     ran.tells(&["cannot listen at", &addresses[0], "another program uses this port"]);
-    let ran = folder.say(line).exits(1).tells(&["none of the addresses", &addresses[1]]);
+    let ran = folder.say(line).exits(1).tells(&["cannot listen at any address", &addresses[1]]);
     assert_eq!(ran.err.lines().count(), 1, "{ran}");
 }

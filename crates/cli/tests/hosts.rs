@@ -91,7 +91,7 @@ fn data_that_rank_0_alone_has_are_brought_to_the_others() {
     let alone = folder.say(&format!("{RUN} {line} --json")).exits(0).object();
     assert_eq!(object["metrics"], alone["metrics"], "the same bits");
     let ended = ends([0, 1, 2].map(|rank| start(&folder, rank, line)));
-    assert!(said(&ended[0]).contains("of data to 2 ranks that lack them"), "{}", said(&ended[0]));
+    assert!(said(&ended[0]).contains("of data to 2 ranks that lack the files"), "{}", said(&ended[0]));
 }
 
 #[test]

@@ -19,7 +19,7 @@ fn a_launcher_makes_one_run_of_many_processes() {
     let alone = folder.say(&format!("{RUN} --json")).exits(0).object();
     assert_eq!(object["metrics"], alone["metrics"]);
     let ran = folder.say(&format!("run -n 2 -- train {}", &RUN[6..])).exits(0);
-    assert!(ran.err.contains("the environment says that this is rank 0 of 2"), "{ran}");
+    assert!(ran.err.contains("rank 0 of 2 according to the environment"), "{ran}");
 }
 
 #[test]
@@ -28,14 +28,14 @@ fn any_command_is_started_as_ranks_that_end_together() {
     let script = "echo $RANK of $WORLD_SIZE at $MASTER_ADDR; touch $RANK; test $RANK = 1 || exec sleep 100
         until test -e 0 && test -e 2; do sleep 0.05; done; exit 7";
     let ran = folder.run(&["run", "-n", "3", "--", "sh", "-c", script]).exits(7);
-    assert!(ran.err.contains("rank 1 ended with exit status: 7; the others are stopped"), "{ran}");
+    assert!(ran.err.contains("rank 1 exited with exit status: 7; stopping the other ranks"), "{ran}");
     let mut said: Vec<&str> = ran.out.lines().collect();
     said.sort_unstable();
     assert_eq!(said, ["0 of 3 at 127.0.0.1", "1 of 3 at 127.0.0.1", "2 of 3 at 127.0.0.1"]);
     // Where enough are left, nobody is stopped.
     let script = "test $RANK = 0 || exit 3; sleep 0.3";
     let ran = folder.run(&["run", "-n", "3", "--least", "1", "--", "sh", "-c", script]).exits(0);
-    assert_eq!(ran.err.matches("ended with exit status: 3; the others go on").count(), 2, "{ran}");
+    assert_eq!(ran.err.matches("exited with exit status: 3; the other ranks continue").count(), 2, "{ran}");
     folder.run(&["run", "-n", "3", "--least", "2", "--", "sh", "-c", script]).exits(3);
     // Who is killed is replaced, if that is wanted; who fails by itself is not.
     let script = "if test $RANK = 1; then
@@ -43,8 +43,8 @@ fn any_command_is_started_as_ranks_that_end_together() {
         fi
         until test -e over; do sleep 0.05; done; sleep 0.3";
     let ran = folder.run(&["run", "-n", "3", "--least", "1", "--replace", "--", "sh", "-c", script]).exits(0);
-    assert_eq!(ran.err.matches("another takes its place").count(), 1, "{ran}");
-    assert_eq!(ran.err.matches("exit status: 4; the others go on").count(), 1, "{ran}");
+    assert_eq!(ran.err.matches("starting a replacement").count(), 1, "{ran}");
+    assert_eq!(ran.err.matches("exit status: 4; the other ranks continue").count(), 1, "{ran}");
     folder
         .run(&["run", "-n", "1", "--", "no-such-program"])
         .exits(2)
@@ -70,22 +70,25 @@ fn hosts_join_and_stand_in_for_each_other() {
     let slow = "--slow random:1:40 --checkpoint-epochs 1";
     let line = format!("{RUN} {slow} --cluster join:{address} --workers 3 --min-workers 2 --out joined");
     let mut first = folder.begin(&line);
-    first.until_said("waiting for the other hosts to join: 1 of 3 ranks are here");
+    first.until_said("waiting for the other hosts to join: 1 of 3 ranks connected");
     let second = folder.begin(&line);
     first.until_said(" 2 workers");
     let third = folder.begin(&line);
     first.until_said(" 3 workers");
     let mut spare = folder.begin(&line);
-    spare.until_said("all places are taken; waiting to stand in");
+    spare.until_said("the cluster is full; waiting on standby");
     second.signal(Signal::KILL);
     first.until("the spare to join", |first| {
         (first.stderr().matches(" 3 workers").count() == 2).then_some(())
     });
     spare.signal(Signal::TERM);
     let spare = spare.end().exits(0);
-    assert!(spare.err.contains("this rank has left the run, which goes on"), "{spare}");
+    assert!(spare.err.contains("this rank has left the run, which continues"), "{spare}");
     let [first, third] = [first, third].map(|host| host.end().exits(0));
-    assert!(first.err.contains("workers come or go") && third.err.contains("rank 0 has"), "{first}\n{third}");
+    assert!(
+        first.err.contains("cluster membership changed") && third.err.contains("rank 0 has"),
+        "{first}\n{third}"
+    );
     let model = |run: &str| std::fs::read(folder.path(run).join("model.safetensors")).unwrap();
     assert!(model("alone") == model("joined"), "other bits: {first}");
 }
@@ -95,16 +98,16 @@ fn who_cannot_join_is_told_why() {
     let folder = Folder::new();
     let train = "train mf --train sample:ratings --cluster";
     for (line, told) in [
-        ("env", "no launcher has started this process"),
-        ("join:host-a", "say for how many workers, --workers N"),
-        ("join:host-a:x --workers 2", "give join:HOST:PORT"),
-        ("join: --workers 2", "give join:HOST:PORT"),
-        ("join:127.0.0.1:7000 --workers 2 --min-workers 3", "--min-workers 3: from 1 to the 2"),
+        ("env", "no launcher detected"),
+        ("join:host-a", "set the number of workers with --workers N"),
+        ("join:host-a:x --workers 2", "expected join:HOST:PORT"),
+        ("join: --workers 2", "expected join:HOST:PORT"),
+        ("join:127.0.0.1:7000 --workers 2 --min-workers 3", "'3' for --min-workers: expected 1 to 2"),
     ] {
         folder.say(&format!("{train} {line}")).exits(2).tells(&[told]);
     }
     let ran = folder.say(&format!("{train} join:192.0.2.1:7000 --workers 2"));
-    ran.exits(1).tells(&["sealed with a secret that all ranks share; give --token-file"]);
+    ran.exits(1).tells(&["require TLS with a shared secret; pass --token-file"]);
 }
 
 /// Workers that meet by etcd take the same ports in all tests, and one would answer for another's that is lost.
@@ -179,7 +182,7 @@ fn rank_0_may_be_lost_where_etcd_knows_the_next() {
     hosts.remove(first).signal(Signal::KILL);
     let ended: Vec<Ran> = hosts.into_iter().map(|host| host.end().exits(0)).collect();
     let told = |text: &str| ended.iter().filter(|ran| ran.err.contains(text)).count();
-    assert_eq!(told("rank 0 was lost"), 2, "{}\n{}", ended[0], ended[1]);
+    assert_eq!(told("rank 0 failed"), 2, "{}\n{}", ended[0], ended[1]);
     assert_eq!(told("epoch   24 "), 1, "one of the others has become rank 0: {}\n{}", ended[0], ended[1]);
     let model = |run: &str| std::fs::read(folder.path(run).join("model.safetensors")).unwrap();
     assert!(model("alone") == model("shared"), "other bits");

@@ -33,11 +33,11 @@ fn a_new_process_takes_the_place_of_a_killed_one() {
         let mut running = folder.begin(&line);
         [(4, 1), (11, 2), (18, 1)].into_iter().for_each(|(epoch, rank)| kill(&mut running, epoch, rank));
         let ran = running.end().exits(0);
-        let told = "going on with a new process in its place, from checkpoint epochs-0000";
+        let told = "recovering with a replacement process, from checkpoint epochs-0000";
         assert_eq!(ran.err.matches(told).count(), 3, "{ran}");
         assert_eq!(std::fs::read(folder.path("killed/model.safetensors")).unwrap(), model, "{ran}");
         let shown = folder.say("show killed").exits(0);
-        assert_eq!(shown.out.matches("went on after").count(), 3, "{shown}");
+        assert_eq!(shown.out.matches("recovered from").count(), 3, "{shown}");
         std::fs::remove_dir_all(folder.path("killed")).unwrap();
     }
 }
@@ -52,7 +52,7 @@ fn strategies_that_promise_no_bits_go_on_too() {
         let mut running = folder.begin(&format!("{line} --out {}", strategy.replace(':', "-")));
         kill(&mut running, 6, 2);
         let ran = running.end().exits(0);
-        assert!(ran.err.contains("going on with a new process"), "{ran}");
+        assert!(ran.err.contains("recovering with a replacement process"), "{ran}");
         assert!(ran.out.contains("train_rmse"), "{ran}");
     }
 }
@@ -72,11 +72,15 @@ fn lanes_of_a_network_go_on_from_where_they_are() {
             sleep(Duration::from_millis(400));
             kill_process(children[count - 1], Signal::KILL).unwrap();
             running.until("the loss to be told", |running| {
-                (running.stderr().matches("going on").count() == count).then_some(())
+                (running.stderr().matches("; recovering ").count() == count).then_some(())
             });
         }
         let ran = running.end().exits(0);
-        assert_eq!(ran.err.matches("in its place, from where they are").count(), 2, "{strategy}: {ran}");
+        assert_eq!(
+            ran.err.matches("with a replacement process, from the current state").count(),
+            2,
+            "{strategy}: {ran}"
+        );
         let model = |name: &str| std::fs::read(folder.path(name).join("model.safetensors")).unwrap();
         assert!(strategy != "allreduce" || model("killed") == model("alone"), "{ran}");
         let accuracy = |run: &serde_json::Value| run["metrics"]["train_accuracy"].as_f64().unwrap();
@@ -95,7 +99,7 @@ fn without_a_run_folder_it_goes_on_too() {
     sleep(Duration::from_millis(300));
     kill_process(children[1], Signal::KILL).unwrap();
     let ran = running.end().exits(0);
-    assert!(ran.err.contains("from the start, as there is no checkpoint yet"), "{ran}");
+    assert!(ran.err.contains("from the start, because there is no checkpoint yet"), "{ran}");
     let alone = folder.say(&format!("{RUN} --strategy bsp --json")).exits(0).object();
     assert_eq!(ran.object()["metrics"], alone["metrics"]);
 }
@@ -119,10 +123,10 @@ fn hosts_are_lost_and_come_back() {
     let first = first.end().exits(0);
     let [other, back] = [other.end().exits(0), back.end().exits(0)];
     assert!(
-        other.err.contains("going on with those that are left") && back.err.contains("rank 0 has"),
+        other.err.contains("recovering with the surviving workers") && back.err.contains("rank 0 has"),
         "{other}"
     );
-    assert!(first.err.contains("workers come or go"), "{first}");
+    assert!(first.err.contains("cluster membership changed"), "{first}");
     assert_eq!(std::fs::read(folder.path("left/model.safetensors")).unwrap(), model, "{first}");
 }
 
@@ -137,10 +141,10 @@ fn a_loss_that_comes_again_and_again_ends_the_run() {
         kill_process(children[0], Signal::KILL).unwrap();
         if count <= 5 {
             running.until("the loss to be told", |running| {
-                (running.stderr().matches("going on").count() == count).then_some(())
+                (running.stderr().matches("; recovering ").count() == count).then_some(())
             });
         }
     }
-    let ran = running.end().exits(4).tells(&["was lost: its connection closed"]);
-    assert!(ran.err.contains("5 losses in a row without progress"), "{ran}");
+    let ran = running.end().exits(4).tells(&["failed: its connection closed"]);
+    assert!(ran.err.contains("giving up after 5 restarts without progress"), "{ran}");
 }

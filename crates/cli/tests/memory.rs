@@ -25,7 +25,7 @@ fn data_on_disk_give_the_same_bits() {
         folder.say(&format!("train {run} {how} --epochs 3 --out here")).exits(0);
         let ran = folder.say(&format!("train {run} {how} --epochs 3 --out there --memory 1GB"));
         let said = ran.exits(0).to_string();
-        assert!(said.contains("memory of a worker, about"), "{said}");
+        assert!(said.contains("estimated memory per worker"), "{said}");
         // A model that is nowhere whole is written row by row, with a header of its own making.
         let model = |out: &str| {
             let bytes = std::fs::read(folder.path(&format!("{out}/model.safetensors"))).unwrap();

@@ -11,7 +11,7 @@ fn the_doctor_hears_every_notice_in_time() {
     for (source, program) in running {
         let ran = program.end().exits(0);
         assert!(ran.out.starts_with(&format!("{source} gives ")), "{ran}");
-        assert!(ran.out.contains("The notice was heard after") && ran.err.is_empty(), "{ran}");
+        assert!(ran.out.contains("The notice was detected after") && ran.err.is_empty(), "{ran}");
     }
 }
 
@@ -23,7 +23,7 @@ fn a_worker_that_would_not_leave_is_told() {
     shell.args(["-c", &format!("trap '' TERM; exec {program} doctor --notice gcp")]).stdin(Stdio::null());
     let ran = shell.output().unwrap();
     let said = String::from_utf8_lossy(&ran.stderr);
-    assert!(ran.status.code() == Some(2) && said.contains("ignore the signal TERM"), "{said}");
+    assert!(ran.status.code() == Some(2) && said.contains("SIGTERM is ignored"), "{said}");
 }
 
 #[test]
@@ -32,9 +32,9 @@ fn who_gives_no_notices_is_refused() {
     let refused = |words: &str, told: &[&str]| {
         dunlin(&folder, &format!("doctor --notice {words}")).refused(told);
     };
-    refused("asw", &["notices come from aws, gcp, azure, kubernetes, slurm", "did you mean aws?"]);
+    refused("asw", &["expected one of aws, gcp, azure, kubernetes, slurm", "did you mean aws?"]);
     refused("aws=ftp://127.0.0.1", &["aws=http://HOST:PORT"]);
     refused("slurm=http://127.0.0.1", &["slurm sends signals"]);
     // The doctor asks nobody, whatever the address.
-    refused("aws=http://127.0.0.1:1", &["played on this machine"]);
+    refused("aws=http://127.0.0.1:1", &["the notice is simulated locally"]);
 }

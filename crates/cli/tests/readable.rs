@@ -46,8 +46,12 @@ fn worse_than_nothing_is_said_to_be_so() {
     let folder = Folder::new();
     let train = "train ds-softmax --train sample:digits --set solver=stochastic --set rate=0.5 --epochs 1";
     let run = dunlin(&folder, train).exits(0);
-    assert_eq!(run.err.contains("worse than none"), run.out.contains("objective_of_zero_weights"), "{run}");
-    assert!(run.err.contains("worse than none"), "{run}");
+    assert_eq!(
+        run.err.contains("worse than all-zero weights"),
+        run.out.contains("objective_of_zero_weights"),
+        "{run}"
+    );
+    assert!(run.err.contains("worse than all-zero weights"), "{run}");
 }
 
 #[test]
@@ -56,7 +60,7 @@ fn a_model_that_can_tell_says_that_it_has_not_converged() {
     let train = "train softmax --train sample:digits --set tolerance=1e-3 --set c=0.01 --epochs";
     let short = dunlin(&folder, &format!("{train} 2 --out short --checkpoint-epochs 1")).exits(0);
     let said = "not converged after 2 epochs: relative_gap";
-    assert!(short.err.contains(said) && short.err.contains("wanted 1e-3"), "{short}");
+    assert!(short.err.contains(said) && short.err.contains("tolerance 1e-3"), "{short}");
     assert!(short.out.contains("2 (ended by: epochs, not converged)"), "{short}");
     // Over before it begins: as it was.
     let again =
@@ -180,7 +184,7 @@ fn models_are_described() {
         assert!(list.out.lines().any(|line| line.starts_with(model)), "{list}");
         let told = dunlin(&folder, &format!("models {model}")).exits(0);
         parts.iter().for_each(|part| holds(&told.out, part));
-        holds(&told.out, &format!("epochs      at most {}, unless --epochs says how many", epochs(model)));
+        holds(&told.out, &format!("epochs      at most {}, unless --epochs is set", epochs(model)));
         let json = dunlin(&folder, &format!("models {model} --json")).exits(0).object();
         let about = json["about_settings"].as_array().unwrap();
         assert_eq!(about.len(), json["settings"].as_object().unwrap().len(), "{json}");
@@ -264,7 +268,7 @@ fn a_plan_says_how_long_an_epoch_takes_on_machines_that_are_not_there() {
     assert!(number(1, "waiting") > number(2, "waiting"), "who gossips waits for nobody: {plan}");
     for (wrong, says) in [
         ("plan mlp --train sample:digits --net fast", "--net"),
-        ("plan mlp --train sample:digits --ranks 1", "from 2 to 1000"),
+        ("plan mlp --train sample:digits --ranks 1", "expected 2 to 1000"),
         ("plan mlp --train sample:digits --workers 2", "in the simulator"),
     ] {
         let refused = dunlin(&folder, wrong).exits(2);

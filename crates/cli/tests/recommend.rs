@@ -39,7 +39,7 @@ fn clicks_alone_are_learned_and_recommended_from() {
     assert_eq!(found, ["i0", "i9"], "{one}");
     let many = dunlin(&folder, "recommend run --users users.txt --n 3").exits(0);
     assert_eq!((items(&many.out, "u1").len(), items(&many.out, "u5").len()), (3, 3));
-    holds(&many.err, "1 user not seen in training: zoe; --new DATA");
+    holds(&many.err, "1 user not seen in training: zoe; use --new DATA");
     let everybody = dunlin(&folder, "recommend run --all --n 1").exits(0).out;
     assert_eq!(everybody.lines().count(), 30);
     let again = dunlin(&folder, "recommend run u0 --n 5 --include-seen").exits(0).out;
@@ -76,12 +76,18 @@ fn who_is_not_known_and_data_that_are_gone_are_told() {
     folder.write("clicks.tsv", clicks());
     dunlin(&folder, "train implicit --train clicks.tsv --set rank=4 --epochs 2 --out run").exits(0);
     let stranger = dunlin(&folder, "recommend run u99").exits(2).err;
-    holds(&stranger, "user \"u99\" is none of the 30 users in the training data; did you mean");
-    holds(&stranger, "; --new DATA recommends by what new users have");
-    holds(&dunlin(&folder, "recommend run").exits(2).err, "for whom? Give users by their ids");
-    holds(&dunlin(&folder, "recommend run --similar zz").exits(2).err, "item \"zz\" is none of the 21 items");
+    holds(&stranger, "user \"u99\" is not among the 30 users in the training data; did you mean");
+    holds(&stranger, "; use --new DATA to recommend for new users");
+    holds(&dunlin(&folder, "recommend run").exits(2).err, "no users specified; pass user IDs");
+    holds(
+        &dunlin(&folder, "recommend run --similar zz").exits(2).err,
+        "item \"zz\" is not among the 21 items",
+    );
     std::fs::rename(folder.path("clicks.tsv"), folder.path("old.tsv")).unwrap();
-    holds(&dunlin(&folder, "recommend run u1").exits(2).err, "--seen FILE says what users have already");
+    holds(
+        &dunlin(&folder, "recommend run u1").exits(2).err,
+        "use --seen FILE to specify the interactions to exclude",
+    );
     assert_eq!(dunlin(&folder, "recommend run u1 --seen old.tsv --n 2").exits(0).out.lines().count(), 2);
     dunlin(&folder, "train kmeans --train sample:digits --set clusters=2 --epochs 1 --out other").exits(0);
     holds(

@@ -23,14 +23,14 @@ fn a_slow_simulated_worker_loses_lanes_and_the_model_is_the_same() {
         let simulated = "--cluster sim:3 --slow 1:3 --compute-ns 100000";
         let moved =
             folder.say(&line(name, &format!("{simulated} --out moved --checkpoint-epochs 4"))).exits(0);
-        assert!(moved.err.contains("re-hosted: worker 1 is 3.0 x slower, keeps "), "{moved}");
+        assert!(moved.err.contains("rebalanced lanes: worker 1 is 3.0 x slower and keeps "), "{moved}");
         let stayed = folder.say(&line(name, &format!("{simulated} --rehost off --out stayed"))).exits(0);
-        assert!(!stayed.err.contains("re-hosted"), "{stayed}");
+        assert!(!stayed.err.contains("rebalanced"), "{stayed}");
         assert!(model(&folder, "moved") == model(&folder, "stayed"), "{name}");
         // On from a checkpoint that was written after lanes had moved, on other workers.
         std::fs::remove_dir_all(folder.path("moved/checkpoints/epochs-000006")).unwrap();
         let resumed = folder.say(&line(name, "--workers 2 --out moved --resume")).exits(0);
-        assert!(resumed.err.contains("going on after epoch 4"), "{resumed}");
+        assert!(resumed.err.contains("resuming after epoch 4"), "{resumed}");
         assert!(model(&folder, "moved") == model(&folder, "stayed"), "{name}");
     }
 }
@@ -41,7 +41,7 @@ fn lanes_move_between_processes() {
     let name = MODELS[0].replace("n=6000", "n=120000");
     let processes = "--cluster processes --workers 3 --slow 0:100 --out processes";
     let moved = folder.say(&line(&name, processes)).exits(0);
-    assert!(moved.err.contains("re-hosted: worker "), "{moved}");
+    assert!(moved.err.contains("rebalanced lanes: worker "), "{moved}");
     assert!(folder.text("processes/events.jsonl").contains("\"event\":\"rehosted\""), "{moved}");
     folder.say(&line(&name, "--out one")).exits(0);
     assert!(model(&folder, "processes") == model(&folder, "one"));
@@ -60,9 +60,9 @@ fn with_a_limit_of_memory_lanes_move_and_the_model_is_the_same() {
         let simulated = format!("{test} --cluster sim:3 --slow 1:3 --compute-ns 100000 --memory 1GB");
         let moved =
             folder.say(&line(name, &format!("{simulated} --out moved --checkpoint-epochs 4"))).exits(0);
-        assert!(moved.err.contains("re-hosted: worker 1 is 3.0 x slower, keeps "), "{moved}");
+        assert!(moved.err.contains("rebalanced lanes: worker 1 is 3.0 x slower and keeps "), "{moved}");
         let stayed = folder.say(&line(name, &format!("{simulated} --rehost off --out stayed"))).exits(0);
-        assert!(!stayed.err.contains("re-hosted"), "{stayed}");
+        assert!(!stayed.err.contains("rebalanced"), "{stayed}");
         assert!(model(&folder, "moved") == model(&folder, "stayed"), "{name}");
         assert_eq!(metrics(&folder, "moved"), metrics(&folder, "stayed"), "{name}");
         assert!(scratch_files(&folder, "moved").is_empty(), "{name}");
@@ -90,16 +90,16 @@ fn a_real_budget_allows_a_move_or_forbids_it() {
     let name = "ds-softmax --train synth:softmax?n=1200&columns=14000&nonzeros=8&classes=240 --seed 3";
     let more = "--cluster processes --workers 3 --slow 1:12";
     let free = folder.say(&line(name, &format!("{more} --out free"))).exits(0);
-    assert!(free.err.contains("re-hosted: worker 1 is "), "{free}");
+    assert!(free.err.contains("rebalanced lanes: worker 1 is "), "{free}");
     let roomy = folder.say(&line(name, &format!("{more} --memory 1GB --out roomy"))).exits(0);
-    assert!(roomy.err.contains("re-hosted: worker 1 is "), "{roomy}");
-    let said = roomy.err.split("memory of a worker, about: ").nth(1).unwrap();
+    assert!(roomy.err.contains("rebalanced lanes: worker 1 is "), "{roomy}");
+    let said = roomy.err.split("estimated memory per worker: ").nth(1).unwrap();
     let needed: f64 = said.split(' ').next().unwrap().parse().unwrap();
     // Room for what it has, and for no lane more.
     let budget = needed + 1.0;
     let tight = folder.say(&line(name, &format!("{more} --memory {budget}MB --out tight"))).exits(0);
-    assert!(!tight.err.contains("re-hosted"), "{tight}");
-    let told = tight.err.matches("no other has room for enough of its lanes").count();
+    assert!(!tight.err.contains("rebalanced"), "{tight}");
+    let told = tight.err.matches("no other worker has room for enough of its lanes").count();
     assert_eq!(told, 1, "{tight}");
     let (roomy, tight) = (metrics(&folder, "roomy"), metrics(&folder, "tight"));
     assert!(
@@ -117,5 +117,8 @@ fn a_real_budget_allows_a_move_or_forbids_it() {
 #[test]
 fn other_words_are_refused() {
     let folder = Folder::new();
-    folder.say(&line(MODELS[0], "--rehost yes")).exits(2).tells(&["--rehost yes: there is auto and off"]);
+    folder
+        .say(&line(MODELS[0], "--rehost yes"))
+        .exits(2)
+        .tells(&["'yes' for --rehost: expected auto or off"]);
 }

@@ -154,7 +154,7 @@ fn a_rank_lost_in_rotation_costs_no_more_than_a_lap() {
     let checkpoint = folder.path("lost/checkpoints/epochs-000002");
     running.until("a checkpoint", |_| checkpoint.exists().then_some(()));
     rustix::process::kill_process(children[0], Signal::KILL).unwrap();
-    running.end().exits(4).tells(&["rank 1 was lost", "it held lane", " with row block "]);
+    running.end().exits(4).tells(&["rank 1 failed", "last status: lane", " with row block "]);
     let ran = folder.say(&format!("{line} --workers 3 --out lost --resume")).exits(0);
     assert!(folder.text("lost/events.jsonl").contains("\"resumed_epochs\":"), "{ran}");
     assert!(result(&folder, "lost", &ran) == expected, "{ran}");
@@ -281,7 +281,7 @@ fn a_checkpoint_of_an_unknown_format_is_refused() {
     let old = manifest.replace("\"version\": 5", "\"version\": 4").replace(&ours, "\"program\": \"0.0.7\"");
     std::fs::write(&path, old).unwrap();
     let ran = folder.say(&format!("{line} --epochs 3 --resume")).exits(0);
-    assert!(ran.err.contains("going on after epoch 2"), "{ran}");
+    assert!(ran.err.contains("resuming after epoch 2"), "{ran}");
 }
 
 #[test]
@@ -291,7 +291,7 @@ fn fewer_epochs_than_are_done_are_refused() {
     folder.say(&format!("{line} --epochs 4")).exits(0);
     let before = (folder.text("o/run.json"), folder.text("o/events.jsonl"));
     let ran = folder.say(&format!("{line} --epochs 3 --resume"));
-    ran.refused(&["--epochs 3", "epochs-000004 is at epoch 4 already", "more --epochs"]);
+    ran.refused(&["--epochs 3", "epochs-000004 is already at epoch 4", "increase --epochs"]);
     assert_eq!(
         (folder.text("o/run.json"), folder.text("o/events.jsonl")),
         before,
@@ -332,10 +332,10 @@ fn resuming_without_a_checkpoint_starts_afresh() {
     let other = folder.path("o/model.safetensors").exists();
     assert!(!other, "it had not ended");
     for (change, parts) in [
-        (line.replace("--lanes 2", "--lanes 3"), ["--lanes", "3", "o/run.json says 2"]),
-        (format!("{line} --set rank=8"), ["the settings", "\"rank\":8", "o/run.json says"]),
-        (line.replace("n=3000", "n=3001"), ["other training data", "n=3001", "n=3000"]),
-        (format!("{SOFTMAX} --lanes 2 --resume"), ["the model", "softmax", "o/run.json says mf"]),
+        (line.replace("--lanes 2", "--lanes 3"), ["--lanes", "3", "o/run.json has 2"]),
+        (format!("{line} --set rank=8"), ["the settings", "\"rank\":8", "o/run.json has"]),
+        (line.replace("n=3000", "n=3001"), ["the training data read from", "n=3001", "n=3000"]),
+        (format!("{SOFTMAX} --lanes 2 --resume"), ["the model", "softmax", "o/run.json has mf"]),
     ] {
         folder.say(&format!("{change} --out o")).refused(&parts);
     }
@@ -354,10 +354,10 @@ fn a_run_that_has_ended_without_a_checkpoint_is_not_begun_again() {
     };
     let before = files();
     for more in ["", "--checkpoint-epochs 1", "--workers 2 --cluster processes"] {
-        let parts = ["--resume", "in o has ended", "its model is there", "--out", "--checkpoint-epochs"];
+        let parts = ["--resume", "in o has finished", "saved its model", "--out", "--checkpoint-epochs"];
         folder.say(&format!("{line} --resume {more}")).refused(&parts);
     }
-    folder.say(&format!("{LDA} --out o --resume")).refused(&["the model", "lda", "o/run.json says mf"]);
-    folder.say(&format!("{line} --resume --seed 7")).refused(&["--seed", "7", "o/run.json says 1"]);
+    folder.say(&format!("{LDA} --out o --resume")).refused(&["the model", "lda", "o/run.json has mf"]);
+    folder.say(&format!("{line} --resume --seed 7")).refused(&["--seed", "7", "o/run.json has 1"]);
     assert!(files() == before, "a refused run changes nothing");
 }

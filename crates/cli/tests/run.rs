@@ -44,7 +44,7 @@ fn a_run_on_other_machines_comes_back_and_leaves_nothing_there() {
         let left: Vec<String> = left.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
         assert!(matches!(&left[..], [program] if program.starts_with("program-")), "{left:?}");
     }
-    folder.run(&arguments).exits(2).tells(&["there: there is a run in this folder", "--resume"]);
+    folder.run(&arguments).exits(2).tells(&["there: this directory already contains a run", "--resume"]);
 }
 
 /// Starts `train ...` on the machines of `folder`.
@@ -75,7 +75,7 @@ fn a_lost_rank_0_ends_the_run_only_if_asked_to() {
     let mut running = begin(&folder, &format!("{LONG} --checkpoint-epochs 1 --elastic off"));
     running.until_said("epoch    3 ");
     kill_process(find(&folder, 0), Signal::KILL).unwrap();
-    running.end().exits(4).tells(&["rank 0 at localhost was lost", "go on with --out there --resume"]);
+    running.end().exits(4).tells(&["rank 0 at localhost failed", "resume with --out there --resume"]);
     assert!(folder.path("there/checkpoints").is_dir());
 }
 
@@ -91,7 +91,7 @@ fn the_others_go_on_if_the_first_machine_is_lost() {
     sleep(Duration::from_millis(500)); // for all of it
     folder.write("down-other@localhost", "");
     kill_process(find(&folder, 0), Signal::KILL).unwrap();
-    running.until_said("rank 0 at other@localhost was lost; going on from checkpoint epochs-");
+    running.until_said("rank 0 at other@localhost failed; resuming from checkpoint epochs-");
     running.until_said("hosts:hosts.txt 2 workers");
     running.signal(Signal::INT);
     running.end().exits(3).tells(&["interrupted"]);
@@ -119,7 +119,7 @@ fn a_lost_rank_is_started_again_and_joins_also_from_an_empty_machine() {
     kill_process(find(&folder, 1), Signal::KILL).unwrap();
     std::fs::remove_dir_all(folder.path("home-me@localhost/.cache")).unwrap(); // a new machine of this name
     running.until_said("hosts:hosts.txt 2 workers");
-    running.until_said("workers come or go");
+    running.until_said("cluster membership changed");
     running.until("three workers", |running| {
         (running.stderr().matches("hosts:hosts.txt 3 workers").count() == 2).then_some(())
     });
@@ -137,8 +137,8 @@ fn what_cannot_be_run_there_is_refused_before() {
     };
     run("gone.txt", "train mf --train r.tsv").tells(&["gone: no route to host"]);
     run("hosts.txt", "train mf --train lost.tsv").tells(&["lost.tsv"]);
-    run("hosts.txt", "train mf --train r.tsv --rank 1").tells(&["--rank", "leave them out"]);
-    run("hosts.txt", "show there").tells(&["there is train to run on hosts"]);
+    run("hosts.txt", "train mf --train r.tsv --rank 1").tells(&["--rank", "remove them"]);
+    run("hosts.txt", "show there").tells(&["--hosts supports only `train`"]);
     run("none.txt", "train mf --train r.tsv").tells(&["none.txt"]);
 }
 
@@ -147,7 +147,7 @@ fn the_doctor_says_what_is_wrong_with_machines() {
     let folder = folder();
     let look = |hosts: &str| folder.run(&["doctor", "--hosts", hosts, "--ssh", "sh login.sh"]);
     let ran = look("hosts.txt").exits(0);
-    assert!(ran.out.contains("Mbit/s") && ran.out.ends_with("\nnothing is wrong\n"), "{ran}");
+    assert!(ran.out.contains("Mbit/s") && ran.out.ends_with("\nno problems found\n"), "{ran}");
     assert_eq!(ran.out.matches("\nlocalhost:").count(), 3, "{ran}");
     let left = std::fs::read_dir(folder.path("home-localhost/.cache/dunlin")).unwrap().count();
     assert_eq!(left, 1, "the program stays, and nothing else");

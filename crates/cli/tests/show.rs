@@ -19,7 +19,7 @@ fn a_run_is_shown_as_a_table_and_as_json() {
         "model                        softmax (",
         "data                         sample:digits, tested on sample:digits-test; 1438 samples",
         "cluster                      threads, 2 workers",
-        "lanes                        2, 1 clock an epoch",
+        "lanes                        2, 1 clock per epoch",
         "strategy                     bsp",
         "state                        ended by --epochs 3, not converged",
         "epochs                       3\n",
@@ -54,7 +54,7 @@ fn a_run_at_work_is_told_from_one_that_was_killed() {
         "train mf --train synth:mf?n=3000&users=200&items=50 --epochs 1000000 --slow random:1:20 --out run",
     );
     running.until_said("epoch    2 ");
-    holds(&folder.say("show run").exits(0).out, "state                        it is running");
+    holds(&folder.say("show run").exits(0).out, "state                        running");
     running.signal(Signal::KILL);
     running.end();
     holds(&folder.say("show run").exits(0).out, "state                        no end recorded");
@@ -70,11 +70,11 @@ fn a_run_that_was_cut_off_is_shown_as_far_as_it_came() {
     let torn = format!("{}\n{}", lines.join("\n"), &last[..last.len() / 2]);
     std::fs::write(folder.path("run/events.jsonl"), torn).unwrap();
     let shown = dunlin(&folder, "show run --html").exits(0);
-    holds(&shown.out, "state                        no end recorded: it is still running, or was killed");
-    holds(&shown.out, "1 line is no event and left out (line 2 first)");
-    holds(&shown.out, "the last line is torn");
+    holds(&shown.out, "state                        no end recorded: still running or killed");
+    holds(&shown.out, "skipped 1 invalid line, starting at line 2");
+    holds(&shown.out, "the last line is incomplete");
     assert_eq!(shown.out.lines().last(), Some("wrote run/report.html"), "{shown}");
-    holds(&folder.text("run/report.html"), "the last line is torn");
+    holds(&folder.text("run/report.html"), "the last line is incomplete");
     let json = dunlin(&folder, "show run --json").exits(0).out;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!((&json["state"], &json["torn_last_line"]), (&"open".into(), &true.into()), "{json}");
@@ -98,11 +98,14 @@ fn a_folder_that_is_no_run_is_refused() {
     let nothing = dunlin(&folder, "show .").exits(2);
     assert_eq!(
         (nothing.out.as_str(), nothing.err.as_str()),
-        ("", "dunlin: .: no run folder: there is no events.jsonl in it; `dunlin train --out` writes one\n")
+        (
+            "",
+            "dunlin: . is not a run directory: it has no events.jsonl; create one with `dunlin train --out`\n"
+        )
     );
     std::fs::write(folder.path("events.jsonl"), "hello\n\n{}\n").unwrap();
-    holds(&dunlin(&folder, "show .").exits(2).err, "no event in its 3 lines");
-    holds(&dunlin(&folder, "show absent").exits(2).err, "absent: no run folder");
+    holds(&dunlin(&folder, "show .").exits(2).err, "none of its 3 lines is a valid event");
+    holds(&dunlin(&folder, "show absent").exits(2).err, "absent is not a run directory");
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn goes_on(folder: &Folder, out: &str) {
         epochs.filter(|event| event["event"] == "evaluated").filter_map(|event| event["epochs"].as_u64());
     let wanted = epochs.max().unwrap() + 1;
     let ran = folder.say(&format!("train --out {out} --resume --epochs {wanted}")).exits(0);
-    assert!(ran.err.contains("going on after epoch"), "{ran}");
+    assert!(ran.err.contains("resuming after epoch"), "{ran}");
 }
 
 #[test]
@@ -103,7 +103,11 @@ fn a_clock_that_lasts_is_given_up() {
         running.until_said("training mf");
         let clock = Clock::start();
         running.signal(Signal::TERM);
-        running.end().exits(3).tells(&["interrupted after epoch 0", "given up", "--resume"]);
+        running.end().exits(3).tells(&[
+            "interrupted after epoch 0",
+            "abandoned a long-running clock",
+            "--resume",
+        ]);
         assert!(clock.now().seconds() < 10.0, "{} s", clock.now().seconds());
         let whole = folder.say(&format!("{line} --json --seed 5")).exits(0).object();
         let ran = folder.say(&format!("{line} --json --out {out} --resume")).exits(0);

@@ -18,12 +18,12 @@ fn facts_and_a_plot() {
         "trace                        p3.csv (minutes)",
         "intervals                    683 of 60 s: 11.4 h",
         "machines, mean over time     24.01",
-        "machines, fewest and most    10 and 32",
+        "machines, min and max        10 and 32",
         "events                       344: 177 additions (18 at the start), 167 removals",
         "intervals with removals      79",
         "sizes of removals            39 of 1, 13 of 2, 15 of 3, 7 of 4, 1 of 5, 4 of 6",
         "intervals between removals   median ",
-        "machines over time, █ = 32 (a mark an interval)",
+        "machines over time, █ = 32 (one character per interval)",
         "    1:00  ",
         "   11:00  ",
     ] {
@@ -45,7 +45,7 @@ fn forecasts_are_scored_in_text_json_and_on_a_page() {
     }
     holds(&shown.out, "wrote page.html");
     let page = folder.text("page.html");
-    for part in ["Trace: p3.csv", "Removals: how many at once", "<svg", "arima-nodrift", "\"machines\""] {
+    for part in ["Trace: p3.csv", "Machines per removal", "<svg", "arima-nodrift", "\"machines\""] {
         holds(&page, part);
     }
     let json = dunlin(&folder, "spot trace p3.csv --forecasts --json").exits(0).object();
@@ -91,13 +91,13 @@ fn what_cannot_be_is_refused_in_one_line() {
         ("spot trace empty.csv", &["empty.csv: no rows"]),
         ("spot trace bytes.csv", &["bytes.csv", "no text"]),
         ("spot trace bare.json", &["bare.json", "gap_seconds", "--gap"]),
-        ("spot trace bare.json --gap 0", &["--gap 0", "0.001"]),
+        ("spot trace bare.json --gap 0", &["'0' for --gap", "0.001"]),
         ("spot trace p3.csv --interval nan", &["--interval"]),
-        ("spot trace p3.csv --interval 0.0001", &["--interval 0.0001", "from 0.001"]),
+        ("spot trace p3.csv --interval 0.0001", &["'0.0001' for --interval", "expected 0.001 to"]),
         ("spot trace p3.csv --capacity 31", &["p3.csv:", "32 machines", "at most 31"]),
         ("spot trace p3.csv --segment 600..700", &["600..700", "0..683"]),
-        ("spot trace p3.csv --segment all", &["--segment all", "330..390"]),
-        ("spot trace seven.csv --forecasts", &["2 intervals", "24 are needed"]),
+        ("spot trace p3.csv --segment all", &["'all' for --segment", "330..390"]),
+        ("spot trace seven.csv --forecasts", &["the trace has 2", "at least 24 intervals"]),
         ("spot trace --generate magic --fit p3.csv", &["`magic`", "poisson", "bootstrap"]),
     ];
     for (command, parts) in cases {

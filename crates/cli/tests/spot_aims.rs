@@ -39,7 +39,7 @@ fn prices_change_the_dollars_and_nothing_else() {
     let table =
         dunlin(&folder, "spot replay sample:p3 --model bert --minutes 60 --prices spike.csv").exits(0);
     holds(&table.out, " · prices spike.csv · notice none");
-    holds(&table.out, "$ by spike.csv, 3.060 on demand");
+    holds(&table.out, "$ from spike.csv, 3.060 on demand");
 }
 
 #[test]
@@ -74,13 +74,15 @@ fn dollars_and_deadlines_have_columns_of_their_own() {
     assert!(million("--objective dollars") < million("--objective dollars:20"));
     assert!(million("--objective dollars:20 --prices spike.csv") < million("--prices spike.csv"));
     let table = replay("--objective dollars").out;
-    for part in [" · dollars · notice none", "released         $", "releases what it does not use"] {
+    for part in [" · dollars · notice none", "released         $", "releases unused machines"] {
         holds(&table, part);
     }
     let table = replay("--objective deadline:1e6@0.9 --draws 3").out;
-    for part in
-        ["done h  $ so far    chance", "1000000 samples were trained, if within 0.9 h", "of 3 traces drawn"]
-    {
+    for part in [
+        "done h  $ so far    chance",
+        "time to train 1000000 samples, if within 0.9 h",
+        "of 3 resampled traces",
+    ] {
         holds(&table, part);
     }
     let object = replay("--objective deadline:1e6@0.9 --draws 3 --json").object();
@@ -127,7 +129,7 @@ fn what_cannot_be_is_refused_in_one_line() {
         .write("two.csv", "seconds,zone,dollars_per_hour\n0,a,1\n0,b,2\n")
         .write("events.csv", "0,add,x,c\n0,add,y,a\n60000,remove,x\n");
     let prices: [(&str, &str, &[&str]); 8] = [
-        ("sample:p3", "no.csv", &["no.csv: there is no such file"]),
+        ("sample:p3", "no.csv", &["no.csv: no such file"]),
         ("sample:p3", ".", &["directory"]),
         ("sample:p3", "bare.csv", &["bare.csv:1: `0,0.9`", "dollars_per_hour"]),
         ("sample:p3", "minus.csv", &["minus.csv:3: dollars_per_hour `-2`", "from 0"]),
@@ -144,8 +146,8 @@ fn what_cannot_be_is_refused_in_one_line() {
         ("--objective dollars:-1", &["objective dollars:-1", "above 0"]),
         ("--objective deadline:1e6", &["objective deadline:1e6", "deadline:SAMPLES@HOURS"]),
         ("--objective deadline:1e6@2", &["a deadline after 2 h", "the trace has 1.00 h"]),
-        ("--draws 5", &["--draws 5", "--objective deadline"]),
-        ("--objective deadline:1e6@1 --draws 10001", &["--draws 10001", "at most 10000"]),
+        ("--draws 5", &["'5' for --draws", "--objective deadline"]),
+        ("--objective deadline:1e6@1 --draws 10001", &["'10001' for --draws", "at most 10000"]),
         ("--gpus 0", &["0 GPUs in a machine", "1 to 64"]),
         ("--gpus 65", &["65 GPUs in a machine", "1 to 64"]),
     ];

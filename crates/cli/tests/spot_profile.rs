@@ -37,7 +37,7 @@ fn bad_input_is_refused_in_words() {
     std::fs::write(folder.path("bad.csv"), LAYERS.replace("block,6", "block,-6")).unwrap();
     for (command, words) in [
         ("spot profile bad.csv", "bad.csv:8: count \"-6\"; a whole number from 1"),
-        ("spot profile missing.csv", "with the program come gpt-1.5b"),
+        ("spot profile missing.csv", "the built-in tables are gpt-1.5b"),
         ("spot profile .", "."),
         ("spot profile gpt-2 --machines 0", "machines 0: from 1 to 1024"),
         ("spot profile gpt-2 --machines 4000000000", "from 1 to 1024"),

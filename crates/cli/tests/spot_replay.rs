@@ -14,7 +14,7 @@ fn folder() -> Folder {
 fn the_table_and_the_object_say_the_same() {
     let folder = folder();
     let table = dunlin(&folder, "spot replay p3.csv --model bert --minutes 60").exits(0);
-    for part in ["notice none · rules published", "varuna *", "modelled, unchecked", "live migration earns "]
+    for part in ["notice none · rules published", "varuna *", "modelled, unchecked", "live migration closes "]
     {
         holds(&table.out, part);
     }
@@ -53,14 +53,14 @@ fn one_page_holds_it_all_and_needs_nothing_else() {
     let page = folder.text("page.html");
     for part in [
         "Replay: bert on p3.csv",
-        "Machine-hours by use",
+        "Machine-hours by activity",
         "95 %",
-        "parcae: machines, and what it expected",
-        "samples so far",
+        "parcae: machines, with the forecast made",
+        "cumulative samples",
     ] {
         holds(&page, part);
     }
-    assert_eq!(page.matches("decisions, and why").count(), 12);
+    assert_eq!(page.matches("decisions, with reasons").count(), 12);
     assert!(
         !page.contains("http://") && !page.contains("https://") && page.len() < 4_000_000,
         "{}",
@@ -73,7 +73,7 @@ fn a_decision_is_explained() {
     let folder = Folder::new();
     let plan = dunlin(&folder, "spot plan --history 30,30,28 --model bert").exits(0);
     holds(&plan.out, "9x3 -> ");
-    holds(&plan.out, "why: ");
+    holds(&plan.out, "reason: ");
     let object =
         dunlin(&folder, "spot plan --history 30,30,28 --model bert --policy parcae --json").exits(0).object();
     assert_eq!(
@@ -84,7 +84,7 @@ fn a_decision_is_explained() {
     let mixed = "spot plan --history 30,30 --model gpt-1.5b --rules corrected --layout 3x7+1x9 --json";
     assert_eq!(dunlin(&folder, mixed).exits(0).object()["from"], serde_json::json!([3, 7, 1, 9]));
     let waits = dunlin(&folder, "spot plan --history 1,0,0 --model bert").exits(0);
-    holds(&waits.out, "nothing fits on 0 machines: wait until there are 2");
+    holds(&waits.out, "no layout fits on 0 machines; waiting for at least 2");
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn machines_that_stay_and_machines_that_boot_are_said_and_count() {
     let table =
         dunlin(&folder, "spot replay p3.csv --model bert --minutes 9 --on-demand 4 --boot 60").exits(0);
     holds(&table.out, " · 4 on demand · 60 s to boot · notice none");
-    holds(&table.out, "live migration earns ");
+    holds(&table.out, "live migration closes ");
 }
 
 #[test]
@@ -179,12 +179,15 @@ fn bad_settings_are_refused_in_one_line() {
         ("spot replay . --model bert", &["directory"]),
         ("spot replay p3.csv", &["--model NAME", "--profile FILE"]),
         ("spot replay p3.csv --model bert --minutes 0", &["--minutes 0", "at least one"]),
-        ("spot replay p3.csv --model bert --interval 0", &["--interval 0", "0.001"]),
-        ("spot replay p3.csv --model bert --interval nan", &["--interval NaN"]),
-        ("spot replay p3.csv --model bert --policies ideal,magic", &["--policies magic", "reactive-live"]),
+        ("spot replay p3.csv --model bert --interval 0", &["'0' for --interval", "0.001"]),
+        ("spot replay p3.csv --model bert --interval nan", &["'NaN' for --interval"]),
+        (
+            "spot replay p3.csv --model bert --policies ideal,magic",
+            &["'magic' for --policies", "reactive-live"],
+        ),
         ("spot replay p3.csv --model bert --notice soon", &["notice soon", "at-event"]),
         ("spot replay p3.csv --model bert --rules odd", &["odd", "published"]),
-        ("spot replay p3.csv --model bert --variant min99", &["--variant min99", "at most 32"]),
+        ("spot replay p3.csv --model bert --variant min99", &["'min99' for --variant", "at most 32"]),
         ("spot replay p3.csv --model bert --html .", &["--html ."]),
         ("spot plan --history 5000 --model bert", &["5000 machines", "4096"]),
         ("spot plan --history 3 --model bert --policy ideal", &["ideal", "dunlin"]),

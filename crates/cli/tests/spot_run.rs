@@ -14,7 +14,7 @@ fn newcomers_wait_until_the_lanes_are_dealt_better_with_them() {
     let address = &addresses(1)[0];
     let mut first = folder.begin(&format!("spot run --listen {address} --workers 2 --deadline 10m -- {RUN}"));
     first.until_said(" 2 workers");
-    first.until_said("with a chance of 0 %; more machines would not make it likely");
+    first.until_said(" is 0%; more machines would not make it likely");
     let join = || folder.begin(&format!("spot run --join {address} --workers 1 -- {RUN}"));
     // Of three workers one would still have two of the four lanes.
     let third = join();
@@ -27,7 +27,10 @@ fn newcomers_wait_until_the_lanes_are_dealt_better_with_them() {
     assert!(!ran.err.contains(" 3 workers"), "{ran}");
     drop([third, fourth]);
     let audit = folder.say("audit run --replay").exits(0);
-    assert!(audit.err.contains("made again") && !audit.err.contains("dunlin: 0 of"), "{audit}");
+    assert!(
+        audit.err.contains("with identical results") && !audit.err.contains("dunlin: replayed 0 of"),
+        "{audit}"
+    );
 }
 
 /// One that ends.
@@ -56,7 +59,7 @@ fn the_worker_that_leads_is_started_again() {
     let mut run = folder.begin(&format!("spot run -n 3 --deadline 1s -- {SHORT} {SLOWLY}"));
     run.until_said("epoch    3 ");
     kill_process(run.until_children(3)[0], Signal::KILL).unwrap();
-    holds(&run.end().exits(0).err, "going on after epoch");
+    holds(&run.end().exits(0).err, "resuming after epoch");
     holds(&lines(&folder, "remark").pop().unwrap().to_string(), "after the deadline");
     assert_eq!(lines(&folder, "gone")[0]["worker"], 1);
     assert_eq!(lines(&folder, "ended")[0]["reason"], "whoever led was lost");
@@ -113,7 +116,7 @@ fn a_dear_machine_is_let_go_and_the_bill_has_its_price() {
     let mut cheap = folder.begin(&format!("spot run -n 1 --listen {address} {money} -- {train}"));
     cheap.until("the lead", |_| std::net::TcpStream::connect(address).ok());
     let dear = folder.begin(&format!("spot run -n 1 --join {address} --stays --name i-0dear -- {train}"));
-    cheap.until_said("machine 2 (i-0dear) is not needed: switch it off to save $36.000 an hour");
+    cheap.until_said("machine 2 (i-0dear) is not needed: shut it down to save $36.000 per hour");
     dear.signal(Signal::TERM);
     assert_eq!(cheap.until("its end", |_| lines(&folder, "gone").pop())["handed_over"], true);
     cheap.signal(Signal::TERM);
@@ -131,11 +134,11 @@ fn wrong_terms_are_refused_before_anything_is_started() {
     let folder = Folder::new();
     std::fs::write(folder.path("zones.csv"), "seconds,zone,dollars_per_hour\n0,a,1\n0,b,2\n").unwrap();
     for (flags, told) in [
-        ("--price-file zones.csv", "has prices of zones a, b; name one by --zone"),
-        ("--price-file zones.csv --zone c", "has prices of zones a, b"),
-        ("--price-file -", "a plain file is wanted"),
-        ("--price-file zones.csv --stays --on-demand-price nan", "dollars an hour, from 0"),
-        ("--coordinator db:2379", "give etcd://HOST:PORT"),
+        ("--price-file zones.csv", "has prices for the zones a, b; select one with --zone"),
+        ("--price-file zones.csv --zone c", "has prices for the zones a, b"),
+        ("--price-file -", "expected a regular file"),
+        ("--price-file zones.csv --stays --on-demand-price nan", "expected 0 to 1000000 dollars per hour"),
+        ("--coordinator db:2379", "expected etcd://HOST:PORT"),
     ] {
         folder.say(&format!("spot run -n 1 --deadline 1h {flags} -- touch started")).exits(2).tells(&[told]);
     }

@@ -25,7 +25,7 @@ fn bytes_are_halved_and_a_budget_is_accounted_for() {
     let ran = dunlin(&folder, &format!("{} --out run", mf.replace("train mf", "train run.toml"))).exits(0);
     assert!(ran.out.contains(" early, ") && ran.out.contains("% of the budget used"), "{}", ran.out);
     let shown = dunlin(&folder, "show run").exits(0);
-    for text in ["updates travel as            bf16", "20.0 MB/s a worker", "% of the budget used"] {
+    for text in ["update compression           bf16", "20.0 MB/s per worker", "% of the budget used"] {
         assert!(shown.out.contains(text), "{text}: {}", shown.out);
     }
 }
@@ -37,11 +37,11 @@ fn what_cannot_travel_so_is_refused_in_words() {
         let ran = dunlin(&folder, &format!("train mf --train {DATA} {flags}")).exits(2);
         assert!(ran.err.contains(why), "{flags}: {}", ran.err);
     };
-    refused("--workers 2 --strategy bsp --bandwidth 5MB/s", "none may come early");
+    refused("--workers 2 --strategy bsp --bandwidth 5MB/s", "none may arrive early");
     refused("--workers 2 --strategy ssp --bandwidth 5MB", "such as 50MB/s");
-    refused("--lanes 2 --strategy ssp --bandwidth 5MB/s", "nobody to send updates to");
-    refused("--workers 2 --strategy ssp --transfer bf8", "there is f32, bf16 and f16");
+    refused("--lanes 2 --strategy ssp --bandwidth 5MB/s", "no other worker to send updates to");
+    refused("--workers 2 --strategy ssp --transfer bf8", "expected f32, bf16 or f16");
     refused("--workers 2 --strategy ssp --transfer bf16,itms=f32", "did you mean items?");
-    refused("--workers 2 --strategy rotation --transfer bf16", "rows travel themselves");
-    refused("--strategy bsp --transfer bf16", "one lane sends no updates");
+    refused("--workers 2 --strategy rotation --transfer bf16", "rotation sends the rows themselves");
+    refused("--strategy bsp --transfer bf16", "a single lane sends no updates");
 }

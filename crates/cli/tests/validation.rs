@@ -76,7 +76,7 @@ fn patience_and_the_best_model_outlast_a_stop() {
     }
     let shown = folder.say("show whole").exits(0);
     assert!(shown.out.contains("ended by --patience 3"), "{shown}");
-    assert!(shown.out.contains(&format!("that of epoch {best}, the best by validation_rmse")), "{shown}");
+    assert!(shown.out.contains(&format!("from epoch {best}, the best by validation_rmse")), "{shown}");
 }
 
 /// Lanes of a network go on from where they are, without a checkpoint: with the best model before.
@@ -94,8 +94,8 @@ fn the_best_model_outlasts_a_worker() {
     running.until_said(&format!("epoch {:>4} ", best + 3));
     kill_process(running.until_children(1)[0], Signal::KILL).unwrap();
     let ran = running.end().exits(0);
-    assert!(ran.err.contains("in its place, from where they are"), "{ran}");
-    assert!(ran.out.contains(&format!("that of epoch {best}, the best by validation_log_loss")), "{ran}");
+    assert!(ran.err.contains("with a replacement process, from the current state"), "{ran}");
+    assert!(ran.out.contains(&format!("from epoch {best}, the best by validation_log_loss")), "{ran}");
     assert!(std::fs::read(folder.path("killed/model.safetensors")).unwrap() == alone.1, "{ran}");
 }
 
@@ -118,9 +118,9 @@ fn what_cannot_be_is_refused_with_what_can() {
     };
     refused("--validation 1.5", &["--validation 1.5", "above 0 and below 1"]);
     refused("--validation 0.1 --patience many", &["--patience many", "3,test_rmse"]);
-    refused("--validation 0.1 --keep worst", &["--keep worst", "best and last"]);
-    refused("--patience 3", &["--patience 3: there are no data to see by", "--validation 0.1 or --test"]);
-    refused("--keep best", &["--keep best: there are no data"]);
+    refused("--validation 0.1 --keep worst", &["--keep worst", "best or last"]);
+    refused("--patience 3", &["--patience 3: there is no held-out data", "--validation 0.1 or --test"]);
+    refused("--keep best", &["--keep best: there is no held-out data"]);
     refused("--validation 0.1 --patience 3,validation_rsme", &["did you mean validation_rmse?"]);
     let spread = "--validation 0.1 --patience 3 --memory 1GB --lanes 4 --strategy rotation";
     let spread = folder.say(&format!("train mf --train sample:ratings {spread}")).exits(2);

@@ -66,7 +66,7 @@ fn what_knows_no_weights_says_so() {
     );
     refused("train softmax --train weighted.csv --weight sen", &["--weight", "did you mean seen"]);
     refused("train softmax --train sample:digits --weight seen", &["--weight"]);
-    refused("train mf --train sample:ratings --weight seen", &["--weight is for"]);
+    refused("train mf --train sample:ratings --weight seen", &["--weight applies only to"]);
     let class = |value: &str| format!("train softmax --train weighted.csv --set class_weight={value}");
     refused(&class("owl=2"), &["there is no class owl", "dunlin, knot"]);
     refused(&class("balance"), &["class_weight=balance", "such as a=2,b=1"]);

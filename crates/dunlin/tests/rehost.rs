@@ -105,8 +105,8 @@ fn without_room_lanes_stay_and_that_is_told_once() {
     let tight = train_sim(&Run { memory: Some(1_000_000), ..slow("rotation", 12) }, 3);
     assert_eq!((tight.hash, &tight.losses, tight.rehosted.len()), (stayed.hash, &stayed.losses, 0));
     let [warning] = &tight.warnings[..] else { panic!("once, not {:?}", tight.warnings) };
-    let said =
-        "worker 2 is 2.0 x slower, but within --memory 1.0 MB no other has room for enough of its lanes";
+    let said = "worker 2 is 2.0 x slower, but within --memory 1.0 MB no other worker has room for enough of \
+         its lanes";
     assert!(warning.contains(said), "{warning}");
 }
 
@@ -200,7 +200,7 @@ fn under_faults(base: &Run, seeds: u64) {
             }
             Err(Error::Lost(loss)) => {
                 lost += 1;
-                moving += usize::from(loss.to_string().contains("which was to"));
+                moving += usize::from(loss.to_string().contains("which was migrating"));
                 let losers: Vec<usize> = report.fired.iter().filter_map(Fault::loses).collect();
                 assert!(losers.contains(&loss.rank), "{place}: {loss}");
             }

@@ -121,28 +121,28 @@ fn an_order_that_cannot_be_followed_is_refused_in_words() {
     let data = head.split_once(", data ").unwrap().1.split(',').next().unwrap();
     let elsewhere = text.replacen(data, "0123456789abcdef", 1);
     let cases = [
-        (told(&halved, |run| run), "cannot be; replay with the --eval-every"),
-        (told(half, |run| run), "it is cut or was changed"),
-        (told(&text[..text.len() - 1], |run| run), "it is cut or was changed"),
-        (told(&old, |run| run), "write the order again with --log-order"),
+        (told(&halved, |run| run), "; replay with the --eval-every"),
+        (told(half, |run| run), "the file is truncated or modified"),
+        (told(&text[..text.len() - 1], |run| run), "the file is truncated or modified"),
+        (told(&old, |run| run), "record it again with --log-order"),
         (told(&elsewhere, |run| run), "data 0123456789abcdef, "),
         (told(&elsewhere, |run| run), "replay with the same data"),
-        (told(&text, |run| Run { resume: true, ..run }), "an order begins where its run began"),
+        (told(&text, |run| Run { resume: true, ..run }), "a visit log covers a run from its start"),
         (
             told(&text, |run| Run { stop: Stop { epochs: 6, ..Stop::default() }, ..run }),
-            "it ends before this run does",
+            "the log ends before this run does",
         ),
         (
             told(&text, |run| Run { seed: 5, ..run }),
             "this run writes \"dunlin order 2: 4 lanes, 32 row blocks, seed 5, data ",
         ),
-        (told(&text.replace("\t3\t1\t", "\tx\t1\t"), |run| run), "five whole numbers belong here"),
-        (told(&text, |run| Run { workers: 2, ..run }), "one worker goes through the order"),
+        (told(&text.replace("\t3\t1\t", "\tx\t1\t"), |run| run), "expected five integers"),
+        (told(&text, |run| Run { workers: 2, ..run }), "a replay runs on one worker"),
         (
             told(&text, |run| Run { strategy: "rotation".parse().unwrap(), ..run }),
             "the order of visits is always the same",
         ),
-        (told("", |run| run), "order:1: \"\"; this run writes"),
+        (told("", |run| run), "order:1: found \"\", but this run writes"),
     ];
     for (text, wanted) in cases {
         assert!(text.contains(wanted), "{text}\nlacks: {wanted}");

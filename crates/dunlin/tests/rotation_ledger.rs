@@ -273,7 +273,10 @@ fn data_that_cannot_be_cut_are_refused_before_training() {
     for (name, cluster) in clusters(2) {
         let error = cluster.run(&job).unwrap_err();
         let text = error.to_string();
-        assert!(text.contains("--strategy rotation: the data of ledger are dense rows"), "{name}: {text}");
+        assert!(
+            text.contains("--strategy rotation: the data of ledger consists of dense rows"),
+            "{name}: {text}"
+        );
         assert_eq!(Error::from(error).status(), 2, "{name}: {text}");
     }
 }
@@ -282,7 +285,7 @@ fn data_that_cannot_be_cut_are_refused_before_training() {
 fn a_rank_that_sends_what_nobody_expects_is_named() {
     let settings = Settings { rows: 20, hostile: true, ..Settings::default() };
     for (strategy, what) in
-        STRATEGIES.into_iter().zip(["rows of table 7 for lane 0", "row block 77 for lane 0"])
+        STRATEGIES.into_iter().zip(["unexpected rows of table 7 for lane 0", "row block 77 for lane 0"])
     {
         let job = LedgerJob(serde_json::to_vec(&ledger_run(strategy, 2, 4, &settings)).unwrap());
         for (name, cluster) in clusters(2) {

@@ -69,7 +69,7 @@ fn a_source_is_good_for_one_run_unless_it_is_kept() {
     let source = Source::new(ratings(), None);
     let first = trained(&source).unwrap();
     let error = trained(&source).unwrap_err().to_string();
-    assert!(error.contains("make a new one for every run, or one that is kept"), "{error}");
+    assert!(error.contains("create a new source for each run, or make it reusable"), "{error}");
     let kept = Source::new(ratings(), None).kept();
     assert_eq!([trained(&kept).unwrap(), trained(&kept).unwrap()], [first.clone(), first]);
 }

@@ -146,7 +146,7 @@ fn a_run_goes_on_from_a_checkpoint_to_the_same_bits() {
             );
             let other = Run { strategy: "scheduled:random,want=3".parse().unwrap(), ..rest };
             let error = train_on(&Cluster::Threads(3), &other).unwrap_err().to_string();
-            assert!(error.contains("was written under --strategy scheduled"), "{error}");
+            assert!(error.contains("was written with --strategy scheduled"), "{error}");
             std::fs::remove_dir_all(&out).unwrap();
         }
     }
@@ -162,7 +162,7 @@ fn what_cannot_be_scheduled_is_refused_in_words() {
         refused(&lasso("scheduled:priority,depth=2,shards=40", 1, 2, 1)).contains("90 variables, 40 shards")
     );
     let clocks = Run { clocks_per_epoch: Some(3), ..lasso("scheduled", 1, 2, 1) };
-    assert!(refused(&clocks).contains("say with want="), "{}", refused(&clocks));
+    assert!(refused(&clocks).contains("use want="), "{}", refused(&clocks));
     let servers = Run { servers: 1, ..lasso("scheduled", 1, 2, 1) };
     assert!(refused(&servers).contains("nothing to serve"));
 }

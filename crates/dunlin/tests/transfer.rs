@@ -41,12 +41,12 @@ fn a_table_may_keep_its_bits() {
     assert_eq!(kept.hash, exact.hash);
     let message = |run: &Run| train_on(cluster, run).unwrap_err().to_string();
     let none = message(&rounded("bf16,items=f32", "bsp", 2, 2, 2));
-    assert!(none.contains("there is nothing to round") && none.contains("tiny-mf"), "{none}");
-    assert!(message(&rounded("bf16,seen=f16", "bsp", 2, 2, 2)).contains("counts, which travel exactly"));
+    assert!(none.contains("nothing to quantize") && none.contains("tiny-mf"), "{none}");
+    assert!(message(&rounded("bf16,seen=f16", "bsp", 2, 2, 2)).contains("counts, which are sent exactly"));
     for (strategy, lanes, why) in [
-        ("bsp", 1, "one lane sends no updates"),
+        ("bsp", 1, "a single lane sends no updates"),
         ("allreduce", 2, "sums of several lanes"),
-        ("rotation", 2, "rows travel themselves"),
+        ("rotation", 2, "rotation sends the rows themselves"),
     ] {
         let error = message(&rounded("bf16", strategy, 1, lanes, 2));
         assert!(error.contains(why), "{error}");

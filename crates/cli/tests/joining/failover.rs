@@ -27,7 +27,7 @@ fn a_former_leader_rejoins_once() {
     let mut successor = folder.begin(&command(&nodes));
     former.until_said(" 2 workers");
     former.signal(Signal::STOP);
-    successor.until_said("1 of 2 ranks are here");
+    successor.until_said("1 of 2 ranks connected");
     former.signal(Signal::CONT);
     successor.until_said(" 2 workers");
     sleep(Duration::from_secs(4)); // two lease renewals
