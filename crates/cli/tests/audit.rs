@@ -1,18 +1,18 @@
-//! `dunlin audit` and `dunlin show` on runs whose machines came and went.
+//! Tests of `dunlin audit` and `dunlin show` on runs whose machines joined and left.
 
-use crate::common::{Folder, dunlin, holds};
+use crate::common::{TestDir, assert_contains, dunlin};
 use dunlin_pipeline::ledger::{self, Event, Ledger};
 use dunlin_pipeline::sampler;
 use serde_json::Value;
 
 const SAMPLES: u32 = 100;
 const BATCH: u32 = 16;
-/// Of an epoch, the last with 4 samples.
-const STEPS: u64 = 7;
+/// The number of steps per epoch. The last step has 4 samples.
+const STEPS_PER_EPOCH: u64 = 7;
 const PROFILE: &str = r#"{"name": "mine", "global_batch": 16, "micro_batch": 1, "layers": [{"count": 4, "parameters": 1000}],
     "dollars_per_hour": {"spot": 1.0, "on_demand": 3.0}, "throughput": [[1, 1, 1.0], [2, 1, 2.0], [3, 1, 3.0]]}"#;
 
-fn begun(step: u64) -> Event {
+fn started_event(step: u64) -> Event {
     let seed = Some(7);
     Event::Begun {
         version: "1".into(),
@@ -27,7 +27,7 @@ fn begun(step: u64) -> Event {
     }
 }
 
-fn came(worker: u64, host: &str, stays: bool) -> Event {
+fn joined_event(worker: u64, host: &str, stays: bool) -> Event {
     Event::Came { worker, host: host.into(), zone: Some("east".into()), stays }
 }
 
@@ -48,15 +48,15 @@ fn layout(step: u64, workers: &[u64], lost_seconds: [f64; 2], why: &str) -> Even
 }
 
 fn step(step: u64) -> Event {
-    let all = sampler::epoch(Some(7), step / STEPS, SAMPLES);
-    let samples = all.chunks(BATCH as usize).nth((step % STEPS) as usize).unwrap();
+    let all = sampler::epoch(Some(7), step / STEPS_PER_EPOCH, SAMPLES);
+    let samples = all.chunks(BATCH as usize).nth((step % STEPS_PER_EPOCH) as usize).unwrap();
     let digest = format!("{:016x}", sampler::digest(samples));
     Event::Step { step, samples: samples.len() as u32, digest, loss: 1.0 / (step + 1) as f64, seconds: 10.0 }
 }
 
-/// Writes events into `run`, each so many seconds after the one before.
-fn write(folder: &Folder, events: Vec<(f64, Event)>) {
-    let run = folder.path("run");
+/// Writes a ledger to `run`. Each event is paired with the seconds since the previous one.
+fn write(dir: &TestDir, events: Vec<(f64, Event)>) {
+    let run = dir.path("run");
     let mut ledger = Ledger::open(&run).unwrap();
     let after: Vec<f64> = events.iter().map(|event| event.0).collect();
     events.into_iter().for_each(|event| ledger.write(event.1).unwrap());
@@ -69,13 +69,13 @@ fn write(folder: &Folder, events: Vec<(f64, Event)>) {
     std::fs::write(run.join(ledger::FILE), text).unwrap();
 }
 
-/// Three machines; the second is lost in step 10, which is done again.
+/// Returns the events of a run on three machines. The second fails in step 10, which is then repeated.
 fn history(host: &str, why: &str) -> Vec<(f64, Event)> {
     let mut events = vec![
-        (0.0, begun(0)),
-        (0.0, came(1, "home", true)),
-        (0.0, came(2, host, false)),
-        (0.0, came(3, "gull", false)),
+        (0.0, started_event(0)),
+        (0.0, joined_event(1, "home", true)),
+        (0.0, joined_event(2, host, false)),
+        (0.0, joined_event(3, "gull", false)),
         (20.0, layout(0, &[1, 2], [0.0, 20.0], "two are the quickest")),
     ];
     events.extend((0..10).map(|number| (10.0, step(number))));
@@ -95,16 +95,19 @@ fn object(text: &str) -> Value {
 }
 
 #[test]
-fn a_run_is_proven_and_its_time_and_money_are_told() {
-    let folder = Folder::new();
-    write(&folder, history("heron", "taken away"));
-    let bare = dunlin(&folder, "audit run").exits(0);
-    holds(&bare.out, "every sample exactly once in 2 complete epochs; 96 samples of the next, none twice");
-    holds(&bare.out, "run/profile.json not found: other policies cannot be compared");
+fn audit_verifies_samples_and_reports_time_and_cost() {
+    let dir = TestDir::new();
+    write(&dir, history("heron", "preempted"));
+    let bare = dunlin(&dir, "audit run").assert_exit(0);
+    assert_contains(
+        &bare.out,
+        "every sample exactly once in 2 complete epochs; 96 samples of the next, none twice",
+    );
+    assert_contains(&bare.out, "run/profile.json not found: other policies cannot be compared");
     assert!(!bare.out.contains('$'), "{bare}");
 
-    folder.write("run/profile.json", PROFILE);
-    let told = dunlin(&folder, "audit run").exits(0);
+    dir.write("run/profile.json", PROFILE);
+    let report = dunlin(&dir, "audit run").assert_exit(0);
     for part in [
         "state                        finished: all steps completed",
         "steps                        20 of 20, 2.9 epochs",
@@ -117,14 +120,14 @@ fn a_run_is_proven_and_its_time_and_money_are_told() {
         "no forecast (persistence) ",
         "free layout changes (ideal) ",
     ] {
-        holds(&told.out, part);
+        assert_contains(&report.out, part);
     }
-    let json = object(&dunlin(&folder, "audit run --json").exits(0).out);
-    // Of 230 s, machines 1 and 3 were there all the time and machine 2 for 125 s.
+    let json = object(&dunlin(&dir, "audit run --json").assert_exit(0).out);
+    // Machines 1 and 3 were present for all 230 s, and machine 2 for 125 s.
     let seconds = &json["machine_seconds"];
-    let near = |name: &str, wanted: f64| {
+    let near = |name: &str, expected: f64| {
         let found = seconds[name].as_f64().unwrap();
-        assert!((found - wanted).abs() < 1e-3, "{name}: {found}, wanted {wanted}");
+        assert!((found - expected).abs() < 1e-3, "{name}: found {found}, expected {expected}");
     };
     near("useful", 400.0);
     near("repeated", 10.0);
@@ -136,53 +139,59 @@ fn a_run_is_proven_and_its_time_and_money_are_told() {
     assert!((dollars(&json, "spot") - 355.0).abs() < 0.01, "{json}");
     assert!((dollars(&json, "on_demand") - 690.0).abs() < 0.01, "{json}");
 
-    folder.write("prices.csv", "seconds,zone,dollars_per_hour\n0,east,2\n0,west,9\n");
-    let json = object(&dunlin(&folder, "audit run --prices prices.csv --json").exits(0).out);
+    dir.write("prices.csv", "seconds,zone,dollars_per_hour\n0,east,2\n0,west,9\n");
+    let json = object(&dunlin(&dir, "audit run --prices prices.csv --json").assert_exit(0).out);
     assert!((dollars(&json, "spot") - 710.0).abs() < 0.01, "{json}");
-    folder.write("prices.csv", "seconds,zone,dollars_per_hour\n0,north,2\n0,west,9\n");
-    holds(&dunlin(&folder, "audit run --prices prices.csv").exits(2).err, "in zone east, which has no price");
+    dir.write("prices.csv", "seconds,zone,dollars_per_hour\n0,north,2\n0,west,9\n");
+    assert_contains(
+        &dunlin(&dir, "audit run --prices prices.csv").assert_exit(2).err,
+        "in zone east, which has no price",
+    );
 }
 
 #[test]
-fn a_ledger_that_was_tampered_with_is_told_from_a_true_one() {
-    let folder = Folder::new();
-    write(&folder, history("heron", "taken away"));
-    let true_text = folder.text("run/ledger.jsonl");
-    let lines: Vec<&str> = true_text.lines().collect();
+fn tampered_ledger_fails_verification() {
+    let dir = TestDir::new();
+    write(&dir, history("heron", "preempted"));
+    let original = dir.text("run/ledger.jsonl");
+    let lines: Vec<&str> = original.lines().collect();
     let is_step = |line: &str, number: u64| line.contains(&format!("\"event\":\"step\",\"step\":{number},"));
     let digest = |number| {
         let line = lines.iter().find(|line| is_step(line, number)).unwrap();
         object(line)["digest"].as_str().unwrap().to_string()
     };
-    // The samples of step 3 once more in the place of those of step 5.
-    folder.write("run/ledger.jsonl", true_text.replace(&digest(5), &digest(3)));
-    let broken = dunlin(&folder, "audit run").exits(1);
-    holds(
+    // Replace the samples of step 5 with those of step 3.
+    dir.write("run/ledger.jsonl", original.replace(&digest(5), &digest(3)));
+    let broken = dunlin(&dir, "audit run").assert_exit(1);
+    assert_contains(
         &broken.err,
         "dunlin: run: the ledger does not prove that every sample was trained on once: step 5: found \
          different samples",
     );
-    holds(&broken.out, "proof                        verification failed at step 5: ");
-    holds(&broken.out, "machine-seconds ");
-    // A step that is left out.
+    assert_contains(&broken.out, "proof                        verification failed at step 5: ");
+    assert_contains(&broken.out, "machine-seconds ");
+    // Omit a step.
     let without: Vec<&str> = lines.iter().copied().filter(|line| !is_step(line, 12)).collect();
-    folder.write("run/ledger.jsonl", without.join("\n"));
-    holds(&dunlin(&folder, "audit run").exits(1).err, "step 12: found step 13 instead");
-    assert_eq!(object(&dunlin(&folder, "audit run --json").exits(1).out)["proof"]["step"], 12);
+    dir.write("run/ledger.jsonl", without.join("\n"));
+    assert_contains(&dunlin(&dir, "audit run").assert_exit(1).err, "step 12: found step 13 instead");
+    assert_eq!(object(&dunlin(&dir, "audit run --json").assert_exit(1).out)["proof"]["step"], 12);
 }
 
 #[test]
-fn a_run_that_goes_on_is_audited_as_far_as_it_is() {
-    let folder = Folder::new();
-    let mut events = history("heron", "taken away");
+fn unfinished_run_is_audited_up_to_its_last_step() {
+    let dir = TestDir::new();
+    let mut events = history("heron", "preempted");
     events.truncate(14);
-    write(&folder, events);
-    let text = folder.text("run/ledger.jsonl");
-    folder.write("run/ledger.jsonl", &text[..text.len() - 30]);
-    let told = dunlin(&folder, "audit run").exits(0);
-    holds(&told.out, "every sample exactly once in 1 complete epoch; 16 samples of the next, none twice");
-    holds(&told.out, "ledger.jsonl: skipped 1 line, starting at line 14");
-    let shown = dunlin(&folder, "show run").exits(0);
+    write(&dir, events);
+    let text = dir.text("run/ledger.jsonl");
+    dir.write("run/ledger.jsonl", &text[..text.len() - 30]);
+    let report = dunlin(&dir, "audit run").assert_exit(0);
+    assert_contains(
+        &report.out,
+        "every sample exactly once in 1 complete epoch; 16 samples of the next, none twice",
+    );
+    assert_contains(&report.out, "ledger.jsonl: skipped 1 line, starting at line 14");
+    let shown = dunlin(&dir, "show run").assert_exit(0);
     for part in [
         "state                        no end recorded: still running or killed; the last entry is ",
         "steps                        8 of 20, 1.1 epochs",
@@ -191,33 +200,36 @@ fn a_run_that_goes_on_is_audited_as_far_as_it_is() {
         "     3                       gull, east: waiting\n",
         "   0:00:20                   layout 2x1 from step 0: two are the quickest",
     ] {
-        holds(&shown.out, part);
+        assert_contains(&shown.out, part);
     }
 }
 
 #[test]
-fn what_is_no_ledger_is_refused_in_words() {
-    let folder = Folder::new();
-    let none = dunlin(&folder, "audit .").exits(2);
-    holds(&none.err, "dunlin: .: no ledger.jsonl found; only `dunlin spot run` writes one");
-    holds(&dunlin(&folder, "audit absent").exits(2).err, "absent: no ledger.jsonl found");
-    folder.write("ledger.jsonl", "{\"at\":1.0,\"event\":\"of another time\"}\n");
-    holds(
-        &dunlin(&folder, "audit .").exits(2).err,
+fn missing_or_invalid_ledger_is_rejected() {
+    let dir = TestDir::new();
+    let none = dunlin(&dir, "audit .").assert_exit(2);
+    assert_contains(&none.err, "dunlin: .: no ledger.jsonl found; only `dunlin spot run` writes one");
+    assert_contains(&dunlin(&dir, "audit absent").assert_exit(2).err, "absent: no ledger.jsonl found");
+    dir.write("ledger.jsonl", "{\"at\":1.0,\"event\":\"of another time\"}\n");
+    assert_contains(
+        &dunlin(&dir, "audit .").assert_exit(2).err,
         "none of its lines (1) is a valid ledger entry for this version",
     );
-    folder.write("ledger.jsonl", "");
-    holds(&dunlin(&folder, "audit .").exits(0).out, "nothing to verify: the ledger has no steps");
+    dir.write("ledger.jsonl", "");
+    assert_contains(
+        &dunlin(&dir, "audit .").assert_exit(0).out,
+        "nothing to verify: the ledger has no steps",
+    );
 }
 
 #[test]
-fn the_page_shows_every_machine_and_what_users_wrote_stays_text() {
-    let folder = Folder::new();
+fn html_report_shows_every_machine_and_escapes_user_text() {
+    let dir = TestDir::new();
     let evil = "</title><script>alert(1)</script>";
-    write(&folder, history(evil, evil));
-    let shown = dunlin(&folder, "show run --html").exits(0);
+    write(&dir, history(evil, evil));
+    let shown = dunlin(&dir, "show run --html").assert_exit(0);
     assert_eq!(shown.out.lines().last(), Some("wrote run/report.html"), "{shown}");
-    let page = folder.text("run/report.html");
+    let page = dir.text("run/report.html");
     for part in [
         "machine 3 (gull, east): waiting from ",
         "machine 1 (home, east): repeating lost work from ",
@@ -227,39 +239,39 @@ fn the_page_shows_every_machine_and_what_users_wrote_stays_text() {
         "<title>step 19: loss 0.0500, 1.6 samples/s</title>",
         "the planner keeps 2x1: nothing is quicker",
     ] {
-        holds(&page, part);
+        assert_contains(&page, part);
     }
     assert!(!page.contains("<script>alert") && !page.contains("NaN"), "{page}");
     assert_eq!(page.matches("</script").count(), 2);
-    let json = object(&dunlin(&folder, "show run --json").exits(0).out);
+    let json = object(&dunlin(&dir, "show run --json").assert_exit(0).out);
     assert_eq!((&json["ended"], &json["machines"][1]["host"]), (&"steps".into(), &evil.into()), "{json}");
 }
 
 #[test]
-fn a_trained_model_whose_machines_came_and_went_is_shown_with_them() {
-    let folder = Folder::new();
-    dunlin(&folder, "train softmax --train sample:digits --epochs 2 --quiet --out run").exits(0);
-    let before = dunlin(&folder, "show run --html").exits(0);
-    assert!(!folder.text("run/report.html").contains("Machine activity"));
+fn show_includes_the_ledger_of_a_builtin_model() {
+    let dir = TestDir::new();
+    dunlin(&dir, "train softmax --train sample:digits --epochs 2 --quiet --out run").assert_exit(0);
+    let before = dunlin(&dir, "show run --html").assert_exit(0);
+    assert!(!dir.text("run/report.html").contains("Machine activity"));
     write(
-        &folder,
+        &dir,
         vec![
-            (0.0, came(1, "heron", false)),
-            (9.0, Event::Gone { worker: 1, handed_over: true, why: "taken away".into() }),
-            (1.0, Event::Remark { text: "went on with what was left".into() }),
+            (0.0, joined_event(1, "heron", false)),
+            (9.0, Event::Gone { worker: 1, handed_over: true, why: "preempted".into() }),
+            (1.0, Event::Remark { text: "continued with the surviving workers".into() }),
         ],
     );
-    let shown = dunlin(&folder, "show run --html").exits(0);
+    let shown = dunlin(&dir, "show run --html").assert_exit(0);
     assert!(
         shown.out.starts_with(before.out.trim_end_matches("wrote run/report.html\n").trim_end()),
         "{shown}"
     );
-    holds(&shown.out, "machine 1 (heron) left: taken away; it had been drained");
-    let page = folder.text("run/report.html");
-    ["Machine activity", "went on with what was left", "\"name\":\"train_objective\""]
+    assert_contains(&shown.out, "machine 1 (heron) left: preempted; it had been drained");
+    let page = dir.text("run/report.html");
+    ["Machine activity", "continued with the surviving workers", "\"name\":\"train_objective\""]
         .iter()
-        .for_each(|part| holds(&page, part));
-    let json = object(&dunlin(&folder, "show run --json").exits(0).out);
+        .for_each(|part| assert_contains(&page, part));
+    let json = object(&dunlin(&dir, "show run --json").assert_exit(0).out);
     assert_eq!((&json["state"], &json["ledger"]["machines"][0]["host"]), (&"ended".into(), &"heron".into()));
-    holds(&dunlin(&folder, "audit run").exits(0).out, "nothing to verify");
+    assert_contains(&dunlin(&dir, "audit run").assert_exit(0).out, "nothing to verify");
 }

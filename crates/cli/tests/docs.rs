@@ -3,7 +3,7 @@
 //! The `sh` blocks of a page run in order in an empty directory. A block labeled with a file name, such as
 //! ```` ```csv birds.csv ````, is written to that directory. Blocks labeled `sh ignore` need other machines or data and are skipped.
 
-use crate::common::Folder;
+use crate::common::TestDir;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -61,7 +61,7 @@ fn run_commands(is_selected: impl Fn(&Path) -> bool) {
     let search_path = search_path.unwrap();
     let mut count = 0;
     for (name, page) in pages().iter().filter(|(name, _)| is_selected(name)) {
-        let directory = Folder::new();
+        let directory = TestDir::new();
         for (label, text) in code_blocks(page) {
             match label.split_once(' ') {
                 Some((_, file)) if file.contains('.') => {

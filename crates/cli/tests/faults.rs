@@ -1,7 +1,9 @@
-//! What befalls a run: ranks that die or freeze, a user who interrupts, a disk that is full, a loss that explodes.
-//! Told to (`--elastic off`), or unable to go on, each ends with its exit code and a last line that says what happened, and an earlier checkpoint stays good.
+//! Tests of faults: killed or frozen ranks, interrupts, full disks and divergence.
+//!
+//! When recovery is disabled (`--elastic off`) or impossible, the run must exit with the right code and a
+//! last line that names the cause, and earlier checkpoints must stay valid.
 
-use crate::common::{Folder, Ran, Running, addresses, assert_gone};
+use crate::common::{ProcessOutput, RunningProcess, TestDir, addresses, assert_exited};
 use dunlin::comm::time::sleep;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt::Write as _;
@@ -10,138 +12,143 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// A run of three workers that lasts until something happens to it.
-fn endless(folder: &Folder, cluster: &str, more: &str) -> Running {
+/// Starts a three-worker run that does not finish by itself.
+fn endless(dir: &TestDir, cluster: &str, more: &str) -> RunningProcess {
     let run =
         "train mf --train synth:mf?n=3000&users=200&items=50 --workers 3 --set rate=0.001 --epochs 1000000";
     let every = if more.contains("--eval-every") { "" } else { "--eval-every 1" };
     let elastic = if cluster == "processes" { "--elastic off" } else { "" };
     let clocks = if more.contains("rotation") { "" } else { "--clocks-per-epoch 2" };
-    folder.begin(&format!("{run} {every} {clocks} --slow random:1:20 --cluster {cluster} {elastic} {more}"))
+    dir.start_line(&format!("{run} {every} {clocks} --slow random:1:20 --cluster {cluster} {elastic} {more}"))
 }
 
-/// Starts such a run, lets `act` do something to its children (the ranks 1 and 2) once it works, and waits for its
-/// end and theirs.
-fn befall(more: &str, act: impl FnOnce(&Running, &[Pid])) -> Ran {
-    let folder = Folder::new();
-    let mut running = endless(&folder, "processes", more);
-    running.until_said("epoch    3 ");
-    let children = running.until_children(2);
+/// Starts an endless run, calls `act` with its children (ranks 1 and 2) once it is training, and waits for
+/// all processes to exit.
+fn inject_fault(more: &str, act: impl FnOnce(&RunningProcess, &[Pid])) -> ProcessOutput {
+    let dir = TestDir::new();
+    let mut running = endless(&dir, "processes", more);
+    running.wait_for_stderr("epoch    3 ");
+    let children = running.wait_for_children(2);
     act(&running, &children);
-    let ran = running.end();
-    assert_gone(&children);
-    ran
+    let output = running.wait();
+    assert_exited(&children);
+    output
 }
 
 #[test]
 fn a_killed_rank_is_named() {
     for (rank, strategy) in [(1, "bsp"), (2, "ssp:2"), (1, "essp:1"), (2, "allreduce")] {
-        let ran = befall(&format!("--strategy {strategy}"), |_, children| {
-            // What a rank holds travels with its signs of life, twice a second.
+        let output = inject_fault(&format!("--strategy {strategy}"), |_, children| {
+            // A rank's status is sent with its heartbeats, twice per second.
             sleep(Duration::from_millis(1500));
             kill_process(children[rank - 1], Signal::KILL).unwrap();
         });
         let named = format!("rank {rank} failed: its connection closed");
-        let ran = ran.exits(4).tells(&[&named, "last status: lane"]);
-        assert!(!ran.err.contains("aborted") && ran.out.is_empty(), "{ran}");
-        assert_eq!(ran.err.matches(" failed: ").count(), 1, "one terminal, one line: {ran}");
+        let output = output.assert_exit(4).assert_error(&[&named, "last status: lane"]);
+        assert!(!output.err.contains("aborted") && output.out.is_empty(), "{output}");
+        assert_eq!(output.err.matches(" failed: ").count(), 1, "the failure must be logged once: {output}");
     }
 }
 
 #[test]
 fn a_rank_killed_under_rotation_is_named_with_its_row_block() {
-    let ran = befall("--strategy rotation --lanes 6", |_, children| {
-        sleep(Duration::from_millis(1500)); // as above
+    let output = inject_fault("--strategy rotation --lanes 6", |_, children| {
+        sleep(Duration::from_millis(1500)); // wait for a heartbeat with the status
         kill_process(children[0], Signal::KILL).unwrap();
     });
-    let ran = ran.exits(4).tells(&[
+    let output = output.assert_exit(4).assert_error(&[
         "rank 1 failed: its connection closed",
         "last status: lane",
         " with row block ",
     ]);
-    assert_eq!(ran.err.matches(" failed: ").count(), 1, "one terminal, one line: {ran}");
-    assert!(ran.err.contains("rotation, 12 row blocks rotated once per epoch"), "{ran}");
+    assert_eq!(output.err.matches(" failed: ").count(), 1, "the failure must be logged once: {output}");
+    assert!(output.err.contains("rotation, 12 row blocks rotated once per epoch"), "{output}");
 }
 
 #[test]
-fn a_rank_killed_while_the_run_begins_is_named() {
+fn rank_killed_during_startup_is_named() {
     for milliseconds in [0, 3, 10, 30, 100] {
-        let folder = Folder::new();
-        let mut running = endless(&folder, "processes", "--quiet");
-        let children = running.until_children(2);
+        let dir = TestDir::new();
+        let mut running = endless(&dir, "processes", "--quiet");
+        let children = running.wait_for_children(2);
         sleep(Duration::from_millis(milliseconds));
         kill_process(children[0], Signal::KILL).unwrap();
-        running.end().exits(4).tells(&["rank 1 failed"]);
-        assert_gone(&children);
+        running.wait().assert_exit(4).assert_error(&["rank 1 failed"]);
+        assert_exited(&children);
     }
 }
 
 #[test]
-fn a_launcher_killed_while_the_run_begins_leaves_nobody() {
+fn launcher_killed_during_startup_leaves_no_orphans() {
     for milliseconds in [0, 3, 10, 30] {
-        let folder = Folder::new();
-        let mut running = endless(&folder, "processes", "--quiet");
-        let children = running.until_children(2);
+        let dir = TestDir::new();
+        let mut running = endless(&dir, "processes", "--quiet");
+        let children = running.wait_for_children(2);
         sleep(Duration::from_millis(milliseconds));
         running.signal(Signal::KILL);
-        assert_eq!(running.end().code, None);
-        assert_gone(&children);
+        assert_eq!(running.wait().code, None);
+        assert_exited(&children);
     }
 }
 
 #[test]
 fn a_stopped_rank_is_named() {
-    let ran = befall("--strategy ssp:3", |_, children| kill_process(children[1], Signal::STOP).unwrap());
-    ran.exits(4).tells(&["rank 2 failed: no heartbeat"]);
+    let output =
+        inject_fault("--strategy ssp:3", |_, children| kill_process(children[1], Signal::STOP).unwrap());
+    output.assert_exit(4).assert_error(&["rank 2 failed: no heartbeat"]);
 }
 
 #[test]
-fn the_launchers_death_ends_its_children() {
+fn children_exit_when_the_launcher_is_killed() {
     for strategy in ["bsp", "asp"] {
-        let ran = befall(&format!("--strategy {strategy}"), |launcher, _| launcher.signal(Signal::KILL));
-        assert_eq!(ran.code, None, "killed: {ran}");
+        let output =
+            inject_fault(&format!("--strategy {strategy}"), |launcher, _| launcher.signal(Signal::KILL));
+        assert_eq!(output.code, None, "killed: {output}");
     }
 }
 
 #[test]
-fn ctrl_c_once_saves_and_leaves() {
-    let folder = Folder::new();
+fn ctrl_c_once_checkpoints_and_exits() {
+    let dir = TestDir::new();
     for (out, cluster, strategy) in [
         ("a", "processes", "bsp"),
         ("b", "processes", "ssp:2"),
         ("c", "threads", "allreduce"),
         ("d", "processes", "rotation"),
     ] {
-        let mut running = endless(&folder, cluster, &format!("--strategy {strategy} --out {out}"));
-        running.until_said("epoch    2 ");
-        running.signal_group(Signal::INT); // as a terminal does it: children get it too
-        let ran = running.end().exits(3);
+        let mut running = endless(&dir, cluster, &format!("--strategy {strategy} --out {out}"));
+        running.wait_for_stderr("epoch    2 ");
+        running.signal_group(Signal::INT); // like a terminal, signal the children too
+        let output = running.wait().assert_exit(3);
         let resume = format!("resume with --out {out} --resume");
-        let ran = ran.tells(&["interrupted after epoch", &resume]);
-        assert!(ran.err.contains("again to abort") && ran.err.contains("checkpoint epochs-"), "{ran}");
-        let saved = std::fs::read_dir(folder.path(out).join("checkpoints")).unwrap().count();
-        assert_eq!(saved, 1, "{ran}");
+        let output = output.assert_error(&["interrupted after epoch", &resume]);
+        assert!(
+            output.err.contains("again to abort") && output.err.contains("checkpoint epochs-"),
+            "{output}"
+        );
+        let saved = std::fs::read_dir(dir.path(out).join("checkpoints")).unwrap().count();
+        assert_eq!(saved, 1, "{output}");
     }
 }
 
 #[test]
 fn ctrl_c_twice_aborts() {
-    let folder = Folder::new();
-    // Clocks that last: the first wish is not yet granted when the second comes.
-    let mut running = endless(&folder, "processes", "--eval-every 1000000 --slow random:1:60000");
-    running.until_said("training mf");
-    let children = running.until_children(2);
+    let dir = TestDir::new();
+    // Use long clocks, so that the second signal arrives before the run has stopped.
+    let mut running = endless(&dir, "processes", "--eval-every 1000000 --slow random:1:60000");
+    running.wait_for_stderr("training mf");
+    let children = running.wait_for_children(2);
     running.signal_group(Signal::INT);
-    running.until_said("again to abort");
-    sleep(Duration::from_millis(1100)); // sooner it is the same wish
+    running.wait_for_stderr("again to abort");
+    sleep(Duration::from_millis(1100)); // signals within a second count as one
     running.signal_group(Signal::INT);
-    let ran = running.end().exits(1);
-    assert!(ran.err.contains("dunlin: aborted"), "{ran}");
-    assert_gone(&children);
+    let output = running.wait().assert_exit(1);
+    assert!(output.err.contains("dunlin: aborted"), "{output}");
+    assert_exited(&children);
 }
 
-/// Ratings of two groups of users over items of their own. Those of the second, which the last lanes own, are so
-/// large that every step there overshoots.
+/// Returns ratings by two groups of users for disjoint items. The second group, which the last lanes own, has
+/// ratings so large that every step overshoots.
 fn uneven() -> String {
     let mut text = String::new();
     for user in 0..60 {
@@ -157,15 +164,15 @@ fn uneven() -> String {
 }
 
 #[test]
-fn a_diverging_rank_elsewhere_decides_the_exit_code() {
-    let folder = Folder::new();
-    folder.write("uneven.tsv", uneven());
+fn divergence_on_another_rank_sets_the_exit_code() {
+    let dir = TestDir::new();
+    dir.write("uneven.tsv", uneven());
     for cluster in ["threads", "processes", "sim"] {
         for strategy in ["bsp", "allreduce", "asp"] {
             let line = format!(
                 "train mf --train uneven.tsv --set unit=1 --workers 2 --cluster {cluster} --strategy {strategy}"
             );
-            folder.say(&format!("{line} --quiet")).exits(5).tells(&[
+            dir.run_line(&format!("{line} --quiet")).assert_exit(5).assert_error(&[
                 "mf",
                 "lower rate",
                 "no earlier checkpoint",
@@ -175,35 +182,38 @@ fn a_diverging_rank_elsewhere_decides_the_exit_code() {
 }
 
 #[test]
-fn a_run_that_explodes_keeps_its_last_checkpoint() {
-    let folder = Folder::new();
+fn diverged_run_keeps_its_last_checkpoint() {
+    let dir = TestDir::new();
     let line = "train mf --train synth:mf?n=4000&users=200&items=20 --workers 2 --lanes 6 --clocks-per-epoch 1 \
                 --set schedule=constant --set rate=0.02 --checkpoint-epochs 1 --epochs 200 --quiet";
     for cluster in ["threads", "processes"] {
-        let ran = folder.say(&format!("{line} --cluster {cluster} --out {cluster}")).exits(5);
-        let ran =
-            ran.tells(&["mf diverged", "use more --clocks-per-epoch", "the checkpoint of epoch", "is kept"]);
-        let kept = std::fs::read_dir(folder.path(cluster).join("checkpoints")).unwrap().count();
-        assert!(kept >= 1, "{ran}");
+        let output = dir.run_line(&format!("{line} --cluster {cluster} --out {cluster}")).assert_exit(5);
+        let output = output.assert_error(&[
+            "mf diverged",
+            "use more --clocks-per-epoch",
+            "the checkpoint of epoch",
+            "is kept",
+        ]);
+        let kept = std::fs::read_dir(dir.path(cluster).join("checkpoints")).unwrap().count();
+        assert!(kept >= 1, "{output}");
         assert!(
-            folder.text(&format!("{cluster}/events.jsonl")).contains("\"event\":\"checkpoint\""),
-            "{ran}"
+            dir.text(&format!("{cluster}/events.jsonl")).contains("\"event\":\"checkpoint\""),
+            "{output}"
         );
     }
 }
 
-/// A file system of its own, in memory, for as long as this lives.
+/// A tmpfs mount, unmounted on drop.
 struct Disk(PathBuf);
 
 impl Disk {
-    /// `None` where the tests may not mount one.
-    fn mount(place: &Path, size: &str) -> Option<Disk> {
-        std::fs::create_dir_all(place).unwrap();
+    /// Mounts a tmpfs of the given size. Returns `None` if the tests lack the permission.
+    fn mount(path: &Path, size: &str) -> Option<Disk> {
+        std::fs::create_dir_all(path).unwrap();
         let options = format!("size={size}");
-        let mounted =
-            Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(place).output();
+        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(path).output();
         match mounted {
-            Ok(output) if output.status.success() => Some(Disk(place.into())),
+            Ok(output) if output.status.success() => Some(Disk(path.into())),
             _ => {
                 eprintln!("SKIPPED: the tests of full and read-only disks need root, to mount a tmpfs");
                 None
@@ -219,125 +229,128 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).status(); // the folder's removal shows if it failed
+        let _ = Command::new("umount").arg("-l").arg(&self.0).status(); // removing the directory reveals a failure
     }
 }
 
 #[test]
-fn a_full_disk_harms_no_earlier_checkpoint() {
-    let folder = Folder::new();
-    let Some(disk) = Disk::mount(&folder.path("disk"), "1m") else { return };
+fn full_disk_preserves_earlier_checkpoints() {
+    let dir = TestDir::new();
+    let Some(disk) = Disk::mount(&dir.path("disk"), "1m") else { return };
     let line =
         "train mf --train synth:mf?n=2000&users=200&items=50 --lanes 2 --out disk/o --checkpoint-epochs 1";
-    folder.say(&format!("{line} --epochs 2")).exits(0);
+    dir.run_line(&format!("{line} --epochs 2")).assert_exit(0);
     for more in ["", "--workers 2 --cluster processes"] {
-        let filler = folder.path("disk/filler");
-        assert!(std::fs::write(&filler, vec![1; 2 << 20]).is_err(), "the disk is full now");
-        let ran = folder.say(&format!("{line} {more} --resume --epochs 4 --quiet")).exits(1);
-        let ran = ran.tells(&["cannot", "disk/o/checkpoints", "No space left on device"]);
-        let others = ran.err.lines().filter(|line| !line.contains("warning: cannot write")).count();
-        assert_eq!(others, 1, "{ran}");
-        let names: Vec<_> = std::fs::read_dir(folder.path("disk/o/checkpoints")).unwrap().flatten().collect();
+        let filler = dir.path("disk/filler");
+        assert!(std::fs::write(&filler, vec![1; 2 << 20]).is_err(), "the disk must be full");
+        let output = dir.run_line(&format!("{line} {more} --resume --epochs 4 --quiet")).assert_exit(1);
+        let output = output.assert_error(&["cannot", "disk/o/checkpoints", "No space left on device"]);
+        let others = output.err.lines().filter(|line| !line.contains("warning: cannot write")).count();
+        assert_eq!(others, 1, "{output}");
+        let names: Vec<_> = std::fs::read_dir(dir.path("disk/o/checkpoints")).unwrap().flatten().collect();
         assert!(names.iter().all(|entry| !entry.file_name().to_string_lossy().starts_with('.')), "{names:?}");
         std::fs::remove_file(&filler).unwrap();
     }
-    let ran = folder.say(&format!("{line} --resume --epochs 4")).exits(0);
-    assert!(ran.err.contains("resuming after epoch 2"), "{ran}");
+    let output = dir.run_line(&format!("{line} --resume --epochs 4")).assert_exit(0);
+    assert!(output.err.contains("resuming after epoch 2"), "{output}");
     drop(disk);
 }
 
 #[test]
-fn a_disk_that_is_read_only() {
-    let folder = Folder::new();
-    let Some(disk) = Disk::mount(&folder.path("disk"), "1m") else { return };
+fn read_only_disk_is_rejected() {
+    let dir = TestDir::new();
+    let Some(disk) = Disk::mount(&dir.path("disk"), "1m") else { return };
     disk.remount("ro");
     for more in ["", "--workers 2 --cluster processes"] {
-        let ran =
-            folder.say(&format!("train mf --train synth:mf?n=500 --out disk/o --quiet {more}")).exits(2);
-        let ran = ran.tells(&["--out disk/o: cannot create the directory", "Read-only"]);
-        assert_eq!(ran.err.lines().count(), 1, "{ran}");
+        let output = dir
+            .run_line(&format!("train mf --train synth:mf?n=500 --out disk/o --quiet {more}"))
+            .assert_exit(2);
+        let output = output.assert_error(&["--out disk/o: cannot create the directory", "Read-only"]);
+        assert_eq!(output.err.lines().count(), 1, "{output}");
     }
 }
 
 #[test]
-fn a_run_folder_that_is_deleted_ends_the_run() {
-    let folder = Folder::new();
+fn deleting_the_run_directory_fails_the_run() {
+    let dir = TestDir::new();
     for (out, more) in [("a", "--checkpoint-epochs 1"), ("b", "")] {
         for cluster in ["threads", "processes"] {
-            let mut running = endless(&folder, cluster, &format!("{more} --out {out}"));
-            running.until_said("epoch    2 ");
-            // A checkpoint may be written into it meanwhile: moved away, it is gone at once.
-            std::fs::rename(folder.path(out), folder.path(&format!("{out}-{cluster}"))).unwrap();
-            let ran = running.end().exits(1);
-            let ran = ran.tells(&["cannot", &format!("{out}/")]);
-            let said = ran.last_line();
-            assert!(said.contains("deleted or moved") || said.contains("No such file"), "{ran}");
-            assert!(!folder.path(out).join("model.safetensors").exists(), "{ran}");
-            let _ = std::fs::remove_dir_all(folder.path(out)); // there if a checkpoint was just begun
+            let mut running = endless(&dir, cluster, &format!("{more} --out {out}"));
+            running.wait_for_stderr("epoch    2 ");
+            // Renaming is atomic, whereas deleting could race with a checkpoint write.
+            std::fs::rename(dir.path(out), dir.path(&format!("{out}-{cluster}"))).unwrap();
+            let output = running.wait().assert_exit(1);
+            let output = output.assert_error(&["cannot", &format!("{out}/")]);
+            let error = output.last_line();
+            assert!(error.contains("deleted or moved") || error.contains("No such file"), "{output}");
+            assert!(!dir.path(out).join("model.safetensors").exists(), "{output}");
+            let _ = std::fs::remove_dir_all(dir.path(out)); // exists if a checkpoint had just started
         }
     }
 }
 
 #[test]
 fn hosts_agree_with_threads() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let line = "train mf --train synth:mf?n=3000 --epochs 3 --json";
-    let threads = folder.say(&format!("{line} --workers 2 --lanes 2")).exits(0).object();
-    folder.write("hosts.txt", addresses(2).join("\n"));
+    let threads = dir.run_line(&format!("{line} --workers 2 --lanes 2")).assert_exit(0).json();
+    dir.write("hosts.txt", addresses(2).join("\n"));
     let line = format!("{line} --cluster hosts:hosts.txt --token plover");
-    let other = folder.begin(&format!("{line} --rank 1"));
-    let hosts = folder.say(&format!("{line} --rank 0")).exits(0).object();
+    let other = dir.start_line(&format!("{line} --rank 1"));
+    let hosts = dir.run_line(&format!("{line} --rank 0")).assert_exit(0).json();
     assert_eq!(hosts["metrics"], threads["metrics"]);
     assert!(hosts["bytes_sent"].as_u64().unwrap() > 0);
-    let other = other.end().exits(0);
+    let other = other.wait().assert_exit(0);
     assert!(other.out.is_empty() && other.err.contains("rank 0 has the result"), "{other}");
 }
 
 #[test]
-fn ctrl_c_ends_the_wait_for_other_hosts() {
-    let folder = Folder::new();
-    folder.write("hosts.txt", addresses(2).join("\n"));
+fn ctrl_c_interrupts_the_rendezvous() {
+    let dir = TestDir::new();
+    dir.write("hosts.txt", addresses(2).join("\n"));
     for rank in 0..2 {
         let line = format!("train mf --train synth:mf?n=3000 --cluster hosts:hosts.txt --rank {rank}");
-        let running = folder.begin(&line);
-        sleep(Duration::from_millis(2000)); // it waits for the other now
+        let running = dir.start_line(&line);
+        sleep(Duration::from_millis(2000)); // let it reach the rendezvous
         running.signal(Signal::INT);
-        running.end().exits(3).tells(&["interrupted during the rendezvous"]);
+        running.wait().assert_exit(3).assert_error(&["interrupted during the rendezvous"]);
     }
 }
 
 #[test]
-fn hosts_that_fail_together() {
-    let folder = Folder::new();
-    folder.write("uneven.tsv", uneven()).write("hosts.txt", addresses(2).join("\n"));
+fn divergence_is_reported_on_all_hosts() {
+    let dir = TestDir::new();
+    dir.write("uneven.tsv", uneven()).write("hosts.txt", addresses(2).join("\n"));
     let line = "train mf --train uneven.tsv --set unit=1 --quiet --cluster hosts:hosts.txt";
-    let other = folder.begin(&format!("{line} --rank 1"));
-    folder.say(&format!("{line} --rank 0")).exits(5).tells(&["lower rate"]);
-    other.end().exits(5).tells(&["lower rate"]);
+    let other = dir.start_line(&format!("{line} --rank 1"));
+    dir.run_line(&format!("{line} --rank 0")).assert_exit(5).assert_error(&["lower rate"]);
+    other.wait().assert_exit(5).assert_error(&["lower rate"]);
 }
 
 #[test]
-fn hosts_without_the_data() {
-    let (folder, other) = (Folder::new(), Folder::new());
+fn data_missing_on_rank_0_fails_all_hosts() {
+    let (dir, other) = (TestDir::new(), TestDir::new());
     let addresses = addresses(2).join("\n");
-    folder.write("hosts.txt", &addresses);
-    other.write("hosts.txt", &addresses).write("uneven.tsv", uneven()); // those of rank 0 count
+    dir.write("hosts.txt", &addresses);
+    other.write("hosts.txt", &addresses).write("uneven.tsv", uneven()); // only rank 0's data counts
     let line = "train mf --train uneven.tsv --set unit=1 --quiet --cluster hosts:hosts.txt";
-    let rank_1 = other.begin(&format!("{line} --rank 1"));
-    let ran = folder.say(&format!("{line} --rank 0")).exits(2).tells(&["uneven.tsv: no such file"]);
-    assert_eq!(ran.err.lines().count(), 1, "{ran}");
-    rank_1.end().exits(2).tells(&["uneven.tsv: no such file"]);
+    let rank_1 = other.start_line(&format!("{line} --rank 1"));
+    let output =
+        dir.run_line(&format!("{line} --rank 0")).assert_exit(2).assert_error(&["uneven.tsv: no such file"]);
+    assert_eq!(output.err.lines().count(), 1, "{output}");
+    rank_1.wait().assert_exit(2).assert_error(&["uneven.tsv: no such file"]);
 }
 
 #[test]
-fn a_port_in_use() {
-    let folder = Folder::new();
+fn port_in_use_is_reported() {
+    let dir = TestDir::new();
     let taken = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let addresses = taken.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
-    folder.write("hosts.txt", addresses.join("\n"));
+    dir.write("hosts.txt", addresses.join("\n"));
     let line = "train mf --train synth:mf?n=500 --cluster hosts:hosts.txt";
-    let ran = folder.say(&format!("{line} --rank 0")).exits(1);
-    ran.tells(&["cannot listen at", &addresses[0], "another program uses this port"]);
-    let ran = folder.say(line).exits(1).tells(&["cannot listen at any address", &addresses[1]]);
-    assert_eq!(ran.err.lines().count(), 1, "{ran}");
+    let output = dir.run_line(&format!("{line} --rank 0")).assert_exit(1);
+    output.assert_error(&["cannot listen at", &addresses[0], "another program uses this port"]);
+    let output =
+        dir.run_line(line).assert_exit(1).assert_error(&["cannot listen at any address", &addresses[1]]);
+    assert_eq!(output.err.lines().count(), 1, "{output}");
 }

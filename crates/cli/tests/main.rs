@@ -1,36 +1,36 @@
-//! The program's tests, which run it as its users do; one program, linked once.
+//! End-to-end tests of the CLI. They form one test binary so that it is linked only once.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod audit;
 mod bad_input;
-mod claims;
 mod common;
+mod communication;
 mod compare;
+mod determinism;
 mod docs;
 mod faults;
+mod format_compat;
 mod hosts;
-mod joining;
 mod layering;
-mod losses;
 mod memory;
-mod notice;
+mod migration;
 mod pairs;
-mod promises;
+mod preemption;
 mod readable;
 mod recommend;
-mod rehost;
+mod recovery;
+mod rendezvous;
 mod resume;
 mod run;
+mod run_dir_lock;
 mod show;
 mod signals;
 mod spot;
-mod spot_aims;
+mod spot_objectives;
 mod spot_profile;
 mod spot_replay;
 mod spot_run;
-mod stored;
 mod tables;
-mod travel;
 mod validation;
 mod weights;

@@ -1,6 +1,7 @@
-//! `--memory`: the same results as without, budgets that are too small refused, damage told, nothing left on disk.
+//! Tests of `--memory`: results are unchanged, small budgets are rejected, corruption is detected, and no
+//! scratch files remain.
 
-use crate::common::Folder;
+use crate::common::TestDir;
 use std::fs::OpenOptions;
 
 const SOFTMAX: &str = "softmax --train synth:softmax?n=3000&columns=200&nonzeros=10&classes=4 --test synth:softmax?n=300&columns=200&nonzeros=10&classes=4&part=test";
@@ -9,7 +10,7 @@ const MF: &str =
 const LDA: &str = "lda --train synth:lda?docs=200&words=300&length=40 --test synth:lda?docs=20&words=300&length=40&part=test --set topics=8";
 
 #[test]
-fn data_on_disk_give_the_same_bits() {
+fn on_disk_data_gives_identical_results() {
     let cases = [
         (SOFTMAX, "--workers 1"),
         (SOFTMAX, "--workers 2 --lanes 3"),
@@ -20,62 +21,69 @@ fn data_on_disk_give_the_same_bits() {
         (LDA, "--workers 2 --lanes 3 --strategy bsp"),
         (LDA, "--workers 2 --lanes 2 --strategy rotation"),
     ];
-    for (run, how) in cases {
-        let folder = Folder::new();
-        folder.say(&format!("train {run} {how} --epochs 3 --out here")).exits(0);
-        let ran = folder.say(&format!("train {run} {how} --epochs 3 --out there --memory 1GB"));
-        let said = ran.exits(0).to_string();
-        assert!(said.contains("estimated memory per worker"), "{said}");
-        // A model that is nowhere whole is written row by row, with a header of its own making.
+    for (run, flags) in cases {
+        let dir = TestDir::new();
+        dir.run_line(&format!("train {run} {flags} --epochs 3 --out here")).assert_exit(0);
+        let output = dir.run_line(&format!("train {run} {flags} --epochs 3 --out there --memory 1GB"));
+        let text = output.assert_exit(0).to_string();
+        assert!(text.contains("estimated memory per worker"), "{text}");
+        // A partitioned model is written row by row with its own header layout, so compare the parsed
+        // headers.
         let model = |out: &str| {
-            let bytes = std::fs::read(folder.path(&format!("{out}/model.safetensors"))).unwrap();
+            let bytes = std::fs::read(dir.path(&format!("{out}/model.safetensors"))).unwrap();
             let (length, rest) = bytes.split_first_chunk::<8>().unwrap();
             let (header, numbers) = rest.split_at(u64::from_le_bytes(*length) as usize);
             let header: serde_json::Value = serde_json::from_slice(header).unwrap();
             (header, numbers.to_vec())
         };
-        assert!(model("here") == model("there"), "{run} {how}: models differ");
+        assert!(model("here") == model("there"), "{run} {flags}: models differ");
         let metrics = |out: &str| {
-            let events = folder.text(&format!("{out}/events.jsonl"));
+            let events = dir.text(&format!("{out}/events.jsonl"));
             let metrics =
                 |line: &str| Some(line.split_once("\"metrics\":{")?.1.split('}').next()?.to_string());
             events.lines().filter_map(metrics).collect::<Vec<_>>()
         };
-        assert_eq!(metrics("here"), metrics("there"), "{run} {how}");
-        assert!(metrics("here").len() >= 3, "{run} {how}");
-        let left = std::fs::read_dir(folder.path("there")).unwrap().flatten();
-        let left: Vec<_> =
-            left.filter(|entry| entry.file_name().to_string_lossy().starts_with('.')).collect();
-        assert!(left.is_empty(), "{left:?}");
+        assert_eq!(metrics("here"), metrics("there"), "{run} {flags}");
+        assert!(metrics("here").len() >= 3, "{run} {flags}");
+        let leftovers = std::fs::read_dir(dir.path("there")).unwrap().flatten();
+        let leftovers: Vec<_> =
+            leftovers.filter(|entry| entry.file_name().to_string_lossy().starts_with('.')).collect();
+        assert!(leftovers.is_empty(), "{leftovers:?}");
     }
 }
 
 #[test]
-fn a_budget_that_is_too_small_or_no_size_is_refused() {
-    let folder = Folder::new();
-    let too_small = folder.say(&format!("train {MF} --memory 5MB")).exits(2);
-    too_small.tells(&["--memory 5.0 MB: the worker needs about", "would be enough"]);
-    folder.say(&format!("train {MF} --memory 5")).exits(2).tells(&["a unit, such as 2GB or 512MiB"]);
+fn small_or_invalid_budget_is_rejected() {
+    let dir = TestDir::new();
+    let too_small = dir.run_line(&format!("train {MF} --memory 5MB")).assert_exit(2);
+    too_small.assert_error(&["--memory 5.0 MB: the worker needs about", "would be enough"]);
+    dir.run_line(&format!("train {MF} --memory 5"))
+        .assert_exit(2)
+        .assert_error(&["a unit, such as 2GB or 512MiB"]);
     let pairs = "train dml --train sample:digits --set source=adjacent --memory 1GB";
-    folder.say(pairs).exits(2).tells(&["--memory", "pairs"]);
+    dir.run_line(pairs).assert_exit(2).assert_error(&["--memory", "pairs"]);
 }
 
-/// The file has no name any more, but Linux lets us at it all the same.
+/// The scratch file is unlinked, but remains accessible through /proc.
 #[test]
-fn a_cache_cut_short_during_the_run_ends_it_in_words() {
-    let folder = Folder::new();
+fn truncated_scratch_file_is_reported() {
+    let dir = TestDir::new();
     let mut running =
-        folder.begin(&format!("train {MF} --memory 1GB --epochs 1000000 --set rate=0.0001 --out run"));
-    running.until_said("epoch    3 ");
+        dir.start_line(&format!("train {MF} --memory 1GB --epochs 1000000 --set rate=0.0001 --out run"));
+    running.wait_for_stderr("epoch    3 ");
     let open = std::fs::read_dir(format!("/proc/{}/fd", running.pid().as_raw_nonzero())).unwrap().flatten();
-    let mut cut = 0;
+    let mut truncated = 0;
     for entry in open {
         let target = std::fs::read_link(entry.path()).unwrap_or_default();
         if target.to_string_lossy().contains(".dunlin-blocks") {
             OpenOptions::new().write(true).open(entry.path()).unwrap().set_len(1000).unwrap();
-            cut += 1;
+            truncated += 1;
         }
     }
-    assert!(cut > 0, "a scratch file is open");
-    running.end().exits(1).tells(&["of the data: ", ".dunlin-blocks", "cut short while the run went on"]);
+    assert!(truncated > 0, "expected an open scratch file");
+    running.wait().assert_exit(1).assert_error(&[
+        "of the data: ",
+        ".dunlin-blocks",
+        "cut short while the run went on",
+    ]);
 }

@@ -1,13 +1,14 @@
-//! `dml` on pairs that a file lists: the same bits on any number of workers, and one line for what is wrong.
+//! Tests of `dml` with a pairs file: identical results on any number of workers, and one-line errors for
+//! invalid files.
 
-use crate::common::Folder;
+use crate::common::TestDir;
 use std::io::Write;
 
-/// The shipped digits as a file `d.svm`, and 600 pairs of them in `p.txt`, every third one similar.
-fn digits() -> Folder {
-    let folder = Folder::new();
-    folder.say("data sample:digits --write d.svm").exits(0);
-    let text = folder.text("d.svm");
+/// Writes the digits sample to `d.svm`, and 600 pairs of its rows to `p.txt`. Every third pair is similar.
+fn digits() -> TestDir {
+    let dir = TestDir::new();
+    dir.run_line("data sample:digits --write d.svm").assert_exit(0);
+    let text = dir.text("d.svm");
     let labels: Vec<&str> = text.lines().map(|line| line.split(' ').next().unwrap()).collect();
     let mut pairs = String::from("# row row mark\n");
     for at in 0..600 {
@@ -17,62 +18,62 @@ fn digits() -> Folder {
             later.into_iter().find(|other| *other != row && (labels[*other] == labels[row]) == similar);
         pairs += &format!("{row} {} {}\n", other.unwrap(), if similar { "1" } else { "-1" });
     }
-    folder.write("p.txt", pairs);
-    folder
+    dir.write("p.txt", pairs);
+    dir
 }
 
-fn metric(said: &crate::common::Ran, name: &str) -> f64 {
-    said.object()["metrics"][name].as_f64().unwrap_or_else(|| panic!("{name}: {said}"))
+fn metric(output: &crate::common::ProcessOutput, name: &str) -> f64 {
+    output.json()["metrics"][name].as_f64().unwrap_or_else(|| panic!("{name}: {output}"))
 }
 
 #[test]
-fn a_list_of_pairs_gives_the_same_bits_on_any_number_of_workers() {
-    let folder = digits();
-    let mut packer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-    packer.write_all(folder.text("p.txt").as_bytes()).unwrap();
-    folder.write("p.gz", packer.finish().unwrap());
+fn pairs_file_gives_identical_results_on_any_number_of_workers() {
+    let dir = digits();
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+    encoder.write_all(dir.text("p.txt").as_bytes()).unwrap();
+    dir.write("p.gz", encoder.finish().unwrap());
     let train =
         "train dml --train d.svm --test sample:digits-test --epochs 4 --lanes 3 --json --set pairs_file=";
-    let one = folder.say(&format!("{train}p.txt --out one")).exits(0);
+    let one = dir.run_line(&format!("{train}p.txt --out one")).assert_exit(0);
     assert!(metric(&one, "heldout_pair_accuracy") > 0.6 && metric(&one, "test_pair_accuracy") > 0.6, "{one}");
-    let model = |out: &str| std::fs::read(folder.path(out).join("model.safetensors")).unwrap();
+    let model = |out: &str| std::fs::read(dir.path(out).join("model.safetensors")).unwrap();
     let others = ["p.gz --workers 2", "p.txt --workers 3", "p.txt --workers 2 --cluster processes"];
-    for (at, words) in others.into_iter().enumerate() {
-        let said = folder.say(&format!("{train}{words} --out {at}")).exits(0);
-        assert_eq!(said.object()["metrics"], one.object()["metrics"], "{words}");
-        assert!(model(&at.to_string()) == model("one"), "{words}");
+    for (at, flags) in others.into_iter().enumerate() {
+        let output = dir.run_line(&format!("{train}{flags} --out {at}")).assert_exit(0);
+        assert_eq!(output.json()["metrics"], one.json()["metrics"], "{flags}");
+        assert!(model(&at.to_string()) == model("one"), "{flags}");
     }
-    // L maps rows one by one, and LtL lies beside it
-    let said = folder.say("predict one d.svm").exits(0);
-    assert_eq!((said.out.lines().count(), folder.text("one/metric.tsv").lines().count()), (1438, 64));
+    // Predictions map each row through L, and metric.tsv holds LᵀL.
+    let output = dir.run_line("predict one d.svm").assert_exit(0);
+    assert_eq!((output.out.lines().count(), dir.text("one/metric.tsv").lines().count()), (1438, 64));
 }
 
 #[test]
-fn test_metrics_are_those_of_the_rows_whatever_blocks_and_lanes() {
-    let folder = Folder::new();
+fn test_metrics_do_not_depend_on_blocks() {
+    let dir = TestDir::new();
     let train = "train dml --train sample:digits --test sample:digits-test --epochs 2 --json --out run";
-    let said = folder.say(train).exits(0);
+    let output = dir.run_line(train).assert_exit(0);
     for name in ["test_pair_loss", "test_pair_accuracy"] {
         for blocks in ["", "--blocks 1", "--blocks 41"] {
-            let again = folder.say(&format!("eval run sample:digits-test --json {blocks}")).exits(0);
-            let (then, now) = (metric(&said, name), metric(&again, name));
+            let again = dir.run_line(&format!("eval run sample:digits-test --json {blocks}")).assert_exit(0);
+            let (then, now) = (metric(&output, name), metric(&again, name));
             assert!((now / then - 1.0).abs() < 1e-9, "{name} {blocks}: {then} {now}");
         }
     }
 }
 
 #[test]
-fn pairs_that_cannot_be_learned_from() {
-    let folder = Folder::new();
+fn unusable_pairs_are_rejected() {
+    let dir = TestDir::new();
     let rows = "1 1:0.5 3:1\n-1 2:1\n1 1:1 2:3\n-1 2:0.5 3:0.25\n";
-    folder.write("a.svm", rows).write("one.svm", rows.replace("-1 ", "1 ")).write("good", "0 1 -1\n2 0 1\n");
-    folder
-        .write("equal.svm", "3 1:1\n3 1:2\n4 1:3\n4 1:4\n5 1:5\n5 1:6\n")
+    dir.write("a.svm", rows).write("one.svm", rows.replace("-1 ", "1 ")).write("good", "0 1 -1\n2 0 1\n");
+    dir.write("equal.svm", "3 1:1\n3 1:2\n4 1:3\n4 1:4\n5 1:5\n5 1:6\n")
         .write("odd.svm", rows.repeat(5) + "1 1:2\n");
-    std::fs::create_dir(folder.path("some")).unwrap();
+    std::fs::create_dir(dir.path("some")).unwrap();
     let train = "train dml --train a.svm --set held_out=0 --set pairs_file=";
-    folder.say(&format!("{train}good --epochs 2")).exits(0);
-    folder.say(&format!("{train}good --epochs 2 --train one.svm").replace("--train a.svm ", "")).exits(0);
+    dir.run_line(&format!("{train}good --epochs 2")).assert_exit(0);
+    dir.run_line(&format!("{train}good --epochs 2 --train one.svm").replace("--train a.svm ", ""))
+        .assert_exit(0);
     let bad: [(&str, &[&str]); 7] = [
         ("0 1 -1\n2 9 1\n", &["p:2", "row 9", "4 rows", "0 to 3"]),
         ("0 1 -1\n2 0 3\n", &["p:2", "\"3\"", "1 (similar)", "-1 or 0"]),
@@ -83,25 +84,28 @@ fn pairs_that_cannot_be_learned_from() {
         ("0 1 0\n2 3 -1\n", &["no similar pair", "p: it must list both"]),
     ];
     for (text, parts) in bad {
-        folder.write("p", text);
-        folder.say(&format!("{train}p")).refused(parts);
-        folder
-            .say(&format!("{train}p --workers 2 --lanes 2 --blocks 2 --cluster processes"))
-            .refused(parts.get(..1).unwrap());
+        dir.write("p", text);
+        dir.run_line(&format!("{train}p")).assert_rejected(parts);
+        dir.run_line(&format!("{train}p --workers 2 --lanes 2 --blocks 2 --cluster processes"))
+            .assert_rejected(parts.get(..1).unwrap());
     }
-    folder.say(&format!("{train}god")).refused(&["god", "no such file", "good"]);
-    folder.say(&format!("{train}some")).refused(&["some", "directory"]);
-    folder.say(&format!("{train}-")).refused(&["from a file", "standard input"]);
-    folder.say(&format!("{train}good --set pairs=9")).refused(&["pairs_file = good", "neither", "pairs"]);
-    folder.say("train dml --train one.svm").refused(&["one.svm", "label 1", "two classes"]);
-    folder.say("train dml --train a.svm --set solver=descent").refused(&[
+    dir.run_line(&format!("{train}god")).assert_rejected(&["god", "no such file", "good"]);
+    dir.run_line(&format!("{train}some")).assert_rejected(&["some", "directory"]);
+    dir.run_line(&format!("{train}-")).assert_rejected(&["from a file", "standard input"]);
+    dir.run_line(&format!("{train}good --set pairs=9")).assert_rejected(&[
+        "pairs_file = good",
+        "neither",
+        "pairs",
+    ]);
+    dir.run_line("train dml --train one.svm").assert_rejected(&["one.svm", "label 1", "two classes"]);
+    dir.run_line("train dml --train a.svm --set solver=descent").assert_rejected(&[
         "no pair to train on",
         "4 blocks",
         "fewer --blocks",
     ]);
-    // rows are mixed before they are dealt out, pairs of rows only as a whole
-    folder
-        .say("train dml --train equal.svm --set source=adjacent")
-        .refused(&["no dissimilar pair", "adjacent"]);
-    folder.say("train dml --train odd.svm --set source=adjacent").refused(&["odd.svm: 21 rows", "alone"]);
+    // Adjacent rows stay together when the rows are shuffled and assigned to blocks.
+    dir.run_line("train dml --train equal.svm --set source=adjacent")
+        .assert_rejected(&["no dissimilar pair", "adjacent"]);
+    dir.run_line("train dml --train odd.svm --set source=adjacent")
+        .assert_rejected(&["odd.svm: 21 rows", "alone"]);
 }

@@ -1,28 +1,29 @@
-//! What a person finds in a run folder beside the model.
+//! Tests of human-readable output: exported tables, convergence warnings, model descriptions and plans.
 
-use crate::common::{Folder, dunlin, holds};
+use crate::common::{TestDir, assert_contains, dunlin};
 
 #[test]
 fn mf_writes_factors_by_original_id() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let ratings: String = (0..60).map(|n| format!("u{}\ti{}\t{}\n", n % 7, n % 11, 1 + n % 5)).collect();
-    std::fs::write(folder.path("ratings.tsv"), ratings).unwrap();
+    std::fs::write(dir.path("ratings.tsv"), ratings).unwrap();
     let train = "train mf --train ratings.tsv --set rank=3 --workers 2 --epochs 2 --quiet --out run";
-    dunlin(&folder, train).exits(0);
+    dunlin(&dir, train).assert_exit(0);
     for (file, rows, id) in [("run/users.tsv", 7, "u3"), ("run/items.tsv", 11, "i10")] {
-        let text = folder.text(file);
+        let text = dir.text(file);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!((lines.len(), lines[0]), (rows + 1, "id\tbias\tfactor_0\tfactor_1\tfactor_2"), "{text}");
-        let of_id = lines.iter().find(|line| line.split('\t').next() == Some(id)).unwrap();
-        let numbers: Vec<f32> = of_id.split('\t').skip(1).map(|number| number.parse().unwrap()).collect();
-        assert!(numbers.len() == 4 && numbers.iter().all(|n| n.is_finite() && *n != 0.0), "{of_id}");
+        let row = lines.iter().find(|line| line.split('\t').next() == Some(id)).unwrap();
+        let numbers: Vec<f32> = row.split('\t').skip(1).map(|number| number.parse().unwrap()).collect();
+        assert!(numbers.len() == 4 && numbers.iter().all(|n| n.is_finite() && *n != 0.0), "{row}");
     }
 }
 
-/// What `auto` comes to mean may depend on the strategy; a saved model is made again as it was.
+/// An `auto` setting can resolve differently under each strategy, and loading must restore the value used in
+/// training.
 #[test]
-fn every_model_opens_whatever_it_was_trained_under() {
-    let folder = Folder::new();
+fn every_model_loads_after_training_under_any_strategy() {
+    let dir = TestDir::new();
     for model in dunlin_models::MODELS {
         let data = match model.name {
             "mf" | "implicit" => "sample:ratings",
@@ -35,17 +36,17 @@ fn every_model_opens_whatever_it_was_trained_under() {
             let (name, strategy) = (model.name, strategy.word());
             let out = format!("{name}-{strategy}");
             let train = format!("train {name} --train {data} --strategy {strategy} --lanes 2 --epochs 1");
-            dunlin(&folder, &format!("{train} --quiet --out {out}")).exits(0);
-            dunlin(&folder, &format!("eval {out} {data}")).exits(0);
+            dunlin(&dir, &format!("{train} --quiet --out {out}")).assert_exit(0);
+            dunlin(&dir, &format!("eval {out} {data}")).assert_exit(0);
         }
     }
 }
 
 #[test]
-fn worse_than_nothing_is_said_to_be_so() {
-    let folder = Folder::new();
+fn model_worse_than_zero_weights_warns() {
+    let dir = TestDir::new();
     let train = "train ds-softmax --train sample:digits --set solver=stochastic --set rate=0.5 --epochs 1";
-    let run = dunlin(&folder, train).exits(0);
+    let run = dunlin(&dir, train).assert_exit(0);
     assert_eq!(
         run.err.contains("worse than all-zero weights"),
         run.out.contains("objective_of_zero_weights"),
@@ -55,33 +56,33 @@ fn worse_than_nothing_is_said_to_be_so() {
 }
 
 #[test]
-fn a_model_that_can_tell_says_that_it_has_not_converged() {
-    let folder = Folder::new();
+fn unconverged_run_warns() {
+    let dir = TestDir::new();
     let train = "train softmax --train sample:digits --set tolerance=1e-3 --set c=0.01 --epochs";
-    let short = dunlin(&folder, &format!("{train} 2 --out short --checkpoint-epochs 1")).exits(0);
-    let said = "not converged after 2 epochs: relative_gap";
-    assert!(short.err.contains(said) && short.err.contains("tolerance 1e-3"), "{short}");
+    let short = dunlin(&dir, &format!("{train} 2 --out short --checkpoint-epochs 1")).assert_exit(0);
+    let warning = "not converged after 2 epochs: relative_gap";
+    assert!(short.err.contains(warning) && short.err.contains("tolerance 1e-3"), "{short}");
     assert!(short.out.contains("2 (ended by: epochs, not converged)"), "{short}");
-    // Over before it begins: as it was.
+    // Resuming a run that has no epochs left keeps its stop reason.
     let again =
-        dunlin(&folder, &format!("{train} 2 --out short --resume --json --checkpoint-epochs 1")).exits(0);
-    assert_eq!(again.object()["reason"], "epochs_used_up", "{again}");
-    holds(&dunlin(&folder, "show short").exits(0).out, "ended by --epochs 2, not converged");
+        dunlin(&dir, &format!("{train} 2 --out short --resume --json --checkpoint-epochs 1")).assert_exit(0);
+    assert_eq!(again.json()["reason"], "epochs_used_up", "{again}");
+    assert_contains(&dunlin(&dir, "show short").assert_exit(0).out, "ended by --epochs 2, not converged");
     let compared =
-        dunlin(&folder, &format!("{} 2", train.replace("train softmax", "compare softmax"))).exits(0);
+        dunlin(&dir, &format!("{} 2", train.replace("train softmax", "compare softmax"))).assert_exit(0);
     assert!(compared.out.matches("epochs, not converged").count() == 2, "{compared}");
-    assert!(compared.err.matches(said).count() == 2, "{compared}");
-    let long = dunlin(&folder, &format!("{train} 400")).exits(0);
+    assert!(compared.err.matches(warning).count() == 2, "{compared}");
+    let long = dunlin(&dir, &format!("{train} 400")).assert_exit(0);
     assert!(long.out.contains("ended by: converged") && !long.err.contains("not converged"), "{}", long.err);
-    assert!(!dunlin(&folder, &format!("{train} 2 --quiet")).exits(0).err.contains("not converged"));
+    assert!(!dunlin(&dir, &format!("{train} 2 --quiet")).assert_exit(0).err.contains("not converged"));
 }
 
 #[test]
 fn softmax_writes_the_largest_and_smallest_weights_of_every_class() {
-    let folder = Folder::new();
-    dunlin(&folder, "train softmax --train sample:digits --set bias=true --epochs 3 --quiet --out run")
-        .exits(0);
-    let text = folder.text("run/weights.tsv");
+    let dir = TestDir::new();
+    dunlin(&dir, "train softmax --train sample:digits --set bias=true --epochs 3 --quiet --out run")
+        .assert_exit(0);
+    let text = dir.text("run/weights.tsv");
     let rows: Vec<(&str, f32)> = text
         .lines()
         .skip(1)
@@ -100,20 +101,20 @@ fn softmax_writes_the_largest_and_smallest_weights_of_every_class() {
 
 #[test]
 fn lda_writes_the_likeliest_words_of_every_topic() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let counts: String = (1..=8)
         .flat_map(|document| (1..=3).map(move |word| (document, word)))
         .map(|(document, word)| format!("{document} {} {}\n", word + 3 * (document % 2), 5 - word))
         .collect();
-    std::fs::write(folder.path("docword.tea.txt"), format!("8\n6\n24\n{counts}")).unwrap();
-    std::fs::write(folder.path("vocab.tea.txt"), "tea\ncup\npot\ncar\nroad\nwheel\n").unwrap();
+    std::fs::write(dir.path("docword.tea.txt"), format!("8\n6\n24\n{counts}")).unwrap();
+    std::fs::write(dir.path("vocab.tea.txt"), "tea\ncup\npot\ncar\nroad\nwheel\n").unwrap();
     let train = "train lda --train docword.tea.txt --set topics=2 --epochs 30 --quiet --out run";
-    dunlin(&folder, train).exits(0);
-    let text = folder.text("run/topics.txt");
+    dunlin(&dir, train).assert_exit(0);
+    let text = dir.text("run/topics.txt");
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines.len(), 2, "{text}");
     for (number, line) in lines.iter().enumerate() {
-        holds(line, &format!("topic {number} ("));
+        assert_contains(line, &format!("topic {number} ("));
         let words =
             line.split_once(':').unwrap().1.split(',').map(|word| word.trim().split_once(' ').unwrap());
         let probabilities: Vec<f64> = words.map(|(_, probability)| probability.parse().unwrap()).collect();
@@ -125,10 +126,10 @@ fn lda_writes_the_likeliest_words_of_every_topic() {
 
 #[test]
 fn dml_writes_the_map_and_the_metric() {
-    let folder = Folder::new();
-    dunlin(&folder, "train dml --train sample:digits --epochs 1 --quiet --out run").exits(0);
+    let dir = TestDir::new();
+    dunlin(&dir, "train dml --train sample:digits --epochs 1 --quiet --out run").assert_exit(0);
     let read = |file: &str| -> Vec<Vec<f64>> {
-        let text = folder.text(file);
+        let text = dir.text(file);
         text.lines().map(|line| line.split('\t').map(|number| number.parse().unwrap()).collect()).collect()
     };
     let (map, metric) = (read("run/map.tsv"), read("run/metric.tsv"));
@@ -138,7 +139,7 @@ fn dml_writes_the_map_and_the_metric() {
     assert!(metric[20][20] > 0.0 && metric[20][30] == metric[30][20]);
 }
 
-/// Passes over the data at most, by default.
+/// Returns the model's default maximum number of epochs.
 fn epochs(model: &str) -> usize {
     match model {
         "lda" => 500,
@@ -149,8 +150,8 @@ fn epochs(model: &str) -> usize {
 
 #[test]
 fn models_are_described() {
-    let folder = Folder::new();
-    let list = dunlin(&folder, "models").exits(0);
+    let dir = TestDir::new();
+    let list = dunlin(&dir, "models").assert_exit(0);
     for (model, parts) in [
         (
             "mf",
@@ -182,41 +183,44 @@ fn models_are_described() {
         ),
     ] {
         assert!(list.out.lines().any(|line| line.starts_with(model)), "{list}");
-        let told = dunlin(&folder, &format!("models {model}")).exits(0);
-        parts.iter().for_each(|part| holds(&told.out, part));
-        holds(&told.out, &format!("epochs      at most {}, unless --epochs is set", epochs(model)));
-        let json = dunlin(&folder, &format!("models {model} --json")).exits(0).object();
+        let output = dunlin(&dir, &format!("models {model}")).assert_exit(0);
+        parts.iter().for_each(|part| assert_contains(&output.out, part));
+        assert_contains(
+            &output.out,
+            &format!("epochs      at most {}, unless --epochs is set", epochs(model)),
+        );
+        let json = dunlin(&dir, &format!("models {model} --json")).assert_exit(0).json();
         let about = json["about_settings"].as_array().unwrap();
         assert_eq!(about.len(), json["settings"].as_object().unwrap().len(), "{json}");
         for setting in about {
             assert_eq!(setting["default"], json["settings"][setting["name"].as_str().unwrap()], "{setting}");
         }
     }
-    // A model may say that it wants more epochs.
-    assert_eq!(dunlin(&folder, "models lasso --json").exits(0).object()["epochs"], 1000);
+    // A model can raise the default number of epochs.
+    assert_eq!(dunlin(&dir, "models lasso --json").assert_exit(0).json()["epochs"], 1000);
 }
 
 #[test]
 fn the_example_of_every_model_runs() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     for model in dunlin_models::MODELS {
-        let told = dunlin(&folder, &format!("models {}", model.name)).exits(0);
-        let example = told.out.lines().find_map(|line| line.strip_prefix("example     dunlin ")).unwrap();
-        // The quotes are for a shell.
-        dunlin(&folder, &format!("{} --quiet", example.replace('\'', ""))).exits(0);
+        let output = dunlin(&dir, &format!("models {}", model.name)).assert_exit(0);
+        let example = output.out.lines().find_map(|line| line.strip_prefix("example     dunlin ")).unwrap();
+        // Remove the shell quotes.
+        dunlin(&dir, &format!("{} --quiet", example.replace('\'', ""))).assert_exit(0);
     }
 }
 
 #[test]
-fn an_item_that_most_rate_does_not_diverge_on_several_lanes() {
-    let folder = Folder::new();
-    let ran = dunlin(&folder, "train mf --train sample:ratings --workers 4 --strategy bsp --epochs 3 --json")
-        .exits(0);
-    let rmse = ran.object()["metrics"]["train_rmse"].as_f64().unwrap();
-    assert!(rmse < 0.6, "{ran}");
+fn popular_item_does_not_cause_divergence_on_several_lanes() {
+    let dir = TestDir::new();
+    let output = dunlin(&dir, "train mf --train sample:ratings --workers 4 --strategy bsp --epochs 3 --json")
+        .assert_exit(0);
+    let rmse = output.json()["metrics"]["train_rmse"].as_f64().unwrap();
+    assert!(rmse < 0.6, "{output}");
 }
 
-/// Images in MNIST's form: a bright square on one side or the other.
+/// Returns images and labels in MNIST format. Each image has a bright rectangle on the left or right side.
 fn images(count: u32) -> (Vec<u8>, Vec<u8>) {
     let head = |magic: u8, sizes: &[u32]| -> Vec<u8> {
         [vec![0, 0, 8, magic], sizes.iter().flat_map(|size| size.to_be_bytes()).collect()].concat()
@@ -233,45 +237,45 @@ fn images(count: u32) -> (Vec<u8>, Vec<u8>) {
 
 #[test]
 fn images_are_learned_and_new_ones_need_no_labels() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let (pixels, labels) = images(200);
-    std::fs::create_dir_all(folder.path("new")).unwrap();
+    std::fs::create_dir_all(dir.path("new")).unwrap();
     for (name, bytes) in [
         ("train-images-idx3-ubyte", &pixels),
         ("train-labels-idx1-ubyte", &labels),
         ("new/some-images-idx3-ubyte", &images(6).0),
     ] {
-        std::fs::write(folder.path(name), bytes).unwrap();
+        std::fs::write(dir.path(name), bytes).unwrap();
     }
-    let wrong = dunlin(&folder, "train lenet --train train-images-idx3-ubyte --set image=18x18").exits(2);
+    let wrong = dunlin(&dir, "train lenet --train train-images-idx3-ubyte --set image=18x18").assert_exit(2);
     assert!(wrong.err.contains("other images than rows of 288 numbers"), "{wrong}");
     let train = "train lenet --train train-images-idx3-ubyte --set image=16x18 --epochs 3 --out run --quiet";
-    dunlin(&folder, train).exits(0);
-    let told = dunlin(&folder, "predict run new/some-images-idx3-ubyte --labels").exits(0);
-    assert_eq!(told.out.split_whitespace().collect::<Vec<_>>(), ["0", "1", "0", "1", "0", "1"], "{told}");
-    let refused = dunlin(&folder, "eval run new/some-images-idx3-ubyte").exits(2);
-    assert!(refused.err.contains("label"), "{refused}");
+    dunlin(&dir, train).assert_exit(0);
+    let output = dunlin(&dir, "predict run new/some-images-idx3-ubyte --labels").assert_exit(0);
+    assert_eq!(output.out.split_whitespace().collect::<Vec<_>>(), ["0", "1", "0", "1", "0", "1"], "{output}");
+    let rejected = dunlin(&dir, "eval run new/some-images-idx3-ubyte").assert_exit(2);
+    assert!(rejected.err.contains("label"), "{rejected}");
 }
 
 #[test]
-fn a_plan_says_how_long_an_epoch_takes_on_machines_that_are_not_there() {
-    let folder = Folder::new();
+fn plan_estimates_epoch_time_on_simulated_clusters() {
+    let dir = TestDir::new();
     let plan = "plan mlp --train sample:digits --ranks 3 --strategies allreduce,gossip --price 0.5 --epochs 2 --json";
-    let plan = dunlin(&folder, plan).exits(0);
+    let plan = dunlin(&dir, plan).assert_exit(0);
     let plan: serde_json::Value = serde_json::from_str(&plan.out).unwrap();
     let rows = plan["rows"].as_array().unwrap();
-    let told: Vec<(u64, &str)> =
+    let configurations: Vec<(u64, &str)> =
         rows.iter().map(|row| (row["ranks"].as_u64().unwrap(), row["strategy"].as_str().unwrap())).collect();
-    assert_eq!(told, [(1, "one machine"), (3, "allreduce"), (3, "gossip")]);
+    assert_eq!(configurations, [(1, "one machine"), (3, "allreduce"), (3, "gossip")]);
     let number = |row: usize, name: &str| rows[row][name].as_f64().unwrap();
     assert!((0..3).all(|row| number(row, "epoch_seconds") > 0.0 && number(row, "cost") > 0.0), "{plan}");
-    assert!(number(1, "waiting") > number(2, "waiting"), "who gossips waits for nobody: {plan}");
-    for (wrong, says) in [
+    assert!(number(1, "waiting") > number(2, "waiting"), "gossip must wait less than allreduce: {plan}");
+    for (wrong, message) in [
         ("plan mlp --train sample:digits --net fast", "--net"),
         ("plan mlp --train sample:digits --ranks 1", "expected 2 to 1000"),
         ("plan mlp --train sample:digits --workers 2", "in the simulator"),
     ] {
-        let refused = dunlin(&folder, wrong).exits(2);
-        assert!(refused.err.contains(says), "{refused}");
+        let rejected = dunlin(&dir, wrong).assert_exit(2);
+        assert!(rejected.err.contains(message), "{rejected}");
     }
 }

@@ -1,20 +1,20 @@
-//! `dunlin show` on runs that ended, were cut off, or are none.
+//! Tests of `dunlin show` on finished, running, truncated and missing runs.
 
-use crate::common::{Folder, dunlin, holds};
+use crate::common::{TestDir, assert_contains, dunlin};
 use rustix::process::Signal;
 
 const TRAIN: &str = "train softmax --train sample:digits --test sample:digits-test --workers 2 --strategy bsp --epochs 3 --quiet";
 
-fn trained() -> Folder {
-    let folder = Folder::new();
-    dunlin(&folder, &format!("{TRAIN} --out run --checkpoint-epochs 2")).exits(0);
-    folder
+fn trained() -> TestDir {
+    let dir = TestDir::new();
+    dunlin(&dir, &format!("{TRAIN} --out run --checkpoint-epochs 2")).assert_exit(0);
+    dir
 }
 
 #[test]
 fn a_run_is_shown_as_a_table_and_as_json() {
-    let folder = trained();
-    let shown = dunlin(&folder, "show run").exits(0);
+    let dir = trained();
+    let shown = dunlin(&dir, "show run").assert_exit(0);
     for part in [
         "model                        softmax (",
         "data                         sample:digits, tested on sample:digits-test; 1438 samples",
@@ -30,9 +30,9 @@ fn a_run_is_shown_as_a_table_and_as_json() {
         "worker   # compute",
         "staleness of weights         mean 0.000, variance 0.000 clocks",
     ] {
-        holds(&shown.out, part);
+        assert_contains(&shown.out, part);
     }
-    let json = dunlin(&folder, "show run --json").exits(0).out;
+    let json = dunlin(&dir, "show run --json").assert_exit(0).out;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!((&json["state"], &json["reason"]), (&"ended".into(), &"epochs_used_up".into()), "{json}");
     assert_eq!(
@@ -48,54 +48,57 @@ fn a_run_is_shown_as_a_table_and_as_json() {
 }
 
 #[test]
-fn a_run_at_work_is_told_from_one_that_was_killed() {
-    let folder = Folder::new();
-    let mut running = folder.begin(
+fn running_and_killed_runs_are_distinguished() {
+    let dir = TestDir::new();
+    let mut running = dir.start_line(
         "train mf --train synth:mf?n=3000&users=200&items=50 --epochs 1000000 --slow random:1:20 --out run",
     );
-    running.until_said("epoch    2 ");
-    holds(&folder.say("show run").exits(0).out, "state                        running");
+    running.wait_for_stderr("epoch    2 ");
+    assert_contains(&dir.run_line("show run").assert_exit(0).out, "state                        running");
     running.signal(Signal::KILL);
-    running.end();
-    holds(&folder.say("show run").exits(0).out, "state                        no end recorded");
+    running.wait();
+    assert_contains(
+        &dir.run_line("show run").assert_exit(0).out,
+        "state                        no end recorded",
+    );
 }
 
 #[test]
-fn a_run_that_was_cut_off_is_shown_as_far_as_it_came() {
-    let folder = trained();
-    let events = folder.text("run/events.jsonl");
+fn truncated_event_log_is_shown_with_warnings() {
+    let dir = trained();
+    let events = dir.text("run/events.jsonl");
     let mut lines: Vec<&str> = events.lines().filter(|line| !line.contains("\"ended\"")).collect();
     lines.insert(1, "no event, but \u{1b}[31m a line");
     let last = lines.pop().unwrap();
     let torn = format!("{}\n{}", lines.join("\n"), &last[..last.len() / 2]);
-    std::fs::write(folder.path("run/events.jsonl"), torn).unwrap();
-    let shown = dunlin(&folder, "show run --html").exits(0);
-    holds(&shown.out, "state                        no end recorded: still running or killed");
-    holds(&shown.out, "skipped 1 invalid line, starting at line 2");
-    holds(&shown.out, "the last line is incomplete");
+    std::fs::write(dir.path("run/events.jsonl"), torn).unwrap();
+    let shown = dunlin(&dir, "show run --html").assert_exit(0);
+    assert_contains(&shown.out, "state                        no end recorded: still running or killed");
+    assert_contains(&shown.out, "skipped 1 invalid line, starting at line 2");
+    assert_contains(&shown.out, "the last line is incomplete");
     assert_eq!(shown.out.lines().last(), Some("wrote run/report.html"), "{shown}");
-    holds(&folder.text("run/report.html"), "the last line is incomplete");
-    let json = dunlin(&folder, "show run --json").exits(0).out;
+    assert_contains(&dir.text("run/report.html"), "the last line is incomplete");
+    let json = dunlin(&dir, "show run --json").assert_exit(0).out;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!((&json["state"], &json["torn_last_line"]), (&"open".into(), &true.into()), "{json}");
     assert_eq!(json["damaged_lines"], serde_json::json!([2]), "{json}");
 }
 
 #[test]
-fn a_run_that_failed_says_why() {
-    let folder = Folder::new();
+fn failed_run_shows_its_error() {
+    let dir = TestDir::new();
     let arguments = "train mf --train synth:mf?users=50&items=40&n=2000&seed=1 --set rate=1 --set schedule=constant \
                      --set regularisation=0 --set scale=5 --epochs 9 --quiet --out run";
-    dunlin(&folder, arguments).exits(5);
-    let shown = dunlin(&folder, "show run").exits(0);
-    holds(&shown.out, "state                        failed: mf");
-    holds(&shown.out, "lower rate");
+    dunlin(&dir, arguments).assert_exit(5);
+    let shown = dunlin(&dir, "show run").assert_exit(0);
+    assert_contains(&shown.out, "state                        failed: mf");
+    assert_contains(&shown.out, "lower rate");
 }
 
 #[test]
-fn a_folder_that_is_no_run_is_refused() {
-    let folder = Folder::new();
-    let nothing = dunlin(&folder, "show .").exits(2);
+fn directory_without_a_run_is_rejected() {
+    let dir = TestDir::new();
+    let nothing = dunlin(&dir, "show .").assert_exit(2);
     assert_eq!(
         (nothing.out.as_str(), nothing.err.as_str()),
         (
@@ -103,16 +106,16 @@ fn a_folder_that_is_no_run_is_refused() {
             "dunlin: . is not a run directory: it has no events.jsonl; create one with `dunlin train --out`\n"
         )
     );
-    std::fs::write(folder.path("events.jsonl"), "hello\n\n{}\n").unwrap();
-    holds(&dunlin(&folder, "show .").exits(2).err, "none of its 3 lines is a valid event");
-    holds(&dunlin(&folder, "show absent").exits(2).err, "absent is not a run directory");
+    std::fs::write(dir.path("events.jsonl"), "hello\n\n{}\n").unwrap();
+    assert_contains(&dunlin(&dir, "show .").assert_exit(2).err, "none of its 3 lines is a valid event");
+    assert_contains(&dunlin(&dir, "show absent").assert_exit(2).err, "absent is not a run directory");
 }
 
 #[test]
-fn the_page_has_every_curve_and_needs_nothing_else() {
-    let folder = trained();
-    dunlin(&folder, "show run --html page.html").exits(0);
-    let page = folder.text("page.html");
+fn html_report_has_every_curve_and_is_self_contained() {
+    let dir = trained();
+    dunlin(&dir, "show run --html page.html").assert_exit(0);
+    let page = dir.text("page.html");
     for metric in [
         "train_objective",
         "dual_objective",
@@ -121,10 +124,10 @@ fn the_page_has_every_curve_and_needs_nothing_else() {
         "test_accuracy",
         "test_log_loss",
     ] {
-        holds(&page, &format!("\"name\":\"{metric}\""));
-        holds(&page, &format!("</svg>{metric}</span>"));
+        assert_contains(&page, &format!("\"name\":\"{metric}\""));
+        assert_contains(&page, &format!("</svg>{metric}</span>"));
     }
-    // Four drawings of each of four groups of metrics: over seconds and epochs, linear and log.
+    // Each of the four metric groups has four plots: by seconds or epochs, on a linear or log scale.
     assert_eq!(page.matches("<svg class=\"plot ").count(), 16);
     for part in [
         "worker 1: compute ",
@@ -133,29 +136,28 @@ fn the_page_has_every_curve_and_needs_nothing_else() {
         "<title>0: ",
         "3 evaluations",
     ] {
-        holds(&page, part);
+        assert_contains(&page, part);
     }
-    for outside in ["http://", "https://", "//cdn", "src=", "href=", "@import", "url("] {
-        assert!(!page.contains(outside), "the page names {outside}");
+    for external in ["http://", "https://", "//cdn", "src=", "href=", "@import", "url("] {
+        assert!(!page.contains(external), "the page refers to an external resource: {external}");
     }
-    holds(&page, "default-src 'none'");
-    assert!(!page.contains("NaN"), "a coordinate is no number");
+    assert_contains(&page, "default-src 'none'");
+    assert!(!page.contains("NaN"), "a coordinate is NaN");
 }
 
 #[test]
-fn a_run_cannot_smuggle_markup_into_the_page() {
-    let folder = trained();
+fn html_report_escapes_markup() {
+    let dir = trained();
     let evil = "<script>alert('digits')</script>";
-    let events = folder
-        .text("run/events.jsonl")
-        .replace("\"train\":\"sample:digits\"", &format!("\"train\":\"{evil}\""));
+    let events =
+        dir.text("run/events.jsonl").replace("\"train\":\"sample:digits\"", &format!("\"train\":\"{evil}\""));
     let events = events.replace("test_log_loss", "</script><img>");
-    std::fs::create_dir(folder.path("<script>alert(1)<")).unwrap();
-    std::fs::write(folder.path("<script>alert(1)</events.jsonl"), events).unwrap();
-    dunlin(&folder, "show <script>alert(1)< --html page.html").exits(0);
-    let page = folder.text("page.html");
+    std::fs::create_dir(dir.path("<script>alert(1)<")).unwrap();
+    std::fs::write(dir.path("<script>alert(1)</events.jsonl"), events).unwrap();
+    dunlin(&dir, "show <script>alert(1)< --html page.html").assert_exit(0);
+    let page = dir.text("page.html");
     assert!(!page.contains("<script>alert") && !page.contains("<img"), "{page}");
-    holds(&page, "&lt;script&gt;alert(1)&lt;</title>");
-    holds(&page, "&lt;script&gt;alert(&#39;digits&#39;)&lt;/script&gt;");
+    assert_contains(&page, "&lt;script&gt;alert(1)&lt;</title>");
+    assert_contains(&page, "&lt;script&gt;alert(&#39;digits&#39;)&lt;/script&gt;");
     assert_eq!(page.matches("</script").count(), 2);
 }

@@ -1,6 +1,6 @@
-//! A run that is asked to stop, however that comes, is there to be gone on with.
+//! Tests that a run can be resumed after any kind of stop request.
 
-use crate::common::{Folder, Running};
+use crate::common::{RunningProcess, TestDir};
 use dunlin::comm::time::{Clock, sleep};
 use rustix::process::Signal;
 use std::io::{BufRead, BufReader};
@@ -9,78 +9,78 @@ use std::time::Duration;
 
 const RUN: &str = "train mf --train synth:mf?n=3000&users=200&items=50 --set rate=0.001 --epochs 1000000";
 
-/// A run into `out` that has trained for a while.
-fn begun(folder: &Folder, out: &str, more: &str) -> Running {
-    let mut running = folder.begin(&format!("{RUN} --slow random:1:20 --out {out} {more}"));
-    running.until_said("epoch    2 ");
+/// Starts a run in `out` and waits for its second epoch.
+fn start_training(dir: &TestDir, out: &str, more: &str) -> RunningProcess {
+    let mut running = dir.start_line(&format!("{RUN} --slow random:1:20 --out {out} {more}"));
+    running.wait_for_stderr("epoch    2 ");
     running
 }
 
-/// Fails unless the run in `out` has a whole checkpoint and goes on from it.
-fn goes_on(folder: &Folder, out: &str) {
-    let text = folder.text(&format!("{out}/events.jsonl"));
+/// Asserts that the run in `out` has a complete checkpoint and resumes from it.
+fn assert_resumes(dir: &TestDir, out: &str) {
+    let text = dir.text(&format!("{out}/events.jsonl"));
     let epochs = text.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let epochs =
         epochs.filter(|event| event["event"] == "evaluated").filter_map(|event| event["epochs"].as_u64());
-    let wanted = epochs.max().unwrap() + 1;
-    let ran = folder.say(&format!("train --out {out} --resume --epochs {wanted}")).exits(0);
-    assert!(ran.err.contains("resuming after epoch"), "{ran}");
+    let target = epochs.max().unwrap() + 1;
+    let output = dir.run_line(&format!("train --out {out} --resume --epochs {target}")).assert_exit(0);
+    assert!(output.err.contains("resuming after epoch"), "{output}");
 }
 
 #[test]
-fn signals_that_come_in_pairs_are_one_wish() {
-    let folder = Folder::new();
+fn back_to_back_signals_count_as_one_request() {
+    let dir = TestDir::new();
     let pairs = [[Signal::TERM, Signal::TERM], [Signal::TERM, Signal::HUP], [Signal::INT, Signal::INT]];
     for (number, pair) in pairs.into_iter().enumerate() {
         for more in ["--workers 2 --lanes 2", "--workers 2 --cluster processes"] {
             let out = format!("o{number}-{}", more.len());
-            let running = begun(&folder, &out, more);
+            let running = start_training(&dir, &out, more);
             running.signal(pair[0]);
-            running.signal_group(pair[1]); // so does `timeout`
-            running.end().exits(3).tells(&["interrupted after epoch", "--resume"]);
-            goes_on(&folder, &out);
+            running.signal_group(pair[1]); // `timeout` signals both the process and its group
+            running.wait().assert_exit(3).assert_error(&["interrupted after epoch", "--resume"]);
+            assert_resumes(&dir, &out);
         }
     }
 }
 
-/// `nohup` starts a program with HUP ignored.
+/// `nohup` starts a program with SIGHUP ignored.
 #[test]
 fn a_signal_that_was_ignored_at_the_start_stays_ignored() {
-    let folder = Folder::new();
-    let log = std::fs::File::create(folder.path("log")).unwrap();
+    let dir = TestDir::new();
+    let log = std::fs::File::create(dir.path("log")).unwrap();
     let mut child = Command::new("nohup")
         .arg(env!("CARGO_BIN_EXE_dunlin"))
         .args(format!("{RUN} --slow random:1:20 --out o").split(' '))
-        .current_dir(folder.root())
+        .current_dir(dir.root())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log)
         .spawn()
         .unwrap();
     let clock = Clock::start();
-    let said = |epochs: usize| folder.text("log").matches("epoch ").count() >= epochs;
+    let has_logged = |epochs: usize| dir.text("log").matches("epoch ").count() >= epochs;
     let wait = |epochs: usize| {
-        while !said(epochs) {
-            assert!(clock.now().seconds() < crate::common::BOUND, "{}", folder.text("log"));
+        while !has_logged(epochs) {
+            assert!(clock.now().seconds() < crate::common::TIMEOUT_SECONDS, "{}", dir.text("log"));
             sleep(Duration::from_millis(5));
         }
     };
     wait(3);
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, Signal::HUP).unwrap();
-    let then = folder.text("log").matches("epoch ").count();
+    let then = dir.text("log").matches("epoch ").count();
     wait(then + 20);
     rustix::process::kill_process(pid, Signal::TERM).unwrap();
-    assert_eq!(child.wait().unwrap().code(), Some(3), "{}", folder.text("log"));
+    assert_eq!(child.wait().unwrap().code(), Some(3), "{}", dir.text("log"));
 }
 
 #[test]
-fn a_reader_of_standard_error_who_leaves_ends_nothing() {
-    let folder = Folder::new();
+fn closed_stderr_does_not_stop_the_run() {
+    let dir = TestDir::new();
     for more in ["", "--workers 2 --cluster processes"] {
         let mut child = Command::new(env!("CARGO_BIN_EXE_dunlin"))
             .args(format!("train mf --train synth:mf?n=3000 --epochs 3 --json {more}").split_whitespace())
-            .current_dir(folder.root())
+            .current_dir(dir.root())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
@@ -92,43 +92,46 @@ fn a_reader_of_standard_error_who_leaves_ends_nothing() {
     }
 }
 
-/// One clock lasts longer than anybody waits: what there was before it is gone on with.
+/// A clock that would take too long is abandoned, and the run resumes from the state before it.
 #[test]
-fn a_clock_that_lasts_is_given_up() {
-    let folder = Folder::new();
+fn long_clock_is_abandoned_on_interrupt() {
+    let dir = TestDir::new();
     for more in ["", "--workers 2 --cluster processes"] {
         let out = format!("o{}", more.len());
         let line = "train mf --train synth:mf?n=3000 --set rate=0.01 --lanes 2 --epochs 2";
-        let mut running = folder.begin(&format!("{line} --slow random:1:60000 --seed 5 --out {out} {more}"));
-        running.until_said("training mf");
+        let mut running =
+            dir.start_line(&format!("{line} --slow random:1:60000 --seed 5 --out {out} {more}"));
+        running.wait_for_stderr("training mf");
         let clock = Clock::start();
         running.signal(Signal::TERM);
-        running.end().exits(3).tells(&[
+        running.wait().assert_exit(3).assert_error(&[
             "interrupted after epoch 0",
             "abandoned a long-running clock",
             "--resume",
         ]);
         assert!(clock.now().seconds() < 10.0, "{} s", clock.now().seconds());
-        let whole = folder.say(&format!("{line} --json --seed 5")).exits(0).object();
-        let ran = folder.say(&format!("{line} --json --out {out} --resume")).exits(0);
-        assert_eq!(ran.object()["metrics"], whole["metrics"], "{ran}");
+        let uninterrupted = dir.run_line(&format!("{line} --json --seed 5")).assert_exit(0).json();
+        let output = dir.run_line(&format!("{line} --json --out {out} --resume")).assert_exit(0);
+        assert_eq!(output.json()["metrics"], uninterrupted["metrics"], "{output}");
     }
 }
 
 #[test]
-fn events_are_told_as_they_happen_and_a_run_for_nobody_stops() {
-    let folder = Folder::new();
-    let ran = folder.say("train softmax --train sample:digits --epochs 2 --quiet --events --out o").exits(0);
-    assert_eq!(ran.out, folder.text("o/events.jsonl"));
+fn events_are_streamed_and_a_closed_stream_stops_the_run() {
+    let dir = TestDir::new();
+    let output = dir
+        .run_line("train softmax --train sample:digits --epochs 2 --quiet --events --out o")
+        .assert_exit(0);
+    assert_eq!(output.out, dir.text("o/events.jsonl"));
     let mut child = Command::new(env!("CARGO_BIN_EXE_dunlin"))
         .args(format!("{RUN} --cluster processes --workers 2 --quiet --events").split(' '))
-        .current_dir(folder.root())
+        .current_dir(dir.root())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
     let mut first = String::new();
-    BufReader::new(child.stdout.take().unwrap()).read_line(&mut first).unwrap(); // and closes it
+    BufReader::new(child.stdout.take().unwrap()).read_line(&mut first).unwrap(); // dropping the reader closes the pipe
     assert!(first.contains("\"event\":\"started\""), "{first}");
     assert_eq!(child.wait().unwrap().code(), Some(3));
 }

@@ -1,19 +1,19 @@
-//! `dunlin spot trace` on files of every form, good and bad.
+//! Tests of `dunlin spot trace` on valid and invalid traces in every format.
 
-use crate::common::{Folder, dunlin, holds};
+use crate::common::{TestDir, assert_contains, dunlin};
 
 const MINUTES: &str = include_str!("../../spot/data/p3_minutes.csv");
 
-fn folder() -> Folder {
-    let folder = Folder::new();
-    folder.write("p3.csv", MINUTES);
-    folder
+fn test_dir() -> TestDir {
+    let dir = TestDir::new();
+    dir.write("p3.csv", MINUTES);
+    dir
 }
 
 #[test]
-fn facts_and_a_plot() {
-    let folder = folder();
-    let shown = dunlin(&folder, "spot trace p3.csv").exits(0);
+fn trace_statistics_and_plot_are_shown() {
+    let dir = test_dir();
+    let shown = dunlin(&dir, "spot trace p3.csv").assert_exit(0);
     for part in [
         "trace                        p3.csv (minutes)",
         "intervals                    683 of 60 s: 11.4 h",
@@ -27,28 +27,28 @@ fn facts_and_a_plot() {
         "    1:00  ",
         "   11:00  ",
     ] {
-        holds(&shown.out, part);
+        assert_contains(&shown.out, part);
     }
-    let json = dunlin(&folder, "spot trace p3.csv --json --interval 600").exits(0).object();
+    let json = dunlin(&dir, "spot trace p3.csv --json --interval 600").assert_exit(0).json();
     assert_eq!((&json["form"], &json["statistics"]["intervals"]), (&"minutes".into(), &69.into()), "{json}");
-    let part = dunlin(&folder, "spot trace p3.csv --segment 330..390 --json").exits(0).object();
+    let part = dunlin(&dir, "spot trace p3.csv --segment 330..390 --json").assert_exit(0).json();
     assert_eq!(part["statistics"]["intervals"], 60);
 }
 
 #[test]
 fn forecasts_are_scored_in_text_json_and_on_a_page() {
-    let folder = folder();
-    let shown = dunlin(&folder, "spot trace p3.csv --forecasts --html page.html").exits(0);
-    holds(&shown.out, "persistence         1.742      2.288      2.288");
+    let dir = test_dir();
+    let shown = dunlin(&dir, "spot trace p3.csv --forecasts --html page.html").assert_exit(0);
+    assert_contains(&shown.out, "persistence         1.742      2.288      2.288");
     for name in ["mean", "smoothing", "holt", "arima", "arima-nodrift", "parcae", "hazard"] {
         assert!(shown.out.lines().any(|line| line.starts_with(&format!("{name} "))), "{name}: {shown}");
     }
-    holds(&shown.out, "wrote page.html");
-    let page = folder.text("page.html");
+    assert_contains(&shown.out, "wrote page.html");
+    let page = dir.text("page.html");
     for part in ["Trace: p3.csv", "Machines per removal", "<svg", "arima-nodrift", "\"machines\""] {
-        holds(&page, part);
+        assert_contains(&page, part);
     }
-    let json = dunlin(&folder, "spot trace p3.csv --forecasts --json").exits(0).object();
+    let json = dunlin(&dir, "spot trace p3.csv --forecasts --json").assert_exit(0).json();
     let scores = json["forecasts"].as_array().unwrap();
     assert_eq!(scores.len(), 16);
     let ours = scores.iter().find(|score| score["forecaster"] == "hazard" && score["horizon"] == 12).unwrap();
@@ -56,14 +56,18 @@ fn forecasts_are_scored_in_text_json_and_on_a_page() {
 }
 
 #[test]
-fn a_new_trace_is_made_and_read_again() {
-    let folder = folder();
+fn generated_trace_can_be_read_back() {
+    let dir = test_dir();
     for generator in ["poisson", "batched", "diurnal", "zones", "bootstrap"] {
         let command = format!("spot trace --generate {generator} --fit p3.csv --seed 7");
-        let made = dunlin(&folder, &command).exits(0);
-        assert_eq!(made.out, dunlin(&folder, &command).exits(0).out, "same seed, same trace");
-        folder.write("new.csv", &made.out);
-        let json = dunlin(&folder, "spot trace new.csv --json --capacity 32").exits(0).object();
+        let generated = dunlin(&dir, &command).assert_exit(0);
+        assert_eq!(
+            generated.out,
+            dunlin(&dir, &command).assert_exit(0).out,
+            "the same seed must give the same trace"
+        );
+        dir.write("new.csv", &generated.out);
+        let json = dunlin(&dir, "spot trace new.csv --json --capacity 32").assert_exit(0).json();
         assert_eq!(
             (&json["form"], &json["statistics"]["at_start"]),
             (&"event rows".into(), &18.into()),
@@ -71,18 +75,17 @@ fn a_new_trace_is_made_and_read_again() {
         );
     }
     let short =
-        dunlin(&folder, "spot trace --generate poisson --fit p3.csv --intervals 5 --capacity 64").exits(0);
+        dunlin(&dir, "spot trace --generate poisson --fit p3.csv --intervals 5 --capacity 64").assert_exit(0);
     assert!(short.out.lines().count() >= 19, "{short}");
 }
 
 #[test]
-fn what_cannot_be_is_refused_in_one_line() {
-    let folder = folder();
-    folder
-        .write("late.csv", "0,add,a\n5,add,b\n4,remove,a\n")
+fn invalid_input_is_rejected_in_one_line() {
+    let dir = test_dir();
+    dir.write("late.csv", "0,add,a\n5,add,b\n4,remove,a\n")
         .write("bare.json", "[1, 2, 3]")
         .write("empty.csv", "");
-    folder.write("bytes.csv", b"0,add,\0\xff\n").write("seven.csv", "0,7\n1,8\n");
+    dir.write("bytes.csv", b"0,add,\0\xff\n").write("seven.csv", "0,7\n1,8\n");
     let cases: [(&str, &[&str]); 15] = [
         ("spot trace", &["no trace", "--generate"]),
         ("spot trace no.csv", &["no.csv", "no such file"]),
@@ -101,10 +104,10 @@ fn what_cannot_be_is_refused_in_one_line() {
         ("spot trace --generate magic --fit p3.csv", &["`magic`", "poisson", "bootstrap"]),
     ];
     for (command, parts) in cases {
-        dunlin(&folder, command).refused(parts);
+        dunlin(&dir, command).assert_rejected(parts);
     }
-    dunlin(&folder, "spot trace p3.csv --seed 3").refused(&["--generate"]);
-    dunlin(&folder, "spot trace --generate poisson").refused(&["--fit"]);
-    dunlin(&folder, "spot trace --generate poisson --fit p3.csv --capacity 8").refused(&["at most 8"]);
-    dunlin(&folder, "spot trace bare.json --gap 600").exits(0);
+    dunlin(&dir, "spot trace p3.csv --seed 3").assert_rejected(&["--generate"]);
+    dunlin(&dir, "spot trace --generate poisson").assert_rejected(&["--fit"]);
+    dunlin(&dir, "spot trace --generate poisson --fit p3.csv --capacity 8").assert_rejected(&["at most 8"]);
+    dunlin(&dir, "spot trace bare.json --gap 600").assert_exit(0);
 }

@@ -1,41 +1,44 @@
-//! `dunlin spot profile` as a user meets it.
+//! Tests of `dunlin spot profile`.
 
-use crate::common::{Folder, dunlin, holds};
+use crate::common::{TestDir, assert_contains, dunlin};
 
 const LAYERS: &str = "model,mine\nglobal_batch,64\nmicro_batch,1\nsequence,128\nhidden,256\n\n\
     layer,count,forward_ms,backward_ms,optimizer_ms,activation_mib,parameters\nblock,6,5,10,1,100,20000000\n";
 
 #[test]
-fn the_table_goes_round_through_csv() {
-    let folder = Folder::new();
-    std::fs::write(folder.path("layers.csv"), LAYERS).unwrap();
-    let made = dunlin(&folder, "spot profile layers.csv --machines 8 --compute-scale 0.5 --csv").exits(0);
-    std::fs::write(folder.path("profile.csv"), &made.out).unwrap();
+fn profile_round_trips_through_csv() {
+    let dir = TestDir::new();
+    std::fs::write(dir.path("layers.csv"), LAYERS).unwrap();
+    let generated =
+        dunlin(&dir, "spot profile layers.csv --machines 8 --compute-scale 0.5 --csv").assert_exit(0);
+    std::fs::write(dir.path("profile.csv"), &generated.out).unwrap();
     assert!(
-        made.out.starts_with("model,global_batch,micro_batch,dp,pp,iter_ms,samples_per_s\nmine,64,1,1,1,")
+        generated
+            .out
+            .starts_with("model,global_batch,micro_batch,dp,pp,iter_ms,samples_per_s\nmine,64,1,1,1,")
     );
-    let fitted = dunlin(&folder, "spot profile layers.csv --machines 8 --fit profile.csv --json").exits(0);
+    let fitted = dunlin(&dir, "spot profile layers.csv --machines 8 --fit profile.csv --json").assert_exit(0);
     let object: serde_json::Value = serde_json::from_str(&fitted.out).unwrap();
     assert!((object["compute_scale"].as_f64().unwrap() / 0.5 - 1.0).abs() < 0.01, "{object}");
     assert!(object["fit"]["median_error"].as_f64().unwrap() < 0.01);
-    assert_eq!(object["layouts"].as_array().unwrap().len(), made.out.trim_end().lines().count() - 1);
+    assert_eq!(object["layouts"].as_array().unwrap().len(), generated.out.trim_end().lines().count() - 1);
     assert_eq!(object["best"].as_array().unwrap().len(), 8);
 }
 
 #[test]
-fn a_page_names_what_does_not_fit() {
-    let folder = Folder::new();
-    let page = dunlin(&folder, "spot profile gpt-6.7b --machines 12").exits(0).out;
-    holds(&page, "stage 1 of 1 needs");
-    holds(&page, "does not fit");
-    holds(&page, "1x12");
+fn report_names_layouts_that_do_not_fit() {
+    let dir = TestDir::new();
+    let page = dunlin(&dir, "spot profile gpt-6.7b --machines 12").assert_exit(0).out;
+    assert_contains(&page, "stage 1 of 1 needs");
+    assert_contains(&page, "does not fit");
+    assert_contains(&page, "1x12");
 }
 
 #[test]
-fn bad_input_is_refused_in_words() {
-    let folder = Folder::new();
-    std::fs::write(folder.path("bad.csv"), LAYERS.replace("block,6", "block,-6")).unwrap();
-    for (command, words) in [
+fn invalid_input_is_rejected() {
+    let dir = TestDir::new();
+    std::fs::write(dir.path("bad.csv"), LAYERS.replace("block,6", "block,-6")).unwrap();
+    for (command, message) in [
         ("spot profile bad.csv", "bad.csv:8: count \"-6\"; a whole number from 1"),
         ("spot profile missing.csv", "the built-in tables are gpt-1.5b"),
         ("spot profile .", "."),
@@ -47,6 +50,6 @@ fn bad_input_is_refused_in_words() {
         ("spot profile gpt-2 --fit bad.csv", "no row of model gpt-2"),
         ("spot profile gpt-2 --json --csv", "cannot be used with"),
     ] {
-        holds(&dunlin(&folder, command).exits(2).err, words);
+        assert_contains(&dunlin(&dir, command).assert_exit(2).err, message);
     }
 }

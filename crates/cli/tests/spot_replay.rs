@@ -1,56 +1,59 @@
-//! `dunlin spot replay` and `dunlin spot plan` as a user meets them, on good input and bad.
+//! Tests of `dunlin spot replay` and `dunlin spot plan` on valid and invalid input.
 
-use crate::common::{Folder, dunlin, holds};
+use crate::common::{TestDir, assert_contains, dunlin};
 
 const BERT: &str = include_str!("../../spot/data/profiles/bert.json");
 
-fn folder() -> Folder {
-    let folder = Folder::new();
-    folder.write("p3.csv", include_str!("../../spot/data/p3_minutes.csv"));
-    folder
+fn test_dir() -> TestDir {
+    let dir = TestDir::new();
+    dir.write("p3.csv", include_str!("../../spot/data/p3_minutes.csv"));
+    dir
 }
 
 #[test]
-fn the_table_and_the_object_say_the_same() {
-    let folder = folder();
-    let table = dunlin(&folder, "spot replay p3.csv --model bert --minutes 60").exits(0);
+fn table_and_json_agree() {
+    let dir = test_dir();
+    let table = dunlin(&dir, "spot replay p3.csv --model bert --minutes 60").assert_exit(0);
     for part in ["notice none · rules published", "varuna *", "modelled, unchecked", "live migration closes "]
     {
-        holds(&table.out, part);
+        assert_contains(&table.out, part);
     }
-    let object = dunlin(&folder, "spot replay p3.csv --model bert --minutes 60 --json").exits(0).object();
+    let object = dunlin(&dir, "spot replay p3.csv --model bert --minutes 60 --json").assert_exit(0).json();
     for (key, value) in [("trace", "p3.csv"), ("model", "bert"), ("notice", "none"), ("rules", "published")] {
         assert_eq!(object[key], value, "{object}");
     }
     let policies = object["policies"].as_array().unwrap();
     assert_eq!(policies.len(), 12);
     for policy in policies {
-        let word = policy["policy"].as_str().unwrap();
+        let name = policy["policy"].as_str().unwrap();
         assert!(
-            table.out.lines().any(|line| line.split_whitespace().next() == Some(word)),
-            "{word}: {table}"
+            table.out.lines().any(|line| line.split_whitespace().next() == Some(name)),
+            "{name}: {table}"
         );
         for key in
             ["samples_per_second", "share_of_ideal", "gap_share", "dollars_per_million_samples", "relayouts"]
         {
-            assert!(policy[key].is_number(), "{word} {key}: {policy}");
+            assert!(policy[key].is_number(), "{name} {key}: {policy}");
         }
         let hours: f64 =
             policy["hours"].as_object().unwrap().values().map(|hours| hours.as_f64().unwrap()).sum();
-        assert!((hours - 27.733).abs() < 0.01 || word == "on-demand", "an hour of 27.73 machines: {policy}");
-        assert_eq!(policy["unchecked"], ["varuna", "bamboo", "oobleck"].contains(&word), "{policy}");
+        assert!(
+            (hours - 27.733).abs() < 0.01 || name == "on-demand",
+            "expected 27.73 machine-hours: {policy}"
+        );
+        assert_eq!(policy["unchecked"], ["varuna", "bamboo", "oobleck"].contains(&name), "{policy}");
     }
     let share =
-        |word: &str| policies.iter().find(|p| p["policy"] == word).unwrap()["gap_share"].as_f64().unwrap();
+        |name: &str| policies.iter().find(|p| p["policy"] == name).unwrap()["gap_share"].as_f64().unwrap();
     assert_eq!((share("parcae"), share("parcae-truth")), (0.0, 1.0));
     assert!(object["earned"]["live_migration"].as_f64().unwrap() > 0.0, "{object}");
 }
 
 #[test]
-fn one_page_holds_it_all_and_needs_nothing_else() {
-    let folder = folder();
-    dunlin(&folder, "spot replay p3.csv --model bert --minutes 90 --html page.html").exits(0);
-    let page = folder.text("page.html");
+fn html_report_is_complete_and_self_contained() {
+    let dir = test_dir();
+    dunlin(&dir, "spot replay p3.csv --model bert --minutes 90 --html page.html").assert_exit(0);
+    let page = dir.text("page.html");
     for part in [
         "Replay: bert on p3.csv",
         "Machine-hours by activity",
@@ -58,7 +61,7 @@ fn one_page_holds_it_all_and_needs_nothing_else() {
         "parcae: machines, with the forecast made",
         "cumulative samples",
     ] {
-        holds(&page, part);
+        assert_contains(&page, part);
     }
     assert_eq!(page.matches("decisions, with reasons").count(), 12);
     assert!(
@@ -70,34 +73,36 @@ fn one_page_holds_it_all_and_needs_nothing_else() {
 
 #[test]
 fn a_decision_is_explained() {
-    let folder = Folder::new();
-    let plan = dunlin(&folder, "spot plan --history 30,30,28 --model bert").exits(0);
-    holds(&plan.out, "9x3 -> ");
-    holds(&plan.out, "reason: ");
-    let object =
-        dunlin(&folder, "spot plan --history 30,30,28 --model bert --policy parcae --json").exits(0).object();
+    let dir = TestDir::new();
+    let plan = dunlin(&dir, "spot plan --history 30,30,28 --model bert").assert_exit(0);
+    assert_contains(&plan.out, "9x3 -> ");
+    assert_contains(&plan.out, "reason: ");
+    let object = dunlin(&dir, "spot plan --history 30,30,28 --model bert --policy parcae --json")
+        .assert_exit(0)
+        .json();
     assert_eq!(
         (&object["machines"], object["forecast"].as_array().unwrap().len()),
         (&28.into(), 12),
         "{object}"
     );
     let mixed = "spot plan --history 30,30 --model gpt-1.5b --rules corrected --layout 3x7+1x9 --json";
-    assert_eq!(dunlin(&folder, mixed).exits(0).object()["from"], serde_json::json!([3, 7, 1, 9]));
-    let waits = dunlin(&folder, "spot plan --history 1,0,0 --model bert").exits(0);
-    holds(&waits.out, "no layout fits on 0 machines; waiting for at least 2");
+    assert_eq!(dunlin(&dir, mixed).assert_exit(0).json()["from"], serde_json::json!([3, 7, 1, 9]));
+    let waits = dunlin(&dir, "spot plan --history 1,0,0 --model bert").assert_exit(0);
+    assert_contains(&waits.out, "no layout fits on 0 machines; waiting for at least 2");
 }
 
 #[test]
-fn a_decision_is_taken_by_the_rules_and_the_notice_that_are_asked_for() {
-    let folder = Folder::new();
+fn plan_honors_rules_and_notice() {
+    let dir = TestDir::new();
     let plan = |flags: &str| {
         let command = format!("spot plan --history 30,28,26 --model gpt-1.5b --json {flags}");
-        dunlin(&folder, &command).exits(0).object()
+        dunlin(&dir, &command).assert_exit(0).json()
     };
     let (published, corrected) = (plan(""), plan("--rules corrected"));
     assert_eq!((&published["rules"], &corrected["rules"]), (&"published".into(), &"corrected".into()));
-    assert_ne!(published["why"], corrected["why"], "other costs, other reasons");
-    // The last number, and the last but one, are intervals to come: the layout in force is that of the machines before.
+    assert_ne!(published["why"], corrected["why"], "different costs must give different reasons");
+    // With notice, the last one or two values are future intervals, so the current layout is that of the
+    // value before them.
     for (notice, before) in [("at-event", 28), ("120s", 30)] {
         let object = plan(&format!("--notice {notice}"));
         let from = object["from"].as_array().unwrap();
@@ -110,44 +115,43 @@ fn a_decision_is_taken_by_the_rules_and_the_notice_that_are_asked_for() {
 }
 
 #[test]
-fn machines_that_stay_and_machines_that_boot_are_said_and_count() {
-    let folder = folder();
+fn on_demand_machines_and_boot_time_affect_the_replay() {
+    let dir = test_dir();
     let replay = |flags: &str| {
         let command =
             format!("spot replay p3.csv --model bert --minutes 60 --policies dunlin,ideal --json {flags}");
-        dunlin(&folder, &command).exits(0).object()
+        dunlin(&dir, &command).assert_exit(0).json()
     };
     let rate = |object: &serde_json::Value| object["policies"][0]["samples_per_second"].as_f64().unwrap();
     let (plain, more, slow) = (replay(""), replay("--on-demand 4"), replay("--boot 180"));
     assert!(rate(&more) > rate(&plain) && rate(&slow) < rate(&plain), "{plain} {more} {slow}");
-    assert!(plain["earned"].is_null(), "two policies are asked for, so what earns the gain is not replayed");
+    assert!(plain["earned"].is_null(), "the ablation must be skipped when only two policies are requested");
     let table =
-        dunlin(&folder, "spot replay p3.csv --model bert --minutes 9 --on-demand 4 --boot 60").exits(0);
-    holds(&table.out, " · 4 on demand · 60 s to boot · notice none");
-    holds(&table.out, "live migration closes ");
+        dunlin(&dir, "spot replay p3.csv --model bert --minutes 9 --on-demand 4 --boot 60").assert_exit(0);
+    assert_contains(&table.out, " · 4 on demand · 60 s to boot · notice none");
+    assert_contains(&table.out, "live migration closes ");
 }
 
 #[test]
-fn nobody_there_for_an_hour_is_idle() {
-    let folder = Folder::new();
+fn intervals_without_machines_are_idle() {
+    let dir = TestDir::new();
     let counts =
         |from: u32, to: u32, count: u32| (from..to).map(|at| format!("{at},{count}\n")).collect::<String>();
-    folder.write("gone.csv", counts(0, 10, 20) + &counts(10, 70, 0) + &counts(70, 90, 20));
-    folder.write("never.csv", counts(0, 9, 0));
-    let object = dunlin(&folder, "spot replay gone.csv --model bert --json").exits(0).object();
+    dir.write("gone.csv", counts(0, 10, 20) + &counts(10, 70, 0) + &counts(70, 90, 20));
+    dir.write("never.csv", counts(0, 9, 0));
+    let object = dunlin(&dir, "spot replay gone.csv --model bert --json").assert_exit(0).json();
     for policy in object["policies"].as_array().unwrap() {
         assert!(policy["samples_per_second"].as_f64().unwrap() > 0.0, "{policy}");
     }
-    let never = dunlin(&folder, "spot replay never.csv --model bert --html page.html").exits(0);
+    let never = dunlin(&dir, "spot replay never.csv --model bert --html page.html").assert_exit(0);
     assert!(never.out.lines().any(|line| line.split_whitespace().take(2).eq(["ideal", "0"])), "{never}");
     assert!(!never.out.contains("NaN") && !never.out.contains("inf"), "{never}");
 }
 
 #[test]
-fn bad_traces_are_refused_in_one_line() {
-    let folder = folder();
-    folder
-        .write("unsorted.csv", "5,add,a\n4,add,b\n")
+fn invalid_traces_are_rejected_in_one_line() {
+    let dir = test_dir();
+    dir.write("unsorted.csv", "5,add,a\n4,add,b\n")
         .write("twice.csv", "0,add,a\n1,add,a\n")
         .write("before.csv", "-5,add,a\n")
         .write("unknown.csv", "0,remove,a\n")
@@ -164,13 +168,13 @@ fn bad_traces_are_refused_in_one_line() {
         ("bytes", &["bytes:1", "no rows"]),
     ];
     for (file, parts) in traces {
-        dunlin(&folder, &format!("spot replay {file} --model bert")).refused(parts);
+        dunlin(&dir, &format!("spot replay {file} --model bert")).assert_rejected(parts);
     }
 }
 
 #[test]
-fn bad_settings_are_refused_in_one_line() {
-    let folder = folder();
+fn invalid_settings_are_rejected_in_one_line() {
+    let dir = test_dir();
     let settings: [(&str, &[&str]); 16] = [
         ("spot plan --history 30 --model bert --layout 65535x65535+65535x65534", &["--layout", "3x7+1x9"]),
         ("spot plan --history 3 --model bert --rules odd", &["odd", "corrected"]),
@@ -193,13 +197,13 @@ fn bad_settings_are_refused_in_one_line() {
         ("spot plan --history 3 --model bert --policy ideal", &["ideal", "dunlin"]),
     ];
     for (command, parts) in settings {
-        dunlin(&folder, command).refused(parts);
+        dunlin(&dir, command).assert_rejected(parts);
     }
 }
 
 #[test]
-fn bad_profiles_are_refused_in_one_line() {
-    let folder = folder();
+fn invalid_profiles_are_rejected_in_one_line() {
+    let dir = test_dir();
     let huge_costs = BERT.replace("\"process_ms\": 30", "\"process_ms\": 1e308");
     let not_a_number = BERT.replace("\"global_batch\": 1024", "\"global_batch\": NaN");
     let none_allowed = BERT.replace("\"stages\": [2, 3, 4, 5, 6, 7, 8, 10, 12, 14, 16]", "\"stages\": [77]");
@@ -207,8 +211,7 @@ fn bad_profiles_are_refused_in_one_line() {
     let row = |rate: &str| {
         format!("model,global_batch,micro_batch,dp,pp,iter_ms,samples_per_s\nm,8,1,1,2,1,{rate}\n")
     };
-    folder
-        .write("bytes", b"\xff\xfe\x00\x01{[,\n")
+    dir.write("bytes", b"\xff\xfe\x00\x01{[,\n")
         .write("none.json", none_allowed)
         .write("costs.json", huge_costs)
         .write("nan.json", not_a_number)
@@ -228,6 +231,6 @@ fn bad_profiles_are_refused_in_one_line() {
         (".", &["directory"]),
     ];
     for (file, parts) in profiles {
-        dunlin(&folder, &format!("spot replay p3.csv --profile {file}")).refused(parts);
+        dunlin(&dir, &format!("spot replay p3.csv --profile {file}")).assert_rejected(parts);
     }
 }

@@ -1,11 +1,11 @@
-//! `--weight`: rows count as their column says, wherever they are read and kept.
+//! Tests that `--weight` applies sample weights in memory, on disk and across processes.
 
 mod solvers;
 
-use crate::common::{Folder, holds};
+use crate::common::{TestDir, assert_contains};
 
-/// A table of birds, each with a weight, and the same with as many copies of each row as it says.
-fn write(folder: &Folder) {
+/// Writes a table with a weight column, and an equivalent table in which each row is repeated by its weight.
+fn write(dir: &TestDir) {
     let (mut weighted, mut copies) =
         (String::from("bill,wing,seen,species\n"), String::from("bill,wing,species\n"));
     for at in 0..240 {
@@ -14,63 +14,66 @@ fn write(folder: &Folder) {
         weighted += &format!("{bill},{wing},{seen},{species}\n");
         copies += &format!("{bill},{wing},{species}\n").repeat(seen);
     }
-    folder.write("weighted.csv", weighted).write("copies.csv", copies);
+    dir.write("weighted.csv", weighted).write("copies.csv", copies);
 }
 
 #[test]
-fn rows_count_like_their_copies_in_memory_on_disk_and_in_processes() {
-    let folder = Folder::new();
-    write(&folder);
-    let fine = "--set tolerance=1e-6";
-    folder.say(&format!("train logistic --train copies.csv --test copies.csv {fine} --out copies")).exits(0);
+fn weights_equal_repeated_rows_in_memory_on_disk_and_on_processes() {
+    let dir = TestDir::new();
+    write(&dir);
+    let tolerance = "--set tolerance=1e-6";
+    dir.run_line(&format!("train logistic --train copies.csv --test copies.csv {tolerance} --out copies"))
+        .assert_exit(0);
     let evaluated =
-        |out: &str, data: &str| folder.say(&format!("eval {out} {data} --json")).exits(0).object();
-    let wanted = evaluated("copies", "copies.csv");
-    let train =
-        format!("train logistic --train weighted.csv --test weighted.csv --weight seen {fine} --lanes 2");
-    for (out, how) in [
+        |out: &str, data: &str| dir.run_line(&format!("eval {out} {data} --json")).assert_exit(0).json();
+    let expected = evaluated("copies", "copies.csv");
+    let train = format!(
+        "train logistic --train weighted.csv --test weighted.csv --weight seen {tolerance} --lanes 2"
+    );
+    for (out, flags) in [
         ("threads", "--workers 1"),
         ("memory", "--workers 1 --memory 1GB"),
         ("processes", "--workers 2 --cluster processes"),
     ] {
-        let ran = folder.say(&format!("{train} {how} --out {out}")).exits(0);
-        holds(&ran.err, "column \"seen\" has the weights of rows");
-        // The model knows which column it is.
+        let output = dir.run_line(&format!("{train} {flags} --out {out}")).assert_exit(0);
+        assert_contains(&output.err, "column \"seen\" has the weights of rows");
+        // The saved model records the weight column.
         for data in ["weighted.csv", "copies.csv"] {
             let found = evaluated(out, data);
             for metric in ["test_accuracy", "test_log_loss"] {
-                let [found, wanted] = [&found, &wanted].map(|all| all["metrics"][metric].as_f64().unwrap());
+                let [found, expected] =
+                    [&found, &expected].map(|all| all["metrics"][metric].as_f64().unwrap());
                 assert!(
-                    (found - wanted).abs() < 1e-3 * wanted,
-                    "{out}, {data}: {metric} {found} for {wanted}"
+                    (found - expected).abs() < 1e-3 * expected,
+                    "{out}, {data}: {metric} is {found}, expected {expected}"
                 );
             }
         }
-        assert!(folder.text(&format!("{out}/weights.tsv")).contains("\twing\t"));
+        assert!(dir.text(&format!("{out}/weights.tsv")).contains("\twing\t"));
     }
     let models = ["threads", "memory", "processes"]
-        .map(|out| std::fs::read(folder.path(&format!("{out}/model.safetensors"))).unwrap());
-    assert!(models[0] == models[1] && models[0] == models[2], "the same bits");
+        .map(|out| std::fs::read(dir.path(&format!("{out}/model.safetensors"))).unwrap());
+    assert!(models[0] == models[1] && models[0] == models[2], "the models must be identical");
 }
 
 #[test]
-fn what_knows_no_weights_says_so() {
-    let folder = Folder::new();
-    write(&folder);
-    let refused = |run: &str, parts: &[&str]| {
-        folder.say(run).exits(2).tells(parts);
+fn unsupported_or_invalid_weights_are_rejected() {
+    let dir = TestDir::new();
+    write(&dir);
+    let assert_rejected = |run: &str, parts: &[&str]| {
+        dir.run_line(run).assert_exit(2).assert_error(parts);
     };
-    refused(
+    assert_rejected(
         "train nmf --train weighted.csv --weight seen --label species",
         &["nmf", "the rows have weights"],
     );
-    refused("train softmax --train weighted.csv --weight sen", &["--weight", "did you mean seen"]);
-    refused("train softmax --train sample:digits --weight seen", &["--weight"]);
-    refused("train mf --train sample:ratings --weight seen", &["--weight applies only to"]);
+    assert_rejected("train softmax --train weighted.csv --weight sen", &["--weight", "did you mean seen"]);
+    assert_rejected("train softmax --train sample:digits --weight seen", &["--weight"]);
+    assert_rejected("train mf --train sample:ratings --weight seen", &["--weight applies only to"]);
     let class = |value: &str| format!("train softmax --train weighted.csv --set class_weight={value}");
-    refused(&class("owl=2"), &["there is no class owl", "dunlin, knot"]);
-    refused(&class("balance"), &["class_weight=balance", "such as a=2,b=1"]);
-    folder.say(&class("knot=2,dunlin=0.5")).exits(0);
-    let told = folder.say("models softmax").exits(0).out;
-    ["class_weight", "--weight COLUMN"].iter().for_each(|part| holds(&told, part));
+    assert_rejected(&class("owl=2"), &["there is no class owl", "dunlin, knot"]);
+    assert_rejected(&class("balance"), &["class_weight=balance", "such as a=2,b=1"]);
+    dir.run_line(&class("knot=2,dunlin=0.5")).assert_exit(0);
+    let description = dir.run_line("models softmax").assert_exit(0).out;
+    ["class_weight", "--weight COLUMN"].iter().for_each(|part| assert_contains(&description, part));
 }

@@ -1,11 +1,11 @@
-//! Petuum's clock test (Ho et al. 2013; `hello_ssp`): the promise of every strategy, checked on every read, on every
-//! cluster kind, for 1, 2 and 3 workers and for more lanes than workers.
+//! Petuum's clock test (Ho et al. 2013; `hello_ssp`). It checks each strategy's consistency guarantee on
+//! every read, on every cluster backend, with 1 to 3 workers and with more lanes than workers.
 
 use crate::common::{clusters, run, train_on};
 use dunlin::run::{Run, Slow};
 
-/// Strategy, bound (-1: none), exactly that.
-const PROMISES: [(&str, i64, bool); 8] = [
+/// Each strategy with its staleness bound (-1 for none) and whether reads must match the bound exactly.
+const GUARANTEES: [(&str, i64, bool); 8] = [
     ("bsp", 0, true),
     ("allreduce", 0, true),
     ("ssp:0", 0, false),
@@ -27,29 +27,31 @@ fn clock_run(strategy: &str, bound: i64, exact: bool, workers: usize, lanes: usi
 }
 
 #[test]
-fn every_read_keeps_the_promise() {
-    for (strategy, bound, exact) in PROMISES {
+fn every_read_satisfies_the_staleness_bound() {
+    for (strategy, bound, exact) in GUARANTEES {
         for (workers, lanes) in [(1, 2), (1, 6), (2, 2), (2, 4), (3, 3), (3, 8)] {
             for (name, cluster) in clusters(workers) {
                 let run = clock_run(strategy, bound, exact, workers, lanes);
-                let place = format!("{strategy}, {workers} workers, {lanes} lanes, {name}");
-                let trained = train_on(&cluster, &run).unwrap_or_else(|error| panic!("{place}: {error}"));
+                let context = format!("{strategy}, {workers} workers, {lanes} lanes, {name}");
+                let trained = train_on(&cluster, &run).unwrap_or_else(|error| panic!("{context}: {error}"));
                 let metric = |name: &str| trained.metrics.iter().find(|(n, _)| n == name).unwrap().1;
                 let clocks = (6 * (24 / lanes)) as f64;
-                // Each lane has 24 / lanes blocks and as many clocks an epoch, so one step a clock.
+                // Each lane has 24 / lanes blocks and as many clocks per epoch, so it takes one step per
+                // clock.
                 assert_eq!(
                     (metric("least"), metric("most")),
                     (clocks, clocks),
-                    "{place}: updates lost or doubled"
+                    "{context}: updates were lost or duplicated"
                 );
                 let worst = trained.staleness.iter().map(|(clocks, _)| *clocks).max().unwrap_or(0);
-                assert!(bound < 0 || worst <= bound, "{place}: staleness {:?}", trained.staleness);
+                assert!(bound < 0 || worst <= bound, "{context}: staleness {:?}", trained.staleness);
             }
         }
     }
 }
 
-/// The check can fail: without a bound, a slow worker is seen further behind than bounded strategies allow.
+/// Shows that the check can fail: without a bound, a straggler falls further behind than the bounded
+/// strategies allow.
 #[test]
 fn without_a_bound_a_straggler_falls_behind() {
     let cluster = &clusters(3)[1].1;
@@ -60,5 +62,5 @@ fn without_a_bound_a_straggler_falls_behind() {
     assert!(worst > 4, "asp: {:?}", trained.staleness);
     let error =
         train_on(cluster, &Run { slow, eval_every: 6, ..clock_run("asp", 2, false, 3, 3) }).unwrap_err();
-    assert!(error.to_string().contains("S = 2"), "the model itself saw it: {error}");
+    assert!(error.to_string().contains("S = 2"), "the model must detect the violation: {error}");
 }

@@ -1,4 +1,4 @@
-//! The corpora of the fuzz targets, and seeded mutations of them, through the same readers: no bytes make them panic.
+//! Feeds the fuzz corpora, and seeded mutations of them, to the readers, which must never panic.
 
 use dunlin::comm::wire::decode;
 use dunlin::data::{Format, Kind, ReadOptions, read_from, read_idx, summary};
@@ -20,7 +20,7 @@ fn feed(target: &str, bytes: &[u8]) {
         }
         format => {
             let format = Some(Format::from_name(format).unwrap_or_else(|error| panic!("{error}")));
-            // The kind matters to formats that hold what the model asks for.
+            // Some formats are parsed differently depending on the kind of data that the model needs.
             for kind in [None, Some(Kind::Ratings), Some(Kind::Documents)] {
                 let options = ReadOptions { format, kind, blocks: 4, ..ReadOptions::default() };
                 if let Ok((data, _)) = read_from(open(bytes), "corpus", &options, None) {
@@ -46,12 +46,12 @@ fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
 }
 
 #[test]
-fn the_corpora_and_mutations_of_them_make_no_reader_panic() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus");
+fn readers_do_not_panic_on_mutated_corpora() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus");
     let mut files = 0;
     for target in ["svmlight", "ratings", "docword", "csv", "mtx", "idx", "frame"] {
         let mut names: Vec<_> =
-            std::fs::read_dir(folder.join(target)).unwrap().map(|file| file.unwrap().path()).collect();
+            std::fs::read_dir(dir.join(target)).unwrap().map(|file| file.unwrap().path()).collect();
         names.sort();
         for (at, path) in names.iter().enumerate() {
             let valid = std::fs::read(path).unwrap();

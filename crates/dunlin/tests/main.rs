@@ -1,27 +1,28 @@
-//! The engine's tests, one program: it is linked once, and tests that wait leave the processor to others.
+//! Integration tests of the engine. They form one binary so that it is linked only once and waiting tests
+//! overlap with others.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
+#![allow(clippy::unwrap_used, reason = "test code")]
 
 mod common;
 mod contract;
 mod corpus;
+mod data_parallel;
+mod determinism;
 mod managed;
-mod member;
+mod migration;
 mod noloco;
+mod quantization;
 mod real_data;
-mod rehost;
 mod replicas;
 mod rotation;
 mod rotation_async;
 mod rotation_ledger;
-mod same_bits;
 mod scheduled;
 mod sim_faults;
-mod transfer;
 
 use dunlin::comm::{child, job};
 
-/// What the children of tests on processes do.
+/// The entry point of the child processes that multi-process tests start.
 #[test]
 fn entry_of_child_processes() {
     child(&[job::<common::TestJob>(), job::<managed::CountJob>(), job::<rotation_ledger::LedgerJob>()]);

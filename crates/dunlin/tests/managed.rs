@@ -1,5 +1,5 @@
-//! Managed communication: updates that go out before their clock has ended are read early, once, and break no promise;
-//! on a slow network a run gets further in the same time.
+//! Tests of managed communication. Updates sent before the end of their clock are visible early, applied
+//! exactly once and within the staleness bound, and they speed up convergence on a slow network.
 
 use crate::common::{NoSettings, ratings, run};
 use dunlin::Sums;
@@ -20,21 +20,22 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 const LANES: usize = 4;
-/// Steps in a clock of a lane: 24 blocks, 4 lanes, 1 clock an epoch.
+/// The steps per clock of a lane, given 24 blocks, 4 lanes and 1 clock per epoch.
 const STEPS: i64 = 6;
 const EPOCHS: usize = 8;
 
-/// Every lane counts its steps in a row of its own, in integers and in floats, and in every step looks at all others'.
+/// A model in which each lane counts its steps in its own row, as integers and as floats, and checks all
+/// other rows in every step.
 struct StepTest {
-    /// Steps of the lanes of this rank.
+    /// The steps completed by each lane of this rank.
     done: Mutex<BTreeMap<usize, i64>>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Seen {
-    /// How many clocks another lane was behind at most.
+    /// The maximum number of clocks by which another lane was behind.
     behind: i64,
-    /// How often another lane was seen in the middle of a clock.
+    /// The number of reads that saw another lane in the middle of a clock.
     within: u64,
 }
 
@@ -94,8 +95,8 @@ impl Algorithm for StepTest {
     }
 }
 
-struct Quiet;
-impl Observer for Quiet {
+struct NoopObserver;
+impl Observer for NoopObserver {
     fn event(&mut self, _: &dunlin::run::event::Event) {}
 }
 
@@ -107,11 +108,11 @@ impl Job for CountJob {
     type Out = Outcome;
     fn body(&self, comm: &mut Comm) -> dunlin::comm::Result<Outcome> {
         let run: Run = serde_json::from_slice(&self.0).map_err(|e| CommError::Body(e.to_string()))?;
-        Ok(train::<StepTest>(&run, &Source::new(ratings(), None), comm, &mut Quiet)?)
+        Ok(train::<StepTest>(&run, &Source::new(ratings(), None), comm, &mut NoopObserver)?)
     }
 }
 
-fn counting(strategy: &str, workers: usize, bandwidth: u64, transfer: &str) -> Run {
+fn counting_run(strategy: &str, workers: usize, bandwidth: u64, transfer: &str) -> Run {
     Run {
         clocks_per_epoch: Some(1),
         eval_every: EPOCHS / 2,
@@ -122,26 +123,30 @@ fn counting(strategy: &str, workers: usize, bandwidth: u64, transfer: &str) -> R
     }
 }
 
-fn counted(run: &Run, outcome: &Outcome, place: &str) -> f64 {
+fn check_counts(run: &Run, outcome: &Outcome, context: &str) -> f64 {
     let metric = |name: &str| outcome.metrics[name];
     let steps = (LANES * EPOCHS) as f64 * STEPS as f64;
-    assert_eq!((metric("steps"), metric("wrong")), (steps, 0.0), "{place}: updates lost or doubled");
+    assert_eq!(
+        (metric("steps"), metric("wrong")),
+        (steps, 0.0),
+        "{context}: updates were lost or duplicated"
+    );
     assert!(
         metric("too_far") == 0.0 || run.strategy.to_string() == "asp",
-        "{place}: staleness beyond the bound"
+        "{context}: staleness beyond the bound"
     );
     metric("within")
 }
 
-/// Through breaking connections, lost ranks and stragglers.
+/// Injects broken connections, rank failures and stragglers.
 #[test]
-fn early_updates_are_neither_lost_nor_doubled_and_break_no_bound() {
-    let (mut ended_well, mut early) = (0, 0.0);
+fn early_updates_apply_exactly_once_within_the_staleness_bound() {
+    let (mut succeeded, mut early) = (0, 0.0);
     for seed in 0..150u64 {
         let strategy = ["ssp:2", "essp:2", "asp", "ssp:0"][seed as usize % 4];
         let transfer = ["f32", "bf16", "f16"][seed as usize / 4 % 3];
         let bandwidth = [200_000, 2_000_000, 50_000_000][seed as usize % 3];
-        let run = counting(strategy, [2, 3, 4][seed as usize / 2 % 3], bandwidth, transfer);
+        let run = counting_run(strategy, [2, 3, 4][seed as usize / 2 % 3], bandwidth, transfer);
         let faults = if seed % 2 == 0 {
             Vec::new()
         } else {
@@ -156,56 +161,61 @@ fn early_updates_are_neither_lost_nor_doubled_and_break_no_bound() {
         let config = SimConfig { faults, stragglers, network, ..SimConfig::new(run.workers, seed) };
         let job = CountJob(serde_json::to_vec(&run).unwrap());
         let (outcome, report) = run_sim(&config, |comm: &mut Comm| job.body(comm));
-        let place = format!("seed {seed}: {strategy}, {transfer}, {bandwidth} B/s, {} workers", run.workers);
+        let context =
+            format!("seed {seed}: {strategy}, {transfer}, {bandwidth} B/s, {} workers", run.workers);
         match outcome {
             Ok(outs) => {
-                ended_well += 1;
-                early += counted(&run, &outs[0], &place);
+                succeeded += 1;
+                early += check_counts(&run, &outs[0], &context);
                 let managed = outs[0].report.managed;
-                assert!(managed.clock_bytes > 0 && managed.budget_bytes > 0.0, "{place}: {managed:?}");
+                assert!(managed.clock_bytes > 0 && managed.budget_bytes > 0.0, "{context}: {managed:?}");
             }
-            Err(CommError::Lost(loss)) => {
-                let losers: Vec<usize> = report.fired.iter().filter_map(Fault::loses).collect();
-                assert!(losers.contains(&loss.rank), "{place}: {loss}");
+            Err(CommError::Lost(failure)) => {
+                let failed_ranks: Vec<usize> = report.fired.iter().filter_map(Fault::loses).collect();
+                assert!(failed_ranks.contains(&failure.rank), "{context}: {failure}");
             }
-            Err(other) => panic!("{place}: {other}"),
+            Err(other) => panic!("{context}: {other}"),
         }
     }
-    assert!(ended_well > 80 && early > 1000.0, "{ended_well} ended well, seen within a clock {early} times");
+    assert!(
+        succeeded > 80 && early > 1000.0,
+        "{succeeded} runs succeeded, with {early} reads within a clock"
+    );
 }
 
 #[test]
-fn threads_and_processes_keep_the_promise_too() {
+fn early_updates_are_correct_on_threads_and_processes() {
     let arguments = ["--exact", "entry_of_child_processes", "--nocapture"].map(String::from).to_vec();
     for strategy in ["ssp:2", "essp:2", "asp"] {
         for (workers, servers) in [(2, 0), (4, 0), (2, 1)] {
-            let run = Run { servers, ..counting(strategy, workers, 1_000_000_000, "bf16") };
+            let run = Run { servers, ..counting_run(strategy, workers, 1_000_000_000, "bf16") };
             let ranks = workers + servers;
             let processes = Processes { arguments: arguments.clone(), ..Processes::new(ranks) };
             for cluster in [Cluster::Threads(ranks), Cluster::Processes(processes)] {
-                let place = format!("{strategy}, {workers} workers, {servers} servers");
+                let context = format!("{strategy}, {workers} workers, {servers} servers");
                 let outcome = cluster.run(&CountJob(serde_json::to_vec(&run).unwrap())).unwrap().remove(0);
-                counted(&run, &outcome, &place);
+                check_counts(&run, &outcome, &context);
             }
         }
     }
 }
 
-/// Virtual seconds until `tiny-mf` has got its loss down to 0.6, and the loss that it has then.
+/// Returns the simulated seconds until `tiny-mf` reaches a loss of 0.6, and the loss at that time.
 fn seconds_to_target(run: &Run, seed: u64) -> (f64, f64) {
     let network = Network { bandwidth_bits_per_second: 2e7, ..Network::default() };
     let config = SimConfig { network, ..SimConfig::new(run.workers, seed) };
     let (outcome, _) = run_sim(&config, |comm: &mut Comm| {
-        Ok(train::<crate::common::TinyMf>(run, &Source::new(ratings(), None), comm, &mut Quiet)?)
+        Ok(train::<crate::common::TinyMf>(run, &Source::new(ratings(), None), comm, &mut NoopObserver)?)
     });
     let outcome = outcome.unwrap().remove(0);
     assert_eq!(outcome.reason, "until", "seed {seed}: {:?}", outcome.metrics);
     (outcome.seconds, outcome.metrics["train_objective"])
 }
 
-/// Where clocks are long and lanes may be four of them apart, what they read is old, and their sums overshoot.
+/// With long clocks and a staleness of four, reads are outdated and the summed updates overshoot, unless
+/// updates are sent early.
 #[test]
-fn on_a_slow_network_a_run_is_sooner_where_it_is_to_be() {
+fn early_updates_reach_the_target_sooner_on_a_slow_network() {
     for (clocks, eval_every) in [(1, 10), (2, 5)] {
         for seed in 1..=3 {
             let until = Some("train_objective<=0.6".parse().unwrap());
@@ -226,7 +236,7 @@ fn on_a_slow_network_a_run_is_sooner_where_it_is_to_be() {
 
 #[test]
 fn the_same_seed_replays_the_same_bytes() {
-    let run = counting("ssp:2", 3, 1_000_000, "bf16");
+    let run = counting_run("ssp:2", 3, 1_000_000, "bf16");
     let transcript = |seed| {
         let config = SimConfig { record: true, ..SimConfig::new(3, seed) };
         let job = CountJob(serde_json::to_vec(&run).unwrap());
@@ -234,5 +244,5 @@ fn the_same_seed_replays_the_same_bytes() {
         outcome.unwrap();
         report.transcript
     };
-    assert!(transcript(7) == transcript(7), "one seed, two stories");
+    assert!(transcript(7) == transcript(7), "the same seed gave different transcripts");
 }

@@ -1,11 +1,12 @@
-//! A strategy from a paper, written against [`ReplicaSync`] alone: NoLoCo (Kolehmainen et al. 2025). Lanes go on alone for some steps; then pairs, other
-//! ones each time, share how far they have come, and a changed Nesterov step draws them together. Nobody ever waits for all.
+//! Implements NoLoCo (Kolehmainen et al. 2025) using only the public [`ReplicaSync`] interface. Lanes take
+//! several local steps, then exchange their progress in random pairs and apply a modified Nesterov step that
+//! pulls each pair together. There is no global barrier.
 //!
 //! ```text
 //! Δ_i = θ_i − φ_i      δ_i ← α δ_i + β mean Δ − γ (φ_i − mean φ)      φ_i ← φ_i + δ_i      θ_i ← φ_i      means over the pair
 //! ```
 
-use crate::replicas::fly;
+use crate::replicas::simulate;
 use dunlin::Result;
 use dunlin::replica::gossip::Pairs;
 use dunlin::replica::{LaneGroup, Replica, ReplicaSync};
@@ -26,25 +27,25 @@ impl ReplicaSync for NoLoCo {
         Ok(())
     }
 
-    fn parameters(&mut self, flock: &mut LaneGroup, step: u64, replicas: &mut [Replica]) -> Result<()> {
+    fn parameters(&mut self, group: &mut LaneGroup, step: u64, replicas: &mut [Replica]) -> Result<()> {
         if !(step + 1).is_multiple_of(self.every) {
             return Ok(());
         }
-        let partners = Pairs::of(flock, step);
+        let partners = Pairs::of(group, step);
         for replica in replicas.iter() {
             let slow = &replica.kept[..replica.parameters.len()];
-            flock.send(replica.lane, partners[replica.lane], 0.0, &[replica.parameters, slow].concat())?;
+            group.send(replica.lane, partners[replica.lane], 0.0, &[replica.parameters, slow].concat())?;
         }
         for replica in replicas {
             let length = replica.parameters.len();
-            let letter = flock.wait(partners[replica.lane], replica.lane)?;
-            let theirs = letter.numbers(2 * length)?;
-            let (slow, speed) = replica.kept.split_at_mut(length);
+            let message = group.wait(partners[replica.lane], replica.lane)?;
+            let theirs = message.numbers(2 * length)?;
+            let (slow, momentum) = replica.kept.split_at_mut(length);
             for at in 0..length {
-                let way = 0.5 * (replica.parameters[at] - slow[at] + theirs[at] - theirs[length + at]);
-                let apart = 0.5 * (slow[at] - theirs[length + at]);
-                speed[at] = self.alpha * speed[at] + self.beta * way - self.gamma * apart;
-                slow[at] += speed[at];
+                let progress = 0.5 * (replica.parameters[at] - slow[at] + theirs[at] - theirs[length + at]);
+                let offset = 0.5 * (slow[at] - theirs[length + at]);
+                momentum[at] = self.alpha * momentum[at] + self.beta * progress - self.gamma * offset;
+                slow[at] += momentum[at];
                 replica.parameters[at] = slow[at];
             }
         }
@@ -52,20 +53,20 @@ impl ReplicaSync for NoLoCo {
     }
 }
 
-/// Every lane is drawn to a place of its own; together they come to the middle.
+/// Each lane has its own target, and all must converge to the mean of the targets.
 #[test]
-fn lanes_that_want_different_things_come_to_the_middle() {
+fn lanes_with_different_targets_converge_to_the_mean() {
     let lanes = 6;
-    let wanted = |lane: usize, at: usize| (lane * at % 5) as f32;
+    let target = |lane: usize, at: usize| (lane * at % 5) as f32;
     let make = || NoLoCo { every: 5, alpha: 0.5, beta: 0.7, gamma: 0.9 };
-    let after = fly(lanes, 1, 600, &make, &|lane, step, parameters| {
+    let after = simulate(lanes, 1, 600, &make, &|lane, step, parameters| {
         let rate = 0.05 / (1.0 + step as f32 / 50.0);
-        parameters.iter_mut().enumerate().for_each(|(at, own)| *own -= rate * (*own - wanted(lane, at)));
+        parameters.iter_mut().enumerate().for_each(|(at, own)| *own -= rate * (*own - target(lane, at)));
     });
     for (lane, (parameters, _)) in after.iter().enumerate() {
         for (at, found) in parameters.iter().enumerate() {
-            let middle = (0..lanes).map(|lane| wanted(lane, at)).sum::<f32>() / lanes as f32;
-            assert!((found - middle).abs() < 0.15, "lane {lane}: {found} for {middle}");
+            let mean = (0..lanes).map(|lane| target(lane, at)).sum::<f32>() / lanes as f32;
+            assert!((found - mean).abs() < 0.15, "lane {lane}: found {found}, expected {mean}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! `rotation` gives the bits of a plain loop over lanes and row blocks, on any number of workers and every cluster kind,
-//! and visits every (data block, row block) pair exactly once a lap.
+//! Tests that `rotation` is bitwise identical to a serial loop over lanes and row blocks, on any number of
+//! workers and every cluster backend, and visits each (data block, row block) pair exactly once per lap.
 
 use crate::common::{Tiny, Trained, clusters, hash, ratings, run, train_on};
 use dunlin::Sums;
@@ -12,7 +12,7 @@ use dunlin::rng::stream;
 use dunlin::run::{CheckpointPolicy, Run, Stop};
 use dunlin::table::{Axis, Params, Replica, Storage};
 
-/// The number of the table that is merged, `bias`.
+/// The index of the merged table, `bias`.
 const BIAS: usize = 3;
 
 fn doubles(params: &Params) -> Vec<f64> {
@@ -23,7 +23,8 @@ fn set_doubles(params: &mut Params, values: &[f64]) {
     params.table_mut::<f64>(BIAS).flat_mut().copy_from_slice(values);
 }
 
-/// What rotation means, with everything in one place: at each sub-step one lane after the other.
+/// Runs the serial definition of rotation, in which the lanes take turns within each sub-step, and returns
+/// the hash of the tables.
 fn reference(lanes: usize, epochs: usize) -> u64 {
     let seed = 11;
     let (algorithm, data) = (Tiny::<false>, ratings());
@@ -50,7 +51,7 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
                 0 => (0..owned.len()).collect(),
                 _ => block_order(seed, lane, epoch, owned.len()),
             };
-            for index in order.into_iter().map(|place| owned.start + place) {
+            for index in order.into_iter().map(|offset| owned.start + offset) {
                 let at = Unit { epoch, clock, lane, lanes, seed, ..Unit::alone(&cells[index][row_block]) };
                 let unit = Unit { row_block, visit: sub_step % row_blocks, visits: row_blocks, ..at };
                 if lap == 0 {
@@ -66,15 +67,15 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
         }
         if (sub_step + 1) % row_blocks == 0 {
             let start = doubles(&params);
-            let mut folder = TreeReducer::new(lanes);
+            let mut reducer = TreeReducer::new(lanes);
             for (lane, view) in views.iter().enumerate() {
                 let update: Vec<f64> =
                     view.iter().zip(&start).map(|(view, start)| view - start + 0.0).collect();
-                folder.push(Node::leaf(lane), update, |left: &mut Vec<f64>, right| {
+                reducer.push(Node::leaf(lane), update, |left: &mut Vec<f64>, right| {
                     left.iter_mut().zip(right).for_each(|(sum, update)| *sum += update);
                 });
             }
-            let sum = folder.into_parts().pop().unwrap().1;
+            let sum = reducer.into_parts().pop().unwrap().1;
             let merged: Vec<f64> = start.iter().zip(sum).map(|(start, sum)| start + sum).collect();
             set_doubles(&mut params, &merged);
             views.fill(merged);
@@ -84,69 +85,72 @@ fn reference(lanes: usize, epochs: usize) -> u64 {
 }
 
 #[test]
-fn six_lanes_give_the_bits_of_the_plain_loop_everywhere() {
-    let wanted = reference(6, 4);
+fn six_lanes_match_the_serial_reference_on_every_cluster() {
+    let expected = reference(6, 4);
     let mut first: Option<Trained> = None;
     for workers in 1..=3 {
         for (name, cluster) in clusters(workers) {
             let trained = train_on(&cluster, &run("tiny-mf", "rotation", workers, 6, 4)).unwrap();
-            let place = format!("{workers} workers, {name}");
-            assert_eq!(trained.hash, wanted, "{place}: tables differ from the plain loop's");
+            let context = format!("{workers} workers, {name}");
+            assert_eq!(trained.hash, expected, "{context}: the tables differ from the serial reference");
             let first = first.get_or_insert(trained.clone());
-            assert_eq!(trained.losses, first.losses, "{place}: metrics differ");
+            assert_eq!(trained.losses, first.losses, "{context}: metrics differ");
             let losses: Vec<f64> =
                 trained.losses.chunks(3).map(|metrics| f64::from_bits(metrics[2])).collect();
             assert!(losses.len() >= 4 && losses.iter().all(|loss| loss.is_finite()), "{losses:?}");
-            assert!(losses.windows(2).all(|pair| pair[1] < pair[0]), "{place}: the loss falls: {losses:?}");
+            assert!(
+                losses.windows(2).all(|pair| pair[1] < pair[0]),
+                "{context}: the loss must decrease: {losses:?}"
+            );
         }
     }
 }
 
-/// A table that is never whole in one place is learned as one that is. A lane has one block more than it has columns in
-/// the last lines: with 41 row blocks and more there are empty ones.
+/// Partitioned tables must train like gathered ones. With 24 lanes there are more row blocks than the 40
+/// columns, so some are empty.
 #[test]
-fn tables_that_are_nowhere_whole_are_learned_alike_and_resumed() {
+fn partitioned_tables_train_and_resume_identically() {
     for lanes in [6, 24] {
         let whole = train_on(&Cluster::Threads(1), &run("tiny-mf", "rotation", 1, lanes, 4)).unwrap();
         for workers in 1..=3 {
             for (name, cluster) in clusters(workers) {
-                let place = format!("{lanes} lanes, {workers} workers, {name}");
-                let through = run("tiny-spread", "rotation", workers, lanes, 4);
-                let trained = train_on(&cluster, &through).unwrap();
-                assert_eq!(trained.hash, whole.hash, "{place}");
+                let context = format!("{lanes} lanes, {workers} workers, {name}");
+                let uninterrupted = run("tiny-spread", "rotation", workers, lanes, 4);
+                let trained = train_on(&cluster, &uninterrupted).unwrap();
+                assert_eq!(trained.hash, whole.hash, "{context}");
                 if name == "processes" && lanes == 6 {
                     continue;
                 }
                 let out = std::env::temp_dir().join(format!("dunlin-spread-{}-{lanes}", std::process::id()));
                 let checkpoint = CheckpointPolicy { epochs: 1, seconds: None };
-                let first = Run { out: Some(out.clone()), checkpoint, stop: stop(2), ..through };
+                let first = Run { out: Some(out.clone()), checkpoint, stop: stop(2), ..uninterrupted };
                 train_on(&cluster, &first).unwrap();
                 let again = Run { resume: true, stop: stop(4), ..first };
-                assert_eq!(train_on(&cluster, &again).unwrap().hash, whole.hash, "{place}, resumed");
+                assert_eq!(train_on(&cluster, &again).unwrap().hash, whole.hash, "{context}, resumed");
                 std::fs::remove_dir_all(out).unwrap();
             }
         }
     }
 }
 
-/// Of three workers each leaves more than half of the items alone.
+/// Each of the three workers touches fewer than half of the items.
 #[test]
-fn only_what_the_receiver_touches_travels_and_nothing_else_changes() {
+fn sparse_transfer_sends_fewer_bytes_without_changing_results() {
     for model in ["tiny-wide", "tiny-wide-spread"] {
-        let alone = train_on(&Cluster::Threads(1), &run(model, "rotation", 1, 6, 4)).unwrap();
+        let baseline = train_on(&Cluster::Threads(1), &run(model, "rotation", 1, 6, 4)).unwrap();
         for strategy in ["rotation", "rotation:async"] {
             for (name, cluster) in clusters(3) {
                 let trained = train_on(&cluster, &run(model, strategy, 3, 6, 4)).unwrap();
                 let [before, after] = trained.update_bytes;
-                let place = format!("{model}, {strategy}, {name}: {after} of {before} bytes");
+                let context = format!("{model}, {strategy}, {name}: {after} of {before} bytes");
                 match name == "threads" {
-                    true => assert_eq!(before, after, "{place}"),
-                    false => assert!(after > 0 && 3 * after < 2 * before, "{place}"),
+                    true => assert_eq!(before, after, "{context}"),
+                    false => assert!(after > 0 && 3 * after < 2 * before, "{context}"),
                 }
-                assert_eq!(trained.hash == alone.hash, strategy == "rotation", "{place}");
+                assert_eq!(trained.hash == baseline.hash, strategy == "rotation", "{context}");
                 let seen =
                     |trained: &Trained| trained.metrics.iter().find(|(name, _)| name == "seen").cloned();
-                assert_eq!(seen(&trained), seen(&alone), "{place}: every rating is counted");
+                assert_eq!(seen(&trained), seen(&baseline), "{context}: every rating must be counted");
             }
         }
     }
@@ -156,7 +160,7 @@ fn stop(epochs: usize) -> Stop {
     Stop { epochs, ..Stop::default() }
 }
 
-/// Cells are a partition: every rating is in exactly one, that of its item.
+/// Cells partition a block: each rating is in exactly the cell of its item.
 #[test]
 fn cells_hold_every_entry_once() {
     for seed in 0..50 {
@@ -180,7 +184,7 @@ fn cells_hold_every_entry_once() {
 }
 
 #[test]
-fn the_merged_table_is_the_only_one_that_is() {
+fn bias_is_the_only_merged_table() {
     let tables = Tiny::<false>::plan().tables;
     let whole: Vec<usize> = (0..tables.len()).filter(|table| tables[*table].axis == Axis::Whole).collect();
     assert_eq!(whole, [BIAS]);

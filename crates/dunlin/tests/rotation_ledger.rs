@@ -1,5 +1,6 @@
-//! The ledger of `rotation` and `rotation:async`: every (data block, row block) pair is visited exactly once a lap, and every row is found as
-//! its last visitor left it, on any number of workers and every cluster kind.
+//! Counts the visits of `rotation` and `rotation:async`. Each (data block, row block) pair must be visited
+//! exactly once per lap, and each row must contain the writes of its previous visitor, on any number of
+//! workers and every cluster backend.
 
 use crate::common::{clusters, run};
 use dunlin::Sums;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 const BLOCKS: usize = 15;
 
-/// Counts visits: with each data block by row block, and in each row by data block.
+/// A model that counts visits, both in each data block's local state and in each table row.
 struct Ledger {
     settings: Settings,
 }
@@ -29,21 +30,22 @@ struct Ledger {
 #[serde(deny_unknown_fields, default)]
 struct Settings {
     rows: usize,
-    /// With a merged table, which holds lanes up at the end of a lap.
+    /// Adds a merged table, which makes lanes wait at the end of a lap.
     merged: bool,
-    /// With data that cannot be cut.
+    /// Uses dense data, which cannot be split by column.
     dense: bool,
-    /// Rank 1 sends rank 0 what it does not expect, first.
+    /// Makes rank 1 send an unexpected message to rank 0 before training.
     hostile: bool,
 }
 
 impl Ledger {
-    /// The visit of this unit, the `due`-th of its pair, is entered everywhere or is wrong.
-    fn enter(&self, unit: &Unit, params: &mut Params, pairs: &mut Vec<u32>, due: u32) -> Result<()> {
+    /// Records a visit of `unit`. Returns an error unless all of its counters show exactly `due` earlier
+    /// visits.
+    fn record_visit(&self, unit: &Unit, params: &mut Params, pairs: &mut Vec<u32>, due: u32) -> Result<()> {
         pairs.resize(pairs.len().max(unit.row_block + 1), 0);
-        let place = format!("block {}, row block {}, pass {due}", unit.block.id, unit.row_block);
+        let context = format!("block {}, row block {}, pass {due}", unit.block.id, unit.row_block);
         if pairs[unit.row_block] != due {
-            return Err(Error::Data(format!("{place}: {} visits before", pairs[unit.row_block])));
+            return Err(Error::Data(format!("{context}: {} visits before", pairs[unit.row_block])));
         }
         pairs[unit.row_block] += 1;
         let first = params.replicas[0].first;
@@ -53,7 +55,7 @@ impl Ledger {
         for row in first..first + count {
             let seen = &mut visits.row_mut(row)[unit.block.id as usize];
             if *seen != due as i32 {
-                return Err(Error::Data(format!("{place}: row {row} has {seen} visits")));
+                return Err(Error::Data(format!("{context}: row {row} has {seen} visits")));
             }
             *seen += 1;
         }
@@ -61,7 +63,7 @@ impl Ledger {
             && let Some(item) =
                 ratings.items.iter().find(|item| !(first..first + count).contains(&(**item as usize)))
         {
-            return Err(Error::Data(format!("{place}: an entry of row {item}")));
+            return Err(Error::Data(format!("{context}: an entry of row {item}")));
         }
         if self.settings.merged {
             params.table_mut::<i32>(1).row_mut(0)[0] += 1;
@@ -78,7 +80,7 @@ impl Algorithm for Ledger {
         ..ModelInfo::new("ledger", "for tests", Kind::Ratings, ANY_STRATEGY)
     };
     type Config = Settings;
-    /// Visits by row block.
+    /// The visit count of each row block.
     type Local = Vec<u32>;
 
     fn new(settings: &Settings, _: &TrainingContext) -> Result<(Ledger, Plan)> {
@@ -89,11 +91,11 @@ impl Algorithm for Ledger {
     }
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Vec<u32>>) -> Result<Vec<u32>> {
         let mut pairs = local.unwrap_or_default();
-        self.enter(unit, params, &mut pairs, 0)?;
+        self.record_visit(unit, params, &mut pairs, 0)?;
         Ok(pairs)
     }
     fn step(&self, unit: &Unit, params: &mut Params, pairs: &mut Vec<u32>, _: &mut Sums) -> Result<()> {
-        self.enter(unit, params, pairs, unit.epoch as u32 + 1)
+        self.record_visit(unit, params, pairs, unit.epoch as u32 + 1)
     }
     fn measure(&self, _: &Unit, _: &Params, pairs: Option<&Vec<u32>>, sums: &mut Sums) {
         let pairs = pairs.into_iter().flatten();
@@ -113,15 +115,15 @@ impl Algorithm for Ledger {
     }
 }
 
-/// A few ratings, many of them of the first items: some cells are empty, and so are some row blocks.
+/// Returns a few ratings, skewed toward the first items, so that some cells and row blocks are empty.
 fn data(settings: &Settings) -> Data {
     let mut rng = stream(3, "ledger", &[]);
     let blocks = (0..BLOCKS).map(|id| {
         let mut ratings = Ratings::default();
         for _ in 0..rng.below(6) {
             ratings.users.push(2 * id as u32 + rng.below(2) as u32);
-            let most = 1 + rng.below(settings.rows);
-            ratings.items.push(rng.below(most) as u32);
+            let limit = 1 + rng.below(settings.rows);
+            ratings.items.push(rng.below(limit) as u32);
             ratings.ratings.push(1.0);
         }
         let contents = match settings.dense {
@@ -153,9 +155,9 @@ fn data(settings: &Settings) -> Data {
     Data { shape, names: Names::default(), blocks }
 }
 
-struct Nobody;
+struct NoopObserver;
 
-impl Observer for Nobody {
+impl Observer for NoopObserver {
     fn event(&mut self, _: &Event) {}
 }
 
@@ -164,7 +166,8 @@ pub(crate) struct LedgerJob(Vec<u8>);
 
 impl Job for LedgerJob {
     const NAME: &'static str = "ledger";
-    /// Visits by pair and by row, those merged, epochs done, cells.
+    /// The visits by pair, the visits by row, the merged visits, the completed epochs and the number of
+    /// cells.
     type Out = [f64; 5];
     fn body(&self, comm: &mut Comm) -> dunlin::comm::Result<[f64; 5]> {
         let body = |error: &dyn std::fmt::Display| dunlin::comm::Error::Body(error.to_string());
@@ -172,9 +175,9 @@ impl Job for LedgerJob {
         let settings: Settings =
             serde_json::from_value(run.settings.clone()).map_err(|error| body(&error))?;
         if settings.hostile && comm.rank() == 1 {
-            // No entries, that is: rows as they are.
+            // The encoding for plain rows, without sparse entries.
             const NO_ENTRIES: u8 = 0;
-            // A row block or a row block of a table that nobody has, in the form of the first kind of packet.
+            // Name a row block or table that does not exist, using the encoding of the first packet variant.
             let message = match run.strategy {
                 StrategySpec::RotationAsync => {
                     let token = (77u32, 0u32, 0u64, vec![0u64]);
@@ -184,7 +187,7 @@ impl Job for LedgerJob {
             };
             comm.send(0, dunlin::util::channel::ROTATION, message)?;
         }
-        let outcome = train::<Ledger>(&run, &Source::new(data(&settings), None), comm, &mut Nobody)?;
+        let outcome = train::<Ledger>(&run, &Source::new(data(&settings), None), comm, &mut NoopObserver)?;
         let metric = |name: &str| outcome.metrics[name];
         Ok([metric("visits"), metric("rows"), metric("merged"), outcome.epochs as f64, metric("cells")])
     }
@@ -197,17 +200,17 @@ fn ledger_run(strategy: &str, workers: usize, lanes: usize, settings: &Settings)
 
 const STRATEGIES: [&str; 2] = ["rotation", "rotation:async"];
 
-/// All pairs and rows have been visited once a lap: in `begin` and in each epoch.
-fn check(strategy: &str, place: &str, out: [f64; 5], lanes: usize, settings: &Settings) {
+/// Asserts that all pairs and rows were visited once per lap, in `begin` and in each epoch.
+fn check(strategy: &str, context: &str, out: [f64; 5], lanes: usize, settings: &Settings) {
     let [visits, rows, merged, epochs, cells] = out;
     let per_lane = if strategy == "rotation" { 2 } else { (settings.rows / lanes).clamp(1, 8) };
     let (row_blocks, laps, blocks) = ((per_lane * lanes) as f64, 1.0 + epochs, BLOCKS as f64);
-    assert_eq!(cells, blocks * row_blocks, "{place}: cells");
-    // A block is measured once for each of its cells, all its visits each time.
-    assert_eq!(visits, blocks * row_blocks * laps * row_blocks, "{place}: visits of pairs");
-    assert_eq!(rows, blocks * settings.rows as f64 * laps, "{place}: visits of rows");
-    let wanted = if settings.merged { blocks * row_blocks * laps } else { 0.0 };
-    assert_eq!(merged, wanted, "{place}: updates of the merged table");
+    assert_eq!(cells, blocks * row_blocks, "{context}: cells");
+    // A block is evaluated once per cell and reports all of its visits each time.
+    assert_eq!(visits, blocks * row_blocks * laps * row_blocks, "{context}: visits of pairs");
+    assert_eq!(rows, blocks * settings.rows as f64 * laps, "{context}: visits of rows");
+    let expected = if settings.merged { blocks * row_blocks * laps } else { 0.0 };
+    assert_eq!(merged, expected, "{context}: updates of the merged table");
 }
 
 #[test]
@@ -221,26 +224,27 @@ fn pairs_are_visited_once(strategy: &str) {
             for lanes in workers.max(2)..=7 {
                 for (rows, merged) in [(40, false), (40, true), (3, false), (1, true)] {
                     let settings = Settings { rows, merged, ..Settings::default() };
-                    let place = format!(
+                    let context = format!(
                         "{strategy}, {workers} workers, {name}, {lanes} lanes, {rows} rows, merged {merged}"
                     );
                     let run = ledger_run(strategy, workers, lanes, &settings);
                     let job = LedgerJob(serde_json::to_vec(&run).unwrap());
                     if name == "processes" && (lanes % 3 != 0 || rows == 3) {
-                        continue; // they take time to start
+                        continue; // processes are slow to start
                     }
-                    let outs = cluster.run(&job).unwrap_or_else(|error| panic!("{place}: {error}"));
-                    assert_eq!(outs[0][3], 4.0, "{place}");
-                    check(strategy, &place, outs[0], lanes, &settings);
+                    let outs = cluster.run(&job).unwrap_or_else(|error| panic!("{context}: {error}"));
+                    assert_eq!(outs[0][3], 4.0, "{context}");
+                    check(strategy, &context, outs[0], lanes, &settings);
                 }
             }
         }
     }
 }
 
-/// Time that is up at any moment: lanes that have gone ahead of others on their rank stop at the end of a lap too.
+/// Whenever the time limit expires, all lanes must stop at the end of the same lap, including those that are
+/// ahead on their rank.
 #[test]
-fn a_run_that_is_stopped_stops_all_lanes_at_the_end_of_one_lap() {
+fn stopped_run_ends_all_lanes_at_the_same_lap() {
     STRATEGIES.iter().for_each(|strategy| stops_at_the_end_of_a_lap(strategy));
 }
 
@@ -258,16 +262,16 @@ fn stops_at_the_end_of_a_lap(strategy: &str) {
         let run = Run { stop, slow, compute_ns, eval_every: 40, seed, ..ledger_run };
         let job = LedgerJob(serde_json::to_vec(&run).unwrap());
         let (outs, _) = run_sim(&SimConfig::new(workers, seed), |comm: &mut Comm| job.body(comm));
-        let place = format!("{strategy}, seed {seed}, {workers} workers, {lanes} lanes, merged {merged}");
-        let outs = outs.unwrap_or_else(|error| panic!("{place}: {error}"));
-        check(strategy, &place, outs[0], lanes, &settings);
+        let context = format!("{strategy}, seed {seed}, {workers} workers, {lanes} lanes, merged {merged}");
+        let outs = outs.unwrap_or_else(|error| panic!("{context}: {error}"));
+        check(strategy, &context, outs[0], lanes, &settings);
         early += usize::from(outs[0][3] < 40.0);
     }
     assert!(early > 100, "{early} of 300 were stopped early");
 }
 
 #[test]
-fn data_that_cannot_be_cut_are_refused_before_training() {
+fn dense_data_is_rejected_before_training() {
     let settings = Settings { rows: 5, dense: true, ..Settings::default() };
     let job = LedgerJob(serde_json::to_vec(&ledger_run("rotation", 2, 4, &settings)).unwrap());
     for (name, cluster) in clusters(2) {
@@ -282,7 +286,7 @@ fn data_that_cannot_be_cut_are_refused_before_training() {
 }
 
 #[test]
-fn a_rank_that_sends_what_nobody_expects_is_named() {
+fn rank_that_sends_an_unexpected_message_is_named() {
     let settings = Settings { rows: 20, hostile: true, ..Settings::default() };
     for (strategy, what) in
         STRATEGIES.into_iter().zip(["unexpected rows of table 7 for lane 0", "row block 77 for lane 0"])

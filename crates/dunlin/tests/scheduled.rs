@@ -1,5 +1,5 @@
-//! `scheduled` on a small lasso whose columns are correlated: it comes to the optimum under every policy, with the same
-//! bits on any number of workers and every cluster kind, at any depth, and after going on from a checkpoint.
+//! Tests of `scheduled` on a small lasso with correlated columns. Every policy must reach the optimum, with
+//! identical results on any number of workers and every cluster backend, at any depth, and after a resume.
 
 use crate::common::lasso::optimum;
 use crate::common::{TestJob, Trained, clusters, run, train_on};
@@ -20,13 +20,13 @@ fn excess(trained: &Trained, optimum: f64) -> f64 {
     metric(trained, "train_objective") / optimum - 1.0
 }
 
-/// The objective at each evaluation.
+/// Returns the objective at each evaluation.
 fn objectives(trained: &Trained) -> Vec<f64> {
     trained.losses.chunks(3).map(|metrics| f64::from_bits(metrics[2])).collect()
 }
 
 #[test]
-fn every_policy_that_converges_comes_to_the_optimum() {
+fn convergent_policies_reach_the_optimum() {
     let optimum = optimum();
     for strategy in [
         "scheduled",
@@ -48,12 +48,12 @@ fn every_policy_that_converges_comes_to_the_optimum() {
         let trained = train_on(&Cluster::Threads(1), &run).unwrap();
         let excess = excess(&trained, optimum);
         assert!(excess <= 2e-9, "{strategy}: {excess:e} above the optimum");
-        assert!(metric(&trained, "off") < 1e-6, "{strategy}: residuals are brought up to date");
-        assert_eq!(metric(&trained, "seen"), 240.0, "{strategy}: what begin wrote is added up");
+        assert!(metric(&trained, "off") < 1e-6, "{strategy}: the residuals must be up to date");
+        assert_eq!(metric(&trained, "seen"), 240.0, "{strategy}: the writes of begin must be summed");
     }
 }
 
-/// What is pairwise nearly independent descends; what is not overshoots.
+/// Parallel updates descend if the variables are nearly independent, and overshoot otherwise.
 #[test]
 fn unchecked_updates_of_many_correlated_variables_diverge_and_checked_ones_descend() {
     for strategy in ["scheduled:all", "scheduled:random,want=45"] {
@@ -76,7 +76,7 @@ fn unchecked_updates_of_many_correlated_variables_diverge_and_checked_ones_desce
 }
 
 #[test]
-fn one_lane_updates_one_after_the_other_and_always_converges() {
+fn one_lane_updates_sequentially_and_always_converges() {
     let optimum = optimum();
     for strategy in ["scheduled", "scheduled:all", "scheduled:random,want=45", "scheduled:priority,depth=3"] {
         for (name, cluster) in clusters(1) {
@@ -88,7 +88,7 @@ fn one_lane_updates_one_after_the_other_and_always_converges() {
 }
 
 #[test]
-fn six_lanes_give_the_same_bits_everywhere() {
+fn six_lanes_are_identical_on_every_cluster() {
     for strategy in [
         "scheduled",
         "scheduled:dependency,want=6,depth=3,shards=2",
@@ -100,25 +100,25 @@ fn six_lanes_give_the_same_bits_everywhere() {
             for (name, cluster) in clusters(workers) {
                 let trained = train_on(&cluster, &lasso(strategy, workers, 6, 20)).unwrap();
                 let first = first.get_or_insert(trained.clone());
-                let place = format!("{strategy} on {workers} workers, {name}");
-                assert_eq!(trained.hash, first.hash, "{place}: tables differ");
-                assert_eq!(trained.losses, first.losses, "{place}: metrics differ");
+                let context = format!("{strategy} on {workers} workers, {name}");
+                assert_eq!(trained.hash, first.hash, "{context}: tables differ");
+                assert_eq!(trained.losses, first.losses, "{context}: metrics differ");
             }
         }
     }
 }
 
-/// More ranks than exchange small arrays directly.
+/// Uses too many ranks for the direct exchange of small arrays.
 #[test]
-fn many_ranks_give_the_bits_of_one() {
-    let data = 12; // blocks, and so lanes
+fn many_ranks_match_one_rank() {
+    let data = 12; // the number of blocks, and therefore of lanes
     let one = train_on(&clusters(1)[1].1, &lasso("scheduled:dependency,want=8", 1, data, 4)).unwrap();
     let many = train_on(&clusters(data)[1].1, &lasso("scheduled:dependency,want=8", data, data, 4)).unwrap();
     assert_eq!((one.hash, one.losses), (many.hash, many.losses));
 }
 
 #[test]
-fn a_run_goes_on_from_a_checkpoint_to_the_same_bits() {
+fn resumed_run_is_identical() {
     for (number, strategy) in [
         "scheduled",
         "scheduled:dependency,want=6,depth=3,shards=2",
@@ -139,10 +139,10 @@ fn a_run_goes_on_from_a_checkpoint_to_the_same_bits() {
             let rest =
                 Run { resume: true, workers: 3, stop: lasso(strategy, 3, 4, 20).stop, ..first.clone() };
             let resumed = train_on(&Cluster::Threads(3), &rest).unwrap();
-            let whole = train_on(&Cluster::Threads(1), &lasso(strategy, 1, 4, 20)).unwrap();
+            let uninterrupted = train_on(&Cluster::Threads(1), &lasso(strategy, 1, 4, 20)).unwrap();
             assert_eq!(
-                resumed.hash, whole.hash,
-                "{strategy}, {epochs} epochs: other bits after a checkpoint"
+                resumed.hash, uninterrupted.hash,
+                "{strategy}, {epochs} epochs: the resumed run differs"
             );
             let other = Run { strategy: "scheduled:random,want=3".parse().unwrap(), ..rest };
             let error = train_on(&Cluster::Threads(3), &other).unwrap_err().to_string();
@@ -153,25 +153,25 @@ fn a_run_goes_on_from_a_checkpoint_to_the_same_bits() {
 }
 
 #[test]
-fn what_cannot_be_scheduled_is_refused_in_words() {
-    let refused = |run: &Run| train_on(&Cluster::Threads(1), run).unwrap_err().to_string();
+fn unsupported_configurations_are_rejected() {
+    let error_of = |run: &Run| train_on(&Cluster::Threads(1), run).unwrap_err().to_string();
     assert!(
-        refused(&run("tiny-mf", "scheduled", 1, 2, 1)).contains("cannot be trained variable by variable")
+        error_of(&run("tiny-mf", "scheduled", 1, 2, 1)).contains("cannot be trained variable by variable")
     );
     assert!(
-        refused(&lasso("scheduled:priority,depth=2,shards=40", 1, 2, 1)).contains("90 variables, 40 shards")
+        error_of(&lasso("scheduled:priority,depth=2,shards=40", 1, 2, 1)).contains("90 variables, 40 shards")
     );
     let clocks = Run { clocks_per_epoch: Some(3), ..lasso("scheduled", 1, 2, 1) };
-    assert!(refused(&clocks).contains("use want="), "{}", refused(&clocks));
+    assert!(error_of(&clocks).contains("use want="), "{}", error_of(&clocks));
     let servers = Run { servers: 1, ..lasso("scheduled", 1, 2, 1) };
-    assert!(refused(&servers).contains("nothing to serve"));
+    assert!(error_of(&servers).contains("nothing to serve"));
 }
 
-/// Connections break, frames are late or come again, ranks die: the run learns what it should, or ends with the rank that
-/// was lost.
+/// Under broken connections, delayed or resent frames and crashes, the run must give the correct result or
+/// name the failed rank.
 #[test]
-fn faults_change_nothing_or_end_the_run_with_the_rank_that_was_lost() {
-    let (mut ended_well, mut lost, mut resent) = (0, 0, 0);
+fn faults_preserve_the_result_or_name_the_failed_rank() {
+    let (mut succeeded, mut failed, mut resent) = (0, 0, 0);
     for strategy in [
         "scheduled:dependency,want=8",
         "scheduled:dependency,want=6,depth=3",
@@ -182,30 +182,30 @@ fn faults_change_nothing_or_end_the_run_with_the_rank_that_was_lost() {
             let job = TestJob::new(&run);
             run_sim(config, |comm: &mut Comm| job.body(comm))
         };
-        let wanted = train(&SimConfig::new(3, 0)).0.unwrap()[0].hash;
+        let expected = train(&SimConfig::new(3, 0)).0.unwrap()[0].hash;
         for seed in 0..80u64 {
             let faults = Fault::random(seed, 3, Time::from_seconds(0.06));
             let config = SimConfig { faults: faults.clone(), ..SimConfig::new(3, seed) };
             let (outcome, report) = train(&config);
-            let place = format!("{strategy}, seed {seed}, {faults:?}");
+            let context = format!("{strategy}, seed {seed}, {faults:?}");
             resent += report.frames_resent;
             match outcome {
                 Ok(outs) => {
-                    ended_well += 1;
-                    assert_eq!(outs[0].hash, wanted, "{place}: learned something else");
+                    succeeded += 1;
+                    assert_eq!(outs[0].hash, expected, "{context}: the model differs");
                 }
-                Err(Error::Lost(loss)) => {
-                    lost += 1;
-                    let losers: Vec<usize> = report.fired.iter().filter_map(Fault::loses).collect();
-                    assert!(losers.contains(&loss.rank), "{place}: {loss}");
+                Err(Error::Lost(failure)) => {
+                    failed += 1;
+                    let failed_ranks: Vec<usize> = report.fired.iter().filter_map(Fault::loses).collect();
+                    assert!(failed_ranks.contains(&failure.rank), "{context}: {failure}");
                 }
-                Err(other) => panic!("{place}: {other}"),
+                Err(other) => panic!("{context}: {other}"),
             }
         }
     }
     assert!(
-        ended_well > 40 && lost > 40 && resent > 5,
-        "{ended_well} ended well, {lost} lost a rank, {resent} resent"
+        succeeded > 40 && failed > 40 && resent > 5,
+        "{succeeded} runs succeeded, {failed} failed, {resent} frames were resent"
     );
 }
 
@@ -220,7 +220,7 @@ fn in_the_simulator_the_same_seed_replays_the_same_bytes_and_depth_hides_latency
             (outs.unwrap()[0].seconds, report.transcript)
         };
         let (seconds, transcript) = train(7);
-        assert!(transcript == train(7).1, "{strategy}: one seed, two stories");
+        assert!(transcript == train(7).1, "{strategy}: the same seed gave different transcripts");
         seconds
     };
     let [one, four] = ["scheduled:random,want=2", "scheduled:random,want=2,depth=4"].map(seconds);

@@ -1,18 +1,15 @@
 //! Input and models that exceed the memory limit.
 
 use super::gzip;
-use crate::common::Folder;
+use crate::common::TestDir;
 use std::process::Command;
 
 /// Runs the CLI with limited address space, expects exit code 2, and returns the error.
-fn rejected_under_limit(folder: &Folder, megabytes: u32, arguments: &str) -> String {
+fn rejected_under_limit(dir: &TestDir, megabytes: u32, arguments: &str) -> String {
     let script = format!("ulimit -v {megabytes}000 && exec \"$0\" {arguments}");
     let mut command = Command::new("sh");
-    let output = command
-        .args(["-c", &script, env!("CARGO_BIN_EXE_dunlin")])
-        .current_dir(folder.root())
-        .output()
-        .unwrap();
+    let output =
+        command.args(["-c", &script, env!("CARGO_BIN_EXE_dunlin")]).current_dir(dir.root()).output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(2), "{arguments}: {error}");
     error
@@ -21,7 +18,7 @@ fn rejected_under_limit(folder: &Folder, megabytes: u32, arguments: &str) -> Str
 #[test]
 fn a_model_beyond_the_memory_limit_is_an_error_with_size_and_limit() {
     let error = rejected_under_limit(
-        &Folder::new(),
+        &TestDir::new(),
         1000,
         "train mlp --train sample:digits --set hidden=11000,11000",
     );
@@ -30,7 +27,7 @@ fn a_model_beyond_the_memory_limit_is_an_error_with_size_and_limit() {
 
 #[test]
 fn input_beyond_the_memory_limit_is_an_error_with_file_and_line() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     for (name, head, repeated, megabytes, expected) in [
         ("rows.svm.gz", "0 1:1\n", "1 1:1 2:1 3:1\n", 300, "(ulimit -v)"),
         ("rows.csv.gz", "a,b,y\n1,2,0\n", "3,4,1\n", 300, "(ulimit -v)"),
@@ -39,8 +36,8 @@ fn input_beyond_the_memory_limit_is_an_error_with_file_and_line() {
         ("first.csv.gz", "", "a", 200, "(ulimit -v)"),
     ] {
         let member = gzip(&repeated.repeat((1 << 20) / repeated.len()));
-        folder.write(name, [gzip(head), member.repeat(2000)].concat());
-        let error = rejected_under_limit(&folder, megabytes, &format!("data {name}"));
+        dir.write(name, [gzip(head), member.repeat(2000)].concat());
+        let error = rejected_under_limit(&dir, megabytes, &format!("data {name}"));
         assert!(error.contains(&format!("{name}:")) && error.contains(expected), "{error}");
     }
 }

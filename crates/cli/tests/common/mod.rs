@@ -1,6 +1,11 @@
-//! What the tests of the program need: a fresh folder, and runs of the real binary with all that they say.
+//! Helpers for CLI tests: temporary directories, and running the real binary with its output captured.
 
-#![allow(clippy::unwrap_used, unreachable_pub, dead_code, reason = "shared by tests, which use parts of it")]
+#![allow(
+    clippy::unwrap_used,
+    unreachable_pub,
+    dead_code,
+    reason = "each test module uses only some of the helpers"
+)]
 
 use dunlin::comm::time::{Clock, sleep};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -15,20 +20,20 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-/// The longest that anything here may take: generous, for machines that do much else.
-pub const BOUND: f64 = 120.0;
+/// The timeout of every wait, in seconds. It is generous to allow for heavily loaded machines.
+pub const TIMEOUT_SECONDS: f64 = 120.0;
 
 static COUNT: AtomicUsize = AtomicUsize::new(0);
 
-/// A folder of one test's own, in which its programs run; removed in the end.
-pub struct Folder(PathBuf);
+/// A temporary working directory for one test, removed on drop.
+pub struct TestDir(PathBuf);
 
-impl Folder {
-    pub fn new() -> Folder {
+impl TestDir {
+    pub fn new() -> TestDir {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let path = std::env::temp_dir().join(format!("dunlin-cli-{}-{number}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap();
-        Folder(path)
+        TestDir(path)
     }
 
     pub fn root(&self) -> &Path {
@@ -45,29 +50,29 @@ impl Folder {
     }
 
     /// Writes a file.
-    pub fn write(&self, name: &str, bytes: impl AsRef<[u8]>) -> &Folder {
+    pub fn write(&self, name: &str, bytes: impl AsRef<[u8]>) -> &TestDir {
         std::fs::write(self.path(name), bytes).unwrap();
         self
     }
 
-    /// Runs the program here to its end.
-    pub fn run(&self, arguments: &[&str]) -> Ran {
-        self.start(arguments).end()
+    /// Runs the CLI in this directory and waits for it to exit.
+    pub fn run(&self, arguments: &[&str]) -> ProcessOutput {
+        self.start(arguments).wait()
     }
 
-    /// Runs it with the words of `line`.
-    pub fn say(&self, line: &str) -> Ran {
+    /// Runs the CLI with the whitespace-separated arguments in `line`.
+    pub fn run_line(&self, line: &str) -> ProcessOutput {
         self.run(&line.split_whitespace().collect::<Vec<_>>())
     }
 
-    /// Starts the program here with the words of `line`.
-    pub fn begin(&self, line: &str) -> Running {
+    /// Starts the CLI with the whitespace-separated arguments in `line`.
+    pub fn start_line(&self, line: &str) -> RunningProcess {
         self.start(&line.split_whitespace().collect::<Vec<_>>())
     }
 
-    /// Starts the program here, as the first of a process group of its own.
-    pub fn start(&self, arguments: &[&str]) -> Running {
-        hear_signals();
+    /// Starts the CLI in this directory, in a new process group.
+    pub fn start(&self, arguments: &[&str]) -> RunningProcess {
+        reset_inherited_signals();
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let (out, err) = (self.path(&format!(".{number}.out")), self.path(&format!(".{number}.err")));
         let child = Command::new(env!("CARGO_BIN_EXE_dunlin"))
@@ -79,13 +84,14 @@ impl Folder {
             .process_group(0)
             .spawn()
             .unwrap();
-        Running { child, out, err, command: arguments.join(" ") }
+        RunningProcess { child, out, err, command: arguments.join(" ") }
     }
 }
 
-/// Signals that are ignored here, as in what a script runs in the background, would stay ignored in the program. One that has
-/// a handler here, which does what is done without, is not.
-fn hear_signals() {
+/// Ensures that child processes do not inherit ignored signals, as they would if a script ran the tests in
+/// the background. A signal with a handler is reset by `exec`, so this installs handlers that emulate the
+/// default action.
+fn reset_inherited_signals() {
     static DONE: Once = Once::new();
     DONE.call_once(|| {
         for signal in [SIGINT, SIGTERM, SIGHUP] {
@@ -94,42 +100,43 @@ fn hear_signals() {
     });
 }
 
-impl Drop for Folder {
+impl Drop for TestDir {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.0); // a folder that stays does no harm
+        let _ = std::fs::remove_dir_all(&self.0); // a leftover directory is harmless
     }
 }
 
-/// A program that runs.
-pub struct Running {
+/// A running CLI process, killed on drop.
+pub struct RunningProcess {
     child: Child,
     out: PathBuf,
     err: PathBuf,
     command: String,
 }
 
-impl Running {
+impl RunningProcess {
     pub fn pid(&self) -> Pid {
         Pid::from_child(&self.child)
     }
 
-    /// What it has said on standard error so far.
+    /// Returns the standard error output so far.
     pub fn stderr(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.err).unwrap()).into_owned()
     }
 
-    /// Waits until `what` is there.
-    pub fn until<T>(&mut self, what: &str, mut look: impl FnMut(&Running) -> Option<T>) -> T {
+    /// Polls until `poll` returns a value. Panics, naming `what`, if the process exits first or the wait
+    /// times out.
+    pub fn wait_for<T>(&mut self, what: &str, mut poll: impl FnMut(&RunningProcess) -> Option<T>) -> T {
         let clock = Clock::start();
         loop {
-            if let Some(found) = look(self) {
+            if let Some(found) = poll(self) {
                 return found;
             }
-            let ended = self.child.try_wait().unwrap();
-            let late = clock.now().seconds() > BOUND;
+            let status = self.child.try_wait().unwrap();
+            let timed_out = clock.now().seconds() > TIMEOUT_SECONDS;
             assert!(
-                ended.is_none() && !late,
-                "dunlin {}: waited for {what}; ended: {ended:?}\n{}",
+                status.is_none() && !timed_out,
+                "dunlin {}: gave up waiting for {what}; exit status: {status:?}\n{}",
                 self.command,
                 self.stderr()
             );
@@ -137,14 +144,14 @@ impl Running {
         }
     }
 
-    /// Waits until `text` is on standard error.
-    pub fn until_said(&mut self, text: &str) {
-        self.until(text, |running| running.stderr().contains(text).then_some(()));
+    /// Waits until standard error contains `text`.
+    pub fn wait_for_stderr(&mut self, text: &str) {
+        self.wait_for(text, |running| running.stderr().contains(text).then_some(()));
     }
 
-    /// Waits until it has `count` children, and returns them in the order in which they were started.
-    pub fn until_children(&mut self, count: usize) -> Vec<Pid> {
-        self.until("its children", |running| {
+    /// Waits until the process has `count` children, and returns them in start order.
+    pub fn wait_for_children(&mut self, count: usize) -> Vec<Pid> {
+        self.wait_for("its children", |running| {
             let children = children_of(running.pid());
             (children.len() == count).then_some(children)
         })
@@ -154,43 +161,43 @@ impl Running {
         kill_process(self.pid(), signal).unwrap();
     }
 
-    /// What a terminal does: the whole process group gets it.
+    /// Signals the whole process group, as a terminal does.
     pub fn signal_group(&self, signal: Signal) {
         kill_process_group(self.pid(), signal).unwrap();
     }
 
-    /// Waits for its end.
-    pub fn end(mut self) -> Ran {
+    /// Waits for the process to exit.
+    pub fn wait(mut self) -> ProcessOutput {
         let clock = Clock::start();
         let code = loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 break status.code();
             }
-            if clock.now().seconds() > BOUND {
+            if clock.now().seconds() > TIMEOUT_SECONDS {
                 let _ = self.child.kill();
-                panic!("dunlin {}: does not end\n{}", self.command, self.stderr());
+                panic!("dunlin {}: timed out waiting for it to exit\n{}", self.command, self.stderr());
             }
             sleep(Duration::from_millis(5));
         };
         let out = String::from_utf8_lossy(&std::fs::read(&self.out).unwrap()).into_owned();
-        Ran { code, out, err: self.stderr(), command: std::mem::take(&mut self.command) }
+        ProcessOutput { code, out, err: self.stderr(), command: std::mem::take(&mut self.command) }
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningProcess {
     fn drop(&mut self) {
-        let _ = self.child.kill(); // it has ended if this fails
+        let _ = self.child.kill(); // fails only if it has already exited
         let _ = self.child.wait();
     }
 }
 
-/// So many addresses of this host with ports that were free a moment ago.
+/// Returns `count` loopback addresses whose ports were just free.
 pub fn addresses(count: usize) -> Vec<String> {
     let listeners: Vec<TcpListener> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect()
 }
 
-/// The processes whose parent is `parent`.
+/// Returns the child processes of `parent`, sorted by process ID.
 pub fn children_of(parent: Pid) -> Vec<Pid> {
     let parent = parent.as_raw_nonzero().to_string();
     let numbers = std::fs::read_dir("/proc").unwrap().flatten();
@@ -206,54 +213,54 @@ pub fn children_of(parent: Pid) -> Vec<Pid> {
     found.into_iter().filter_map(Pid::from_raw).collect()
 }
 
-/// Fails if one of `pids` is still there some seconds later.
-pub fn assert_gone(pids: &[Pid]) {
+/// Asserts that all `pids` exit within 20 seconds.
+pub fn assert_exited(pids: &[Pid]) {
     let clock = Clock::start();
     while let Some(pid) = pids.iter().find(|pid| is_alive(**pid)) {
-        assert!(clock.now().seconds() < 20.0, "process {pid:?} is still there");
+        assert!(clock.now().seconds() < 20.0, "process {pid:?} is still running");
         sleep(Duration::from_millis(10));
     }
 }
 
-/// True unless the process has ended; one that nobody waits for has.
+/// Returns whether the process is running. A zombie counts as exited.
 fn is_alive(pid: Pid) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with(['Z', 'X']))
 }
 
-/// What a program has said, and how it ended.
+/// The exit code and output of a finished process.
 #[derive(Debug)]
-pub struct Ran {
+pub struct ProcessOutput {
     pub code: Option<i32>,
     pub out: String,
     pub err: String,
     pub command: String,
 }
 
-impl std::fmt::Display for Ran {
+impl std::fmt::Display for ProcessOutput {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Ran { code, out, err, command } = self;
+        let ProcessOutput { code, out, err, command } = self;
         write!(f, "\n$ dunlin {command}\nexit code {code:?}\n--- out\n{out}--- err\n{err}---")
     }
 }
 
-impl Ran {
-    /// Fails unless it ended with `code`, and without a panic.
+impl ProcessOutput {
+    /// Asserts that the process exited with `code` and did not panic.
     #[track_caller]
-    pub fn exits(self, code: i32) -> Ran {
+    pub fn assert_exit(self, code: i32) -> ProcessOutput {
         assert_eq!(self.code, Some(code), "{self}");
         assert!(!self.err.contains("panicked"), "{self}");
         self
     }
 
-    /// The last line on standard error.
+    /// Returns the last line of standard error.
     pub fn last_line(&self) -> &str {
         self.err.lines().last().unwrap_or_default()
     }
 
-    /// Fails unless the last line on standard error is ours and has all of `parts` in it.
+    /// Asserts that the last line of standard error starts with "dunlin: " and contains all `parts`.
     #[track_caller]
-    pub fn tells(self, parts: &[&str]) -> Ran {
+    pub fn assert_error(self, parts: &[&str]) -> ProcessOutput {
         let line = self.last_line();
         assert!(line.starts_with("dunlin: "), "{self}");
         for part in parts {
@@ -262,33 +269,32 @@ impl Ran {
         self
     }
 
-    /// Fails unless it was refused: exit code 2, nothing on standard output, one line on standard error that has all
-    /// of `parts` in it; before it only how the data were understood.
+    /// Asserts a usage error: exit code 2, empty standard output, and one error line that contains all
+    /// `parts`. Only summaries of the data may precede that line.
     #[track_caller]
-    pub fn refused(self, parts: &[&str]) -> Ran {
-        let said = self.exits(2).tells(parts);
-        // Before it there may be what was understood of the data.
-        let understood = [" rows", " ratings", " documents", " pairs"];
-        let mut others = said.err.lines().rev().skip(1);
-        let is_one = others.all(|line| understood.iter().any(|word| line.contains(word)));
-        assert!(said.out.is_empty() && is_one, "one line: {said}");
-        said
+    pub fn assert_rejected(self, parts: &[&str]) -> ProcessOutput {
+        let output = self.assert_exit(2).assert_error(parts);
+        let summary_nouns = [" rows", " ratings", " documents", " pairs"];
+        let mut others = output.err.lines().rev().skip(1);
+        let only_summaries = others.all(|line| summary_nouns.iter().any(|word| line.contains(word)));
+        assert!(output.out.is_empty() && only_summaries, "expected a single error line: {output}");
+        output
     }
 
-    /// The object on the last line of standard output.
-    pub fn object(&self) -> serde_json::Value {
+    /// Parses the last line of standard output as JSON.
+    pub fn json(&self) -> serde_json::Value {
         let line = self.out.lines().last().unwrap_or_default();
         serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {self}"))
     }
 }
 
-/// Runs the program with `arguments`, split at spaces, in `folder`.
-pub fn dunlin(folder: &Folder, arguments: &str) -> Ran {
-    folder.say(arguments)
+/// Runs the CLI in `dir` with the whitespace-separated `arguments`.
+pub fn dunlin(dir: &TestDir, arguments: &str) -> ProcessOutput {
+    dir.run_line(arguments)
 }
 
-/// Fails with both texts unless `text` holds `part`.
+/// Asserts that `text` contains `part`, printing both on failure.
 #[track_caller]
-pub fn holds(text: &str, part: &str) {
-    assert!(text.contains(part), "\n--- looked for\n{part}\n--- in\n{text}");
+pub fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "\n--- expected to find\n{part}\n--- in\n{text}");
 }

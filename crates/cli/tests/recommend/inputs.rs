@@ -1,18 +1,17 @@
 //! Equivalent ratings files must give equal results.
 
-use crate::common::Folder;
+use crate::common::TestDir;
 
 #[test]
 fn rows_with_missing_values_can_be_dropped() {
-    let folder = Folder::new();
-    folder.write("gaps.csv", "user,item,rating\nann,tea,1\n,tea,2\nNA,ink,2\nbo,ink,\nbo,tea,3\nann,ink,4\n");
-    folder.write("clean.csv", "user,item,rating\nann,tea,1\nbo,tea,3\nann,ink,4\n");
+    let dir = TestDir::new();
+    dir.write("gaps.csv", "user,item,rating\nann,tea,1\n,tea,2\nNA,ink,2\nbo,ink,\nbo,tea,3\nann,ink,4\n");
+    dir.write("clean.csv", "user,item,rating\nann,tea,1\nbo,tea,3\nann,ink,4\n");
     for model in ["mf", "implicit"] {
         let [dropped, clean] = ["gaps", "clean"].map(|name| {
-            folder
-                .say(&format!("train {model} --train {name}.csv --missing drop --out {model}-{name}"))
-                .exits(0);
-            folder.say(&format!("recommend {model}-{name} --all")).exits(0).out
+            dir.run_line(&format!("train {model} --train {name}.csv --missing drop --out {model}-{name}"))
+                .assert_exit(0);
+            dir.run_line(&format!("recommend {model}-{name} --all")).assert_exit(0).out
         });
         assert!(clean.starts_with("bo\tink\t"), "{clean}");
         assert_eq!(dropped, clean);
@@ -21,10 +20,11 @@ fn rows_with_missing_values_can_be_dropped() {
 
 #[test]
 fn new_files_are_read_with_the_training_schema() {
-    let folder = Folder::new();
-    folder.write("train.csv", "wert;ware;kunde\n1.500;10;1\n2,5;11;1\n4.000;10;2\n900;12;2\n70;12;3\n");
-    folder.say("train mf --train train.csv --columns user=kunde,item=ware,rating=wert --out run").exits(0);
-    let all = folder.say("predict run train.csv").exits(0).out;
+    let dir = TestDir::new();
+    dir.write("train.csv", "wert;ware;kunde\n1.500;10;1\n2,5;11;1\n4.000;10;2\n900;12;2\n70;12;3\n");
+    dir.run_line("train mf --train train.csv --columns user=kunde,item=ware,rating=wert --out run")
+        .assert_exit(0);
+    let all = dir.run_line("predict run train.csv").assert_exit(0).out;
     let expected: Vec<&str> = all.lines().step_by(2).collect();
     assert_ne!(expected[0], expected[1]);
     for text in [
@@ -36,60 +36,59 @@ fn new_files_are_read_with_the_training_schema() {
         "1,10\n2,10\n3,12\n",
         "user,item\n1,10\n2,10\n3,12\n",
     ] {
-        let found = folder.write("new.csv", text).say("predict run new.csv").exits(0).out;
+        let found = dir.write("new.csv", text).run_line("predict run new.csv").assert_exit(0).out;
         assert_eq!(found.lines().collect::<Vec<_>>(), expected, "{text}");
     }
     let [grouped, plain] = ["1.500", "1500"].map(|rating| {
-        folder.write("test.csv", format!("wert;ware;kunde\n{rating};10;1\n"));
+        dir.write("test.csv", format!("wert;ware;kunde\n{rating};10;1\n"));
         ["eval run", "recommend run --new"]
-            .map(|command| folder.say(&format!("{command} test.csv")).exits(0).out)
+            .map(|command| dir.run_line(&format!("{command} test.csv")).assert_exit(0).out)
     });
     assert_eq!(grouped, plain);
 }
 
 #[test]
 fn predict_skips_no_row() {
-    let folder = Folder::new();
-    folder.write("train.csv", "who,what,rating\nann,tea,1\nbo,tea,3\nann,ink,4\n,,\n");
-    folder.say("train mf --train train.csv --out run").exits(0);
+    let dir = TestDir::new();
+    dir.write("train.csv", "who,what,rating\nann,tea,1\nbo,tea,3\nann,ink,4\n,,\n");
+    dir.run_line("train mf --train train.csv --out run").assert_exit(0);
     for (text, rows) in
         [("ann,tea\n", 1), ("zoe,tea\nbo,ink\n", 2), ("what,who\ntea,ann\n", 1), ("ann,tea,\nbo,tea,2\n", 2)]
     {
-        let found = folder.write("new.csv", text).say("predict run new.csv").exits(0).out;
+        let found = dir.write("new.csv", text).run_line("predict run new.csv").assert_exit(0).out;
         assert_eq!(found.lines().count(), rows, "{text}");
     }
     for (text, line) in
         [("who,what\nann,tea\n,\nbo,ink\n", "new.csv:3"), ("who,what\n,\nbo,ink\n", "new.csv:2")]
     {
-        folder.write("new.csv", text).say("predict run new.csv").refused(&[line, "--missing drop"]);
+        dir.write("new.csv", text).run_line("predict run new.csv").assert_rejected(&[line, "--missing drop"]);
     }
-    assert_eq!(folder.say("predict run new.csv --missing drop --json").exits(0).object()["row"], 1);
+    assert_eq!(dir.run_line("predict run new.csv --missing drop --json").assert_exit(0).json()["row"], 1);
 }
 
 #[test]
 fn repeated_lines_and_counts_give_the_same_model() {
-    let (folder, clicks) = (Folder::new(), super::clicks());
-    folder
-        .write("lines", clicks.repeat(3))
+    let (dir, clicks) = (TestDir::new(), super::clicks());
+    dir.write("lines", clicks.repeat(3))
         .write("counts", clicks.replace('\n', "\t3\n"))
         .write("new", "zoe\ti2\t1\n");
     let [lines, counts] = ["lines", "counts"].map(|name| {
-        folder
-            .say(&format!("train implicit --train {name} --set rank=4 --lanes 2 --out {name}-run"))
-            .exits(0);
-        ["--all", "--new new"].map(|users| folder.say(&format!("recommend {name}-run {users}")).exits(0).out)
+        dir.run_line(&format!("train implicit --train {name} --set rank=4 --lanes 2 --out {name}-run"))
+            .assert_exit(0);
+        ["--all", "--new new"]
+            .map(|users| dir.run_line(&format!("recommend {name}-run {users}")).assert_exit(0).out)
     });
     assert_eq!(lines, counts);
 }
 
 #[test]
 fn an_order_number_is_not_a_count() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let train = |name: &str, value: u32| {
-        folder.write("a.csv", format!("{name},user,item\n{value},ann,tea\n1,bo,tea\n1,ann,ink\n"));
-        let [json, text] =
-            ["--json", ""].map(|flag| folder.say(&format!("train implicit --train a.csv {flag}")).exits(0));
-        (json.object()["metrics"].clone(), text.err.contains("the only other numeric column"))
+        dir.write("a.csv", format!("{name},user,item\n{value},ann,tea\n1,bo,tea\n1,ann,ink\n"));
+        let [json, text] = ["--json", ""]
+            .map(|flag| dir.run_line(&format!("train implicit --train a.csv {flag}")).assert_exit(0));
+        (json.json()["metrics"].clone(), text.err.contains("the only other numeric column"))
     };
     assert_eq!(train("order", 700), train("count", 1));
     assert_eq!(train("Menge", 700), (train("count", 700).0, true));
@@ -97,12 +96,12 @@ fn an_order_number_is_not_a_count() {
 
 #[test]
 fn eval_treats_held_out_pairs_as_training_did() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let train = "train implicit --train sample:ratings --test sample:ratings-test --validation 0.3 --set rank=4 --epochs 2";
-    let trained = folder.say(&format!("{train} --lanes 2 --out run --json")).exits(0).object();
+    let trained = dir.run_line(&format!("{train} --lanes 2 --out run --json")).assert_exit(0).json();
     // The only pairs of the training file that are new to the model are the held-out ones.
     for (file, metric) in [("sample:ratings-test", "test_ndcg"), ("sample:ratings", "validation_ndcg")] {
-        let found = folder.say(&format!("eval run {file} --json")).exits(0).object();
+        let found = dir.run_line(&format!("eval run {file} --json")).assert_exit(0).json();
         let [found, expected] = [&found["metrics"]["test_ndcg"], &trained["metrics"][metric]]
             .map(|value| value.as_f64().unwrap());
         assert!((found - expected).abs() < 1e-9, "{metric}: {found} {expected}");
@@ -111,13 +110,13 @@ fn eval_treats_held_out_pairs_as_training_did() {
 
 #[test]
 fn ids_are_escaped_in_tables_and_can_be_read_back() {
-    let folder = Folder::new();
-    folder.write("train.csv", "user,item,rating\n\"a\tb\",=1+1,5\n-1,\"\"\"Big\nBird\",4\n");
-    folder.say("train mf --train train.csv --out run").exits(0);
-    let table = folder.say("recommend run --all").exits(0).out;
+    let dir = TestDir::new();
+    dir.write("train.csv", "user,item,rating\n\"a\tb\",=1+1,5\n-1,\"\"\"Big\nBird\",4\n");
+    dir.run_line("train mf --train train.csv --out run").assert_exit(0);
+    let table = dir.run_line("recommend run --all").assert_exit(0).out;
     assert!(table.starts_with("\"a\tb\"\t\"\"\"Big\nBird\"\t") && table.contains("\n-1\t'=1+1\t"), "{table}");
-    assert!(folder.text("run/items.tsv").contains("\n'=1+1\t"));
-    assert_eq!(folder.say("recommend run --json -- -1").exits(0).object()["items"][0]["item"], "=1+1");
-    let again = folder.write("table.tsv", table).say("predict run table.tsv").exits(0);
+    assert!(dir.text("run/items.tsv").contains("\n'=1+1\t"));
+    assert_eq!(dir.run_line("recommend run --json -- -1").assert_exit(0).json()["items"][0]["item"], "=1+1");
+    let again = dir.write("table.tsv", table).run_line("predict run table.tsv").assert_exit(0);
     assert!(again.out.lines().count() == 2 && !again.err.contains("not seen"), "{again}");
 }

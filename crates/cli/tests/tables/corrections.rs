@@ -1,17 +1,17 @@
 //! The first error for a table ends with a command that works.
 
-use crate::common::{Folder, dunlin, holds};
+use crate::common::{TestDir, assert_contains, dunlin};
 use serde_json::{Value, json};
 
 /// Runs `arguments`, then runs the corrected command in a shell. Returns the error and the output of the second attempt.
 #[track_caller]
-fn second_attempt(folder: &Folder, arguments: &str) -> (String, Value) {
-    let error = dunlin(folder, &format!("{arguments} --json")).exits(2).last_line().to_string();
+fn second_attempt(dir: &TestDir, arguments: &str) -> (String, Value) {
+    let error = dunlin(dir, &format!("{arguments} --json")).assert_exit(2).last_line().to_string();
     let (_, command) = error.split_once("; run: ").unwrap_or_else(|| panic!("{error}"));
-    let ran =
-        std::process::Command::new("sh").args(["-c", command]).current_dir(folder.root()).output().unwrap();
-    assert!(ran.status.success(), "{error}\n{}", String::from_utf8_lossy(&ran.stderr));
-    (error, serde_json::from_slice(&ran.stdout).unwrap())
+    let output =
+        std::process::Command::new("sh").args(["-c", command]).current_dir(dir.root()).output().unwrap();
+    assert!(output.status.success(), "{error}\n{}", String::from_utf8_lossy(&output.stderr));
+    (error, serde_json::from_slice(&output.stdout).unwrap())
 }
 
 #[test]
@@ -27,17 +27,17 @@ fn one_error_covers_the_whole_table() {
             ["north", "south"][at % 2]
         )
     };
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let header = "TripId,\"owner's name, full\",day,home port,age,power ($x),pool,extra,late";
-    folder.write("a.csv", format!("{header}\n{}", (0..600).map(row).collect::<String>()));
-    folder.write("run.toml", "model = \"logistic\"\ntrain = \"a.csv\"\nignore = [\"extra\"]\n");
+    dir.write("a.csv", format!("{header}\n{}", (0..600).map(row).collect::<String>()));
+    dir.write("run.toml", "model = \"logistic\"\ntrain = \"a.csv\"\nignore = [\"extra\"]\n");
     for arguments in [
         "train run.toml",
         "train logistic --train a.csv --ignore=extra --categorical auto --missing refuse --out run --checkpoint-epochs 1",
         "train logistic --train a.csv --ignore extra --test a.csv --workers 2 --cluster processes",
     ] {
-        let (error, outcome) = second_attempt(&folder, arguments);
-        holds(&error, "missing values: \"age\" (1), \"pool\" (599), \"late\" (1)");
+        let (error, outcome) = second_attempt(&dir, arguments);
+        assert_contains(&error, "missing values: \"age\" (1), \"pool\" (599), \"late\" (1)");
         assert_eq!(
             (&outcome["data"]["rows"], &outcome["data"]["columns"]),
             (&json!(599), &json!(5)),
@@ -45,15 +45,15 @@ fn one_error_covers_the_whole_table() {
         );
         assert_eq!(outcome["metrics"]["train_accuracy"], 1.0);
     }
-    assert_eq!(dunlin(&folder, "predict run a.csv").exits(0).out.lines().count(), 600);
-    dunlin(&folder, "train --out run --resume").exits(0);
+    assert_eq!(dunlin(&dir, "predict run a.csv").assert_exit(0).out.lines().count(), 600);
+    dunlin(&dir, "train --out run --resume").assert_exit(0);
 }
 
 #[test]
 fn ambiguities_are_reported_together_with_other_problems() {
-    let folder = Folder::new();
-    folder.write("a.csv", "sex,income,survived\nmale,\"1,200\",0\nfemale,,1\n");
-    let (error, summary) = second_attempt(&folder, "data a.csv");
-    holds(&error, "--label survived --categorical sex --missing mean --decimal point");
+    let dir = TestDir::new();
+    dir.write("a.csv", "sex,income,survived\nmale,\"1,200\",0\nfemale,,1\n");
+    let (error, summary) = second_attempt(&dir, "data a.csv");
+    assert_contains(&error, "--label survived --categorical sex --missing mean --decimal point");
     assert_eq!(summary["max"], 1200.0);
 }

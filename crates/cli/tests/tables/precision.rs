@@ -1,19 +1,19 @@
 //! Features that single precision cannot hold are shifted or rejected.
 
-use crate::common::{Folder, dunlin};
+use crate::common::{TestDir, dunlin};
 
 const UNIX_TIME: usize = 1_766_188_800;
 
 #[test]
 fn an_offset_changes_no_prediction_in_any_format() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let predictions = |start: usize, format: &str| {
         // The first rows do not show that the column needs an origin.
         let rows = || (0..300usize).map(|at| (usize::from(at > 275), start + at.saturating_sub(250)));
-        folder.write("a.svm", rows().map(|(label, time)| format!("{label} 1:{time}\n")).collect::<String>());
-        folder.write("a.csv", rows().map(|(label, time)| format!("{time},{label}\n")).collect::<String>());
-        dunlin(&folder, &format!("train logistic --train a.{format} --out {format}{start}")).exits(0);
-        ["svm", "csv"].map(|new| dunlin(&folder, &format!("predict {format}{start} a.{new}")).exits(0).out)
+        dir.write("a.svm", rows().map(|(label, time)| format!("{label} 1:{time}\n")).collect::<String>());
+        dir.write("a.csv", rows().map(|(label, time)| format!("{time},{label}\n")).collect::<String>());
+        dunlin(&dir, &format!("train logistic --train a.{format} --out {format}{start}")).assert_exit(0);
+        ["svm", "csv"].map(|new| dunlin(&dir, &format!("predict {format}{start} a.{new}")).assert_exit(0).out)
     };
     for format in ["svm", "csv"] {
         assert_eq!(predictions(UNIX_TIME, format), predictions(0, format), "{format}");
@@ -22,16 +22,16 @@ fn an_offset_changes_no_prediction_in_any_format() {
 
 #[test]
 fn models_without_an_intercept_reject_a_destroyed_column() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let table = |step: usize| {
         (0..40).map(|at| format!("{},{},{}\n", UNIX_TIME + step * at, at % 3, at % 2)).collect::<String>()
     };
-    folder.write("seconds.csv", format!("time,x,label\n{}", table(1))).write("days.csv", table(86_401));
+    dir.write("seconds.csv", format!("time,x,label\n{}", table(1))).write("days.csv", table(86_401));
     for model in ["nmf", "sparse-coding", "softmax --set bias=false"] {
-        dunlin(&folder, &format!("train {model} --train seconds.csv"))
-            .refused(&["\"time\"", "subtract 1766188800"]);
+        dunlin(&dir, &format!("train {model} --train seconds.csv"))
+            .assert_rejected(&["\"time\"", "subtract 1766188800"]);
     }
-    folder.write("a.mtx", "%%MatrixMarket matrix array real general\n2 1\n1700000001\n1700000009\n");
-    dunlin(&folder, "train nmf --train a.mtx").refused(&["subtract 1700000001"]);
-    dunlin(&folder, "train nmf --train days.csv --set components=2 --epochs 1").exits(0);
+    dir.write("a.mtx", "%%MatrixMarket matrix array real general\n2 1\n1700000001\n1700000009\n");
+    dunlin(&dir, "train nmf --train a.mtx").assert_rejected(&["subtract 1700000001"]);
+    dunlin(&dir, "train nmf --train days.csv --set components=2 --epochs 1").assert_exit(0);
 }

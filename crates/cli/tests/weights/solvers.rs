@@ -1,41 +1,42 @@
 //! Solver selection of the linear classifiers across resumed runs and strategies.
 
-use crate::common::{Folder, holds};
+use crate::common::{TestDir, assert_contains};
 
 const TRAIN: &str = "train logistic --train wide.csv --categorical shop --lanes 2 --json";
 
 /// Writes a table with 600 categories whose label depends on one unscaled column.
-fn wide_table() -> Folder {
+fn wide_table() -> TestDir {
     let mut text = String::from("shop,spent,label\n");
     for row in 0..1800 {
         let spent = 1000 + row * 7919 % 5003;
         text += &format!("s{},{spent},{}\n", row % 600, u8::from(spent > 4000));
     }
-    let folder = Folder::new();
-    folder.write("wide.csv", text);
-    folder
+    let dir = TestDir::new();
+    dir.write("wide.csv", text);
+    dir
 }
 
 #[test]
 fn defaults_converge_on_processes_with_several_clocks_per_epoch() {
     let flags = "--workers 2 --cluster processes --blocks 4 --clocks-per-epoch 2";
-    let outcome = wide_table().say(&format!("{TRAIN} {flags}")).exits(0).object();
+    let outcome = wide_table().run_line(&format!("{TRAIN} {flags}")).assert_exit(0).json();
     assert_eq!(outcome["reason"], "converged");
     assert!(outcome["metrics"]["train_accuracy"].as_f64().unwrap() > 0.99);
 }
 
 #[test]
 fn a_run_with_the_first_auto_rules_resumes_with_dual_ascent_and_no_intercept() {
-    let folder = wide_table();
-    folder.say(&format!("{TRAIN} --set auto_rules=1 --epochs 2 --checkpoint-epochs 2 --out run")).exits(0);
-    let resumed = folder.say("train --out run --resume --epochs 4 --json").exits(0).object();
+    let dir = wide_table();
+    dir.run_line(&format!("{TRAIN} --set auto_rules=1 --epochs 2 --checkpoint-epochs 2 --out run"))
+        .assert_exit(0);
+    let resumed = dir.run_line("train --out run --resume --epochs 4 --json").assert_exit(0).json();
     let explicit =
-        folder.say(&format!("{TRAIN} --set solver=dual --set bias=false --epochs 4")).exits(0).object();
+        dir.run_line(&format!("{TRAIN} --set solver=dual --set bias=false --epochs 4")).assert_exit(0).json();
     assert_eq!(resumed["metrics"], explicit["metrics"]);
 }
 
 #[test]
 fn a_run_that_ends_far_from_the_optimum_warns_even_if_quiet() {
     let line = format!("{TRAIN} --strategy ssp:2 --set solver=proximal --eval-every 500 --quiet");
-    holds(&wide_table().say(&line).exits(0).err, "may be far from the optimum");
+    assert_contains(&wide_table().run_line(&line).assert_exit(0).err, "may be far from the optimum");
 }

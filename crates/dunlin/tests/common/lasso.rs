@@ -1,4 +1,4 @@
-//! The lasso in its plainest form, ½‖y − Xβ‖² + λ‖β‖₁, on data whose neighbouring columns are correlated.
+//! A minimal lasso, ½‖y − Xβ‖² + λ‖β‖₁, on data with correlated neighboring columns.
 
 use dunlin::Sums;
 use dunlin::algorithm::metadata::ModelInfo;
@@ -13,7 +13,7 @@ pub const ROWS: usize = 240;
 pub const COLUMNS: usize = 90;
 pub const LAMBDA: f64 = 12.0;
 
-/// Each row has its target behind its columns.
+/// The lasso model. Each row stores its target after its features.
 pub struct TinyLasso;
 
 fn dense(block: &Block) -> &DenseRows {
@@ -27,7 +27,7 @@ fn rows(block: &Block) -> impl Iterator<Item = &[f32]> {
     dense(block).values.chunks(COLUMNS + 1)
 }
 
-fn shrunk(value: f64) -> f64 {
+fn soft_threshold(value: f64) -> f64 {
     value.signum() * (value.abs() - LAMBDA).max(0.0)
 }
 
@@ -95,7 +95,7 @@ impl Scheduled<Vec<f64>> for TinyLasso {
         let mut beta = params.table_mut::<f64>(0);
         for (variable, sums) in variables.iter().zip(sums.chunks(2)) {
             let value = &mut beta.row_mut(*variable as usize)[0];
-            let (old, new) = (*value, shrunk(sums[0] + sums[1] * *value) / sums[1]);
+            let (old, new) = (*value, soft_threshold(sums[0] + sums[1] * *value) / sums[1]);
             *value = new;
             changes.push(Change { variable: *variable, old, new });
         }
@@ -115,7 +115,8 @@ impl Scheduled<Vec<f64>> for TinyLasso {
     }
 }
 
-/// Each column is the one before it plus noise with probability 0.9, else new. 12 blocks.
+/// Returns 12 blocks of data. With probability 0.9 a column is the previous one plus noise; otherwise it is
+/// independent.
 pub fn correlated() -> Data {
     let mut rng = stream(3, "test-lasso", &[]);
     let mut columns: Vec<Vec<f64>> = Vec::new();
@@ -159,8 +160,7 @@ pub fn correlated() -> Data {
     Data { shape, names: Names::default(), blocks }
 }
 
-/// The least objective, by cyclic coordinate descent until nothing moves, and how fast that came down: its value after
-/// each sweep.
+/// Returns the minimum objective, computed by running cyclic coordinate descent to convergence.
 pub fn optimum() -> f64 {
     let data = correlated();
     let rows: Vec<Vec<f64>> =
@@ -171,7 +171,7 @@ pub fn optimum() -> f64 {
         for j in 0..COLUMNS {
             let square: f64 = rows.iter().map(|row| row[j] * row[j]).sum();
             let product: f64 = rows.iter().zip(&residuals).map(|(row, residual)| row[j] * residual).sum();
-            let new = shrunk(product + square * beta[j]) / square;
+            let new = soft_threshold(product + square * beta[j]) / square;
             let delta = new - beta[j];
             rows.iter().zip(&mut residuals).for_each(|(row, residual)| *residual -= delta * row[j]);
             beta[j] = new;

@@ -1,6 +1,11 @@
-//! Two small models for tests of the engine, and the job that trains them on any cluster.
+//! Small models for engine tests, and a job that trains them on any cluster.
 
-#![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test file uses a part")]
+#![allow(
+    dead_code,
+    unreachable_pub,
+    clippy::unwrap_used,
+    reason = "each test module uses only some of the helpers"
+)]
 
 pub mod lasso;
 
@@ -21,13 +26,15 @@ use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-/// Matrix factorisation in its plainest form, with a table of each axis and type. With `SPREAD` the tables that go round
-/// are nowhere whole. `WIDE` is the width of a further table of items, large enough for row blocks to travel in pieces.
-pub struct Tiny<const SPREAD: bool, const WIDE: usize = 0>;
+/// A minimal matrix factorization with a table of each axis and element type.
+///
+/// With `PARTITIONED`, the rotating tables stay partitioned and are never gathered. `WIDE` is the width of an
+/// extra item table that makes row blocks large enough to be sent in parts.
+pub struct Tiny<const PARTITIONED: bool, const WIDE: usize = 0>;
 
 pub type TinyMf = Tiny<false>;
 
-pub type TinyWide<const SPREAD: bool> = Tiny<SPREAD, 720>;
+pub type TinyWide<const PARTITIONED: bool> = Tiny<PARTITIONED, 720>;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -41,7 +48,7 @@ const SEEN: usize = 2;
 const BIAS: usize = 3;
 const WIDE_ITEMS: usize = 4;
 
-impl<const SPREAD: bool, const WIDE: usize> Tiny<SPREAD, WIDE> {
+impl<const PARTITIONED: bool, const WIDE: usize> Tiny<PARTITIONED, WIDE> {
     pub fn plan() -> Plan {
         let mut tables = vec![
             TableSpec::new("users", 60, 5).axis(Axis::Example).init(Init::Uniform { scale: 0.5 }),
@@ -56,12 +63,12 @@ impl<const SPREAD: bool, const WIDE: usize> Tiny<SPREAD, WIDE> {
     }
 }
 
-impl<const SPREAD: bool, const WIDE: usize> Algorithm for Tiny<SPREAD, WIDE> {
+impl<const PARTITIONED: bool, const WIDE: usize> Algorithm for Tiny<PARTITIONED, WIDE> {
     const ABOUT: &'static ModelInfo = &ModelInfo {
-        measures_by_lap: SPREAD,
+        measures_by_lap: PARTITIONED,
         interleaves_passes: true,
         ..ModelInfo::new(
-            match (SPREAD, WIDE > 0) {
+            match (PARTITIONED, WIDE > 0) {
                 (false, false) => "tiny-mf",
                 (true, false) => "tiny-spread",
                 (false, true) => "tiny-wide",
@@ -133,8 +140,8 @@ impl<const SPREAD: bool, const WIDE: usize> Algorithm for Tiny<SPREAD, WIDE> {
     }
 }
 
-/// Ratings of 60 users and 40 items in 24 blocks. A user rates neighbours of 4 items, so that a third of the users leaves
-/// more than half of the items alone.
+/// Returns ratings by 60 users for 40 items in 24 blocks. Each user rates 4 neighboring items, so a third of
+/// the users touches fewer than half of the items.
 pub fn ratings() -> Data {
     let mut rng = stream(5, "test-ratings", &[]);
     let taste: Vec<f64> = (0..100).map(|_| rng.normal()).collect();
@@ -170,7 +177,7 @@ pub fn ratings() -> Data {
     Data { shape, names: Names::default(), blocks }
 }
 
-/// Petuum's clock test: every lane counts its clocks in a cell of its own, and on every read checks all others.
+/// Petuum's clock test: each lane counts its clocks in its own cell and checks all other cells on every read.
 pub struct ClockTest {
     lanes: usize,
     bound: i64,
@@ -181,11 +188,11 @@ pub struct ClockTest {
 #[serde(deny_unknown_fields, default)]
 pub struct ClockSettings {
     lanes: usize,
-    /// Clocks of staleness; less than 0 is no bound.
+    /// The staleness bound in clocks. A negative value means unbounded.
     bound: i64,
-    /// True if a read must hold no more than the bound asks for.
+    /// Whether a read must contain only the updates that the bound requires.
     exact: bool,
-    /// True to sleep a random time in each step.
+    /// Whether each step sleeps for a random time.
     sleep: bool,
 }
 
@@ -195,11 +202,11 @@ impl Algorithm for ClockTest {
     const ABOUT: &'static ModelInfo =
         &ModelInfo::new("clock-test", "for tests", Kind::Ratings, ANY_TABLE_STRATEGY);
     type Config = ClockSettings;
-    /// Clocks that this block's lane has counted; the largest staleness seen.
+    /// The largest staleness observed while processing this block.
     type Local = i64;
 
     fn new(settings: &ClockSettings, _: &TrainingContext) -> Result<(ClockTest, Plan)> {
-        // A chunk for each cell, so that all shards take part.
+        // Each cell fills a chunk, so that all shards take part.
         let clocks = TableSpec::new("clocks", settings.lanes, 16_384).axis(Axis::Whole).element(Type::I32);
         let test = ClockTest { lanes: settings.lanes, bound: settings.bound, exact: settings.exact };
         Ok((test, Plan::new(vec![clocks])))
@@ -231,18 +238,18 @@ impl Algorithm for ClockTest {
     }
     fn metrics(&self, train: &Sums, _: Option<&Sums>, params: &Params) -> Measured {
         let clocks: Vec<i32> = (0..self.lanes).map(|lane| params.table::<i32>(0).row(lane)[3]).collect();
-        let (least, most) = (clocks.iter().min(), clocks.iter().max());
+        let (min, max) = (clocks.iter().min(), clocks.iter().max());
         let stale = train.get("stale");
         vec![
-            ("least", f64::from(*least.unwrap_or(&0))),
-            ("most", f64::from(*most.unwrap_or(&0))),
+            ("least", f64::from(*min.unwrap_or(&0))),
+            ("most", f64::from(*max.unwrap_or(&0))),
             ("stale", stale),
         ]
         .into()
     }
 }
 
-/// A run of a test model.
+/// Returns a run configuration for a test model.
 pub fn run(model: &str, strategy: &str, workers: usize, lanes: usize, epochs: usize) -> Run {
     Run {
         model: model.into(),
@@ -262,7 +269,8 @@ pub fn run(model: &str, strategy: &str, workers: usize, lanes: usize, epochs: us
     }
 }
 
-/// Trains a test model; gives the outcome and, on rank 0, a hash of all tables and the metrics of each evaluation.
+/// A job that trains a test model. It returns the outcome and, on rank 0, a hash of all tables and the
+/// metrics of each evaluation.
 #[derive(Serialize, Deserialize)]
 pub struct TestJob(pub Vec<u8>);
 
@@ -272,7 +280,7 @@ impl TestJob {
     }
 }
 
-/// What [`TestJob`] gives.
+/// The result of a [`TestJob`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Trained {
     pub hash: u64,
@@ -282,14 +290,14 @@ pub struct Trained {
     pub blocked_seconds: f64,
     pub seconds: f64,
     pub update_bytes: [u64; 2],
-    /// The cuts of each re-hosting.
+    /// The lane boundaries after each migration.
     pub rehosted: Vec<Vec<usize>>,
     pub warnings: Vec<String>,
 }
 
-/// The same data as under `--memory`: in a file of `folder`, or of the folder for temporary files.
-pub fn on_disk(data: Data, folder: Option<&Path>) -> Result<Source> {
-    let scratch = Scratch::new(folder.unwrap_or(&std::env::temp_dir()));
+/// Stores `data` on disk as `--memory` does, in `dir` or else in the system's temporary directory.
+pub fn on_disk(data: Data, dir: Option<&Path>) -> Result<Source> {
+    let scratch = Scratch::new(dir.unwrap_or(&std::env::temp_dir()));
     let mut store = Store::new(&scratch)?;
     data.blocks.iter().try_for_each(|block| store.push(block))?;
     let blocks = (0..store.len()).map(|at| store.stub(at).clone()).collect();
@@ -325,7 +333,7 @@ fn fold(bytes: &[u8]) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
-/// The hash that [`TestJob`] would give for these tables.
+/// Returns the hash that [`TestJob`] reports for these tables.
 pub fn hash(params: &Params) -> u64 {
     params.replicas.iter().fold(0u64, |hash, replica| {
         assert!(matches!(&replica.values, Storage::F32(_) | Storage::F64(_) | Storage::I32(_)));
@@ -372,7 +380,7 @@ impl Job for TestJob {
     }
 }
 
-/// The clusters with `ranks` ranks that a test goes through. A test binary that uses it has the test
+/// Returns one cluster of each backend with `ranks` ranks. The test binary must define the test
 /// `entry_of_child_processes`.
 pub fn clusters(ranks: usize) -> Vec<(&'static str, Cluster)> {
     let arguments = ["--exact", "entry_of_child_processes", "--nocapture"].map(String::from).to_vec();
@@ -383,7 +391,7 @@ pub fn clusters(ranks: usize) -> Vec<(&'static str, Cluster)> {
     ]
 }
 
-/// Runs `run` on `cluster`; rank 0's result.
+/// Trains `run` on `cluster` and returns the result of rank 0.
 pub fn train_on(cluster: &Cluster, run: &Run) -> dunlin::comm::Result<Trained> {
     cluster.run(&TestJob::new(run)).map(|mut outs| outs.swap_remove(0))
 }

@@ -1,73 +1,73 @@
-//! `dunlin spot replay` with prices that change, objectives, deadlines and machines of several GPUs, on good input and bad.
+//! Tests of `dunlin spot replay` with changing prices, objectives, deadlines and multi-GPU machines.
 
-use crate::common::{Folder, dunlin, holds};
+use crate::common::{TestDir, assert_contains, dunlin};
 use serde_json::Value;
 
 const SPIKE: &str = "seconds,dollars_per_hour\n0,0.918\n1200,4.59\n2400,0.918\n";
 
-fn folder() -> Folder {
-    let folder = Folder::new();
-    folder.write("spike.csv", SPIKE);
-    folder
+fn test_dir() -> TestDir {
+    let dir = TestDir::new();
+    dir.write("spike.csv", SPIKE);
+    dir
 }
 
-fn policy<'o>(object: &'o Value, word: &str) -> &'o Value {
-    object["policies"].as_array().unwrap().iter().find(|policy| policy["policy"] == word).unwrap()
+fn policy<'o>(object: &'o Value, name: &str) -> &'o Value {
+    object["policies"].as_array().unwrap().iter().find(|policy| policy["policy"] == name).unwrap()
 }
 
 #[test]
-fn prices_change_the_dollars_and_nothing_else() {
-    let folder = folder();
-    folder.write("same.csv", "seconds,zone,dollars_per_hour\n0,z,0.918\n");
+fn prices_affect_only_the_cost() {
+    let dir = test_dir();
+    dir.write("same.csv", "seconds,zone,dollars_per_hour\n0,z,0.918\n");
     let replay = |more: &str| {
         let command = format!(
             "spot replay sample:p3 --model bert --minutes 60 --policies reactive,ideal --json {more}"
         );
-        dunlin(&folder, &command).exits(0).object()
+        dunlin(&dir, &command).assert_exit(0).json()
     };
     let (plain, same, spike) = (replay(""), replay("--prices same.csv"), replay("--prices spike.csv"));
-    for word in ["reactive", "ideal"] {
-        let of = |object: &Value, key: &str| policy(object, word)[key].as_f64().unwrap();
+    for name in ["reactive", "ideal"] {
+        let value = |object: &Value, key: &str| policy(object, name)[key].as_f64().unwrap();
         for object in [&same, &spike] {
-            assert_eq!(of(object, "samples_per_second"), of(&plain, "samples_per_second"));
+            assert_eq!(value(object, "samples_per_second"), value(&plain, "samples_per_second"));
         }
-        assert!((of(&same, "dollars") / of(&plain, "dollars") - 1.0).abs() < 1e-12);
+        assert!((value(&same, "dollars") / value(&plain, "dollars") - 1.0).abs() < 1e-12);
         // 20 of 60 minutes cost five times as much.
-        let factor = of(&spike, "dollars") / of(&plain, "dollars");
+        let factor = value(&spike, "dollars") / value(&plain, "dollars");
         assert!((2.0..2.7).contains(&factor), "{factor}");
     }
     let table =
-        dunlin(&folder, "spot replay sample:p3 --model bert --minutes 60 --prices spike.csv").exits(0);
-    holds(&table.out, " · prices spike.csv · notice none");
-    holds(&table.out, "$ from spike.csv, 3.060 on demand");
+        dunlin(&dir, "spot replay sample:p3 --model bert --minutes 60 --prices spike.csv").assert_exit(0);
+    assert_contains(&table.out, " · prices spike.csv · notice none");
+    assert_contains(&table.out, "$ from spike.csv, 3.060 on demand");
 }
 
 #[test]
-fn machines_are_billed_by_the_zone_that_their_rows_name() {
-    let folder = folder();
-    folder
-        .write("zones.csv", "0,add,x,a\n0,add,y,b\n0,add,z,b\n3599999,remove,z\n")
+fn machines_are_billed_by_zone() {
+    let dir = test_dir();
+    dir.write("zones.csv", "0,add,x,a\n0,add,y,b\n0,add,z,b\n3599999,remove,z\n")
         .write("two.csv", "seconds,zone,dollars_per_hour\n1800,b,4\n0,b,2\n0,a,1\n");
     let command = "spot replay zones.csv --model bert --policies ideal --prices two.csv --json";
-    let ran = dunlin(&folder, command).exits(0);
-    holds(&ran.err, "the prices go back in time at 1 row; sorted");
-    let dollars = policy(&ran.object(), "ideal")["dollars"].as_f64().unwrap();
-    // An hour of a, half an hour of two machines of b at $2 and at $4, less the last minute of one.
+    let output = dunlin(&dir, command).assert_exit(0);
+    assert_contains(&output.err, "the prices go back in time at 1 row; sorted");
+    let dollars = policy(&output.json(), "ideal")["dollars"].as_f64().unwrap();
+    // One machine-hour in zone a, plus two machines in zone b for half an hour each at $2 and $4, minus one
+    // machine's last minute.
     assert!((dollars - (1.0 + 2.0 * (1.0 + 2.0) - 4.0 / 60.0)).abs() < 1e-9, "{dollars}");
 }
 
 #[test]
-fn dollars_and_deadlines_have_columns_of_their_own() {
-    let folder = folder();
+fn cost_and_deadline_objectives_add_columns() {
+    let dir = test_dir();
     let replay = |more: &str| {
         dunlin(
-            &folder,
+            &dir,
             &format!("spot replay sample:p3 --model bert --minutes 60 --policies dunlin,ideal {more}"),
         )
-        .exits(0)
+        .assert_exit(0)
     };
     let million = |more: &str| {
-        policy(&replay(&format!("--json {more}")).object(), "dunlin")["dollars_per_million_samples"]
+        policy(&replay(&format!("--json {more}")).json(), "dunlin")["dollars_per_million_samples"]
             .as_f64()
             .unwrap()
     };
@@ -75,7 +75,7 @@ fn dollars_and_deadlines_have_columns_of_their_own() {
     assert!(million("--objective dollars:20 --prices spike.csv") < million("--prices spike.csv"));
     let table = replay("--objective dollars").out;
     for part in [" · dollars · notice none", "released         $", "releases unused machines"] {
-        holds(&table, part);
+        assert_contains(&table, part);
     }
     let table = replay("--objective deadline:1e6@0.9 --draws 3").out;
     for part in [
@@ -83,46 +83,45 @@ fn dollars_and_deadlines_have_columns_of_their_own() {
         "time to train 1000000 samples, if within 0.9 h",
         "of 3 resampled traces",
     ] {
-        holds(&table, part);
+        assert_contains(&table, part);
     }
-    let object = replay("--objective deadline:1e6@0.9 --draws 3 --json").object();
-    for word in ["dunlin", "ideal"] {
-        let found = policy(&object, word);
+    let object = replay("--objective deadline:1e6@0.9 --draws 3 --json").json();
+    for name in ["dunlin", "ideal"] {
+        let found = policy(&object, name);
         assert!(found["finish"]["seconds"].as_f64().unwrap() <= 3240.0, "{found}");
         assert!((0.0..=1.0).contains(&found["chance_drawn"].as_f64().unwrap()), "{found}");
     }
-    let dollars = |word: &str| policy(&object, word)["finish"]["dollars"].as_f64().unwrap();
+    let dollars = |name: &str| policy(&object, name)["finish"]["dollars"].as_f64().unwrap();
     assert!(dollars("dunlin") < dollars("ideal"), "{object}");
     assert!(policy(&object, "dunlin")["finish"]["chance"].as_f64().unwrap() > 0.5, "{object}");
 }
 
 #[test]
-fn machines_of_several_gpus_serve_every_policy() {
-    let folder = folder();
+fn every_policy_supports_multi_gpu_machines() {
+    let dir = test_dir();
     let counts: String =
         (0..60).map(|minute| format!("{minute},{}\n", 8 - u32::from(minute % 20 > 12))).collect();
-    folder.write("eight.csv", counts);
+    dir.write("eight.csv", counts);
     for model in ["bert", "gpt-1.5b"] {
-        let object = dunlin(&folder, &format!("spot replay eight.csv --model {model} --gpus 4 --json"))
-            .exits(0)
-            .object();
+        let object = dunlin(&dir, &format!("spot replay eight.csv --model {model} --gpus 4 --json"))
+            .assert_exit(0)
+            .json();
         assert_eq!(object["gpus"], 4);
         for policy in object["policies"].as_array().unwrap() {
             assert!(policy["samples_per_second"].as_f64().unwrap() > 0.0, "{model}: {policy}");
         }
     }
     let one =
-        |more: &str| dunlin(&folder, &format!("spot replay eight.csv --model bert {more}")).exits(0).out;
+        |more: &str| dunlin(&dir, &format!("spot replay eight.csv --model bert {more}")).assert_exit(0).out;
     assert_eq!(one(""), one("--gpus 1 --objective samples"));
-    let plan = dunlin(&folder, "spot plan --history 8,8,7 --model gpt-1.5b --gpus 4").exits(0);
-    holds(&plan.out, "7 machines of 4 GPUs: 4x8 on GPUs");
+    let plan = dunlin(&dir, "spot plan --history 8,8,7 --model gpt-1.5b --gpus 4").assert_exit(0);
+    assert_contains(&plan.out, "7 machines of 4 GPUs: 4x8 on GPUs");
 }
 
 #[test]
-fn what_cannot_be_is_refused_in_one_line() {
-    let folder = folder();
-    folder
-        .write("bare.csv", "0,0.9\n")
+fn invalid_input_is_rejected_in_one_line() {
+    let dir = test_dir();
+    dir.write("bare.csv", "0,0.9\n")
         .write("minus.csv", "seconds,dollars_per_hour\n0,1\n60,-2\n")
         .write("bytes.csv", b"seconds,dollars_per_hour\n0,\0\xff\n")
         .write("empty.csv", "")
@@ -139,7 +138,7 @@ fn what_cannot_be_is_refused_in_one_line() {
         ("events.csv", "two.csv", &["zone c of the trace has no price", "a, b"]),
     ];
     for (trace, file, parts) in prices {
-        dunlin(&folder, &format!("spot replay {trace} --model bert --prices {file}")).refused(parts);
+        dunlin(&dir, &format!("spot replay {trace} --model bert --prices {file}")).assert_rejected(parts);
     }
     let settings: [(&str, &[&str]); 8] = [
         ("--objective fast", &["objective fast", "samples, dollars"]),
@@ -152,6 +151,7 @@ fn what_cannot_be_is_refused_in_one_line() {
         ("--gpus 65", &["65 GPUs in a machine", "1 to 64"]),
     ];
     for (more, parts) in settings {
-        dunlin(&folder, &format!("spot replay sample:p3 --model bert --minutes 60 {more}")).refused(parts);
+        dunlin(&dir, &format!("spot replay sample:p3 --model bert --minutes 60 {more}"))
+            .assert_rejected(parts);
     }
 }

@@ -1,53 +1,52 @@
-//! Same lanes, same bits: every model, under every strategy that promises it, on any number of workers, on every kind of cluster,
-//! at every level of instructions, and after a checkpoint.
+//! Tests that equal lane counts give bitwise identical models. They cover every model under every
+//! deterministic strategy, across worker counts, cluster backends and instruction sets, and after resuming
+//! from a checkpoint.
 
-use crate::common::{Folder, dunlin};
+use crate::common::{TestDir, dunlin};
 
-/// Trains as `line` says and compares what is saved, byte by byte. All `strategies` must end at the same model.
-fn keeps_its_bits(line: &str, strategies: &[&str]) {
-    let folder = Folder::new();
+/// Trains with the arguments in `line` and compares the saved models byte by byte. All `strategies` must give
+/// the same model.
+fn assert_deterministic(line: &str, strategies: &[&str]) {
+    let dir = TestDir::new();
     let model = |out: &str, arguments: &str| {
-        dunlin(&folder, &format!("train {arguments} --quiet --out {out}")).exits(0);
-        std::fs::read(folder.path(&format!("{out}/model.safetensors"))).unwrap()
+        dunlin(&dir, &format!("train {arguments} --quiet --out {out}")).assert_exit(0);
+        std::fs::read(dir.path(&format!("{out}/model.safetensors"))).unwrap()
     };
     let train = |strategy: &str, out: &str, more: &str| {
         model(out, &format!("{line} --lanes 3 --strategy {strategy} {more}"))
     };
     let first = train(strategies[0], "one", "--epochs 4 --workers 1");
-    let places =
+    let clusters =
         ["--workers 2", "--workers 3 --isa portable", "--workers 2 --cluster processes", "--cluster sim:3"];
-    for (number, place) in places.iter().enumerate() {
-        let other = train(strategies[0], &format!("place-{number}"), &format!("--epochs 4 {place}"));
-        assert!(first == other, "{line}, {}: {place} ends elsewhere than --workers 1", strategies[0]);
+    for (number, cluster_flags) in clusters.iter().enumerate() {
+        let other = train(strategies[0], &format!("place-{number}"), &format!("--epochs 4 {cluster_flags}"));
+        assert!(first == other, "{line}, {}: {cluster_flags} differs from --workers 1", strategies[0]);
     }
     for (number, strategy) in strategies.iter().enumerate() {
         let out = format!("resumed-{number}");
         train(strategy, &out, "--epochs 2 --workers 2 --checkpoint-epochs 1");
         let resumed = model(&out, "--resume --epochs 4 --workers 3");
-        assert!(
-            first == resumed,
-            "{line}, {strategy}: the run that went on from a checkpoint ends elsewhere"
-        );
+        assert!(first == resumed, "{line}, {strategy}: the resumed run differs");
     }
 }
 
-macro_rules! promises {
+macro_rules! determinism_tests {
     ($($name:ident: $line:literal, $strategies:expr;)*) => {
         $(#[test]
         fn $name() {
-            keeps_its_bits($line, &$strategies);
+            assert_deterministic($line, &$strategies);
         })*
     };
 }
 
-promises! {
+determinism_tests! {
     mf: "mf --train sample:ratings --set rank=8", ["rotation"];
-    mf_on_a_server: "mf --train sample:ratings --set rank=8", ["bsp", "allreduce"];
-    mf_by_least_squares: "mf --train sample:ratings --set rank=5 --set solver=als", ["rotation"];
+    mf_parameter_server: "mf --train sample:ratings --set rank=8", ["bsp", "allreduce"];
+    mf_als: "mf --train sample:ratings --set rank=5 --set solver=als", ["rotation"];
     implicit: "implicit --train sample:ratings --set rank=9", ["allreduce", "bsp"];
     lda: "lda --train sample:documents --set topics=20 --set sampler=ahead", ["rotation"];
     lda_sparse: "lda --train sample:documents --set topics=20 --set sampler=sparse", ["bsp", "allreduce"];
-    lda_by_words: "lda --train sample:documents --set topics=20 --set sampler=mh", ["rotation"];
+    lda_metropolis_hastings: "lda --train sample:documents --set topics=20 --set sampler=mh", ["rotation"];
     lda_vb: "lda-vb --train sample:documents --set topics=9", ["allreduce", "bsp"];
     lda_vb_in_batches: "lda-vb --train sample:documents --set topics=9 --set batch=30 --set start=warm", ["allreduce"];
     kmeans: "kmeans --train sample:digits --set clusters=7", ["allreduce", "bsp"];
@@ -55,7 +54,7 @@ promises! {
     nmf: "nmf --train sample:digits --set components=5", ["allreduce", "bsp"];
     nmf_multiplicative: "nmf --train sample:digits --set components=5 --set solver=multiplicative --set l1=0.1", ["allreduce"];
     sparse_coding: "sparse-coding --train sample:digits --set atoms=10", ["allreduce", "bsp"];
-    sparse_coding_of_all_rows: "sparse-coding --train sample:digits --set atoms=10 --set batch=0", ["allreduce"];
+    sparse_coding_full_batch: "sparse-coding --train sample:digits --set atoms=10 --set batch=0", ["allreduce"];
     softmax: "softmax --train sample:digits --set solver=newton", ["allreduce", "bsp"];
     softmax_dual: "softmax --train sample:digits --set solver=dual", ["allreduce", "bsp"];
     softmax_lbfgs: "softmax --train sample:digits --set solver=lbfgs", ["allreduce"];
@@ -81,8 +80,8 @@ promises! {
     lasso_scheduled_by_columns: "lasso --train synth:lasso --set lambda_fraction=0.1 --set cut=columns", ["scheduled:dependency,want=8,depth=2"];
     mlp: "mlp --train sample:digits --set schedule=constant", ["allreduce", "bsp"];
     mlp_regression: "mlp --train synth:lasso?n=200&columns=20 --set task=regression --set hidden=16 --set schedule=constant", ["allreduce"];
-    mlp_alone_for_some_steps: "mlp --train sample:digits --set schedule=constant", ["allreduce:every=3"];
-    mlp_in_pairs: "mlp --train sample:digits --set schedule=constant --set optimiser=sgd --set average=0.9", ["gossip:pairs"];
-    mlp_in_bytes: "mlp --train sample:digits --set schedule=constant --transfer int8", ["allreduce"];
+    mlp_local_sgd: "mlp --train sample:digits --set schedule=constant", ["allreduce:every=3"];
+    mlp_gossip_pairs: "mlp --train sample:digits --set schedule=constant --set optimiser=sgd --set average=0.9", ["gossip:pairs"];
+    mlp_int8: "mlp --train sample:digits --set schedule=constant --transfer int8", ["allreduce"];
     lenet: "lenet --train synth:softmax?columns=256&n=300 --set schedule=constant --set average=0.9", ["allreduce"];
 }

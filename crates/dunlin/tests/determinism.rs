@@ -1,5 +1,5 @@
-//! One algorithm, unchanged, with six lanes gives the same bits on 1, 2 and 3 workers and on every cluster kind,
-//! and the bits of the plain loop that says what lanes mean.
+//! Tests that a run with six lanes is bitwise identical on 1 to 3 workers and every cluster backend, and
+//! equals the serial reference implementation of lanes.
 
 use crate::common::{TinyMf, Trained, clusters, hash, ratings, run, train_on};
 use dunlin::algorithm::serial::Serial;
@@ -17,50 +17,50 @@ fn reference(lanes: usize, epochs: usize) -> (u64, Vec<f64>) {
 }
 
 #[test]
-fn six_lanes_give_the_same_bits_everywhere() {
-    let (wanted, losses) = reference(6, 4);
+fn six_lanes_are_identical_on_every_cluster() {
+    let (expected, losses) = reference(6, 4);
     assert!(losses.iter().all(|loss| loss.is_finite()), "{losses:?}");
-    assert!(losses.windows(2).all(|pair| pair[1] < pair[0]), "the loss falls: {losses:?}");
+    assert!(losses.windows(2).all(|pair| pair[1] < pair[0]), "the loss must decrease: {losses:?}");
     let mut first: Option<Trained> = None;
     for strategy in ["bsp", "allreduce"] {
         for workers in 1..=3 {
             for (name, cluster) in clusters(workers) {
                 let trained = train_on(&cluster, &run("tiny-mf", strategy, workers, 6, 4)).unwrap();
-                let place = format!("{strategy} on {workers} workers, {name}");
-                assert_eq!(trained.hash, wanted, "{place}: tables differ from the plain loop's");
+                let context = format!("{strategy} on {workers} workers, {name}");
+                assert_eq!(trained.hash, expected, "{context}: the tables differ from the serial reference");
                 let first = first.get_or_insert(trained.clone());
-                assert_eq!(trained.losses, first.losses, "{place}: metrics differ");
+                assert_eq!(trained.losses, first.losses, "{context}: metrics differ");
                 let loss = trained.metrics.iter().find(|(name, _)| name == "train_objective").unwrap().1;
-                assert!((loss - losses[3]).abs() < 1e-9 * loss, "{place}: {loss} and {}", losses[3]);
+                assert!((loss - losses[3]).abs() < 1e-9 * loss, "{context}: {loss} and {}", losses[3]);
             }
         }
     }
 }
 
 #[test]
-fn one_lane_is_the_serial_algorithm_whatever_the_strategy() {
-    let (wanted, _) = reference(1, 3);
+fn one_lane_equals_the_serial_algorithm_under_every_strategy() {
+    let (expected, _) = reference(1, 3);
     for strategy in ["bsp", "ssp:2", "essp", "asp", "allreduce"] {
         for (name, cluster) in clusters(1) {
             let trained = train_on(&cluster, &run("tiny-mf", strategy, 1, 1, 3)).unwrap();
-            assert_eq!(trained.hash, wanted, "{strategy}, {name}");
+            assert_eq!(trained.hash, expected, "{strategy}, {name}");
         }
     }
 }
 
 #[test]
-fn dedicated_servers_change_no_bit() {
-    let (wanted, _) = reference(4, 3);
+fn dedicated_servers_give_identical_results() {
+    let (expected, _) = reference(4, 3);
     for servers in 1..=2 {
         for (name, cluster) in clusters(2 + servers) {
             let run = dunlin::run::Run { servers, ..run("tiny-mf", "bsp", 2, 4, 3) };
-            assert_eq!(train_on(&cluster, &run).unwrap().hash, wanted, "{servers} servers, {name}");
+            assert_eq!(train_on(&cluster, &run).unwrap().hash, expected, "{servers} servers, {name}");
         }
     }
 }
 
 #[test]
-fn a_source_is_good_for_one_run_unless_it_is_kept() {
+fn source_is_consumed_unless_reusable() {
     let run = run("tiny-mf", "bsp", 2, 6, 2);
     let trained = |source: &Source| {
         let metrics = |comm: &mut Comm| Ok(train::<TinyMf>(&run, source, comm, &mut ())?.metrics);

@@ -1,4 +1,5 @@
-//! Programs that train by themselves, each a rank: threads here, with connections of their own as if they were alone.
+//! Tests of [`DataParallel`] in user-written training loops. Each rank is a thread with its own connections,
+//! like a separate process.
 
 use dunlin::Result;
 use dunlin::codec::quantization::Format;
@@ -11,29 +12,30 @@ use std::sync::{Arc, Mutex};
 use std::thread::spawn;
 use std::time::Duration;
 
-/// Numbers of a replica: more than ranks, so that each has a part of a centre to look after.
+/// The number of parameters. It exceeds the number of ranks, so that each rank owns a shard of the center
+/// variable.
 const LENGTH: usize = 301;
 
-/// What a rank is drawn to, again and again.
+/// The target of each rank, repeated along the parameters.
 const GOALS: [[f32; 3]; 4] = [[1.0, 0.0, 2.0], [3.0, 1.0, 2.0], [-10.0, 50.0, 7.0], [5.0, 2.0, -1.0]];
 
-/// Gradient descent on the mean of |θ − goal|² / 2 over the ranks, of which rank 2 is lost after `lives` steps.
-fn train(hosts: Hosts, strategy: &str, (steps, lives): (u64, u64)) -> Result<(Vec<f32>, Vec<View>)> {
+/// Runs gradient descent on the mean of |θ − goal|² / 2 over the ranks. Rank 2 fails after `fail_after` steps.
+fn train(hosts: Hosts, strategy: &str, (steps, fail_after): (u64, u64)) -> Result<(Vec<f32>, Vec<View>)> {
     let goal = GOALS[hosts.rank.unwrap()];
     let mut member = DataParallel::join(hosts, &strategy.parse().unwrap(), Format::F32, 3)?;
     let rank = member.id();
     let mut parameters = vec![if rank == 0 { 7.0 } else { 0.0 }; LENGTH];
     member.begin(&mut parameters)?;
-    assert_eq!(parameters, [7.0; LENGTH], "as rank 0 begins");
+    assert_eq!(parameters, [7.0; LENGTH], "all ranks must start with the parameters of rank 0");
     for step in 0..steps {
-        if rank == 2 && step == lives {
-            return Ok(Default::default()); // its end closes all that it had
+        if rank == 2 && step == fail_after {
+            return Ok(Default::default()); // dropping the member closes its connections
         }
         let mut gradient: Vec<f32> = (0..LENGTH).map(|at| parameters[at] - goal[at % 3]).collect();
         member.gradients(&mut parameters, &mut gradient, 8.0)?;
-        parameters.iter_mut().zip(gradient).for_each(|(own, slope)| *own -= 0.1 * slope);
+        parameters.iter_mut().zip(gradient).for_each(|(own, derivative)| *own -= 0.1 * derivative);
         member.stepped(&mut parameters)?;
-        sleep(Duration::from_micros(200)); // letters need time
+        sleep(Duration::from_micros(200)); // give messages time to arrive
     }
     let mean = member.mean(&mut parameters)?;
     let views = member.views().to_vec();
@@ -41,7 +43,7 @@ fn train(hosts: Hosts, strategy: &str, (steps, lives): (u64, u64)) -> Result<(Ve
     Ok((mean, views))
 }
 
-/// What `work` makes of each of four ranks, at these addresses.
+/// Runs `work` on four ranks at the given addresses and returns their results.
 fn ranks<T: Send + 'static>(
     addresses: [&str; 4],
     work: impl Fn(Hosts) -> Result<T> + Copy + Send + 'static,
@@ -57,24 +59,24 @@ fn ranks<T: Send + 'static>(
     ranks.into_iter().map(|rank| rank.join().unwrap()).collect()
 }
 
-fn run(strategy: &'static str, steps: u64, lives: u64) -> Vec<(Vec<f32>, Vec<View>)> {
-    ranks(["127.0.0.1"; 4], move |hosts| train(hosts, strategy, (steps, lives)))
+fn run(strategy: &'static str, steps: u64, fail_after: u64) -> Vec<(Vec<f32>, Vec<View>)> {
+    ranks(["127.0.0.1"; 4], move |hosts| train(hosts, strategy, (steps, fail_after)))
 }
 
-/// True if `mean` is that of what `ranks` are drawn to, but for `near`.
-fn is_near(mean: &[f32], ranks: &[usize], near: f32) -> bool {
-    let apart = mean.iter().zip(goal(ranks).into_iter().cycle()).map(|(own, goal)| (own - goal).abs());
-    apart.fold(0.0, f32::max) < near
+/// Returns whether `mean` is within `tolerance` of the mean target of `ranks`.
+fn is_near(mean: &[f32], ranks: &[usize], tolerance: f32) -> bool {
+    let distances = mean.iter().zip(goal(ranks).into_iter().cycle()).map(|(own, goal)| (own - goal).abs());
+    distances.fold(0.0, f32::max) < tolerance
 }
 
-/// The mean of what `ranks` are drawn to.
+/// Returns the mean target of `ranks`.
 fn goal(ranks: &[usize]) -> [f32; 3] {
     [0, 1, 2].map(|at| ranks.iter().map(|rank| GOALS[*rank][at]).sum::<f32>() / ranks.len() as f32)
 }
 
 #[test]
-fn ranks_agree_in_every_way() {
-    for (strategy, near) in [
+fn ranks_converge_under_every_strategy() {
+    for (strategy, tolerance) in [
         ("allreduce", 1e-4),
         ("allreduce:every=4", 1.0),
         ("gossip:pairs", 3.0),
@@ -85,14 +87,14 @@ fn ranks_agree_in_every_way() {
         let ranks = run(strategy, 200, 200);
         for (mean, views) in &ranks {
             assert_eq!((mean, views.len()), (&ranks[0].0, 1), "{strategy}");
-            assert!(is_near(mean, &[0, 1, 2, 3], near), "{strategy}: {mean:?}");
+            assert!(is_near(mean, &[0, 1, 2, 3], tolerance), "{strategy}: {mean:?}");
         }
     }
 }
 
 #[test]
-fn those_that_are_left_go_on() {
-    for (strategy, near) in [
+fn surviving_ranks_continue() {
+    for (strategy, tolerance) in [
         ("allreduce", 1e-4),
         ("allreduce:every=4", 1.0),
         ("gossip:pairs", 3.0),
@@ -104,29 +106,35 @@ fn those_that_are_left_go_on() {
         ranks.remove(2);
         for (mean, views) in &ranks {
             assert_eq!(mean, &ranks[0].0, "{strategy}");
-            assert!(is_near(mean, &[0, 1, 3], near), "{strategy}: {mean:?}");
+            assert!(is_near(mean, &[0, 1, 3], tolerance), "{strategy}: {mean:?}");
             assert_eq!((&views[1].members[..], views.len()), (&[0, 1, 3][..], 2));
             if strategy == "allreduce" {
-                assert_eq!(views[1].from, 31, "of step 30 its part is missing");
+                assert_eq!(views[1].from, 31, "step 30 must lack the gradient of the failed rank");
             }
         }
     }
 }
 
-/// What becomes of gradients in a rank of several hosts, some of which goes ahead; rank 2 is lost after some steps, or changes its gradient.
-fn go_ahead(hosts: Hosts, (goes, changes, is_lost): (bool, bool, bool)) -> Result<(Vec<u32>, bool)> {
+/// Trains for six steps, and returns the parameter bits and whether overlap is still enabled.
+///
+/// `overlaps` overlaps the gradient reduction, `changes` makes rank 1 modify a gradient that it has already
+/// released, and `fails` makes rank 2 fail in step 3.
+fn train_with_overlap(
+    hosts: Hosts,
+    (overlaps, changes, fails): (bool, bool, bool),
+) -> Result<(Vec<u32>, bool)> {
     let length = 2 * BUCKET_LEN + 7;
     let mut member = DataParallel::join(hosts, &"allreduce".parse()?, Format::F32, 3)?;
     let (rank, mut parameters) = (member.id(), vec![0.0f32; length]);
     member.begin(&mut parameters)?;
     for step in 0..6 {
-        let slope = |at: usize| parameters[at] - ((at * (rank + 3) + step) % 11) as f32 / 7.0;
-        let mut gradient: Vec<f32> = (0..length).map(slope).collect();
+        let derivative = |at: usize| parameters[at] - ((at * (rank + 3) + step) % 11) as f32 / 7.0;
+        let mut gradient: Vec<f32> = (0..length).map(derivative).collect();
         for start in [length - 9, BUCKET_LEN + 3, 7, 0] {
-            if goes {
+            if overlaps {
                 member.ahead(&gradient, start, 3.0)?;
             }
-            if (rank, step, start, is_lost) == (2, 3, 7, true) {
+            if (rank, step, start, fails) == (2, 3, 7, true) {
                 return Ok(Default::default());
             }
         }
@@ -134,8 +142,8 @@ fn go_ahead(hosts: Hosts, (goes, changes, is_lost): (bool, bool, bool)) -> Resul
             gradient[length - 2] += 1.0;
         }
         let samples = member.gradients(&mut parameters, &mut gradient, 3.0)?;
-        assert_eq!(samples, if is_lost && step >= 3 { 9.0 } else { 12.0 }, "step {step}");
-        parameters.iter_mut().zip(gradient).for_each(|(own, slope)| *own -= 0.1 * slope);
+        assert_eq!(samples, if fails && step >= 3 { 9.0 } else { 12.0 }, "step {step}");
+        parameters.iter_mut().zip(gradient).for_each(|(own, derivative)| *own -= 0.1 * derivative);
         member.stepped(&mut parameters)?;
     }
     let goes_ahead = member.goes_ahead(length);
@@ -144,38 +152,41 @@ fn go_ahead(hosts: Hosts, (goes, changes, is_lost): (bool, bool, bool)) -> Resul
 }
 
 #[test]
-fn gradients_that_go_ahead_change_no_bit() {
-    let far = ["127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5"]; // each is called from 127.0.0.1
+fn gradient_overlap_gives_identical_results() {
+    // they look remote, since connections come from 127.0.0.1
+    let remote = ["127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5"];
     for changes in [false, true] {
-        let plain = ranks(["127.0.0.1"; 4], move |hosts| go_ahead(hosts, (false, changes, false)));
-        let ahead = ranks(far, move |hosts| go_ahead(hosts, (true, changes, false)));
-        assert!(ahead.iter().all(|rank| rank.0 == plain[0].0), "changed: {changes}");
+        let plain = ranks(["127.0.0.1"; 4], move |hosts| train_with_overlap(hosts, (false, changes, false)));
+        let ahead = ranks(remote, move |hosts| train_with_overlap(hosts, (true, changes, false)));
+        assert!(ahead.iter().all(|rank| rank.0 == plain[0].0), "gradient modified: {changes}");
         assert_eq!(ahead.iter().map(|rank| rank.1).collect::<Vec<_>>(), [!changes; 4]);
     }
-    let [plain, ahead] = [(["127.0.0.1"; 4], false), (far, true)]
-        .map(|(addresses, goes)| ranks(addresses, move |hosts| go_ahead(hosts, (goes, false, true))));
+    let [plain, ahead] = [(["127.0.0.1"; 4], false), (remote, true)].map(|(addresses, overlaps)| {
+        ranks(addresses, move |hosts| train_with_overlap(hosts, (overlaps, false, true)))
+    });
     for rank in [0, 1, 3] {
         assert!(ahead[rank].0 == plain[0].0 && plain[rank].0 == plain[0].0 && ahead[rank].1);
     }
 }
 
-/// As [`train`], but that rank 2 is gone after 20 steps, comes again as somebody who knows nothing, and all do 150 steps more.
-fn train_on(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View>)> {
+/// Like [`train`], but rank 2 fails after 20 steps and rejoins without any state. All ranks then train for
+/// 150 more steps.
+fn train_with_rejoin(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View>)> {
     let rank = hosts.rank.unwrap();
-    let place = Arc::new(Mutex::new(vec![7.0; LENGTH]));
+    let shared = Arc::new(Mutex::new(vec![7.0; LENGTH]));
     let mut is_new = true;
     loop {
         let own =
             Hosts { rank: Some(rank), token: hosts.token.clone(), ..Hosts::new(hosts.addresses.clone()) };
         let own = Hosts { knocked: Some(|| {}), ..own };
         let member = DataParallel::join(own, &strategy.parse()?, Format::F32, 3)?;
-        let told = place.clone();
+        let state = shared.clone();
         let mut member = member.telling(move || {
-            Ok(told.lock().unwrap().iter().flat_map(|number: &f32| number.to_le_bytes()).collect())
+            Ok(state.lock().unwrap().iter().flat_map(|number: &f32| number.to_le_bytes()).collect())
         });
         let mut parameters = match member.told() {
             None => vec![7.0; LENGTH],
-            Some(told) => told.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect(),
+            Some(state) => state.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect(),
         };
         assert_eq!(parameters.len(), LENGTH);
         loop {
@@ -189,10 +200,10 @@ fn train_on(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View>)> {
             if (rank, is_new, member.steps()) == (2, true, 20) {
                 break;
             }
-            place.lock().unwrap().clone_from(&parameters);
+            shared.lock().unwrap().clone_from(&parameters);
             let mut gradient: Vec<f32> = (0..LENGTH).map(|at| parameters[at] - GOALS[rank][at % 3]).collect();
             member.gradients(&mut parameters, &mut gradient, 8.0)?;
-            parameters.iter_mut().zip(gradient).for_each(|(own, slope)| *own -= 0.1 * slope);
+            parameters.iter_mut().zip(gradient).for_each(|(own, derivative)| *own -= 0.1 * derivative);
             member.stepped(&mut parameters)?;
             sleep(Duration::from_micros(200));
         }
@@ -201,14 +212,14 @@ fn train_on(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View>)> {
 }
 
 #[test]
-fn one_that_comes_later_takes_part() {
-    for (strategy, near) in
+fn late_rank_joins_the_group() {
+    for (strategy, tolerance) in
         [("allreduce", 1e-4), ("allreduce:every=4", 1.0), ("gossip", 20.0), ("easgd:2", 20.0), ("auto", 20.0)]
     {
-        let ranks = ranks(["127.0.0.1"; 4], move |hosts| train_on(hosts, strategy));
+        let ranks = ranks(["127.0.0.1"; 4], move |hosts| train_with_rejoin(hosts, strategy));
         for (mean, views) in &ranks {
             assert_eq!(mean, &ranks[0].0, "{strategy}");
-            assert!(is_near(mean, &[0, 1, 2, 3], near), "{strategy}: {mean:?}");
+            assert!(is_near(mean, &[0, 1, 2, 3], tolerance), "{strategy}: {mean:?}");
             let mut members = views.last().unwrap().members.clone();
             members.sort_unstable();
             assert!(members.len() == 4 && members.starts_with(&[0, 1, 3]) && members[3] > 3, "{members:?}");

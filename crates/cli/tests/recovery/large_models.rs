@@ -1,6 +1,6 @@
 //! Models larger than a frame's head, trained on processes. The reference is a single process, which sends no frames.
 
-use crate::common::{Folder, holds};
+use crate::common::{TestDir, assert_contains};
 use dunlin::comm::Cluster;
 use dunlin::comm::wire::MAX_HEAD;
 use dunlin::run::Run;
@@ -10,26 +10,27 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Returns the saved model and frees its run directory.
-fn take_model(folder: &Folder) -> Vec<u8> {
-    let model = std::fs::read(folder.path("run/model.safetensors")).unwrap();
-    std::fs::remove_dir_all(folder.path("run")).unwrap();
+fn take_model(dir: &TestDir) -> Vec<u8> {
+    let model = std::fs::read(dir.path("run/model.safetensors")).unwrap();
+    std::fs::remove_dir_all(dir.path("run")).unwrap();
     model
 }
 
 fn checkpoints_resumes_and_saves(arguments: &str) {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     // The generators have no non-negative features, which nmf needs.
     let row = |row: usize| {
         String::from_iter((1..=300).map(|at| format!(" {}:{}", 100 * at - row, 1 + at * row % 7)))
     };
-    folder.write("counts.svm", String::from_iter((0..100).map(|at| format!("0{}\n", row(at)))));
+    dir.write("counts.svm", String::from_iter((0..100).map(|at| format!("0{}\n", row(at)))));
     let train = format!("train {arguments} --lanes 2 --out run --quiet");
-    folder.say(&format!("{train} --epochs 2")).exits(0);
-    let expected = take_model(&folder);
+    dir.run_line(&format!("{train} --epochs 2")).assert_exit(0);
+    let expected = take_model(&dir);
     assert!(expected.len() > MAX_HEAD, "the model has only {} bytes", expected.len());
-    folder.say(&format!("{train} --epochs 1 --checkpoint-epochs 1 --workers 2 --cluster processes")).exits(0);
-    folder.say("train --out run --resume --epochs 2 --quiet").exits(0);
-    assert!(take_model(&folder) == expected, "{arguments}: the models differ");
+    dir.run_line(&format!("{train} --epochs 1 --checkpoint-epochs 1 --workers 2 --cluster processes"))
+        .assert_exit(0);
+    dir.run_line("train --out run --resume --epochs 2 --quiet").assert_exit(0);
+    assert!(take_model(&dir) == expected, "{arguments}: the models differ");
 }
 
 const USERS: &str = "synth:mf?users=80000&items=50&n=240000";
@@ -73,20 +74,21 @@ fn epinions_survives_a_killed_worker() {
     let Some(data) = candidates.find(|path| path.is_dir()) else {
         return eprintln!("SKIPPED: Epinions on processes: ../shared/data/epinions is absent");
     };
-    let folder = Folder::new();
-    std::os::unix::fs::symlink(data, folder.path("epinions")).unwrap();
+    let dir = TestDir::new();
+    std::os::unix::fs::symlink(data, dir.path("epinions")).unwrap();
     for model in ["mf", "implicit"] {
         let train = format!("train {model} --train epinions --set rank=4 --lanes 4 --epochs 3 --out run");
-        let result = || (folder.say("recommend run 1 2 22166").exits(0).out, take_model(&folder));
-        folder.say(&train).exits(0);
+        let result = || (dir.run_line("recommend run 1 2 22166").assert_exit(0).out, take_model(&dir));
+        dir.run_line(&train).assert_exit(0);
         let expected = result();
         for workers in [2, 4] {
-            let mut running = folder
-                .begin(&format!("{train} --cluster processes --workers {workers} --checkpoint-epochs 1"));
-            let victim = running.until_children(workers - 1)[0];
-            running.until("a checkpoint", |_| dunlin::checkpoint::last(&folder.path("run")));
+            let mut running = dir.start_line(&format!(
+                "{train} --cluster processes --workers {workers} --checkpoint-epochs 1"
+            ));
+            let victim = running.wait_for_children(workers - 1)[0];
+            running.wait_for("a checkpoint", |_| dunlin::checkpoint::last(&dir.path("run")));
             kill_process(victim, Signal::KILL).unwrap();
-            holds(&running.end().exits(0).err, "from checkpoint epochs-");
+            assert_contains(&running.wait().assert_exit(0).err, "from checkpoint epochs-");
             assert!(result() == expected, "{model} differs on {workers} processes");
         }
     }
@@ -94,19 +96,19 @@ fn epinions_survives_a_killed_worker() {
 
 #[test]
 fn a_worker_may_fail_while_the_model_is_saved() {
-    let folder = Folder::new();
+    let dir = TestDir::new();
     let train = format!("train mf --train {USERS} --lanes 2 --epochs 1 --checkpoint-seconds 0 --out run");
-    folder.say(&train).exits(0);
-    let expected = take_model(&folder);
-    let mut running = folder.begin(&format!("{train} --workers 2 --cluster processes"));
-    let victim = running.until_children(1)[0];
-    running.until("the first output file", |_| {
-        let mut files = std::fs::read_dir(folder.path("run")).ok()?.flatten();
+    dir.run_line(&train).assert_exit(0);
+    let expected = take_model(&dir);
+    let mut running = dir.start_line(&format!("{train} --workers 2 --cluster processes"));
+    let victim = running.wait_for_children(1)[0];
+    running.wait_for("the first output file", |_| {
+        let mut files = std::fs::read_dir(dir.path("run")).ok()?.flatten();
         files.find(|file| file.file_name().to_string_lossy().contains(".tsv"))
     });
     kill_process(victim, Signal::KILL).unwrap();
-    running.end().exits(0);
-    assert!(take_model(&folder) == expected, "the models differ");
+    running.wait().assert_exit(0);
+    assert!(take_model(&dir) == expected, "the models differ");
 }
 
 #[test]

@@ -1,0 +1,48 @@
+//! Tests of `--transfer` and `--bandwidth` in flags, run files, reports and errors.
+
+use crate::common::{TestDir, dunlin};
+
+const DATA: &str = "synth:mf?users=300&items=200&n=20000";
+
+#[test]
+fn quantization_halves_bytes_and_bandwidth_use_is_reported() {
+    let dir = TestDir::new();
+    let mf = format!("train mf --train {DATA} --cluster sim:3 --epochs 4 --quiet");
+    let update_bytes = |flags: &str| {
+        let output = dunlin(&dir, &format!("{mf} --json {flags}")).assert_exit(0);
+        let object: serde_json::Value = serde_json::from_str(output.out.lines().last().unwrap()).unwrap();
+        (
+            object["report"]["update_bytes"][1].as_f64().unwrap(),
+            object["transfer"].as_str().unwrap().to_string(),
+        )
+    };
+    let (full, half) = (update_bytes("--strategy ssp:2"), update_bytes("--strategy ssp:2 --transfer f16"));
+    assert_eq!((&*full.1, &*half.1), ("f32", "f16"));
+    assert!(half.0 < 0.55 * full.0, "{} of {} bytes", half.0, full.0);
+
+    let keys = ["model = \"mf\"", "strategy = \"ssp:2\"", "transfer = \"bf16\"", "bandwidth = \"20MB/s\""];
+    dir.write("run.toml", keys.join("\n"));
+    let output =
+        dunlin(&dir, &format!("{} --out run", mf.replace("train mf", "train run.toml"))).assert_exit(0);
+    assert!(output.out.contains(" early, ") && output.out.contains("% of the budget used"), "{}", output.out);
+    let shown = dunlin(&dir, "show run").assert_exit(0);
+    for text in ["update compression           bf16", "20.0 MB/s per worker", "% of the budget used"] {
+        assert!(shown.out.contains(text), "{text}: {}", shown.out);
+    }
+}
+
+#[test]
+fn unsupported_communication_options_are_rejected() {
+    let dir = TestDir::new();
+    let assert_rejected = |flags: &str, message: &str| {
+        let output = dunlin(&dir, &format!("train mf --train {DATA} {flags}")).assert_exit(2);
+        assert!(output.err.contains(message), "{flags}: {}", output.err);
+    };
+    assert_rejected("--workers 2 --strategy bsp --bandwidth 5MB/s", "none may arrive early");
+    assert_rejected("--workers 2 --strategy ssp --bandwidth 5MB", "such as 50MB/s");
+    assert_rejected("--lanes 2 --strategy ssp --bandwidth 5MB/s", "no other worker to send updates to");
+    assert_rejected("--workers 2 --strategy ssp --transfer bf8", "expected f32, bf16 or f16");
+    assert_rejected("--workers 2 --strategy ssp --transfer bf16,itms=f32", "did you mean items?");
+    assert_rejected("--workers 2 --strategy rotation --transfer bf16", "rotation sends the rows themselves");
+    assert_rejected("--strategy bsp --transfer bf16", "a single lane sends no updates");
+}

@@ -1,0 +1,152 @@
+//! Tests of recovery from worker failures. Under deterministic strategies, the result must be bitwise
+//! identical to a run without failures.
+
+mod large_models;
+
+use crate::common::{RunningProcess, TestDir, addresses};
+use dunlin::comm::time::sleep;
+use rustix::process::{Signal, kill_process};
+use std::time::Duration;
+
+const RUN: &str =
+    "train mf --train synth:mf?n=3000&users=200&items=50 --lanes 6 --set rate=0.001 --epochs 24";
+const SLOW: &str = "--slow random:1:10 --checkpoint-epochs 1";
+
+/// Returns the model of a run without failures.
+fn undisturbed(dir: &TestDir, strategy: &str) -> Vec<u8> {
+    dir.run_line(&format!("{RUN} --strategy {strategy} --quiet --out {strategy}")).assert_exit(0);
+    std::fs::read(dir.path(strategy).join("model.safetensors")).unwrap()
+}
+
+/// Kills the process of `rank` once the run has logged `epoch`.
+fn kill(running: &mut RunningProcess, epoch: usize, rank: usize) {
+    running.wait_for_stderr(&format!("epoch {epoch:>4} "));
+    let children = running.wait_for_children(2);
+    kill_process(children[rank - 1], Signal::KILL).unwrap();
+}
+
+#[test]
+fn killed_worker_is_replaced() {
+    let dir = TestDir::new();
+    for strategy in ["bsp", "allreduce", "rotation"] {
+        let model = undisturbed(&dir, strategy);
+        let line = format!("{RUN} {SLOW} --strategy {strategy} --workers 3 --cluster processes --out killed");
+        let mut running = dir.start_line(&line);
+        [(4, 1), (11, 2), (18, 1)].into_iter().for_each(|(epoch, rank)| kill(&mut running, epoch, rank));
+        let output = running.wait().assert_exit(0);
+        let message = "recovering with a replacement process, from checkpoint epochs-0000";
+        assert_eq!(output.err.matches(message).count(), 3, "{output}");
+        assert_eq!(std::fs::read(dir.path("killed/model.safetensors")).unwrap(), model, "{output}");
+        let shown = dir.run_line("show killed").assert_exit(0);
+        assert_eq!(shown.out.matches("recovered from").count(), 3, "{shown}");
+        std::fs::remove_dir_all(dir.path("killed")).unwrap();
+    }
+}
+
+#[test]
+fn nondeterministic_strategies_recover() {
+    let dir = TestDir::new();
+    for strategy in ["ssp:2", "asp", "rotation:async"] {
+        let run = RUN.replace("--epochs 24", "--epochs 12");
+        let line =
+            format!("{run} {SLOW} --strategy {strategy} --eval-every 1 --workers 3 --cluster processes");
+        let mut running = dir.start_line(&format!("{line} --out {}", strategy.replace(':', "-")));
+        kill(&mut running, 6, 2);
+        let output = running.wait().assert_exit(0);
+        assert!(output.err.contains("recovering with a replacement process"), "{output}");
+        assert!(output.out.contains("train_rmse"), "{output}");
+    }
+}
+
+/// Replica strategies recover from the state of the surviving workers, without a checkpoint.
+#[test]
+fn neural_network_lanes_recover_from_their_current_state() {
+    let dir = TestDir::new();
+    let run = "train mlp --train synth:softmax?n=4000&columns=20&classes=3 --lanes 6 --epochs 12 --set hidden=32 --set batch=96";
+    for strategy in ["allreduce", "allreduce:every=8", "gossip", "gossip:pairs", "easgd", "downpour", "auto"]
+    {
+        let reference =
+            dir.run_line(&format!("{run} --strategy {strategy} --out alone --json")).assert_exit(0).json();
+        let line = format!("{run} --slow random:1:6 --strategy {strategy} --workers 3 --cluster processes");
+        let mut running = dir.start_line(&format!("{line} --eval-every 1 --out killed --json"));
+        for count in 1..=2 {
+            let children = running.wait_for_children(2);
+            sleep(Duration::from_millis(400));
+            kill_process(children[count - 1], Signal::KILL).unwrap();
+            running.wait_for("the recovery message", |running| {
+                (running.stderr().matches("; recovering ").count() == count).then_some(())
+            });
+        }
+        let output = running.wait().assert_exit(0);
+        assert_eq!(
+            output.err.matches("with a replacement process, from the current state").count(),
+            2,
+            "{strategy}: {output}"
+        );
+        let model = |name: &str| std::fs::read(dir.path(name).join("model.safetensors")).unwrap();
+        assert!(strategy != "allreduce" || model("killed") == model("alone"), "{output}");
+        let accuracy = |run: &serde_json::Value| run["metrics"]["train_accuracy"].as_f64().unwrap();
+        let both = (accuracy(&output.json()), accuracy(&reference));
+        assert!(both.0 > both.1 - 0.05, "{strategy}: {both:?}");
+        ["alone", "killed"].into_iter().for_each(|name| std::fs::remove_dir_all(dir.path(name)).unwrap());
+    }
+}
+
+#[test]
+fn recovery_works_without_a_run_directory() {
+    let dir = TestDir::new();
+    let line = format!("{RUN} --slow random:1:10 --strategy bsp --workers 3 --cluster processes --json");
+    let mut running = dir.start_line(&line);
+    let children = running.wait_for_children(2);
+    sleep(Duration::from_millis(300));
+    kill_process(children[1], Signal::KILL).unwrap();
+    let output = running.wait().assert_exit(0);
+    assert!(output.err.contains("from the start, because there is no checkpoint yet"), "{output}");
+    let reference = dir.run_line(&format!("{RUN} --strategy bsp --json")).assert_exit(0).json();
+    assert_eq!(output.json()["metrics"], reference["metrics"]);
+}
+
+/// Two of four hosts fail at the same time, and one rejoins.
+#[test]
+fn hosts_fail_and_rejoin() {
+    let dir = TestDir::new();
+    let model = undisturbed(&dir, "rotation");
+    dir.write("hosts.txt", addresses(4).join("\n"));
+    let slow = "--slow random:1:40 --checkpoint-epochs 1";
+    let line = format!("{RUN} {slow} --strategy rotation --cluster hosts:hosts.txt --out left");
+    let start_rank = |rank: usize| dir.start_line(&format!("{line} --rank {rank}"));
+    let [mut first, failed, other, also_failed] = [0, 1, 2, 3].map(start_rank);
+    first.wait_for_stderr("epoch    5 ");
+    [&failed, &also_failed].into_iter().for_each(|host| host.signal(Signal::KILL));
+    first.wait_for_stderr("hosts:hosts.txt 2 workers");
+    first.wait_for_stderr("epoch   10 ");
+    let rejoined = dir.start_line(&line); // without --rank, it takes a free one
+    first.wait_for_stderr("hosts:hosts.txt 3 workers");
+    let first = first.wait().assert_exit(0);
+    let [other, rejoined] = [other.wait().assert_exit(0), rejoined.wait().assert_exit(0)];
+    assert!(
+        other.err.contains("recovering with the surviving workers") && rejoined.err.contains("rank 0 has"),
+        "{other}"
+    );
+    assert!(first.err.contains("cluster membership changed"), "{first}");
+    assert_eq!(std::fs::read(dir.path("left/model.safetensors")).unwrap(), model, "{first}");
+}
+
+#[test]
+fn repeated_worker_failures_abort_the_run() {
+    let dir = TestDir::new();
+    let line = format!("{RUN} --slow random:1:50 --strategy bsp --workers 3 --cluster processes --quiet");
+    let mut running = dir.start_line(&line);
+    for count in 1..=6 {
+        let children = running.wait_for_children(2);
+        sleep(Duration::from_millis(200));
+        kill_process(children[0], Signal::KILL).unwrap();
+        if count <= 5 {
+            running.wait_for("the recovery message", |running| {
+                (running.stderr().matches("; recovering ").count() == count).then_some(())
+            });
+        }
+    }
+    let output = running.wait().assert_exit(4).assert_error(&["failed: its connection closed"]);
+    assert!(output.err.contains("giving up after 5 restarts without progress"), "{output}");
+}
