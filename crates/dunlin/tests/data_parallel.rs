@@ -132,7 +132,7 @@ fn train_with_overlap(
         let mut gradient: Vec<f32> = (0..length).map(derivative).collect();
         for start in [length - 9, BUCKET_LEN + 3, 7, 0] {
             if overlaps {
-                member.ahead(&gradient, start, 3.0)?;
+                member.reduce_finished(&gradient, start, 3.0)?;
             }
             if (rank, step, start, fails) == (2, 3, 7, true) {
                 return Ok(Default::default());
@@ -146,7 +146,7 @@ fn train_with_overlap(
         parameters.iter_mut().zip(gradient).for_each(|(own, derivative)| *own -= 0.1 * derivative);
         member.stepped(&mut parameters)?;
     }
-    let goes_ahead = member.goes_ahead(length);
+    let goes_ahead = member.can_overlap(length);
     member.leave()?;
     Ok((parameters.into_iter().map(f32::to_bits).collect(), goes_ahead))
 }
@@ -181,10 +181,10 @@ fn train_with_rejoin(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View
         let own = Hosts { knocked: Some(|| {}), ..own };
         let member = DataParallel::join(own, &strategy.parse()?, Format::F32, 3)?;
         let state = shared.clone();
-        let mut member = member.telling(move || {
+        let mut member = member.with_state_provider(move || {
             Ok(state.lock().unwrap().iter().flat_map(|number: &f32| number.to_le_bytes()).collect())
         });
-        let mut parameters = match member.told() {
+        let mut parameters = match member.take_received_state() {
             None => vec![7.0; LENGTH],
             Some(state) => state.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect(),
         };

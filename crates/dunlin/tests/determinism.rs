@@ -70,6 +70,6 @@ fn source_is_consumed_unless_reusable() {
     let first = trained(&source).unwrap();
     let error = trained(&source).unwrap_err().to_string();
     assert!(error.contains("create a new source for each run, or make it reusable"), "{error}");
-    let kept = Source::new(ratings(), None).kept();
+    let kept = Source::new(ratings(), None).reusable();
     assert_eq!([trained(&kept).unwrap(), trained(&kept).unwrap()], [first.clone(), first]);
 }

@@ -95,7 +95,7 @@ fn assert_conserves(
     formats: &[Format],
 ) {
     let (name, rest) = strategy.split_once(':').map_or((strategy, None), |(name, rest)| (name, Some(rest)));
-    let make = || ReplicaSpec::parse(name, rest).unwrap().unwrap().agree();
+    let make = || ReplicaSpec::parse(name, rest).unwrap().unwrap().build();
     for (format, seed) in formats.iter().flat_map(|format| (0..12).map(move |seed| (*format, seed))) {
         let (lanes, steps) = (2 + seed as usize % 5, 16);
         let weighted = std::sync::Mutex::new(vec![0.0; LENGTH]);
