@@ -134,7 +134,7 @@ fn invalid_input_is_rejected_in_one_line() {
         ("sample:p3", "minus.csv", &["minus.csv:3: dollars_per_hour `-2`", "from 0"]),
         ("sample:p3", "bytes.csv", &["bytes.csv", "no text"]),
         ("sample:p3", "empty.csv", &["empty.csv: no rows", "seconds (or date),zone"]),
-        ("sample:p3", "two.csv", &["zones a, b", "does not say where its machines stand"]),
+        ("sample:p3", "two.csv", &["zones a, b", "the trace has no zones"]),
         ("events.csv", "two.csv", &["zone c of the trace has no price", "a, b"]),
     ];
     for (trace, file, parts) in prices {
@@ -144,11 +144,11 @@ fn invalid_input_is_rejected_in_one_line() {
         ("--objective fast", &["objective fast", "samples, dollars"]),
         ("--objective dollars:-1", &["objective dollars:-1", "above 0"]),
         ("--objective deadline:1e6", &["objective deadline:1e6", "deadline:SAMPLES@HOURS"]),
-        ("--objective deadline:1e6@2", &["a deadline after 2 h", "the trace has 1.00 h"]),
+        ("--objective deadline:1e6@2", &["the deadline is at 2 h", "the trace has 1.00 h"]),
         ("--draws 5", &["'5' for --draws", "--objective deadline"]),
         ("--objective deadline:1e6@1 --draws 10001", &["'10001' for --draws", "at most 10000"]),
-        ("--gpus 0", &["0 GPUs in a machine", "1 to 64"]),
-        ("--gpus 65", &["65 GPUs in a machine", "1 to 64"]),
+        ("--gpus 0", &["0 GPUs per machine", "1 to 64"]),
+        ("--gpus 65", &["65 GPUs per machine", "1 to 64"]),
     ];
     for (more, parts) in settings {
         dunlin(&dir, &format!("spot replay sample:p3 --model bert --minutes 60 {more}"))

@@ -160,9 +160,9 @@ fn invalid_traces_are_rejected_in_one_line() {
         .write("bytes", b"\xff\xfe\x00\x01{[,\n");
     let traces: [(&str, &[&str]); 7] = [
         ("unsorted.csv", &["unsorted.csv:2", "4 ms comes after 5 ms"]),
-        ("twice.csv", &["twice.csv:2", "`a`", "there already"]),
+        ("twice.csv", &["twice.csv:2", "`a`", "already present"]),
         ("before.csv", &["before.csv:1", "`-5`"]),
-        ("unknown.csv", &["unknown.csv:1", "`a`", "not there"]),
+        ("unknown.csv", &["unknown.csv:1", "`a`", "not present"]),
         ("empty.csv", &["empty.csv: no rows"]),
         ("many.csv", &["many.csv:2", "5000 machines", "at most 4096"]),
         ("bytes", &["bytes:1", "no rows"]),

@@ -159,7 +159,7 @@ def test_an_expensive_worker_is_released_and_billed(hosts: Hosts, expected: list
     ledger.write_text(ledger.read_text().replace('"to":"1x1"', '"to":"7x1"'))
     forged = hosts.audit()
     assert forged.returncode == 1
-    assert "has a decision for 7x1" in forged.stderr
+    assert "records a decision for 7x1" in forged.stderr
 
 
 def test_a_leader_without_workers_waits_for_them(hosts: Hosts, expected: list[str]) -> None:
