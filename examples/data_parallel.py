@@ -1,6 +1,6 @@
 """Train a PyTorch model on several processes with your own training loop.
 
-Run with: dunlin run -n 2 --least 1 --replace -- python data_parallel.py
+Run with: dunlin run -n 2 --min-workers 1 --replace -- python data_parallel.py
 
 If a process other than rank 0 is killed, training continues and the launcher replaces it.
 """
