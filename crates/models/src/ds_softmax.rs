@@ -1,29 +1,40 @@
-//! Doubly separable multinomial logistic regression (DS-MLR, Raman et al. 2019): softmax regression with many classes,
-//! data and model both cut up.
+//! Doubly separable multinomial logistic regression (DS-MLR, Raman et al. 2019): softmax regression for many
+//! classes, with both the data and the model partitioned.
 //!
 //! ```text
 //! F(W) = C Σ_i [ln Σ_k exp(w_k·x_i) − w_{y_i}·x_i] + ½ Σ_k ‖w_k‖²
 //! ```
 //!
-//! the objective of [`crate::softmax`], with the same optimum. Under `rotation` rows of data stay with their lane and
-//! blocks of classes go round; a lane sees all classes once a lap, a block at a time. With one lane all classes are at
-//! hand.
+//! The objective and its optimum are those of [`crate::softmax`]. Under `rotation`, data rows stay on their
+//! lane while blocks of classes rotate between lanes. A lane holds one class block at a time, the *resident*
+//! classes, and visits every block once per epoch. With one lane, all classes are resident.
 //!
-//! Three solvers. `newton` (`linear/primal.rs`) takes quasi-Newton steps that know the curvature of the data, so that features may
-//! have any units; it needs all classes and rows at hand, so one lane. `dual` is dual ascent on (row, block of classes), and the dual objective bounds the distance to
-//! the optimum. With one lane it never falls (`ds_softmax/dual.rs`); with more, mass moves between blocks of classes by
-//! an augmented Lagrangian, safeguarded against steps too long (`ds_softmax/reserve.rs`). `stochastic` is the paper's
-//! method: gradient steps on f(W, b) = Σ_i Σ_k exp(w_k·x_i + b_i) − b_i − w_{y_i}·x_i, with b_i = −ln Σ_k exp(w_k·x_i)
-//! exact once a lap, from sums that were taken as blocks came by.
+//! # Solvers
 //!
-//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which its
-//! `auto` prefers (`linear/selection.rs`), and has an intercept by default.
+//! - `newton` (`linear/primal.rs`): a quasi-Newton method that uses the curvature of the data, so features
+//!   can have any scale. It needs all classes and rows together, and therefore a single lane.
+//! - `dual` (`ds_softmax/dual.rs`): dual ascent on one (row, class block) pair at a time. The duality gap
+//!   bounds the distance from the optimum. On one lane the dual objective never decreases.
+//! - `stochastic`: the method of the paper. It takes gradient steps on f(W, b) = Σ_i Σ_k exp(w_k·x_i + b_i) −
+//!   b_i − w_{y_i}·x_i, and sets b_i = −ln Σ_k exp(w_k·x_i) once per epoch from sums collected during the
+//!   visits.
+//!
+//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
+//! (`linear/plbfgs.rs`), which its `auto` prefers (`linear/selection.rs`), and has an intercept by default.
+//!
+//! # Dual ascent on several lanes
+//!
+//! Probability mass has to move between class blocks that are never resident together. On several lanes,
+//! `dual` is therefore an augmented Lagrangian method with a reserve class in each lane
+//! (`ds_softmax/reserve.rs`), not an ascent on pairs of class blocks. As a result, the number of passes grows
+//! only slowly with the number of lanes, but the dual objective is no longer proven to increase. It remains a
+//! valid lower bound, and a safeguard shortens multiplier steps that are too long.
 
 mod details;
 mod dual;
+mod evaluate;
 mod local;
 mod reserve;
-mod seen;
 mod settings;
 mod stochastic;
 #[cfg(test)]
@@ -44,8 +55,8 @@ use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
-use reserve::Prices;
-use seen::{finish, macro_f1, nothing};
+use evaluate::{finish, initial_statistics, macro_f1};
+use reserve::MultiplierUpdate;
 pub use settings::{Config, Solver};
 use tile::Tile;
 
@@ -59,9 +70,8 @@ pub struct DsSoftmax {
     /// Never [`Bias::Auto`].
     bias: Bias,
     rows: usize,
-    /// There are the tables of `newton`.
-    may_search: bool,
-    /// Columns of the data.
+    /// Whether the plan includes the working tables of `newton`.
+    has_newton_tables: bool,
     features: usize,
     classes: usize,
     isa: Isa,
@@ -69,23 +79,25 @@ pub struct DsSoftmax {
     plbfgs: Option<Plbfgs>,
 }
 
-/// Number of the table of weights: (classes, features + bias).
+/// Index of the weight table, which has shape (classes, features + bias).
 pub const WEIGHTS: usize = 0;
 
-/// What is wrong where the first pass of all leaves the weights at zero.
-const STUCK: &str = "no weight has moved after the first pass: single precision cannot hold its steps";
+/// The error cause reported when the first pass leaves all weights at zero.
+const NO_PROGRESS: &str =
+    "no weight changed in the first pass, because the steps are too small for single precision";
 
 impl DsSoftmax {
-    /// A stochastic step reads all classes of a feature.
+    /// Returns the plan. The stochastic solver decays every weight, so it is not confined to the features in
+    /// a lane's data.
     fn plan(&self) -> Plan {
         let weights = TableSpec::new("weights", self.classes, self.width()).axis(Axis::Output);
         if let Some(solver) = &self.plbfgs {
             return Plan::new(solver.tables(weights));
         }
         let tables =
-            if self.may_search { self.problem().tables(weights, self.width()) } else { vec![weights] };
+            if self.has_newton_tables { self.problem().tables(weights, self.width()) } else { vec![weights] };
         let tile = self.width() as f64 * self.classes as f64 / 2.0;
-        let local_bytes = 4.0 * (self.rows as f64 * (self.classes + 4 + seen::FIELDS) as f64 + tile);
+        let local_bytes = 4.0 * (self.rows as f64 * (self.classes + 4 + evaluate::FIELDS) as f64 + tile);
         Plan {
             local_bytes,
             keeps_to_its_features: self.config.solver != Solver::Stochastic,
@@ -93,40 +105,49 @@ impl DsSoftmax {
         }
     }
 
-    /// Weights of a class.
+    /// Returns the number of weights per class.
     fn width(&self) -> usize {
         self.features + usize::from(self.config.bias)
     }
 
-    /// The column of the bias.
+    /// Returns the column of the intercept, if there is one.
     fn bias(&self) -> Option<usize> {
-        self.bias.is_there().then_some(self.features)
+        self.bias.is_enabled().then_some(self.features)
     }
 
-    fn diverged(&self, unit: &Unit, what: &str) -> Error {
+    fn diverged(&self, unit: &Unit, cause: &str) -> Error {
         let advice = match self.config.solver {
             Solver::Stochastic => "lower `rate`",
             _ => "scale the features down or lower `c`",
         };
         Error::Diverged(format!(
-            "ds-softmax: block {} in epoch {}: {what}; {advice}",
+            "ds-softmax: block {} in epoch {}: {cause}; {advice}",
             unit.block.id, unit.epoch
         ))
     }
 
-    /// What `newton` minimises.
+    /// Returns the problem that `newton` solves.
     fn problem(&self) -> primal::Problem<CrossEntropy> {
         let (c, columns, isa) = (self.config.c, self.classes, self.isa);
         let (bias, rows) = (self.bias, self.rows);
-        primal::Problem { model: "ds-softmax", c, loss: CrossEntropy, columns, bias, rows, turned: true, isa }
+        primal::Problem {
+            model: "ds-softmax",
+            c,
+            loss: CrossEntropy,
+            columns,
+            bias,
+            rows,
+            is_transposed: true,
+            isa,
+        }
     }
 
-    /// True if the work is that of `newton`: one lane has all rows, and all classes at hand.
-    fn searches(&self, unit: &Unit) -> bool {
-        unit.lanes == 1 && unit.visits == 1 && self.may_search
+    /// Returns whether this unit runs `newton`, which requires one lane with all rows and all classes.
+    fn uses_newton(&self, unit: &Unit) -> bool {
+        unit.lanes == 1 && unit.visits == 1 && self.has_newton_tables
     }
 
-    /// The weights of classes `first..first + classes`, turned over.
+    /// Returns the weights of classes `first..first + classes`, transposed into a tile.
     fn tile(&self, params: &Params, first: usize, classes: usize) -> Tile {
         let weights = params.table::<f32>(WEIGHTS);
         let stride = weights.stride();
@@ -139,7 +160,7 @@ impl DsSoftmax {
     fn dual_visit(&self, unit: &Unit, params: &mut Params, local: &mut Local) -> Result<()> {
         let Some((rows, labels)) = Rows::new(unit.block) else { return Ok(()) };
         if unit.visit == 0 {
-            self.move_prices(unit.block, local);
+            self.update_multipliers(unit.block, local);
         }
         let Some(part) = local.parts.get_mut(unit.row_block).filter(|part| part.classes > 0) else {
             return Ok(());
@@ -169,15 +190,15 @@ impl DsSoftmax {
             tile: &mut tile,
             bias: self.bias(),
             c: self.config.c as f32,
-            least_move: (0.05 * self.config.tolerance / self.classes.div_ceil(16) as f64) as f32,
+            min_change: (0.05 * self.config.tolerance / self.classes.div_ceil(16) as f64) as f32,
         };
         let is_stuck = match run_wide(self.isa, pass) {
-            None => return Err(self.diverged(unit, "scores are no finite numbers")),
-            // All duals start one step from where they are wanted.
+            None => return Err(self.diverged(unit, "the scores are not finite")),
+            // The initial dual variables are never optimal, so the first pass must change the weights.
             Some(moved) => !moved && (unit.epoch, unit.visit) == (0, 0),
         };
         if is_stuck && tile.flat().iter().all(|weight| *weight == 0.0) {
-            return Err(self.diverged(unit, STUCK));
+            return Err(self.diverged(unit, NO_PROGRESS));
         }
         let mut weights = params.table_mut::<f32>(WEIGHTS);
         let stride = weights.stride();
@@ -188,11 +209,11 @@ impl DsSoftmax {
         Ok(())
     }
 
-    /// Between two laps.
-    fn move_prices(&self, block: &Block, local: &mut Local) {
+    /// Updates the Lagrange multipliers between epochs, unless the safeguard holds them fixed.
+    fn update_multipliers(&self, block: &Block, local: &mut Local) {
         let (Some(reserve), Some((rows, _))) = (&mut local.reserve, Rows::new(block)) else { return };
-        if reserve.look() {
-            run_at(self.isa, Prices { rows, reserve, bias: self.bias() });
+        if reserve.check_residual() {
+            run_at(self.isa, MultiplierUpdate { rows, reserve, bias: self.bias() });
         }
     }
 }
@@ -206,9 +227,9 @@ impl BaseConfig for Config {
 }
 
 impl Build<DsSoftmax> for Extended<Config> {
-    fn build(&self, at: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
+    fn build(&self, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
         let bias = if self.is_bias_auto && !self.is_legacy { Bias::Auto } else { self.base.bias.into() };
-        let (config, shape) = (&Config { bias: bias.is_there(), ..self.base.clone() }, at.shape);
+        let (config, shape) = (&Config { bias: bias.is_enabled(), ..self.base.clone() }, context.shape);
         let usage = |text: String| Err(Error::Usage(format!("ds-softmax: {text}")));
         check("ds-softmax", config.c, config.tolerance, shape)?;
         if !(1..=100).contains(&config.passes) {
@@ -220,10 +241,10 @@ impl Build<DsSoftmax> for Extended<Config> {
         let (rows, features, classes) = (shape.rows, shape.columns, shape.classes.len());
         let width = features + usize::from(config.bias);
         let objective = self.objective("ds-softmax", plbfgs::Loss::Softmax, config.c, bias);
-        let plbfgs = self.select(objective, config.solver == Solver::Auto, at)?.map(Plbfgs::transposed);
-        let may_search = match config.solver {
-            Solver::Auto if plbfgs.is_some() || (at.lanes > 1 && !self.is_legacy) => false,
-            Solver::Auto => primal::suits(width, classes, config.c, shape),
+        let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?.map(Plbfgs::transposed);
+        let has_newton_tables = match config.solver {
+            Solver::Auto if plbfgs.is_some() || (context.lanes > 1 && !self.is_legacy) => false,
+            Solver::Auto => primal::is_suitable(width, classes, config.c, shape),
             solver => solver == Solver::Newton,
         };
         if config.solver == Solver::Newton {
@@ -231,13 +252,13 @@ impl Build<DsSoftmax> for Extended<Config> {
         }
         let bias = match bias {
             // A column of ones would dominate such rows and stall the reserve. Its weights stay in the table, at zero.
-            Bias::Auto if at.lanes > 1 && is_normalized_text(shape) => Bias::None,
-            _ => bias.with("ds-softmax", may_search || plbfgs.is_some())?,
+            Bias::Auto if context.lanes > 1 && is_normalized_text(shape) => Bias::None,
+            _ => bias.resolve("ds-softmax", has_newton_tables || plbfgs.is_some())?,
         };
         let model = DsSoftmax {
             config: config.clone(),
             rows,
-            may_search,
+            has_newton_tables,
             features,
             classes,
             isa: isa::level(),
@@ -245,9 +266,10 @@ impl Build<DsSoftmax> for Extended<Config> {
             bias,
         };
         if config.solver == Solver::Stochastic && config.rate * model.lambda() >= 1.0 {
-            let least = config.rate / rows.max(1) as f64;
+            let min_c = config.rate / rows.max(1) as f64;
             return usage(format!(
-                "rate = {} overshoots zero by the penalty alone; allowed with it: c above {least:e}",
+                "rate = {} is so large that the penalty alone overshoots zero; lower it, or use c above \
+                 {min_c:e}",
                 config.rate
             ));
         }
@@ -261,19 +283,19 @@ impl Algorithm for DsSoftmax {
     type Config = Config;
     type Local = Local;
 
-    fn new(config: &Config, at: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
-        Extended::from(config).build(at)
+    fn new(config: &Config, context: &TrainingContext) -> Result<(DsSoftmax, Plan)> {
+        Extended::from(config).build(context)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
-        let found = Rows::new(unit.block);
-        let mut local = match (local, found) {
+        let labeled_rows = Rows::new(unit.block);
+        let mut local = match (local, labeled_rows) {
             (Some(local), _) => local,
-            (None, found) => {
+            (None, labeled_rows) => {
                 check_rows("ds-softmax", unit.block, self.features, self.classes)?;
-                let count = found.as_ref().map_or(0, |(_, labels)| labels.len());
-                found.map_or_else(Local::default, |(mut rows, _)| {
-                    Local::start(&mut rows, count, self.bias.is_there())
+                let count = labeled_rows.as_ref().map_or(0, |(_, labels)| labels.len());
+                labeled_rows.map_or_else(Local::default, |(mut rows, _)| {
+                    Local::start(&mut rows, count, self.bias.is_enabled())
                 })
             }
         };
@@ -281,13 +303,13 @@ impl Algorithm for DsSoftmax {
             solver.begin(unit.block, params);
             return Ok(local);
         }
-        if self.searches(unit) {
+        if self.uses_newton(unit) {
             return Ok(local);
         }
         if self.config.solver == Solver::Newton {
             let lanes = unit.lanes;
             return Err(Error::Usage(format!(
-                "ds-softmax: solver = newton on {lanes} lanes; allowed: --lanes 1, or solver = dual"
+                "ds-softmax: solver = newton cannot run on {lanes} lanes; use --lanes 1 or solver = dual"
             )));
         }
         let Some((_, labels)) = Rows::new(unit.block) else { return Ok(local) };
@@ -310,7 +332,7 @@ impl Algorithm for DsSoftmax {
             solver.evaluate(unit.block, params, &mut Vec::new(), sums);
             return Ok(());
         }
-        if self.searches(unit) {
+        if self.uses_newton(unit) {
             return self.problem().evaluate(unit, params, sums);
         }
         if self.config.solver == Solver::Stochastic {
@@ -323,7 +345,7 @@ impl Algorithm for DsSoftmax {
         if let Some(solver) = &self.plbfgs {
             return solver.end_clock(sums, params);
         }
-        if self.may_search { self.problem().end_clock(sums, params) } else { Ok(()) }
+        if self.has_newton_tables { self.problem().end_clock(sums, params) } else { Ok(()) }
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Local>, sums: &mut Sums) {
@@ -337,28 +359,36 @@ impl Algorithm for DsSoftmax {
             sums.add("square_norm", penalized);
         }
         let Some((_, labels)) = Rows::new(unit.block) else { return };
-        let mut seen = std::mem::take(&mut sums.carried);
-        if seen.is_empty() {
-            seen = nothing(labels.len());
+        let mut statistics = std::mem::take(&mut sums.carried);
+        if statistics.is_empty() {
+            statistics = initial_statistics(labels.len());
         }
         let range = params.table::<f32>(WEIGHTS).range();
         let reserve = local.and_then(|local| local.reserve.as_ref());
         let parts = local.map_or(&[][..], |local| &local.parts);
-        // Blocks of classes whose weights are at hand: the one that visits, or all if they are whole in one place.
-        let at_hand = parts.iter().filter(|part| part.classes > 0 && range.contains(&part.first));
+        // The resident class blocks are the one being visited, or all of them if the table is gathered here.
+        let resident = parts.iter().filter(|part| part.classes > 0 && range.contains(&part.first));
         let mut square = 0.0;
-        for part in at_hand {
+        for part in resident {
             let classes = (part.first, part.classes);
-            square += self.see(unit.block, params, classes, (Some(part), reserve), &mut seen);
+            square +=
+                self.evaluate_classes(unit.block, params, classes, (Some(part), reserve), &mut statistics);
         }
         if parts.is_empty() {
-            self.see(unit.block, params, (range.start, range.len()), (None, None), &mut seen);
+            self.evaluate_classes(
+                unit.block,
+                params,
+                (range.start, range.len()),
+                (None, None),
+                &mut statistics,
+            );
         }
-        // ‖Σ_b u_b‖² ≤ Σ_b ‖u_b‖² / ω_b for weights ω_b of blocks of rows that add up to 1: their shares of the rows.
+        // ‖Σ_b u_b‖² ≤ Σ_b ‖u_b‖² / ω_b for any weights ω_b that sum to 1. Here ω_b is data block b's
+        // fraction of the rows.
         sums.add("shift_square", square * self.rows as f64 / labels.len().max(1) as f64);
         match unit.is_last_visit() {
-            true => finish(&seen, labels, local.is_none(), sums),
-            false => sums.carried = seen,
+            true => finish(&statistics, labels, local.is_none(), sums),
+            false => sums.carried = statistics,
         }
     }
 
@@ -369,7 +399,7 @@ impl Algorithm for DsSoftmax {
                 (penalty, Some(bound))
             }
             None => {
-                let has_bound = self.may_search && primal::is_begun(params);
+                let has_bound = self.has_newton_tables && primal::has_started(params);
                 (0.5 * train.get("square_norm"), has_bound.then(|| primal::lower_bound(params)))
             }
         };
@@ -390,7 +420,8 @@ impl Algorithm for DsSoftmax {
         if let Some(test) = test {
             let (correct, rows) = (test.get("correct"), test.get("rows"));
             metrics.extend(test_metrics(test));
-            // Every row has one class and one prediction: summed over classes, precision, recall and accuracy are one.
+            // Every row has one class and one prediction, so micro-averaged precision and recall equal
+            // accuracy.
             metrics.extend(mean_of("micro_f1", correct, rows));
             metrics.extend(macro_f1(test, self.classes).map(|f1| ("macro_f1", f1)));
         }
@@ -399,24 +430,25 @@ impl Algorithm for DsSoftmax {
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         let Some((mut rows, labels)) = Rows::new(block) else {
-            return Err(Error::Data(format!("ds-softmax: block {} holds no labelled rows", block.id)));
+            return Err(Error::Data(format!("ds-softmax: block {} contains no labeled rows", block.id)));
         };
         let tile = self.tile(params, 0, self.classes);
         let mut margins = vec![0.0; tile.width];
         for row in 0..labels.len() {
             let (columns, values) = rows.row(row);
             tile.dot(columns, values, self.bias(), &mut margins);
-            let likely = &mut margins[..self.classes];
-            let top = likely.iter().fold(f32::NEG_INFINITY, |top, margin| top.max(*margin));
-            likely.iter_mut().for_each(|margin| *margin = (*margin - top).exp());
-            let inverse = 1.0 / likely.iter().sum::<f32>();
-            likely.iter_mut().for_each(|p| *p *= inverse);
-            out(row, likely);
+            let predicted = &mut margins[..self.classes];
+            let top = predicted.iter().fold(f32::NEG_INFINITY, |top, margin| top.max(*margin));
+            predicted.iter_mut().for_each(|margin| *margin = (*margin - top).exp());
+            let inverse = 1.0 / predicted.iter().sum::<f32>();
+            predicted.iter_mut().for_each(|p| *p *= inverse);
+            out(row, predicted);
         }
         Ok(())
     }
 
-    /// `weights.tsv`: of every class the features with the 20 largest and the 20 smallest weights.
+    /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
+    /// each class.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let weights = params.table::<f32>(WEIGHTS);
         let feature = |column: usize| match column == self.features {
@@ -429,7 +461,7 @@ impl Algorithm for DsSoftmax {
             // The intercept is reported for the values in the file, also where features were read relative to an origin.
             let offset: f64 =
                 names.origins.iter().zip(row).map(|(origin, weight)| origin * f64::from(*weight)).sum();
-            for column in crate::linear::extremes(row, 20) {
+            for column in crate::linear::extreme_indices(row, 20) {
                 let weight = match column == self.features && offset != 0.0 {
                     true => (f64::from(row[column]) - offset).to_string(),
                     false => row[column].to_string(),

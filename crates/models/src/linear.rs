@@ -1,7 +1,7 @@
-//! What the linear models (`softmax`, `ds-softmax`, `logistic`, `svm`) share: their common settings in words, checks of
-//! these and of the data, and weights for people to read.
+//! Code shared by the linear classifiers (`softmax`, `ds-softmax`, `logistic` and `svm`): common settings and
+//! solvers, validation of settings and data, metrics, and the `weights.tsv` export.
 
-pub(crate) mod factor;
+pub(crate) mod cholesky;
 pub(crate) mod losses;
 pub(crate) mod pass;
 pub(crate) mod plbfgs;
@@ -18,15 +18,16 @@ use dunlin::{Error, Result, Shape, Sums, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// `c`, which [`check`] checks.
+/// The `c` setting, validated by [`check`].
 pub(crate) const C: Setting = setting(
     "c",
     "auto, or above 0, at most 1e9",
-    "weight C of the loss, a sum over rows, against the penalty; auto: 1, with tabular data standardized",
+    "weight C of the loss (summed over rows) relative to the penalty; auto: 1, with tabular data \
+     standardized",
 )
 .before("1.0");
 
-/// `bias`, for models whose `Config` has a [`Bias`].
+/// The `bias` setting, for models whose `Config` has a [`Bias`].
 pub(crate) const INTERCEPT: Setting = setting(
     "bias",
     "auto, free, true or false",
@@ -35,37 +36,41 @@ pub(crate) const INTERCEPT: Setting = setting(
 )
 .before("false");
 
-/// The intercept that a linear model has.
+/// The kind of intercept that a linear model fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Value", into = "Value")]
 pub enum Bias {
-    /// `auto`: free if the solver can do that, else penalised. Either way there is a row of weights for it, so that a stored
-    /// model does not depend on the solver.
+    /// `auto`: unpenalized if the solver supports that, otherwise penalized. The weight table has a row for
+    /// the intercept in both cases, so the layout of a stored model does not depend on the solver.
     Auto,
-    /// `free`: one that is not penalised.
+    /// `free`: an unpenalized intercept.
+    #[doc(alias = "Unpenalized")]
     Free,
-    /// `true`: the weights of a column of ones, penalised like all others.
+    /// `true`: a penalized intercept, fitted as the weight of a constant column of ones.
+    #[doc(alias = "Penalized")]
     Costly,
-    /// `false`: none.
+    /// `false`: no intercept.
     None,
 }
 
 impl Bias {
-    /// True if it is free where the solver can do that: no column then needs to keep its distance from 0.
+    /// Returns whether the intercept is unpenalized when the solver supports that. Shifting a feature by a
+    /// constant then does not change the fit.
     pub(crate) fn may_be_free(self) -> bool {
         matches!(self, Bias::Auto | Bias::Free)
     }
 
-    /// True if there is a column of ones.
-    pub(crate) fn is_there(self) -> bool {
+    /// Returns whether the model has an intercept.
+    pub(crate) fn is_enabled(self) -> bool {
         self != Bias::None
     }
 
-    /// What it is with a solver that can leave it out of the penalty, or cannot.
+    /// Resolves `Auto`, given whether the solver supports an unpenalized intercept. `model` prefixes the
+    /// error message.
     ///
     /// # Errors
-    /// [`Error::Usage`] if it is to be what the solver cannot do. `model` opens the message.
-    pub(crate) fn with(self, model: &str, can_be_free: bool) -> Result<Bias> {
+    /// Returns [`Error::Usage`] if an unpenalized intercept is requested but not supported.
+    pub(crate) fn resolve(self, model: &str, can_be_free: bool) -> Result<Bias> {
         match self {
             Bias::Auto if can_be_free => Ok(Bias::Free),
             Bias::Auto => Ok(Bias::Costly),
@@ -78,8 +83,8 @@ impl Bias {
 }
 
 impl From<bool> for Bias {
-    fn from(is_there: bool) -> Bias {
-        if is_there { Bias::Costly } else { Bias::None }
+    fn from(is_enabled: bool) -> Bias {
+        if is_enabled { Bias::Costly } else { Bias::None }
     }
 }
 
@@ -88,9 +93,9 @@ impl TryFrom<Value> for Bias {
 
     fn try_from(value: Value) -> std::result::Result<Bias, String> {
         match &value {
-            Value::Bool(is_there) => Ok((*is_there).into()),
-            Value::String(word) if word == "auto" => Ok(Bias::Auto),
-            Value::String(word) if word == "free" => Ok(Bias::Free),
+            Value::Bool(is_enabled) => Ok((*is_enabled).into()),
+            Value::String(name) if name == "auto" => Ok(Bias::Auto),
+            Value::String(name) if name == "free" => Ok(Bias::Free),
             _ => Err(format!("{value}; allowed: auto, free, true or false")),
         }
     }
@@ -107,15 +112,19 @@ impl From<Bias> for Value {
     }
 }
 
-/// `tolerance`, which [`check`] checks.
-pub(crate) const TOLERANCE: Setting =
-    setting("tolerance", "above 0, below 1", "the run has converged once relative_gap is at most this");
+/// The `tolerance` setting, validated by [`check`].
+pub(crate) const TOLERANCE: Setting = setting(
+    "tolerance",
+    "above 0, below 1",
+    "training has converged when relative_gap is at most this value",
+);
 
-/// Refuses settings and data that no linear model can do with: `c`, `tolerance`, rows without classes, fewer than two of
-/// them. `model` opens the message.
+/// Validates the settings and data requirements common to all linear models. `model` prefixes the error
+/// message.
 ///
 /// # Errors
-/// [`Error::Usage`] with the setting or the kind of data, [`Error::Data`] with the labels there are.
+/// Returns [`Error::Usage`] if `c` or `tolerance` is out of range or the data has no class labels, and
+/// [`Error::Data`] if there are fewer than two classes.
 pub(crate) fn check(model: &str, c: f64, tolerance: f64, shape: &Shape) -> Result<()> {
     let usage = |text: String| Err(Error::Usage(format!("{model}: {text}")));
     if !(c > 0.0 && c <= 1e9) {
@@ -126,7 +135,9 @@ pub(crate) fn check(model: &str, c: f64, tolerance: f64, shape: &Shape) -> Resul
     }
     let Shape { kind, classes, .. } = shape;
     if *kind != Kind::Labelled {
-        return usage(format!("data of kind {kind:?}; needed: rows with a class each (Labelled)"));
+        return usage(format!(
+            "cannot train on data of kind {kind:?}; expected rows with class labels (Labelled)"
+        ));
     }
     if classes.len() < 2 {
         return Err(Error::Data(format!(
@@ -136,41 +147,44 @@ pub(crate) fn check(model: &str, c: f64, tolerance: f64, shape: &Shape) -> Resul
     Ok(())
 }
 
-/// `class_weight`, which the reader of the data multiplies into the weights of rows.
+/// The `class_weight` setting. The data reader multiplies it into the row weights.
 pub(crate) const CLASS_WEIGHT: Setting = setting(
     "class_weight",
     "none, balanced or a=2,b=1",
-    "what a training row of a class counts, beside a weight of its own; balanced: every class as much as the next",
+    "weight of each class's training rows, multiplied by any row weight; balanced gives every class the \
+     same total weight",
 );
 
-/// Adds how many rows there are, of a class that training saw, and told rightly as `is_right(row)` says: each row by its weight.
-pub(crate) fn count(block: &Block, is_right: impl Fn(usize) -> bool, sums: &mut Sums) {
+/// Adds the weighted counts `rows` (all rows), `known` (rows whose class occurs in the training data) and
+/// `correct` (rows for which `is_correct(row)` holds) to `sums`.
+pub(crate) fn add_accuracy_counts(block: &Block, is_correct: impl Fn(usize) -> bool, sums: &mut Sums) {
     let [mut rows, mut known, mut correct] = [0.0; 3];
     for (row, class) in block.classes().iter().enumerate() {
         let weight = block.weight(row);
         rows += weight;
         known += if *class == UNKNOWN { 0.0 } else { weight };
-        correct += if is_right(row) { weight } else { 0.0 };
+        correct += if is_correct(row) { weight } else { 0.0 };
     }
     sums.add("rows", rows);
     sums.add("known", known);
     sums.add("correct", correct);
 }
 
-/// The mean over all rows of what was summed up as `name`; 0 where there are none.
+/// Returns the sum `name` divided by the number of rows, or 0 if there are no rows.
 pub(crate) fn per_row(sums: &Sums, name: &str) -> f64 {
     let rows = sums.get("rows");
     if rows > 0.0 { sums.get(name) / rows } else { 0.0 }
 }
 
-/// `total / count` as a metric called `name`; nothing where there is nothing to measure, for 0 would be taken for a
-/// value, often the best there is.
+/// Returns `total / count` as the metric `name`, or `None` if `count` is 0. Reporting 0 instead would be
+/// misleading, because it is often the best possible value.
 pub(crate) fn mean_of(name: &'static str, total: f64, count: f64) -> Option<(&'static str, f64)> {
     (count > 0.0).then(|| (name, total / count))
 }
 
-/// The metrics of test rows, from their sums `rows`, `known` (class seen in training), `correct` and, for models that know
-/// probabilities, `loss`. None is of nothing; `test_unseen_labels` is there only if there are such rows.
+/// Returns the test metrics, computed from the sums `rows`, `known` (class seen in training), `correct` and,
+/// for probabilistic models, `loss`. Metrics without any rows to average over are omitted, and
+/// `test_unseen_labels` is present only if such rows exist.
 pub(crate) fn test_metrics(test: &Sums) -> Vec<(&'static str, f64)> {
     let [rows, known, correct] = ["rows", "known", "correct"].map(|name| test.get(name));
     let has_loss = test.iter().any(|(name, _)| name == "loss");
@@ -182,39 +196,49 @@ pub(crate) fn test_metrics(test: &Sums) -> Vec<(&'static str, f64)> {
     metrics.into_iter().flatten().collect()
 }
 
-/// Refuses columns and classes that the shape does not know, and what is no finite number. `model` opens the message.
+/// Validates the rows of a block. `model` prefixes the error message.
 ///
 /// # Errors
-/// [`Error::Data`] with the row.
+/// Returns [`Error::Data`] if the block has no labeled rows, or if a row has a class or column index out of
+/// range or a value that is not finite.
 pub(crate) fn check_rows(model: &str, block: &Block, features: usize, classes: usize) -> Result<()> {
-    let place = format!("{model}: block {} (rows {}..{})", block.id, block.first_row, block.end_row);
+    let location = format!("{model}: block {} (rows {}..{})", block.id, block.first_row, block.end_row);
     let Some((mut rows, labels)) = Rows::new(block) else {
-        return Err(Error::Data(format!("{place} holds no labelled rows")));
+        return Err(Error::Data(format!("{location} contains no labeled rows")));
     };
     for (row, class) in labels.iter().enumerate() {
         let (columns, values) = rows.row(row);
-        let place = || format!("{model}: row {}", block.first_row + row);
+        let location = || format!("{model}: row {}", block.first_row + row);
         if *class as usize >= classes {
-            return Err(Error::Data(format!("{}: class {class} of {classes}", place())));
+            return Err(Error::Data(format!(
+                "{}: class {class} of {classes} is out of range (indices start at 0)",
+                location()
+            )));
         }
         if let Some(column) = columns.iter().find(|column| **column as usize >= features) {
-            return Err(Error::Data(format!("{}: column {column} of {features} (from 0)", place())));
+            return Err(Error::Data(format!(
+                "{}: column {column} of {features} is out of range (indices start at 0)",
+                location()
+            )));
         }
         if let Some(value) = values.iter().find(|value| !value.is_finite()) {
-            return Err(Error::Data(format!("{}: value {value}; finite numbers are allowed", place())));
+            return Err(Error::Data(format!(
+                "{}: value {value} is not finite; remove or replace it",
+                location()
+            )));
         }
     }
     Ok(())
 }
 
-/// Whether the `relative_gap` among the metrics is at most `tolerance`; `None` if there is none.
+/// Returns whether the metric `relative_gap` is at most `tolerance`, or `None` if that metric is absent.
 pub(crate) fn is_near(metrics: &[(&'static str, f64)], tolerance: f64) -> Option<bool> {
     metrics.iter().find(|(name, _)| *name == "relative_gap").map(|(_, gap)| *gap <= tolerance)
 }
 
-/// The text of `weights.tsv`: for each (class, column of the table) the features with the 20 largest and the 20
-/// smallest weights. Row `bias` of the table, if any, is the bias; it is told for the numbers of the file, also where features were
-/// read from an origin.
+/// Returns the contents of `weights.tsv`: for each (class, table column) pair, the features with the 20
+/// largest and the 20 smallest weights. Row `bias` of the table, if any, is the intercept. It is reported for
+/// the values in the input file, even if the reader subtracted an origin from the features.
 pub(crate) fn weights_text(
     shape: &Shape,
     names: &Names,
@@ -227,32 +251,33 @@ pub(crate) fn weights_text(
     for (class, column) in columns {
         let values: Vec<f32> = (0..weights.rows()).map(|row| weights.row(row)[*column]).collect();
         let class = names.class(shape, *class);
-        let moved: f64 =
+        let offset: f64 =
             names.origins.iter().zip(&values).map(|(origin, value)| origin * f64::from(*value)).sum();
-        for row in extremes(&values, 20) {
-            let value = match Some(row) == bias && moved != 0.0 {
-                true => (f64::from(values[row]) - moved).to_string(),
+        for row in extreme_indices(&values, 20) {
+            let value = match Some(row) == bias && offset != 0.0 {
+                true => (f64::from(values[row]) - offset).to_string(),
                 false => values[row].to_string(),
             };
             text += &format!("{class}\t{}\t{value}\n", feature(row));
         }
-        if bias.is_none() && moved != 0.0 {
-            text += &format!("{class}\t(bias)\t{}\n", -moved);
+        if bias.is_none() && offset != 0.0 {
+            text += &format!("{class}\t(bias)\t{}\n", -offset);
         }
     }
     text
 }
 
-/// Places of the `n` largest and the `n` smallest of `values`, all if there are no more, from the largest down.
-pub(crate) fn extremes(values: &[f32], n: usize) -> Vec<usize> {
-    let down = |a: &usize, b: &usize| values[*b].total_cmp(&values[*a]).then(a.cmp(b));
-    let mut places: Vec<usize> = (0..values.len()).collect();
-    if places.len() > 2 * n {
-        places.select_nth_unstable_by(n, down);
-        let middle = places.len() - n;
-        places[n..].select_nth_unstable_by(middle - n, down);
-        places.drain(n..middle);
+/// Returns the indices of the `n` largest and the `n` smallest of `values`, in descending order of value.
+/// Returns all indices if there are at most 2 `n` values.
+pub(crate) fn extreme_indices(values: &[f32], n: usize) -> Vec<usize> {
+    let descending = |a: &usize, b: &usize| values[*b].total_cmp(&values[*a]).then(a.cmp(b));
+    let mut indices: Vec<usize> = (0..values.len()).collect();
+    if indices.len() > 2 * n {
+        indices.select_nth_unstable_by(n, descending);
+        let middle = indices.len() - n;
+        indices[n..].select_nth_unstable_by(middle - n, descending);
+        indices.drain(n..middle);
     }
-    places.sort_unstable_by(down);
-    places
+    indices.sort_unstable_by(descending);
+    indices
 }

@@ -1,30 +1,41 @@
-//! Logistic regression of two classes, with a quadratic or an absolute penalty.
+//! Binary logistic regression with an L2 or L1 penalty.
 //!
 //! ```text
 //! l2:  F(w) = C Σ_i v_i ln(1 + exp(−y_i w·x_i)) + ½ ‖w‖²
 //! l1:  F(w) = C Σ_i v_i ln(1 + exp(−y_i w·x_i)) + ‖w‖₁        y_i = 1 for the greater label, −1 for the other
 //! ```
 //!
-//! v_i is the weight of a row, 1 where rows have none. Every solver has it where a row's C is; below it is left out.
+//! v_i is the weight of row i, or 1 for unweighted data. Every solver multiplies it into C, so the other
+//! formulas omit it.
 //!
-//! An intercept that is not penalised comes with the quasi-Newton steps of `linear/primal.rs`, which `solver=newton` takes for
-//! it: `l2`, features of any units, all in double precision, under `allreduce` and `bsp`. By default (`bias=auto`) there is one
-//! where these suit the data, else none.
+//! # Solvers
 //!
-//! Otherwise there are four solvers. `newton` ([`newton`]): a clock gathers loss, gradient and a second derivative from some of the
-//! rows, and `end_clock` solves for the step, so it needs `allreduce` (or one lane) and one clock an epoch; it takes
-//! few passes, and is the only one for `l1`. `dual` ([`dual`]): dual coordinate ascent for `l2`, under `bsp` too; with
-//! V lanes it is CoCoA+. `coordinate` ([`scheduled`]): a weight after the other, or some at a time that hardly depend on
-//! each other; it is that of `--strategy scheduled`, where `auto` takes it. `proximal` ([`proximal`]): proximal gradient, for
-//! `l1` and `l2`; takes more passes, and stale reads: `auto` takes it under `ssp:S`, `essp:S` and `asp`, and under `bsp`
-//! for `l1`. Under `allreduce` `auto` takes `newton` for `l1`, and for `l2` where there are at most [`newton::NARROW`] weights and
-//! at least as many rows; else `dual`, whose cost does not grow with the square of the columns.
+//! With an unpenalized intercept, `solver=newton` uses the quasi-Newton method of `linear/primal.rs`. It
+//! supports `l2` under `allreduce` and `bsp`, works in double precision and accepts features of any scale.
+//! The default, `bias=auto`, fits such an intercept if that method suits the data, and no intercept
+//! otherwise.
 //!
-//! All know a lower bound of the optimum, so `relative_gap` bounds the distance from it. Why no bounded staleness for the
-//! others: as for [`softmax`](crate::softmax).
+//! Without an unpenalized intercept, there are four solvers:
 //!
-//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which its
-//! `auto` prefers (`linear/selection.rs`), and has an intercept by default.
+//! - `newton` ([`newton`]): each clock accumulates the loss, the gradient and a sampled Hessian, and
+//!   `end_clock` solves for the step. It needs synchronous updates and one clock per epoch, takes few passes
+//!   and supports both penalties.
+//! - `dual` ([`dual`]): dual coordinate ascent for `l2`, under `allreduce` and `bsp`. On several lanes it is
+//!   CoCoA+.
+//! - `coordinate` ([`scheduled`]): updates one weight, or a set of nearly independent weights, at a time. It
+//!   is the solver of `--strategy scheduled`, where `auto` selects it.
+//! - `proximal` ([`proximal`]): proximal gradient for both penalties. It takes more passes but tolerates
+//!   stale reads. `auto` selects it under `ssp:S`, `essp:S` and `asp`, and for `l1` under `bsp`.
+//!
+//! Under `allreduce`, `auto` selects `newton` for `l1`, and for `l2` if there are at most [`newton::NARROW`]
+//! weights and at least as many rows. Otherwise it selects `dual`, whose cost does not grow with the square
+//! of the number of features.
+//!
+//! Every solver computes a lower bound on the optimum, so `relative_gap` bounds the distance from it.
+//! [`softmax`](crate::softmax) explains why dual ascent does not support bounded staleness.
+//!
+//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
+//! (`linear/plbfgs.rs`), which its `auto` prefers (`linear/selection.rs`), and has an intercept by default.
 
 mod derivatives;
 mod details;
@@ -43,7 +54,9 @@ pub use crate::linear::Bias;
 use crate::linear::losses::LogLoss;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
-use crate::linear::{check, check_rows, count, is_near, per_row, primal, test_metrics, weights_text};
+use crate::linear::{
+    add_accuracy_counts, check, check_rows, is_near, per_row, primal, test_metrics, weights_text,
+};
 use crate::proximal::{Published, delay};
 use crate::seen::Seen;
 use dual::{Duals, Pass};
@@ -59,37 +72,37 @@ pub use settings::{Config, Penalty, Solver};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Logistic, Extended<Config>>();
 
-/// Logistic regression of two classes.
+/// Binary logistic regression.
 #[derive(Clone, Debug)]
 pub struct Logistic {
     config: Config,
-    /// [`Solver::Auto`] only with `plbfgs`.
+    /// The resolved solver. It is [`Solver::Auto`] only with `plbfgs`.
     solver: Solver,
     /// Never [`Bias::Auto`].
     bias: Bias,
-    /// Rows and columns of the data.
+    /// Number of training rows.
     examples: usize,
     features: usize,
     isa: Isa,
     /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
-    /// Of `solver=proximal`: clocks that the weights behind a step may be old.
+    /// For `solver=proximal`: the maximum age, in clocks, of the weights that a step is computed from.
     delay: u64,
 }
 
-/// Number of the table of weights: (features + bias, 1).
+/// Index of the weight table, which has shape (features + bias, 1).
 pub const WEIGHTS: usize = 0;
 
-/// What is kept for a block.
+/// The solver state of one data block.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Local {
-    /// Of `solver=dual`.
+    /// The dual variables of `solver=dual`.
     duals: Duals,
-    /// Of `solver=coordinate`.
+    /// The row scores of `solver=coordinate`.
     scores: scheduled::Scores,
-    /// Of `solver=proximal`.
+    /// The block's last contribution to the shared tables of `solver=proximal`.
     published: Published,
-    /// Of `solver=newton`: scores of the rows.
+    /// The row scores from the last evaluation, which `solver=newton` reuses.
     #[serde(skip)]
     seen: Seen<Vec<f32>>,
 }
@@ -112,17 +125,17 @@ impl Logistic {
         Plan { rounds, ..Plan::new(tables) }
     }
 
-    /// Rows of the table of weights.
+    /// Returns the number of rows of the weight table.
     fn rows(&self) -> usize {
-        self.features + usize::from(self.bias.is_there())
+        self.features + usize::from(self.bias.is_enabled())
     }
 
-    /// The row of the bias.
+    /// Returns the row of the intercept, if there is one.
     fn bias(&self) -> Option<usize> {
-        self.bias.is_there().then_some(self.features)
+        self.bias.is_enabled().then_some(self.features)
     }
 
-    /// What is minimised where the intercept is free.
+    /// Returns the problem for the quasi-Newton solver if the intercept is unpenalized.
     fn problem(&self) -> Option<primal::Problem<LogLoss>> {
         let (c, bias, rows, isa) = (self.config.c, self.bias, self.examples, self.isa);
         let (model, loss) = (Logistic::ABOUT.name, LogLoss);
@@ -133,19 +146,19 @@ impl Logistic {
             columns: 1,
             bias,
             rows,
-            turned: false,
+            is_transposed: false,
             isa,
         })
     }
 
-    fn diverged(&self, what: &str) -> Error {
+    fn diverged(&self, cause: &str) -> Error {
         Error::Diverged(format!(
-            "logistic: {what}; scale the features down or lower `c` (it is {})",
+            "logistic: {cause}; scale the features down or lower `c` (it is {})",
             self.config.c
         ))
     }
 
-    /// w·x of every row of the block.
+    /// Returns w·x for every row of the block.
     fn margins(&self, block: &Block, params: &Params) -> Vec<f32> {
         let Some((rows, labels)) = Rows::new(block) else { return Vec::new() };
         let weights = params.table::<f32>(WEIGHTS).flat();
@@ -165,71 +178,82 @@ impl Logistic {
             bias: self.bias(),
             c: self.config.c as f32,
             scale: unit.lanes as f32,
-            least_move: dual::least_move(self.config.tolerance),
+            min_change: dual::min_change(self.config.tolerance),
         };
         if run_wide(self.isa, pass) {
             return Ok(());
         }
         Err(self.diverged(&format!(
-            "scores of block {} are no finite numbers in epoch {}",
+            "the scores of block {} are not finite in epoch {}",
             unit.block.id, unit.epoch
         )))
     }
 
-    /// The intercept that there is.
+    /// Resolves the `bias` setting for the solvers other than `plbfgs`.
     ///
     /// # Errors
-    /// [`Error::Usage`] if it is to be free and cannot.
-    fn intercept(config: &Config, at: &TrainingContext) -> Result<Bias> {
+    /// Returns [`Error::Usage`] if an unpenalized intercept is requested but not supported.
+    fn resolve_bias(config: &Config, context: &TrainingContext) -> Result<Bias> {
         let name = Logistic::ABOUT.name;
-        let fits = || primal::check(name, at.shape.columns + 1, 1);
+        let fits = || primal::check(name, context.shape.columns + 1, 1);
         let is_smooth =
             config.penalty == Penalty::L2 && matches!(config.solver, Solver::Auto | Solver::Newton);
-        let is_lock_step = matches!(at.strategy, StrategyKind::AllReduce | StrategyKind::Bsp);
+        let is_lock_step = matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp);
         match (config.bias, config.solver) {
-            (Bias::Free, _) if is_smooth && !is_lock_step => {
-                refuse(at, "bias = free takes no stale reads; allowed: auto, true or false")
-            }
+            (Bias::Free, _) if is_smooth && !is_lock_step => strategy_error(
+                context,
+                "bias = free does not support stale reads; allowed: auto, true or false",
+            ),
             (Bias::Free, _) if is_smooth => fits().map(|()| Bias::Free),
             (Bias::Auto, _) if !is_smooth || !is_lock_step => Ok(Bias::None),
             (Bias::Auto, Solver::Newton) => Ok(fits().map_or(Bias::None, |()| Bias::Free)),
-            (Bias::Auto, _) if primal::suits(at.shape.columns + 1, 1, config.c, at.shape) => Ok(Bias::Free),
+            (Bias::Auto, _) if primal::is_suitable(context.shape.columns + 1, 1, config.c, context.shape) => {
+                Ok(Bias::Free)
+            }
             (Bias::Auto, _) => Ok(Bias::None),
-            (bias, _) => bias.with(name, is_smooth),
+            (bias, _) => bias.resolve(name, is_smooth),
         }
     }
 
-    /// How the optimum will be sought; never [`Solver::Auto`].
+    /// Returns the solver to use, which is never [`Solver::Auto`].
     ///
     /// # Errors
-    /// [`Error::Usage`] if the solver that is asked for does not go with the strategy or the penalty.
-    fn choose(config: &Config, bias: Bias, at: &TrainingContext) -> Result<Solver> {
+    /// Returns [`Error::Usage`] if the requested solver is incompatible with the strategy, the penalty or the
+    /// number of weights.
+    fn choose_solver(config: &Config, bias: Bias, context: &TrainingContext) -> Result<Solver> {
         use StrategyKind::{AllReduce, Bsp, Scheduled};
-        let weights = at.shape.columns + usize::from(bias.is_there());
-        let is_narrow = weights <= newton::NARROW.min(at.shape.rows);
-        let solver = match (at.strategy, config.solver, config.penalty) {
+        let weights = context.shape.columns + usize::from(bias.is_enabled());
+        let is_narrow = weights <= newton::NARROW.min(context.shape.rows);
+        let solver = match (context.strategy, config.solver, config.penalty) {
             (Scheduled, Solver::Auto | Solver::Coordinate, _) => Solver::Coordinate,
-            (Scheduled, ..) => return refuse(at, "it goes by solver = coordinate or auto"),
-            (_, Solver::Coordinate, _) => return Err(only_scheduled()),
+            (Scheduled, ..) => {
+                return strategy_error(context, "this strategy requires solver = coordinate or auto");
+            }
+            (_, Solver::Coordinate, _) => return Err(requires_scheduled_error()),
             (_, Solver::Auto, _) if bias == Bias::Free => Solver::Newton,
             (AllReduce, Solver::Auto, Penalty::L1) => Solver::Newton,
             (AllReduce, Solver::Auto, Penalty::L2) if is_narrow => Solver::Newton,
-            // Newton's method could run under `bsp`, but stored runs that said auto go on with these.
+            // Newton's method could run under `bsp`, but stored runs with `auto` must resume with the same
+            // solver.
             (AllReduce | Bsp, Solver::Auto, Penalty::L2) => Solver::Dual,
             (_, Solver::Auto, _) => Solver::Proximal,
             (AllReduce | Bsp, solver, _) | (_, solver @ Solver::Proximal, _) => solver,
             _ => {
-                return refuse(at, "newton and dual take no stale reads; allowed: solver = proximal or auto");
+                return strategy_error(
+                    context,
+                    "newton and dual do not support stale reads; allowed: solver = proximal or auto",
+                );
             }
         };
         let usage = |text: String| Err(Error::Usage(format!("logistic: {text}")));
         match (solver, config.penalty) {
             (Solver::Dual, Penalty::L1) => {
-                usage("solver = dual takes penalty = l2; allowed for l1: proximal, newton or auto".into())
+                usage("solver = dual requires penalty = l2; allowed for l1: proximal, newton or auto".into())
             }
             (Solver::Newton, Penalty::L2) if bias != Bias::Free && weights > newton::MOST_L2 => {
                 usage(format!(
-                    "solver = newton with {weights} weights; allowed for l2: at most {}, or solver = dual",
+                    "solver = newton cannot handle {weights} weights; allowed for l2: at most {}, or \
+                     solver = dual",
                     newton::MOST_L2
                 ))
             }
@@ -238,12 +262,16 @@ impl Logistic {
     }
 }
 
-fn refuse<T>(at: &TrainingContext, text: &str) -> Result<T> {
-    Err(Error::Usage(format!("logistic: --strategy {}: {text}", at.strategy.word())))
+fn strategy_error<T>(context: &TrainingContext, text: &str) -> Result<T> {
+    Err(Error::Usage(format!("logistic: --strategy {}: {text}", context.strategy.word())))
 }
 
-fn only_scheduled() -> Error {
-    Error::Usage("logistic: solver = coordinate is that of --strategy scheduled; allowed elsewhere: auto, newton, dual, proximal".into())
+fn requires_scheduled_error() -> Error {
+    Error::Usage(
+        "logistic: solver = coordinate requires --strategy scheduled; other strategies allow auto, newton, \
+     dual or proximal"
+            .into(),
+    )
 }
 
 impl BaseConfig for Config {
@@ -254,34 +282,39 @@ impl BaseConfig for Config {
 }
 
 impl Build<Logistic> for Extended<Config> {
-    fn build(&self, at: &TrainingContext) -> Result<(Logistic, Plan)> {
-        let (config, shape) = (&self.base, at.shape);
+    fn build(&self, context: &TrainingContext) -> Result<(Logistic, Plan)> {
+        let (config, shape) = (&self.base, context.shape);
         check("logistic", config.c, config.tolerance, shape)?;
         if shape.classes.len() > 2 {
             let given = shape.classes.len();
             return Err(Error::Usage(format!(
-                "logistic: {given} classes; it tells two apart, softmax any number"
+                "logistic: the data has {given} classes, but this model supports only two; use softmax \
+                 instead"
             )));
         }
         let mut objective = self.objective("logistic", plbfgs::Loss::Logistic, config.c, config.bias);
         objective.is_l1 = config.penalty == Penalty::L1;
-        let plbfgs = self.select(objective, config.solver == Solver::Auto, at)?;
+        let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?;
         let bias = match plbfgs {
-            Some(_) => config.bias.with("logistic", true)?,
-            None => match Logistic::intercept(config, at)? {
+            Some(_) => config.bias.resolve("logistic", true)?,
+            None => match Logistic::resolve_bias(config, context)? {
                 Bias::None if config.bias == Bias::Auto && !self.is_legacy => Bias::Costly,
                 bias => bias,
             },
         };
         let model = Logistic {
             config: config.clone(),
-            solver: if plbfgs.is_some() { Solver::Auto } else { Logistic::choose(config, bias, at)? },
+            solver: if plbfgs.is_some() {
+                Solver::Auto
+            } else {
+                Logistic::choose_solver(config, bias, context)?
+            },
             plbfgs,
             bias,
             examples: shape.rows,
             features: shape.columns,
             isa: isa::level(),
-            delay: delay(at.staleness),
+            delay: delay(context.staleness),
         };
         let plan = model.plan();
         Ok((model, plan))
@@ -293,8 +326,8 @@ impl Algorithm for Logistic {
     type Config = Config;
     type Local = Local;
 
-    fn new(config: &Config, at: &TrainingContext) -> Result<(Logistic, Plan)> {
-        Extended::from(config).build(at)
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Logistic, Plan)> {
+        Extended::from(config).build(context)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
@@ -312,7 +345,7 @@ impl Algorithm for Logistic {
         let (Solver::Dual, Some((mut rows, classes))) = (self.solver, Rows::new(unit.block)) else {
             return Ok(Local::default());
         };
-        let duals = Duals::start(&mut rows, classes.len(), self.bias.is_there());
+        let duals = Duals::start(&mut rows, classes.len(), self.bias.is_enabled());
         Ok(Local { duals, ..Local::default() })
     }
 
@@ -326,14 +359,14 @@ impl Algorithm for Logistic {
         }
         match self.solver {
             Solver::Dual => self.dual_pass(unit, params, &mut local.duals),
-            Solver::Coordinate => Err(only_scheduled()),
+            Solver::Coordinate => Err(requires_scheduled_error()),
             Solver::Proximal => {
                 proximal::take(self, unit, params, local);
                 Ok(())
             }
             _ => {
-                let seen = local.seen.take(params, &[WEIGHTS]);
-                let scores = seen.unwrap_or_else(|| self.margins(unit.block, params));
+                let cached = local.seen.take(params, &[WEIGHTS]);
+                let scores = cached.unwrap_or_else(|| self.margins(unit.block, params));
                 newton::evaluate(self, unit, scores, params, sums)
             }
         }
@@ -362,7 +395,7 @@ impl Algorithm for Logistic {
         if let Some(local) = local.filter(|_| self.solver == Solver::Newton && self.bias != Bias::Free) {
             local.seen.put(params, &[WEIGHTS], margins.clone());
         }
-        count(unit.block, |row| u32::from(margins[row] > 0.0) == classes[row], sums);
+        add_accuracy_counts(unit.block, |row| u32::from(margins[row] > 0.0) == classes[row], sums);
         let weights = unit.block.weights();
         let loss = run_at(self.isa, Losses { margins: &mut margins, classes, weights, rates: &mut [] });
         sums.add("loss", loss);
@@ -373,8 +406,8 @@ impl Algorithm for Logistic {
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let weights = params.table::<f32>(WEIGHTS).flat();
-        let costly = if self.bias == Bias::Free { &weights[..self.features] } else { weights };
-        let square = 0.5 * costly.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
+        let penalized = if self.bias == Bias::Free { &weights[..self.features] } else { weights };
+        let square = 0.5 * penalized.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
         let penalty = match self.config.penalty {
             Penalty::L2 => square,
             Penalty::L1 => weights.iter().map(|w| f64::from(w.abs())).sum(),
@@ -401,7 +434,7 @@ impl Algorithm for Logistic {
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         if Rows::new(block).is_none() {
-            return Err(Error::Data(format!("logistic: block {} holds no labelled rows", block.id)));
+            return Err(Error::Data(format!("logistic: block {} contains no labeled rows", block.id)));
         }
         for (row, margin) in self.margins(block, params).into_iter().enumerate() {
             out(row, &[pass::sigmoid(-margin), pass::sigmoid(margin)]);
@@ -409,7 +442,8 @@ impl Algorithm for Logistic {
         Ok(())
     }
 
-    /// `weights.tsv`: the features with the 20 largest and the 20 smallest weights of the greater label.
+    /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for the
+    /// greater label.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &[(1, 0)]));
     }

@@ -4,31 +4,39 @@
 //! F(W) = C Σ_i v_i [ln Σ_k exp(w_k·x_i) − w_{y_i}·x_i] + ½ Σ_k ‖w_k‖²
 //! ```
 //!
-//! with v_i the weight of a row, 1 where rows have none (every solver has it where a row's C is, and it is left out below), and
-//! with one weight vector per class, also for two classes (where a peer with a single vector w and penalty
-//! ½‖w‖² has the same solution at half our C: w = w_1 − w_0, ½‖w_0‖² + ½‖w_1‖² = ¼‖w‖²). Weights are kept feature by
-//! feature, (features, classes), so that a non-zero of the data touches one contiguous row.
+//! v_i is the weight of row i, or 1 for unweighted data. Every solver multiplies it into C, so the other
+//! formulas omit it.
 //!
-//! Three solvers. `newton` (`linear/primal.rs`): quasi-Newton steps that know the curvature of the data, so that features may
-//! have any units and correlations; one evaluation a clock, so it needs one clock per epoch.
-//! `dual`: stochastic dual coordinate ascent ([`dual`]); each example keeps a
-//! distribution over the classes, and the difference between the primal and the dual objective, the gap, bounds
-//! the distance from the optimum. With V lanes it is CoCoA+. `lbfgs`: limited-memory BFGS ([`lbfgs`]), under the same
-//! conditions as `newton`, for any number of features. `auto` takes `newton` where features are few, else `dual`, or `lbfgs` on unscaled data.
+//! There is one weight vector per class, even with two classes. A binary model with the single vector w = w_1
+//! − w_0 and penalty ½‖w‖² has the same solution at twice this C, because ½‖w_0‖² + ½‖w_1‖² = ¼‖w‖². The
+//! weights have the layout (features, classes), so each nonzero of the data touches one contiguous row.
 //!
-//! Which strategies: over lanes the dual solver relies on ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖² over the updates that are in
-//! flight together. Lock-step keeps these to one clock of V lanes. Under `ssp`, `essp` and `asp` up to S + 1
-//! clocks are in flight, the bound would need a scale of V (S + 1) that the mean over V lanes does not undo, and
-//! ascent is not assured, so they are not offered.
+//! # Solvers
 //!
-//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which its
-//! `auto` prefers (`linear/selection.rs`), and has an intercept by default.
+//! - `newton` (`linear/primal.rs`): a quasi-Newton method that uses the curvature of the data, so features
+//!   can have any scales and correlations. It evaluates one point per clock and needs one clock per epoch.
+//! - `dual` ([`dual`]): stochastic dual coordinate ascent. Each example has a distribution over the classes,
+//!   and the duality gap bounds the distance from the optimum. On several lanes it is CoCoA+.
+//! - `lbfgs` ([`lbfgs`]): limited-memory BFGS, for any number of features. It also needs one clock per epoch.
+//!
+//! `auto` selects `newton` if there are few features. Otherwise it selects `dual`, or `lbfgs` for unscaled
+//! data.
+//!
+//! # Strategies
+//!
+//! On V lanes, the dual solver relies on ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖² for the concurrent updates u_v. Synchronous
+//! strategies limit these to one clock of V lanes. Under `ssp`, `essp` and `asp`, updates from up to S + 1
+//! clocks are concurrent. The bound would then need a scale of V (S + 1), which averaging over V lanes does
+//! not cancel. Ascent would not be guaranteed, so these strategies are not supported.
+//!
+//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
+//! (`linear/plbfgs.rs`), which its `auto` prefers (`linear/selection.rs`), and has an intercept by default.
 
 mod details;
 pub(crate) mod double;
 pub mod dual;
+mod evaluate;
 pub mod lbfgs;
-mod measure;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -44,7 +52,7 @@ use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{ClassWeights, Names, ReadOptions, Units};
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
-use measure::Measure;
+use evaluate::Evaluation;
 use serde::{Deserialize, Serialize};
 
 /// The entry in [`crate::MODELS`].
@@ -54,35 +62,36 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Softm
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// C, the weight of the loss against the penalty ½‖W‖²; the loss is a sum, not a mean, over examples.
-    /// Above 0, at most 10⁹. Default 1.
+    /// The weight C of the loss, which is summed over examples, relative to the penalty ½‖W‖². Above 0, at
+    /// most 10⁹. Default 1.
     pub c: f64,
-    /// `auto`, `free`, `true` or `false`. `free` adds an intercept (the last row of the table), which `newton` leaves out of the
-    /// penalty; `true` a column of ones, whose weights are penalised like all others. Default `auto`: `free` with `newton`, else
-    /// `true`.
+    /// `auto`, `free`, `true` or `false`. `free` adds an unpenalized intercept as the last row of the table,
+    /// which `newton` supports. `true` adds a column of ones whose weights are penalized like the others.
+    /// Default `auto`: `free` with `newton`, otherwise `true`.
     pub bias: Bias,
     /// `auto`, `newton`, `dual` or `lbfgs`. Default `auto`.
     pub solver: Solver,
-    /// The run has converged when the relative duality gap (primal − dual) / primal is at most this. Above 0,
-    /// below 1; single precision allows about 10⁻⁶. Default 0.001.
+    /// Training has converged when the relative duality gap (primal − dual) / primal is at most this value.
+    /// Above 0, below 1; single precision reaches about 10⁻⁶. Default 0.001.
     pub tolerance: f64,
-    /// For `lbfgs`: how many steps it remembers, 1 to 100; each costs two copies of the weights. Default 10.
+    /// The number of steps in the history of `lbfgs`, 1 to 100. Each takes two copies of the weights. Default
+    /// 10.
     pub history: usize,
-    /// `none`, `balanced` or `a=2,b=1`: what the rows of each class count. Default `none`.
+    /// The weight of each class's rows: `none`, `balanced` or a list such as `a=2,b=1`. Default `none`.
     pub class_weight: ClassWeights,
 }
 
-/// How the optimum is sought.
+/// The optimization method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Solver {
-    /// What suits the number of features and the strategy.
+    /// Selected from the number of features and the strategy.
     Auto,
-    /// Quasi-Newton steps with the curvature of the data, one evaluation of the whole data a clock.
+    /// A quasi-Newton method that uses the curvature of the data, with one pass over the data per clock.
     Newton,
     /// Stochastic dual coordinate ascent.
     Dual,
-    /// Limited-memory BFGS, one evaluation of the whole data a clock.
+    /// Limited-memory BFGS, with one pass over the data per clock.
     Lbfgs,
 }
 
@@ -102,10 +111,9 @@ impl Default for Config {
 /// Multinomial logistic regression.
 #[derive(Clone, Debug)]
 pub struct Softmax {
-    /// With `auto` resolved, except as noted at `plbfgs`.
+    /// The settings with `auto` resolved, except as noted at `plbfgs`.
     config: Config,
     examples: usize,
-    /// Columns of the data.
     features: usize,
     classes: usize,
     isa: Isa,
@@ -113,12 +121,14 @@ pub struct Softmax {
     plbfgs: Option<Plbfgs>,
 }
 
-/// C ‖x‖² from which dual ascent would not come near the optimum in any time: features are in units of their own.
-const FAR: f64 = 1e4;
-/// Weights up to which L-BFGS is then taken by itself; it keeps some twenty copies.
-const MOST: usize = 1 << 20;
+/// Above this value of C ‖x‖², which indicates unscaled features, dual ascent does not converge in a
+/// practical time.
+const MAX_DUAL_CONDITION: f64 = 1e4;
+/// The maximum number of weights for which `auto` then selects L-BFGS, which keeps about twenty copies of
+/// them.
+const MAX_LBFGS_WEIGHTS: usize = 1 << 20;
 
-/// Number of the table of weights: (features + bias, classes).
+/// Index of the weight table, which has shape (features + bias, classes).
 pub const WEIGHTS: usize = 0;
 
 impl Softmax {
@@ -137,28 +147,38 @@ impl Softmax {
         })
     }
 
-    /// Rows of the table of weights.
+    /// Returns the number of rows of the weight table.
     fn rows(&self) -> usize {
-        self.features + usize::from(self.config.bias.is_there())
+        self.features + usize::from(self.config.bias.is_enabled())
     }
 
-    /// The row of the bias.
+    /// Returns the row of the intercept, if there is one.
     fn bias(&self) -> Option<usize> {
-        self.config.bias.is_there().then_some(self.features)
+        self.config.bias.is_enabled().then_some(self.features)
     }
 
-    fn diverged(&self, what: &str) -> Error {
+    fn diverged(&self, cause: &str) -> Error {
         Error::Diverged(format!(
-            "softmax: {what}; scale the features down, lower `c` (it is {}), or take solver=newton or lbfgs",
+            "softmax: {cause}; scale the features down, lower `c` (it is {}), or use solver=newton or \
+             lbfgs",
             self.config.c
         ))
     }
 
-    /// What `newton` minimises.
+    /// Returns the problem that `newton` solves.
     fn problem(&self) -> primal::Problem<CrossEntropy> {
         let Config { c, bias, .. } = self.config;
         let (columns, rows, isa) = (self.classes, self.examples, self.isa);
-        primal::Problem { model: "softmax", c, loss: CrossEntropy, columns, bias, rows, turned: false, isa }
+        primal::Problem {
+            model: "softmax",
+            c,
+            loss: CrossEntropy,
+            columns,
+            bias,
+            rows,
+            is_transposed: false,
+            isa,
+        }
     }
 
     fn dual_pass(&self, unit: &Unit, params: &mut Params, duals: &mut Duals) -> Result<()> {
@@ -177,28 +197,30 @@ impl Softmax {
             bias: self.bias(),
             c: self.config.c as f32,
             scale: unit.lanes as f32,
-            least_move: dual::least_move(self.config.tolerance),
+            min_change: dual::min_change(self.config.tolerance),
         };
         let (block, epoch) = (unit.block.id, unit.epoch);
         match dispatch_width(self.isa, stride, pass) {
-            None => Err(self
-                .diverged(&format!("scores of block {block} are no finite numbers in epoch {epoch}"))),
-            // All duals start one step from where they are wanted.
+            None => {
+                Err(self.diverged(&format!("the scores of block {block} are not finite in epoch {epoch}")))
+            }
+            // The initial dual variables are never optimal, so the first pass must change the weights.
             Some(false) if epoch == 0 && is_zero(params) => Err(self.diverged(&format!(
-                "no weight has moved after the first pass over block {block}: single precision cannot hold its steps"
+                "no weight changed in the first pass over block {block}, because the steps are too \
+                 small for single precision"
             ))),
             Some(_) => Ok(()),
         }
     }
 }
 
-/// True while no weight has moved.
+/// Returns whether all weights are zero.
 fn is_zero(params: &Params) -> bool {
     params.table::<f32>(WEIGHTS).flat().iter().all(|weight| *weight == 0.0)
 }
 
 impl Settings for Config {
-    /// With an intercept of its own no column needs to keep its place.
+    /// Lets the reader shift features if an unpenalized intercept can absorb the shift.
     fn reading(&self, options: &mut ReadOptions) {
         options.from_origins = self.bias.may_be_free();
         options.units = Units::Weights;
@@ -213,8 +235,8 @@ impl BaseConfig for Config {
 }
 
 impl Build<Softmax> for Extended<Config> {
-    fn build(&self, at: &TrainingContext) -> Result<(Softmax, Plan)> {
-        let (config, shape) = (&self.base, at.shape);
+    fn build(&self, context: &TrainingContext) -> Result<(Softmax, Plan)> {
+        let (config, shape) = (&self.base, context.shape);
         let usage = |text: String| Err(Error::Usage(format!("softmax: {text}")));
         check("softmax", config.c, config.tolerance, shape)?;
         if !(1..=100).contains(&config.history) {
@@ -222,21 +244,21 @@ impl Build<Softmax> for Extended<Config> {
         }
         let isa = isa::level();
         let (features, classes) = (shape.columns, shape.classes.len());
-        let rows = features + usize::from(config.bias.is_there());
-        let is_far = config.c * shape.mean_weight() * shape.mean_square > FAR;
+        let rows = features + usize::from(config.bias.is_enabled());
+        let is_ill_conditioned = config.c * shape.mean_weight() * shape.mean_square > MAX_DUAL_CONDITION;
         let objective = self.objective("softmax", plbfgs::Loss::Softmax, config.c, config.bias);
-        let plbfgs = self.select(objective, config.solver == Solver::Auto, at)?;
+        let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?;
         let solver = match config.solver {
             _ if plbfgs.is_some() => Solver::Auto,
-            Solver::Auto if primal::suits(rows, classes, config.c, shape) => Solver::Newton,
-            Solver::Auto if is_far && rows * classes <= MOST => Solver::Lbfgs,
+            Solver::Auto if primal::is_suitable(rows, classes, config.c, shape) => Solver::Newton,
+            Solver::Auto if is_ill_conditioned && rows * classes <= MAX_LBFGS_WEIGHTS => Solver::Lbfgs,
             Solver::Auto => Solver::Dual,
             solver => solver,
         };
         if solver == Solver::Newton {
             primal::check("softmax", rows, classes)?;
         }
-        let bias = config.bias.with("softmax", plbfgs.is_some() || solver == Solver::Newton)?;
+        let bias = config.bias.resolve("softmax", plbfgs.is_some() || solver == Solver::Newton)?;
         let config = Config { solver, bias, ..config.clone() };
         let model = Softmax { config, examples: shape.rows, features, classes, isa, plbfgs };
         let plan = model.plan();
@@ -249,8 +271,8 @@ impl Algorithm for Softmax {
     type Config = Config;
     type Local = Duals;
 
-    fn new(config: &Config, at: &TrainingContext) -> Result<(Softmax, Plan)> {
-        Extended::from(config).build(at)
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Softmax, Plan)> {
+        Extended::from(config).build(context)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Duals>) -> Result<Duals> {
@@ -262,7 +284,7 @@ impl Algorithm for Softmax {
             return Ok(Duals::default());
         };
         let stride = params.table::<f32>(WEIGHTS).stride();
-        Ok(Duals::start(&mut rows, classes, stride, self.config.bias.is_there()))
+        Ok(Duals::start(&mut rows, classes, stride, self.config.bias.is_enabled()))
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, duals: &mut Duals, sums: &mut Sums) -> Result<()> {
@@ -292,7 +314,7 @@ impl Algorithm for Softmax {
         let Some((rows, classes)) = Rows::new(unit.block) else { return };
         let weights = params.table::<f32>(WEIGHTS);
         let probabilities = local.map_or(&[][..], |duals| &duals.probabilities);
-        let measure = Measure {
+        let measure = Evaluation {
             rows,
             labels: classes,
             probabilities,
@@ -301,18 +323,18 @@ impl Algorithm for Softmax {
             bias: self.bias(),
             each: None,
         };
-        let found = dispatch_width(self.isa, weights.stride(), measure);
-        sums.add("rows", found.rows);
-        sums.add("known", found.known);
-        sums.add("correct", found.correct);
-        sums.add("loss", found.loss);
-        sums.add("entropy", found.entropy);
+        let totals = dispatch_width(self.isa, weights.stride(), measure);
+        sums.add("rows", totals.rows);
+        sums.add("known", totals.known);
+        sums.add("correct", totals.correct);
+        sums.add("loss", totals.loss);
+        sums.add("entropy", totals.entropy);
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let weights = params.table::<f32>(WEIGHTS);
-        let costly = self.features + usize::from(self.config.bias == Bias::Costly);
-        let flat = &weights.flat()[..costly * weights.stride()];
+        let penalized = self.features + usize::from(self.config.bias == Bias::Costly);
+        let flat = &weights.flat()[..penalized * weights.stride()];
         let penalty = 0.5 * lbfgs::inner(self.isa, flat, flat);
         let dual = match self.config.solver {
             Solver::Newton => primal::lower_bound(params),
@@ -333,11 +355,11 @@ impl Algorithm for Softmax {
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         let Some((rows, classes)) = Rows::new(block) else {
-            return Err(Error::Data(format!("softmax: block {} holds no labelled rows", block.id)));
+            return Err(Error::Data(format!("softmax: block {} contains no labeled rows", block.id)));
         };
         let weights = params.table::<f32>(WEIGHTS);
         let (known, bias) = (self.classes, self.bias());
-        let measure = Measure {
+        let measure = Evaluation {
             rows,
             labels: classes,
             probabilities: &[],
@@ -350,7 +372,8 @@ impl Algorithm for Softmax {
         Ok(())
     }
 
-    /// `weights.tsv`: of every class the features with the 20 largest and the 20 smallest weights.
+    /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
+    /// each class.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let columns: Vec<(usize, usize)> = (0..self.classes).map(|class| (class, class)).collect();
         out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &columns));

@@ -1,23 +1,28 @@
-//! Linear support vector machines by dual coordinate ascent.
+//! Linear support vector machines.
 //!
 //! ```text
 //! F(w) = C Σ_i v_i ξ(1 − y_i w·x_i) + ½ ‖w‖²        ξ(t) = max(0, t) (hinge) or its square (squared_hinge)
 //! ```
 //!
-//! v_i is the weight of a row, 1 where rows have none.
+//! v_i is the weight of row i, or 1 for unweighted data.
 //!
-//! Two classes have one w, y = 1 for the greater label. More have one w each, against all others (y = 1 for the
-//! class's own rows), and F is the sum over classes; all are trained in one pass over the data.
+//! With two classes there is one weight vector, and y = 1 for the greater label. With more, each class has a
+//! one-vs-rest vector, and F is the sum over classes. All vectors are trained in the same pass over the data.
 //!
-//! Two solvers. `newton` (`linear/primal.rs`), for the squared hinge: quasi-Newton steps that know the curvature of the data,
-//! so that features may have any units; one evaluation a clock, so it needs one clock per epoch.
-//! `dual`: Hsieh et al. 2008, rows in random order, one dual at a time, exactly ([`ascent`]); the difference
-//! between the primal and the dual objective bounds the distance from the optimum. With V lanes it is CoCoA+, as in
-//! [`softmax`](crate::softmax), where it also says why bounded staleness is not offered. `auto` takes `newton` where it can
-//! and features are few, else `dual`.
+//! # Solvers
 //!
-//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS (`linear/plbfgs.rs`), which its
-//! `auto` prefers (`linear/selection.rs`), and has an intercept by default.
+//! - `newton` (`linear/primal.rs`), for the squared hinge: a quasi-Newton method that uses the curvature of
+//!   the data, so features can have any scale. It evaluates one point per clock and needs one clock per
+//!   epoch.
+//! - `dual` ([`ascent`]): dual coordinate ascent (Hsieh et al. 2008), which visits rows in random order and
+//!   solves exactly for one dual variable at a time. The duality gap bounds the distance from the optimum. On
+//!   several lanes it is CoCoA+; [`softmax`](crate::softmax) explains why it does not support bounded
+//!   staleness.
+//!
+//! `auto` selects `newton` for the squared hinge with few features, and `dual` otherwise.
+//!
+//! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
+//! (`linear/plbfgs.rs`), which its `auto` prefers (`linear/selection.rs`), and has an intercept by default.
 
 pub mod ascent;
 mod details;
@@ -30,7 +35,7 @@ use crate::linear::losses::SquaredHinge;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{check, check_rows, is_near, per_row, primal, test_metrics, weights_text};
-use ascent::{Duals, Measure, Pass};
+use ascent::{Duals, Evaluation, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{ClassWeights, Names, ReadOptions, Units};
@@ -45,40 +50,41 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Svm, 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// C, the weight of the loss, a sum over examples, against ½‖w‖². Above 0, at most 10⁹. Default 1.
+    /// The weight C of the loss, which is summed over examples, relative to ½‖w‖². Above 0, at most 10⁹.
+    /// Default 1.
     pub c: f64,
     /// `hinge` or `squared_hinge`. Default `squared_hinge`, which converges faster.
     pub loss: Loss,
-    /// `auto`, `free`, `true` or `false`. `free` adds an intercept (the last row of the table), which `newton` leaves out of the
-    /// penalty; `true` a column of ones, whose weights are penalised like all others. Default `auto`: `free` with `newton`, else
-    /// `true`.
+    /// `auto`, `free`, `true` or `false`. `free` adds an unpenalized intercept as the last row of the table,
+    /// which `newton` supports. `true` adds a column of ones whose weights are penalized like the others.
+    /// Default `auto`: `free` with `newton`, otherwise `true`.
     pub bias: Bias,
     /// `auto`, `newton` (squared hinge only) or `dual`. Default `auto`.
     pub solver: Solver,
-    /// The run has converged when the relative duality gap (primal − dual) / primal is at most this. Above 0,
-    /// below 1; single precision allows about 10⁻⁶. Default 0.001.
+    /// Training has converged when the relative duality gap (primal − dual) / primal is at most this value.
+    /// Above 0, below 1; single precision reaches about 10⁻⁶. Default 0.001.
     pub tolerance: f64,
-    /// `none`, `balanced` or `a=2,b=1`: what the rows of each class count. Default `none`.
+    /// The weight of each class's rows: `none`, `balanced` or a list such as `a=2,b=1`. Default `none`.
     pub class_weight: ClassWeights,
 }
 
-/// What a row costs that is not on its side with a margin of 1.
+/// The loss of a row whose margin is below 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Loss {
     /// max(0, 1 − y w·x).
     Hinge,
-    /// Its square.
+    /// max(0, 1 − y w·x)².
     SquaredHinge,
 }
 
-/// How the optimum is sought.
+/// The optimization method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Solver {
-    /// What suits the loss, the number of features and the strategy.
+    /// Selected from the loss, the number of features and the strategy.
     Auto,
-    /// Quasi-Newton steps with the curvature of the data, one evaluation of the whole data a clock.
+    /// A quasi-Newton method that uses the curvature of the data, with one pass over the data per clock.
     Newton,
     /// Dual coordinate ascent.
     Dual,
@@ -100,7 +106,7 @@ impl Default for Config {
 /// Linear support vector machines.
 #[derive(Clone, Debug)]
 pub struct Svm {
-    /// With `auto` resolved, except as noted at `plbfgs`.
+    /// The settings with `auto` resolved, except as noted at `plbfgs`.
     config: Config,
     examples: usize,
     features: usize,
@@ -110,10 +116,10 @@ pub struct Svm {
     plbfgs: Option<Plbfgs>,
 }
 
-/// Number of the table of weights: (features + bias, 1 or classes).
+/// Index of the weight table, which has shape (features + bias, 1 or classes).
 pub const WEIGHTS: usize = 0;
 
-/// The sum over rows of what is minimised.
+/// The key under which the loss is summed over rows.
 const HINGES: &str = "hinges";
 
 impl Svm {
@@ -129,29 +135,39 @@ impl Svm {
         })
     }
 
-    /// Rows of the table of weights.
+    /// Returns the number of rows of the weight table.
     fn rows(&self) -> usize {
-        self.features + usize::from(self.config.bias.is_there())
+        self.features + usize::from(self.config.bias.is_enabled())
     }
 
-    /// Its columns: one for two classes, else one a class.
+    /// Returns the number of weight columns: one for two classes, otherwise one per class.
     fn columns(&self) -> usize {
         if self.labels.len() == 2 { 1 } else { self.labels.len() }
     }
 
-    /// The row of the bias.
+    /// Returns the row of the intercept, if there is one.
     fn bias(&self) -> Option<usize> {
-        self.config.bias.is_there().then_some(self.features)
+        self.config.bias.is_enabled().then_some(self.features)
     }
 
-    /// What `newton` minimises.
+    /// Returns the problem that `newton` solves.
     fn problem(&self) -> primal::Problem<SquaredHinge> {
         let Config { c, bias, .. } = self.config;
         let (columns, rows, isa) = (self.columns(), self.examples, self.isa);
-        primal::Problem { model: "svm", c, loss: SquaredHinge, columns, bias, rows, turned: false, isa }
+        primal::Problem {
+            model: "svm",
+            c,
+            loss: SquaredHinge,
+            columns,
+            bias,
+            rows,
+            is_transposed: false,
+            isa,
+        }
     }
 
-    /// The largest dual, and what the loss adds to the curvature, of a row that counts 1.
+    /// Returns the upper bound on a dual variable and the curvature D that the loss adds, for a row of weight
+    /// 1.
     fn limits(&self) -> (f32, f32) {
         match self.config.loss {
             Loss::Hinge => (self.config.c as f32, 0.0),
@@ -161,7 +177,7 @@ impl Svm {
 }
 
 impl Settings for Config {
-    /// With an intercept of its own no column needs to keep its place.
+    /// Lets the reader shift features if an unpenalized intercept can absorb the shift.
     fn reading(&self, options: &mut ReadOptions) {
         options.from_origins = self.bias.may_be_free();
         options.units = Units::Weights;
@@ -176,32 +192,33 @@ impl BaseConfig for Config {
 }
 
 impl Build<Svm> for Extended<Config> {
-    fn build(&self, at: &TrainingContext) -> Result<(Svm, Plan)> {
-        let (config, shape) = (&self.base, at.shape);
+    fn build(&self, context: &TrainingContext) -> Result<(Svm, Plan)> {
+        let (config, shape) = (&self.base, context.shape);
         check("svm", config.c, config.tolerance, shape)?;
         let (features, labels) = (shape.columns, shape.classes.clone());
         let is_smooth = config.loss == Loss::SquaredHinge;
         let loss = if is_smooth { plbfgs::Loss::SquaredHinge } else { plbfgs::Loss::Hinge };
         let objective = self.objective("svm", loss, config.c, config.bias);
-        let plbfgs = self.select(objective, config.solver == Solver::Auto, at)?;
+        let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?;
         let mut model =
             Svm { config: config.clone(), examples: shape.rows, features, labels, isa: isa::level(), plbfgs };
         let (rows, columns) = (model.rows(), model.columns());
         match config.solver {
             _ if plbfgs.is_some() => {}
-            Solver::Auto if is_smooth && primal::suits(rows, columns, config.c, shape) => {
+            Solver::Auto if is_smooth && primal::is_suitable(rows, columns, config.c, shape) => {
                 model.config.solver = Solver::Newton
             }
             Solver::Auto => model.config.solver = Solver::Dual,
             Solver::Newton if !is_smooth => {
-                let text = "svm: solver = newton with loss = hinge, which has corners; allowed: plbfgs, dual, or loss = squared_hinge";
+                let text = "svm: solver = newton does not support loss = hinge, which is not differentiable; use \
+                 solver = plbfgs or dual, or loss = squared_hinge";
                 return Err(Error::Usage(text.into()));
             }
             Solver::Newton => primal::check("svm", rows, columns)?,
             Solver::Dual => {}
         }
         model.config.bias =
-            config.bias.with("svm", plbfgs.is_some() || model.config.solver == Solver::Newton)?;
+            config.bias.resolve("svm", plbfgs.is_some() || model.config.solver == Solver::Newton)?;
         let plan = model.plan();
         Ok((model, plan))
     }
@@ -212,8 +229,8 @@ impl Algorithm for Svm {
     type Config = Config;
     type Local = Duals;
 
-    fn new(config: &Config, at: &TrainingContext) -> Result<(Svm, Plan)> {
-        Extended::from(config).build(at)
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Svm, Plan)> {
+        Extended::from(config).build(context)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Duals>) -> Result<Duals> {
@@ -225,7 +242,7 @@ impl Algorithm for Svm {
             return Ok(Duals::default());
         };
         let stride = params.table::<f32>(WEIGHTS).stride();
-        Ok(Duals::start(&mut rows, classes.len(), stride, self.config.bias.is_there()))
+        Ok(Duals::start(&mut rows, classes.len(), stride, self.config.bias.is_enabled()))
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, duals: &mut Duals, sums: &mut Sums) -> Result<()> {
@@ -237,10 +254,10 @@ impl Algorithm for Svm {
             return self.problem().evaluate(unit, params, sums);
         }
         let Some((rows, classes)) = Rows::new(unit.block) else { return Ok(()) };
-        let order = duals.awake(unit.epoch, &mut unit.rng("svm order"));
+        let order = duals.active_rows(unit.epoch, &mut unit.rng("svm order"));
         let weights = params.table_mut::<f32>(WEIGHTS);
         let stride = weights.stride();
-        let (most, curvature) = self.limits();
+        let (max_dual, curvature) = self.limits();
         let pass = Pass {
             rows,
             classes,
@@ -249,7 +266,7 @@ impl Algorithm for Svm {
             weights,
             columns: self.columns(),
             bias: self.bias(),
-            most,
+            max_dual,
             curvature,
             scale: unit.lanes as f32,
         };
@@ -257,7 +274,8 @@ impl Algorithm for Svm {
             return Ok(());
         }
         Err(Error::Diverged(format!(
-            "svm: scores of block {} are no finite numbers in epoch {}; scale the features down or lower `c` (it is {})",
+            "svm: the scores of block {} are not finite in epoch {}; scale the features down or lower \
+             `c` (it is {})",
             unit.block.id, unit.epoch, self.config.c
         )))
     }
@@ -276,29 +294,29 @@ impl Algorithm for Svm {
         let Some((rows, classes)) = Rows::new(unit.block) else { return };
         let weights = params.table::<f32>(WEIGHTS);
         let (columns, bias) = (self.columns(), self.bias());
-        let measure = Measure { rows, classes, weights, columns, bias, each: None };
-        let found = dispatch_width(self.isa, weights.stride(), measure);
-        sums.add("rows", found.rows);
-        sums.add("known", found.known);
-        sums.add("correct", found.correct);
+        let measure = Evaluation { rows, classes, weights, columns, bias, each: None };
+        let totals = dispatch_width(self.isa, weights.stride(), measure);
+        sums.add("rows", totals.rows);
+        sums.add("known", totals.known);
+        sums.add("correct", totals.correct);
         sums.add(
             HINGES,
             match self.config.loss {
-                Loss::Hinge => found.hinge,
-                Loss::SquaredHinge => found.squared,
+                Loss::Hinge => totals.hinge,
+                Loss::SquaredHinge => totals.squared,
             },
         );
         if let (Some(duals), Solver::Dual) = (local, self.config.solver) {
             let (_, curvature) = self.limits();
-            let own = unit.block.weights();
-            sums.add("duals", duals.value(columns, weights.stride(), f64::from(curvature), own));
+            let row_weights = unit.block.weights();
+            sums.add("duals", duals.value(columns, weights.stride(), f64::from(curvature), row_weights));
         }
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let weights = params.table::<f32>(WEIGHTS);
-        let costly = self.features + usize::from(self.config.bias == Bias::Costly);
-        let flat = &weights.flat()[..costly * weights.stride()];
+        let penalized = self.features + usize::from(self.config.bias == Bias::Costly);
+        let flat = &weights.flat()[..penalized * weights.stride()];
         let penalty = 0.5 * flat.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
         let dual = match self.config.solver {
             Solver::Newton => primal::lower_bound(params),
@@ -318,24 +336,24 @@ impl Algorithm for Svm {
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         let Some((rows, classes)) = Rows::new(block) else {
-            return Err(Error::Data(format!("svm: block {} holds no labelled rows", block.id)));
+            return Err(Error::Data(format!("svm: block {} contains no labeled rows", block.id)));
         };
         let weights = params.table::<f32>(WEIGHTS);
         let (columns, bias) = (self.columns(), self.bias());
         dispatch_width(
             self.isa,
             weights.stride(),
-            Measure { rows, classes, weights, columns, bias, each: Some(out) },
+            Evaluation { rows, classes, weights, columns, bias, each: Some(out) },
         );
         Ok(())
     }
 
-    /// `weights.tsv`: of every class (of two: of the greater label) the features with the 20 largest and the 20
-    /// smallest weights.
+    /// Writes `weights.tsv`, which lists the features with the 20 largest and the 20 smallest weights for
+    /// each class. With two classes, it lists only the greater label.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        let two = self.columns() == 1;
+        let is_binary = self.columns() == 1;
         let columns: Vec<(usize, usize)> =
-            (0..self.columns()).map(|column| (if two { 1 } else { column }, column)).collect();
+            (0..self.columns()).map(|column| (if is_binary { 1 } else { column }, column)).collect();
         out("weights.tsv", weights_text(shape, names, params.table(WEIGHTS), self.bias(), &columns));
     }
 }

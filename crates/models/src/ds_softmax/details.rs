@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use crate::linear::plbfgs::TABLE_NOTES;
@@ -32,24 +32,25 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "passes",
             "1 to 100",
-            "for solver=dual and more than one lane: passes over the rows in one visit of a block of classes",
+            "for solver=dual on more than one lane: the number of passes over the rows per visit of a \
+             class block",
         ),
-        setting("rate", "above 0", "for solver=stochastic: the step in lap t (from 0) is rate / √(1 + t)"),
+        setting("rate", "above 0", "for solver=stochastic: the learning rate in epoch t (from 0) is rate / √(1 + t)"),
         STANDARDIZE,
         AUTO_RULES,
     ],
     tables: &[
-        table("weights", "classes x (features + bias)", "one row a class; blocks of classes go round"),
+        table("weights", "classes x (features + bias)", "one row per class; blocks of classes rotate between lanes"),
         table("trial", "(features + bias) x classes", "solver=newton only; working memory, not saved"),
-        table("gradient", "(features + bias) x classes", "likewise"),
-        table("point", "(features + bias) x classes", "likewise"),
-        table("slope", "(features + bias) x classes", "likewise"),
-        table("direction", "(features + bias) x classes", "likewise"),
-        table("steps", "10 (features + bias) x classes", "likewise"),
-        table("changes", "10 (features + bias) x classes", "likewise"),
-        table("curvature", "1 x triangle of (features + bias)", "likewise"),
-        table("factor", "1 x triangle of (features + bias)", "likewise"),
-        table("search_state", "1 x fields", "likewise"),
+        table("gradient", "(features + bias) x classes", "solver=newton only; working memory, not saved"),
+        table("point", "(features + bias) x classes", "solver=newton only; working memory, not saved"),
+        table("slope", "(features + bias) x classes", "solver=newton only; working memory, not saved"),
+        table("direction", "(features + bias) x classes", "solver=newton only; working memory, not saved"),
+        table("steps", "10 (features + bias) x classes", "solver=newton only; working memory, not saved"),
+        table("changes", "10 (features + bias) x classes", "solver=newton only; working memory, not saved"),
+        table("curvature", "1 x triangle of (features + bias)", "solver=newton only; working memory, not saved"),
+        table("factor", "1 x triangle of (features + bias)", "solver=newton only; working memory, not saved"),
+        table("search_state", "1 x fields", "solver=newton only; working memory, not saved"),
         TABLE_NOTES[0],
         TABLE_NOTES[1],
         TABLE_NOTES[2],
@@ -58,36 +59,39 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
     metrics: &[
         metric(
             "train_objective",
-            "C Σ log loss + ½|W|², what is minimised; a sum over rows, not a mean; falls. Where solver=stochastic is worse than no \
-             model, objective_of_zero_weights stands beside it: lower rate, or take solver=auto",
+            "the minimized objective, C Σ log loss + ½|W|², summed over rows; lower is better. If \
+             solver=stochastic is worse than zero weights, objective_of_zero_weights is reported too; \
+             lower rate, or use solver=auto",
         ),
         metric(
             "dual_objective",
-            "C Σ entropy of the duals − ½|W|², not with solver=stochastic: the optimum is no less; rises, on one lane always",
+            "a lower bound on the optimum, C Σ entropy of the dual variables − ½|W|²; increases toward \
+             it, monotonically on one lane; not reported by solver=stochastic",
         ),
         metric(
             "relative_gap",
-            "(train_objective − dual_objective) / train_objective, not with solver=stochastic: how far from the optimum the run is \
-             at most; falls to 0",
+            "(train_objective − dual_objective) / train_objective, which bounds the distance from the \
+             optimum; decreases to 0; not reported by solver=stochastic",
         ),
-        metric("train_accuracy", "share of training rows whose likeliest class is theirs, 0 to 1; rises"),
+        metric("train_accuracy", "fraction of training rows classified correctly, 0 to 1; higher is better"),
         test_metric(
             "test_accuracy",
-            "the same of test rows; a class not seen in training is an error; rises",
+            "fraction of test rows classified correctly; a class not seen in training counts as an \
+             error; higher is better",
         ),
-        test_metric("test_log_loss", "mean -log p(class), in nats, of test rows whose class is known; falls"),
-        test_metric("micro_f1", "F1 of all classes' counts on test rows, which is test_accuracy; rises"),
+        test_metric("test_log_loss", "mean -log p(class) in nats, over test rows whose class was seen in training; lower is better"),
+        test_metric("micro_f1", "micro-averaged F1 on the test rows, which equals test_accuracy; higher is better"),
         test_metric(
             "macro_f1",
-            "mean of F1 over the classes that occur among the test rows or are predicted for one; rises",
+            "mean F1 over the classes that occur in the test labels or predictions; higher is better",
         ),
     ],
-    predicts: "one number a class, in the order of the labels: its probability; they add up to 1",
+    predicts: "the probability of each class, in label order; they sum to 1",
     predicted: Predicted::Classes,
     example: "dunlin train ds-softmax --train sample:digits --test sample:digits-test --workers 2 --set c=0.1",
     ..ModelInfo::new(
         "ds-softmax",
-        "softmax with many classes, data and model both cut up (DS-MLR)",
+        "softmax regression for many classes, with both data and model partitioned (DS-MLR)",
         Kind::Labelled,
         &[StrategyKind::Rotation],
     )

@@ -1,4 +1,4 @@
-//! What stays with the rows of a data block.
+//! The solver state that stays with a data block.
 
 use super::reserve::Reserve;
 use crate::kernel::Rows;
@@ -6,34 +6,35 @@ use dunlin_math::isa::Kernel;
 use dunlin_math::loops::{exp, ln};
 use serde::{Deserialize, Serialize};
 
-/// The state of a data block, by block of classes: duals of its rows, or the log-masses of the stochastic solver.
+/// The state of a data block. For each class block, it holds the dual variables of the rows or, for the
+/// stochastic solver, their log-masses.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Local {
-    /// ‖x‖² of each row, the bias column included.
+    /// ‖x‖² of each row, including the bias column.
     pub squares: Vec<f32>,
-    /// By block of classes.
+    /// The state for each class block.
     pub parts: Vec<Part>,
-    /// For the dual solver, unless all classes are at hand at once.
+    /// The dual solver's reserve class, unless all classes are resident at once.
     pub reserve: Option<Reserve>,
-    /// For the stochastic solver: −ln Σ_k exp(w_k·x) of each row, as the last lap found it.
+    /// For the stochastic solver: −ln Σ_k exp(w_k·x) of each row, from the previous epoch.
     pub offsets: Vec<f32>,
 }
 
-/// What rows know of one block of classes.
+/// The state of a data block's rows for one class block.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Part {
-    /// Its first class.
+    /// The first class of the block.
     pub first: usize,
-    /// How many classes it has.
+    /// Number of classes in the block.
     pub classes: usize,
-    /// Their duals: (rows, classes); none for the stochastic solver.
+    /// The dual variables, of shape (rows, classes). Empty for the stochastic solver.
     pub duals: Vec<f32>,
-    /// For the stochastic solver: ln Σ exp of their margins, by row, at the last visit.
+    /// For the stochastic solver: each row's log-sum-exp of these classes' margins at the last visit.
     pub log_mass: Vec<f32>,
 }
 
 impl Part {
-    /// The start, which belongs to zero weights: all mass on the row's own class.
+    /// Returns the initial state, with all mass on each row's true class, which corresponds to zero weights.
     pub(super) fn start(first: usize, classes: usize, labels: &[u32], has_duals: bool) -> Part {
         let mut part = Part { first, classes, ..Part::default() };
         if !has_duals {
@@ -52,7 +53,7 @@ impl Part {
 }
 
 impl Local {
-    /// ‖x‖² of every row.
+    /// Returns a state in which only the squared row norms are filled in.
     pub(super) fn start(rows: &mut Rows, count: usize, bias: bool) -> Local {
         let square = |row: usize| {
             let (_, values) = rows.row(row);
@@ -63,11 +64,10 @@ impl Local {
     }
 }
 
-/// ln Σ exp of the margins of all classes, by row, from the log-masses of their blocks.
+/// A kernel that combines the log-masses of all class blocks into each row's log-sum-exp over all classes.
 pub(super) struct LogSums<'a> {
-    /// The parts.
     pub(super) parts: &'a [Part],
-    /// Rows.
+    /// Number of rows.
     pub(super) rows: usize,
 }
 

@@ -1,24 +1,32 @@
-//! What lets the mass of an example move between blocks of classes that are never at hand together: a reserve.
+//! The reserve class, which moves an example's probability mass between class blocks that are never resident
+//! together.
 //!
-//! A lane that has one block of classes at hand can move mass within it only, if every distribution is to stay one. So
-//! each data block has a class of its own, the *reserve*, which is always at hand and never leaves: example i has the
-//! mass r_i there, Σ_k a_ik + r_i = 1 + ε, and at the optimum r_i = ε, all of it. With Δ_i = ε − r_i = Σ_k a_ik − 1,
-//! what is maximised for given prices τ is the augmented Lagrangian (Hestenes 1969, Powell 1969) of Δ = 0
+//! If every distribution must sum to 1, a lane can move mass only within its resident class block. Each data
+//! block therefore has an extra class, the *reserve*, which is always resident. Example i has mass r_i in the
+//! reserve, with Σ_k a_ik + r_i = 1 + ε, and r_i = ε at the optimum. Let Δ_i = ε − r_i = Σ_k a_ik − 1. For
+//! fixed multipliers τ, the solver maximizes the augmented Lagrangian (Hestenes 1969, Powell 1969) of the
+//! constraint Δ = 0:
 //!
 //! ```text
 //! L(a, r) = C Σ_i [H(a_i) + H(r_i) + (ln ε + τ_i) r_i] − ½ Σ_k ‖W_k‖² − (γ/2) Σ_b ‖C Σ_{i ∈ b} Δ_i x_i‖²
 //! ```
 //!
-//! whose entropy of the reserve holds every row to its mass, and whose last sum, over data blocks b, holds to it what the
-//! rows of a block have in common. (To shift all W_k by the same vector costs the margins nothing and the penalty
-//! next to nothing, so that the entropy alone takes hundreds of laps over it.) The reserve is a class like others
-//! then, with margin ln ε + τ_i + v·x_i, weights v = γ C Σ_b Δ_i x_i and γ times the curvature, and every visit raises L,
-//! on any number of lanes. After a lap τ_i takes what the margin of the reserve would be at r_i = ε for the same price of
-//! mass: τ_i += s (v·x_i − ln(r_i / ε)).
+//! The entropy of the reserve penalizes the violation of each row. The last sum, over data blocks b,
+//! penalizes the violation that the rows of a block share. Without it convergence would take hundreds of
+//! epochs, because adding one vector to all W_k leaves the probabilities unchanged and barely affects the
+//! penalty.
 //!
-//! Safeguard: where Σ_i Δ_i² has grown from one lap to the next, τ was moved before the duals could follow. It stays
-//! for a lap then, in which L can only rise; for good, s, at first 1 or less with more than four blocks, is halved and γ
-//! doubled. Prices that stay make of L a concave function that is climbed block by block, so no run runs away.
+//! The reserve then behaves like any other class, with margin ln ε + τ_i + v·x_i, weights v = γ C Σ_b Δ_i x_i
+//! and γ times the curvature. Every visit increases L, on any number of lanes. After each epoch, the
+//! multipliers move toward the values that would give the same price of mass at r_i = ε: τ_i += s (v·x_i −
+//! ln(r_i / ε)).
+//!
+//! # Safeguard
+//!
+//! If Σ_i Δ_i² grows from one epoch to the next, τ has moved faster than the dual variables can follow. τ is
+//! then held fixed for one epoch, in which L can only increase. In addition, the step size s is permanently
+//! halved and γ is doubled. s starts at 1, or lower with more than four data blocks. With fixed multipliers,
+//! the method is block coordinate ascent on a concave function, so it cannot diverge.
 
 use crate::kernel::Rows;
 use dunlin::{Error, Result};
@@ -26,22 +34,25 @@ use dunlin_math::isa::Kernel;
 use dunlin_math::loops::ln;
 use serde::{Deserialize, Serialize};
 
-/// ε: mass of the reserve at the optimum. Less is a narrower way for mass, more holds rows to their mass less firmly.
-pub(super) const SHARE: f32 = 0.1;
+/// ε, the mass of the reserve at the optimum. A smaller value transfers mass more slowly, and a larger one
+/// enforces the constraint less tightly.
+pub(super) const RESERVE_MASS: f32 = 0.1;
 
-/// γ at first for B data blocks and K classes: max(0.3, B²/100) min(1, √(20/K)). Found good on 20 Newsgroups and
-/// LSHTC1-small (1,139 classes) with 2 to 16 lanes; the safeguard mends what it does not fit.
-fn hold(blocks: f64, classes: usize) -> f32 {
+/// Returns the initial γ for B data blocks and K classes: max(0.3, B²/100) min(1, √(20/K)). The formula was
+/// tuned on 20 Newsgroups and LSHTC1-small (1,139 classes) with 2 to 16 lanes. The safeguard corrects it on
+/// other data.
+fn initial_penalty(blocks: f64, classes: usize) -> f32 {
     ((0.01 * blocks * blocks).max(0.3) * (20.0 / classes.max(1) as f64).sqrt().min(1.0)) as f32
 }
 
-/// The reserve's mass, held in single precision, rounds scores by C ‖x‖² times 10⁻⁸: beyond this nothing is left of them.
-const MOST_CURVATURE: f64 = 1e7;
+/// The limit on C ‖x‖². Storing the reserve's mass in single precision perturbs scores by about 10⁻⁸ C ‖x‖²,
+/// which makes them meaningless above this limit.
+const MAX_CURVATURE: f64 = 1e7;
 
-/// Refuses C where the masses of most rows, of which `squares` are ‖x‖², could not follow it.
+/// Checks that C is small enough for single-precision masses, given ‖x‖² of each row in `squares`.
 ///
 /// # Errors
-/// [`Error::Usage`].
+/// Returns [`Error::Usage`] if C times the median of `squares` exceeds [`MAX_CURVATURE`].
 pub(super) fn check(squares: &[f32], c: f64) -> Result<()> {
     let mut squares = squares.to_vec();
     let middle = squares.len() / 2;
@@ -51,60 +62,62 @@ pub(super) fn check(squares: &[f32], c: f64) -> Result<()> {
         return Ok(());
     };
     let curvature = c * f64::from(*median);
-    if curvature <= MOST_CURVATURE {
+    if curvature <= MAX_CURVATURE {
         return Ok(());
     }
     Err(Error::Usage(format!(
-        "ds-softmax: c = {c} times the median of the rows' squared lengths is {curvature:.2e}; allowed on more than one lane: at most \
-         {MOST_CURVATURE:e}; take --lanes 1, or divide the columns by their standard deviation"
+        "ds-softmax: c = {c} times the median squared row norm is {curvature:.2e}, and the limit on \
+         more than one lane is {MAX_CURVATURE:e}; use --lanes 1, or divide the columns by their \
+         standard deviation"
     )))
 }
 
-/// A lap in which Σ_i Δ_i² grows by more than this factor has moved the prices too far.
-const GROWTH: f64 = 1.1;
+/// The safeguard applies if Σ_i Δ_i² grows by more than this factor in one epoch.
+const MAX_RESIDUAL_GROWTH: f64 = 1.1;
 
-/// The reserve of a data block.
+/// The state of a data block's reserve class.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Reserve {
-    /// r_i, by row.
+    /// The mass r_i of each row.
     pub masses: Vec<f32>,
-    /// ln ε + τ_i, by row.
+    /// The Lagrange multiplier of each row, stored as ln ε + τ_i.
     pub prices: Vec<f32>,
-    /// v, the bias last.
+    /// The weights v of the reserve class, with the bias last.
     pub weights: Vec<f32>,
-    /// γ.
+    /// The penalty coefficient γ of the augmented Lagrangian.
     pub hold: f32,
-    /// s.
+    /// The step size s of the multiplier update.
     pub step: f32,
-    /// Σ_i Δ_i² when prices were last looked at.
+    /// Σ_i Δ_i² at the last check.
     pub residual: f64,
 }
 
 impl Reserve {
-    /// For `rows` rows of `width` features of a data set of `blocks` blocks as large, at zero weights of `classes` classes.
+    /// Returns the reserve at zero weights for a block of `rows` rows and `width` features. The dataset has
+    /// `classes` classes and is `blocks` times as large as this block.
     pub(super) fn start(rows: usize, width: usize, blocks: f64, classes: usize) -> Reserve {
         Reserve {
-            masses: vec![SHARE; rows],
-            prices: vec![(classes as f32 * SHARE).ln(); rows],
+            masses: vec![RESERVE_MASS; rows],
+            prices: vec![(classes as f32 * RESERVE_MASS).ln(); rows],
             weights: vec![0.0; width],
-            hold: hold(blocks, classes),
+            hold: initial_penalty(blocks, classes),
             step: (2.0 / blocks.sqrt()).min(1.0) as f32,
             residual: 0.0,
         }
     }
 
-    /// What the duals of `row` are multiplied by to add up to 1, less 1.
+    /// Returns f − 1, where f is the factor that normalizes the dual variables of `row`.
     #[inline(always)]
     pub(super) fn correction(&self, row: usize) -> f32 {
-        let excess = SHARE - self.masses[row];
+        let excess = RESERVE_MASS - self.masses[row];
         -excess / (1.0 + excess)
     }
 
-    /// Between two laps: sees whether the prices may move.
-    pub(super) fn look(&mut self) -> bool {
-        let excess = self.masses.iter().map(|mass| f64::from(SHARE - mass));
+    /// Applies the safeguard between epochs and returns whether the multipliers may be updated.
+    pub(super) fn check_residual(&mut self) -> bool {
+        let excess = self.masses.iter().map(|mass| f64::from(RESERVE_MASS - mass));
         let residual = excess.map(|excess| excess * excess).sum::<f64>();
-        let grew = self.residual > 0.0 && residual > GROWTH * self.residual;
+        let grew = self.residual > 0.0 && residual > MAX_RESIDUAL_GROWTH * self.residual;
         self.residual = residual;
         if grew {
             self.step *= 0.5;
@@ -115,17 +128,15 @@ impl Reserve {
     }
 }
 
-/// Moves the prices.
-pub(super) struct Prices<'a> {
-    /// The rows.
+/// A kernel that updates the Lagrange multipliers of a block.
+pub(super) struct MultiplierUpdate<'a> {
     pub(super) rows: Rows<'a>,
-    /// Their reserve.
     pub(super) reserve: &'a mut Reserve,
-    /// The place of the bias among the weights, if there is one.
+    /// The index of the bias among the weights, if there is one.
     pub(super) bias: Option<usize>,
 }
 
-impl Kernel for Prices<'_> {
+impl Kernel for MultiplierUpdate<'_> {
     type Out = ();
 
     #[inline(always)]
@@ -138,7 +149,7 @@ impl Kernel for Prices<'_> {
             for (column, value) in columns.iter().zip(values) {
                 margin = value.mul_add(weights[*column as usize], margin);
             }
-            *price += *step * (margin - ln((mass / SHARE).max(1e-6)));
+            *price += *step * (margin - ln((mass / RESERVE_MASS).max(1e-6)));
         }
     }
 }

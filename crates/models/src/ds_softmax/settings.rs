@@ -1,4 +1,4 @@
-//! What can be set of [`DsSoftmax`](super::DsSoftmax)(super::DsSoftmax).
+//! Settings of [`DsSoftmax`](super::DsSoftmax).
 
 use dunlin::algorithm::Settings;
 use dunlin::data::{ReadOptions, Units};
@@ -8,28 +8,32 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// C, the weight of the loss against the penalty ½‖W‖²; the loss is a sum, not a mean, over examples.
-    /// Above 0, at most 10⁹. Default 1.
+    /// The weight C of the loss, which is summed over examples, relative to the penalty ½‖W‖². Above 0, at
+    /// most 10⁹. Default 1.
     pub c: f64,
-    /// Adds a constant column of ones, whose weights are the biases, penalised like all others. Default false.
+    /// Whether to add a column of ones, whose weights are penalized like the others. Default false.
     pub bias: bool,
-    /// `auto`, `newton`, `dual` or `stochastic`. Default `auto`: `newton` on one lane where features are few, else `dual`.
+    /// `auto`, `newton`, `dual` or `stochastic`. Default `auto`: `newton` on one lane with few features,
+    /// otherwise `dual`.
     pub solver: Solver,
-    /// For `dual`: the run has converged when `relative_gap` is at most this. Above 0, below 1. Default 0.001.
+    /// For `dual`: training has converged when `relative_gap` is at most this value. Above 0, below 1.
+    /// Default 0.001.
     pub tolerance: f64,
-    /// For `dual` under `rotation`: passes over the rows in one visit of a block of classes. 1 to 100. Default 1.
+    /// For `dual` under `rotation`: the number of passes over the rows per visit of a class block. 1 to 100.
+    /// Default 1.
     pub passes: usize,
-    /// For `stochastic`: η₀ of the step η₀ / √(1 + t) in lap t, from 0. Above 0. Default 0.1.
+    /// For `stochastic`: η₀ in the learning rate η₀ / √(1 + t) of epoch t, counted from 0. Above 0. Default
+    /// 0.1.
     pub rate: f64,
 }
 
-/// How the optimum is sought.
+/// The optimization method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Solver {
-    /// What suits the number of features and lanes.
+    /// Selected from the number of features and lanes.
     Auto,
-    /// Quasi-Newton steps with the curvature of the data; one lane only.
+    /// A quasi-Newton method that uses the curvature of the data; one lane only.
     Newton,
     /// Dual ascent.
     Dual,

@@ -1,4 +1,5 @@
-//! The method of the paper: stochastic steps on the weights, exact auxiliary variables once a lap.
+//! The solver of the DS-MLR paper: stochastic gradient steps on the weights, with an exact update of the
+//! auxiliary variables once per epoch.
 
 use super::local::{Local, LogSums};
 use super::tile::Tile;
@@ -8,38 +9,38 @@ use dunlin::{Params, Result, Unit};
 use dunlin_math::isa::{Kernel, run_at};
 use dunlin_math::loops::{exp, greatest, ln, sum};
 
-/// One pass over the rows of a data block with the classes at hand. Gives false if margins were not finite.
+/// One pass over a data block with the resident classes.
 pub(super) struct Pass<'a> {
-    /// The rows.
     pub(super) rows: Rows<'a>,
-    /// The order of the rows.
+    /// The order in which to visit the rows.
     pub(super) order: &'a [u32],
-    /// Position of each row's class among those at hand; others are beyond them.
+    /// The index of each row's class among the resident classes. It is out of range if the class is not
+    /// resident.
     pub(super) labels: &'a [usize],
-    /// The weights; to be multiplied by [`Pass::scale`] afterwards.
+    /// The weights. The caller must multiply them by the scale that the pass returns.
     pub(super) tile: &'a mut Tile,
-    /// How many classes are at hand.
+    /// Number of resident classes.
     pub(super) classes: usize,
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
-    /// −ln Z of each row, as the last lap found it.
+    /// −ln Z of each row, from the previous epoch.
     pub(super) offsets: &'a [f32],
-    /// Log-mass of the classes at hand, by row; written.
+    /// Receives each row's log-mass of the resident classes.
     pub(super) log_mass: &'a mut [f32],
-    /// η.
+    /// The learning rate η.
     pub(super) rate: f32,
-    /// What a step leaves of the weights by the penalty: 1 − η λ.
-    pub(super) keep: f32,
+    /// The weight decay factor per step, 1 − η λ.
+    pub(super) decay: f32,
 }
 
-/// Below this the scale of the weights is multiplied in, lest it underflow.
-const LEAST_SCALE: f32 = 1e-12;
+/// Below this value, the scale is multiplied into the weights to prevent underflow.
+const MIN_SCALE: f32 = 1e-12;
 
-/// Chunks of 16 classes whose probabilities add up to less than this are left as they are.
-const LEAST_MOVE: f32 = 1e-6;
+/// A chunk of 16 classes is not updated if its absolute gradients sum to at most this value.
+const MIN_CHANGE: f32 = 1e-6;
 
 impl Kernel for Pass<'_> {
-    /// The scale of the weights, unless margins were not finite.
+    /// The scale of the weights, or `None` if a margin is not finite.
     type Out = Option<f32>;
 
     #[inline(always)]
@@ -61,7 +62,7 @@ impl Kernel for Pass<'_> {
             if !self.log_mass[row].is_finite() {
                 return None;
             }
-            // The exponent is the logarithm of a probability: above 0 the auxiliary variable is out of date.
+            // The exponent is a log probability. It exceeds 0 only if the auxiliary variable is stale.
             let offset = self.offsets[row];
             for (step, margin) in step.iter_mut().zip(&margins) {
                 *step = -exp((margin + offset).min(0.0));
@@ -69,15 +70,15 @@ impl Kernel for Pass<'_> {
             if let Some(own) = step[..self.classes].get_mut(self.labels[row]) {
                 *own += 1.0;
             }
-            scale *= self.keep;
+            scale *= self.decay;
             for first in (0..width).step_by(16) {
                 let step = &mut step[first..width.min(first + 16)];
-                if step.iter().map(|step| step.abs()).sum::<f32>() > LEAST_MOVE {
+                if step.iter().map(|step| step.abs()).sum::<f32>() > MIN_CHANGE {
                     step.iter_mut().for_each(|step| *step *= self.rate / scale);
                     self.tile.add(columns, values, self.bias, step, first);
                 }
             }
-            if scale < LEAST_SCALE {
+            if scale < MIN_SCALE {
                 self.tile.flat_mut().iter_mut().for_each(|weight| *weight *= scale);
                 scale = 1.0;
             }
@@ -87,20 +88,20 @@ impl Kernel for Pass<'_> {
 }
 
 impl DsSoftmax {
-    /// λ of the mean loss with penalty λ/2 ‖W‖².
+    /// Returns λ of the equivalent objective, mean loss + λ/2 ‖W‖².
     pub(super) fn lambda(&self) -> f64 {
         1.0 / (self.config.c * self.rows.max(1) as f64)
     }
 
-    /// The step in lap `lap`.
-    fn rate_at(&self, lap: usize) -> f64 {
-        self.config.rate / (1.0 + lap as f64).sqrt()
+    /// Returns the learning rate for an epoch.
+    fn rate_at(&self, epoch: usize) -> f64 {
+        self.config.rate / (1.0 + epoch as f64).sqrt()
     }
 
-    /// One visit of a block of classes.
+    /// Trains the resident class block on the unit's rows.
     ///
     /// # Errors
-    /// [`dunlin::Error::Diverged`] if scores are no finite numbers.
+    /// Returns [`dunlin::Error::Diverged`] if a score is not finite.
     pub(super) fn stochastic_visit(&self, unit: &Unit, params: &mut Params, local: &mut Local) -> Result<()> {
         let Some((rows, labels)) = Rows::new(unit.block) else { return Ok(()) };
         if unit.visit == 0 {
@@ -126,10 +127,10 @@ impl DsSoftmax {
             offsets: &local.offsets,
             log_mass: &mut part.log_mass,
             rate: rate as f32,
-            keep: (1.0 - rate * self.lambda()) as f32,
+            decay: (1.0 - rate * self.lambda()) as f32,
         };
         let Some(scale) = run_at(self.isa, pass) else {
-            return Err(self.diverged(unit, "scores are no finite numbers"));
+            return Err(self.diverged(unit, "the scores are not finite"));
         };
         let mut weights = params.table_mut::<f32>(WEIGHTS);
         let stride = weights.stride();

@@ -14,7 +14,7 @@ use dunlin::run::event::Event;
 use dunlin::train::Source;
 use std::sync::Mutex;
 
-/// The numbers of a linear congruential generator, as a Python script makes them too:
+/// A linear congruential generator that is easy to reproduce in Python:
 ///
 /// ```text
 /// s = (s * 1103515245 + 12345) % 2**31; return (s >> 16) / 16384 - 1
@@ -27,7 +27,8 @@ impl Draws {
     }
 }
 
-/// Rows of numbers in [−1, 1), those below 1/2 in size set to 0, and labels that depend on them.
+/// Returns random rows with values in [−1, 1), and labels that depend on them. Values of magnitude below 1/2
+/// are set to 0.
 fn rows(count: usize, width: usize, classes: usize) -> (Vec<Vec<f32>>, Vec<u32>) {
     let mut draws = Draws(7);
     let mut rows: Vec<Vec<f32>> = (0..count).map(|_| (0..width).map(|_| draws.draw()).collect()).collect();
@@ -85,21 +86,21 @@ fn data(rows: &[Vec<f32>], labels: &[u32], classes: usize, blocks: usize, dense:
     Data { shape, names: Default::default(), blocks: blocks.collect() }
 }
 
-/// Rows of five classes of six, one of them without an example, and some rows without entries.
+/// Returns a dataset with six classes, one of which has no examples, and some empty rows.
 fn small(blocks: usize, dense: bool) -> Data {
     let (mut values, labels) = rows(240, 20, 5);
     values.iter_mut().step_by(40).for_each(|row| row.fill(0.0));
     data(&values, &labels, 6, blocks, dense)
 }
 
-/// The optimum by L-BFGS on all data at once.
+/// Returns the optimal objective, computed by full-batch L-BFGS.
 fn optimum(c: f64) -> f64 {
     let solver = crate::softmax::Solver::Lbfgs;
     let bias = crate::linear::Bias::None;
     let config = crate::softmax::Config { c, solver, bias, tolerance: 1e-6, ..Default::default() };
     let mut run = Serial::<Softmax>::new(&config, small(1, false), 1, 1, 3).expect("valid settings");
     (0..80).for_each(|_| run.epoch().expect("finite"));
-    run.metrics(None).into_iter().find(|(name, _)| *name == "train_objective").expect("told").1
+    run.metrics(None).into_iter().find(|(name, _)| *name == "train_objective").expect("a known metric").1
 }
 
 fn outcome(config: &Config, lanes: usize, workers: usize, epochs: usize) -> dunlin::run::event::Outcome {
@@ -113,75 +114,75 @@ fn outcome(config: &Config, lanes: usize, workers: usize, epochs: usize) -> dunl
 #[test]
 fn any_number_of_lanes_reaches_the_optimum_of_softmax() {
     let best = optimum(0.2);
-    // Four lanes: eight blocks of six classes, two of them empty.
+    // With four lanes, the six classes are split into eight blocks, so two blocks are empty.
     for lanes in [1, 2, 4, 8] {
         let config = Config { c: 0.2, tolerance: 1e-4, solver: Solver::Dual, ..Config::default() };
         let outcome = outcome(&config, lanes, 1, 200);
         let (found, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
         assert!(gap <= 1e-4, "{lanes} lanes: gap {gap}");
         let excess = found / best - 1.0;
-        assert!((-1e-5..2e-4).contains(&excess), "{lanes} lanes: {found} for {best}");
+        assert!((-1e-5..2e-4).contains(&excess), "{lanes} lanes: got {found}, expected {best}");
     }
 }
 
-/// Random rows of `classes` classes.
-fn many(classes: usize, blocks: usize) -> Data {
+/// Returns a random dataset with `classes` classes.
+fn many_classes(classes: usize, blocks: usize) -> Data {
     let (values, labels) = rows(160, 40, classes);
     data(&values, &labels, classes, blocks, false)
 }
 
 #[test]
-fn the_bound_never_passes_the_optimum_and_no_run_diverges() {
+fn dual_bound_is_valid_and_runs_do_not_diverge() {
     for (classes, lanes, c) in [1, 2, 4, 8]
         .into_iter()
         .flat_map(|lanes| [6, 20].map(|classes| (classes, lanes)))
         .flat_map(|(classes, lanes)| [0.01, 1.0, 100.0].map(|c| (classes, lanes, c)))
     {
-        let place = format!("{classes} classes, {lanes} lanes, C = {c}");
+        let context = format!("{classes} classes, {lanes} lanes, C = {c}");
         let config =
             Config { c, tolerance: 1e-5, passes: 1 + lanes % 3, solver: Solver::Dual, ..Config::default() };
         let mut run = Run { lanes, ..crate::run("ds-softmax", "rows").expect("known") };
         run.settings = serde_json::to_value(&config).expect("a value");
         run.stop.epochs = 30;
-        let told = laps(&run, many(classes, lanes));
-        let least = told.iter().fold(f64::INFINITY, |least, (primal, _)| least.min(*primal));
-        for (lap, (primal, dual)) in told.iter().enumerate() {
+        let result = objectives_by_epoch(&run, many_classes(classes, lanes));
+        let min_primal = result.iter().fold(f64::INFINITY, |min_primal, (primal, _)| min_primal.min(*primal));
+        for (epoch, (primal, dual)) in result.iter().enumerate() {
             let rounding = 1e-6 * primal.abs();
-            assert!(*dual <= least + rounding, "{place}: dual {dual} above primal {least}");
-            if lanes == 1 && lap > 0 {
-                let before = told[lap - 1].1;
-                assert!(*dual >= before - rounding, "{place}: {before} fell to {dual}");
+            assert!(*dual <= min_primal + rounding, "{context}: dual {dual} above primal {min_primal}");
+            if lanes == 1 && epoch > 0 {
+                let before = result[epoch - 1].1;
+                assert!(*dual >= before - rounding, "{context}: {before} fell to {dual}");
             }
         }
-        // Stiff problems (C = 100) close their gap in far more laps than these; none runs away.
-        let [first, last] = [told[0].0, told[told.len() - 1].0];
-        assert!(last <= first * (1.0 + 1e-4), "{place}: {told:?}");
+        // Ill-conditioned problems (C = 100) need far more epochs to close the gap, but must not diverge.
+        let [first, last] = [result[0].0, result[result.len() - 1].0];
+        assert!(last <= first * (1.0 + 1e-4), "{context}: {result:?}");
     }
 }
 
-/// Notes objective and dual objective, lap by lap.
-struct Notes<'a>(&'a Mutex<Vec<(f64, f64)>>);
+/// An observer that records the primal and dual objectives of each epoch.
+struct ObjectiveRecorder<'a>(&'a Mutex<Vec<(f64, f64)>>);
 
-impl dunlin::train::Observer for Notes<'_> {
+impl dunlin::train::Observer for ObjectiveRecorder<'_> {
     fn event(&mut self, event: &Event) {
         if let Event::Evaluated { metrics, .. } = event {
-            let mut notes = self.0.lock().expect("no thread has panicked");
-            notes.push((metrics["train_objective"], metrics["dual_objective"]));
+            let mut objectives = self.0.lock().expect("no thread has panicked");
+            objectives.push((metrics["train_objective"], metrics["dual_objective"]));
         }
     }
 }
 
-fn laps(run: &Run, data: Data) -> Vec<(f64, f64)> {
-    let (source, notes) = (Source::new(data, None), Mutex::new(Vec::new()));
+fn objectives_by_epoch(run: &Run, data: Data) -> Vec<(f64, f64)> {
+    let (source, objectives) = (Source::new(data, None), Mutex::new(Vec::new()));
     let model = crate::find("ds-softmax").expect("a model");
-    let outcome =
-        Cluster::Threads(1).run_closure(|comm| Ok(model.train(run, &source, comm, &mut Notes(&notes))?));
+    let outcome = Cluster::Threads(1)
+        .run_closure(|comm| Ok(model.train(run, &source, comm, &mut ObjectiveRecorder(&objectives))?));
     outcome.expect("trained");
-    notes.into_inner().expect("no thread has panicked")
+    objectives.into_inner().expect("no thread has panicked")
 }
 
 #[test]
-fn rows_may_wander() {
+fn converges_under_async_rotation() {
     let best = optimum(0.2);
     let strategy = "rotation:async".parse().expect("a strategy");
     let config = Config { c: 0.2, tolerance: 1e-4, solver: Solver::Dual, ..Config::default() };
@@ -191,16 +192,16 @@ fn rows_may_wander() {
     let outcome =
         crate::train(&Cluster::Threads(2), &run, &Source::new(small(2, false), None)).expect("trained");
     let found = outcome.metrics["train_objective"];
-    assert!((-1e-5..2e-4).contains(&(found / best - 1.0)), "{found} for {best}");
+    assert!((-1e-5..2e-4).contains(&(found / best - 1.0)), "got {found}, expected {best}");
 }
 
 #[test]
-fn with_one_lane_the_weights_are_those_of_the_duals() {
+fn weights_match_duals_on_one_lane() {
     let config = Config { c: 0.5, tolerance: 1e-6, solver: Solver::Dual, ..Config::default() };
     for dense in [false, true] {
         let mut run = Serial::<DsSoftmax>::new(&config, small(1, dense), 1, 1, 3).expect("valid settings");
         (0..6).for_each(|_| run.epoch().expect("finite"));
-        let (mut entries, labels) = Rows::new(&run.blocks()[0]).expect("labelled");
+        let (mut entries, labels) = Rows::new(&run.blocks()[0]).expect("labeled rows");
         let part = &run.locals[0].parts[0];
         let mut sums = vec![0.0f64; 6 * 20];
         for (row, label) in labels.iter().enumerate() {
@@ -208,60 +209,64 @@ fn with_one_lane_the_weights_are_those_of_the_duals() {
             assert!((duals.iter().sum::<f32>() - 1.0).abs() < 1e-3, "row {row}: {duals:?}");
             let (columns, values) = entries.row(row);
             for (class, dual) in duals.iter().enumerate() {
-                let push = f64::from(u8::from(class == *label as usize)) - f64::from(*dual);
+                let coefficient = f64::from(u8::from(class == *label as usize)) - f64::from(*dual);
                 for (column, value) in columns.iter().zip(values) {
-                    sums[class * 20 + *column as usize] += 0.5 * push * f64::from(*value);
+                    sums[class * 20 + *column as usize] += 0.5 * coefficient * f64::from(*value);
                 }
             }
         }
         let weights = run.params.table::<f32>(WEIGHTS);
         for (at, sum) in sums.iter().enumerate() {
             let weight = f64::from(weights.row(at / 20)[at % 20]);
-            assert!((weight - sum).abs() < 1e-3, "{at}: {weight} for {sum}");
+            assert!((weight - sum).abs() < 1e-3, "weight {at}: got {weight}, expected {sum}");
         }
     }
 }
 
 #[test]
-fn the_stochastic_solver_falls_towards_the_optimum() {
+fn stochastic_solver_approaches_the_optimum() {
     let best = optimum(1.0);
     for lanes in [1, 3] {
         let config = Config { solver: Solver::Stochastic, rate: 0.1, ..Config::default() };
         let early = outcome(&config, lanes, 1, 2).metrics["train_objective"];
         let late = outcome(&config, lanes, 1, 40).metrics["train_objective"];
-        assert!(late < early && late < 1.1 * best, "{lanes} lanes: {early}, {late} for {best}");
+        assert!(
+            late < early && late < 1.1 * best,
+            "{lanes} lanes: early {early}, late {late}, optimum {best}"
+        );
     }
 }
 
 #[test]
-fn one_class_and_bad_settings_are_refused() {
+fn single_class_and_invalid_settings_are_rejected() {
     let shape = small(1, false).shape;
     let one = Shape { classes: vec![7], ..shape.clone() };
-    let refused =
-        |config: Config, shape: &Shape| DsSoftmax::new(&config, &at(shape)).expect_err("refused").to_string();
-    assert!(refused(Config::default(), &one).contains("at least two classes"));
-    assert!(refused(Config { c: 0.0, ..Config::default() }, &shape).contains("c = 0"));
-    assert!(refused(Config { tolerance: 1.0, ..Config::default() }, &shape).contains("tolerance = 1"));
-    assert!(refused(Config { passes: 0, ..Config::default() }, &shape).contains("passes = 0"));
-    assert!(refused(Config { rate: f64::NAN, ..Config::default() }, &shape).contains("rate = NaN"));
+    let error_message = |config: Config, shape: &Shape| {
+        DsSoftmax::new(&config, &at(shape)).expect_err("must be rejected").to_string()
+    };
+    assert!(error_message(Config::default(), &one).contains("at least two classes"));
+    assert!(error_message(Config { c: 0.0, ..Config::default() }, &shape).contains("c = 0"));
+    assert!(error_message(Config { tolerance: 1.0, ..Config::default() }, &shape).contains("tolerance = 1"));
+    assert!(error_message(Config { passes: 0, ..Config::default() }, &shape).contains("passes = 0"));
+    assert!(error_message(Config { rate: f64::NAN, ..Config::default() }, &shape).contains("rate = NaN"));
     let far = Config { solver: Solver::Stochastic, c: 1e-6, ..Config::default() };
-    assert!(refused(far, &shape).contains("overshoots"));
+    assert!(error_message(far, &shape).contains("overshoots"));
 }
 
 #[test]
 fn macro_f1_is_over_the_classes_that_occur_or_are_predicted() {
-    // f1_score([0, 0, 1, 1], [0, 2, 1, 0], average="macro") = (1/2 + 2/3 + 0) / 3; class 3 is nowhere.
+    // f1_score([0, 0, 1, 1], [0, 2, 1, 0], average="macro") = (1/2 + 2/3 + 0) / 3; class 3 never appears.
     let mut sums = Sums::default();
     for (name, class) in [("hits", 0), ("wrong", 2), ("missed", 0), ("hits", 1), ("wrong", 0), ("missed", 1)]
     {
         sums.add_at(name, class, 1.0);
     }
-    assert!((seen::macro_f1(&sums, 4).expect("rows") - 7.0 / 18.0).abs() < 1e-15);
-    assert_eq!(seen::macro_f1(&Sums::default(), 4), None);
+    assert!((evaluate::macro_f1(&sums, 4).expect("rows") - 7.0 / 18.0).abs() < 1e-15);
+    assert_eq!(evaluate::macro_f1(&Sums::default(), 4), None);
 }
 
 #[test]
-fn a_test_of_nothing_tells_nothing() {
+fn test_metrics_are_omitted_without_rows_to_evaluate() {
     let mut run = Serial::<DsSoftmax>::new(&Config::default(), small(1, false), 1, 1, 3).expect("valid");
     run.epoch().expect("finite");
     let mut test = small(1, true);
@@ -278,11 +283,11 @@ fn a_test_of_nothing_tells_nothing() {
 }
 
 #[test]
-fn lanes_refuse_a_c_that_their_masses_cannot_follow() {
+fn several_lanes_reject_c_too_large_for_single_precision() {
     let mut run = Run { workers: 1, lanes: 3, ..crate::run("ds-softmax", "rows").expect("known") };
     run.settings = serde_json::json!({ "c": 1e8 });
     run.stop.epochs = 3;
-    let told = crate::train(&Cluster::Threads(1), &run, &Source::new(small(3, false), None));
-    let text = told.expect_err("refused").to_string();
+    let result = crate::train(&Cluster::Threads(1), &run, &Source::new(small(3, false), None));
+    let text = result.expect_err("must be rejected").to_string();
     assert!(text.contains("c = 100000000") && text.contains("--lanes 1"), "{text}");
 }

@@ -1,46 +1,50 @@
-//! The weights of the classes at hand, feature by feature, for as long as a visit lasts.
+//! A transposed copy of the resident classes' weights, used for the duration of a visit.
 //!
-//! The table has a row per class, so that classes can go round. Work on an example wants all classes of one feature side
-//! by side: a visit begins by turning the rows over into a [`Tile`], (features, width), and ends by turning it back.
+//! The table has one row per class so that classes can rotate between lanes, but processing an example needs
+//! all classes of a feature to be contiguous. A visit therefore transposes the rows into a [`Tile`] and
+//! transposes them back at the end.
 
 use dunlin::table::{AlignedVec, prefetch};
 
-/// (features, width) numbers; the width is that of [`width_of`] the classes, what follows them is zero.
+/// A (features, width) matrix of weights. The width is the [`padded_width`] of the classes, and the padding
+/// is zero.
 #[derive(Clone, Debug)]
 pub(super) struct Tile {
-    /// Elements from one feature to the next.
+    /// Number of elements per feature.
     pub(super) width: usize,
     values: AlignedVec<f32>,
 }
 
-/// Numbers beside each other that `classes` classes take: whole vectors, of which [`dot`] knows the lengths.
-pub(super) fn width_of(classes: usize) -> usize {
+/// Returns `classes` rounded up to a sum of the vector lengths that [`Tile::dot`] supports.
+pub(super) fn padded_width(classes: usize) -> usize {
     if classes <= 4 { classes.max(1).next_power_of_two() } else { classes.next_multiple_of(8) }
 }
 
-/// Classes that are turned over together: their rows are as many streams of memory.
-const STREAMS: usize = 16;
-/// Features that are: their rows, pages of memory apart, are at hand until all classes have been there.
-const FEATURES: usize = 64;
-/// A tile of more bytes is too far away to be read without notice.
-const NEAR_BYTES: usize = 1600 << 10;
+/// Number of classes transposed together. Each class's row is a separate memory stream.
+const TRANSPOSE_CLASSES: usize = 16;
+/// Number of features transposed together. Their tile rows, which are pages apart, stay in cache until all
+/// classes are copied.
+const TRANSPOSE_FEATURES: usize = 64;
+/// Tiles above this size do not fit in the fast caches and are prefetched.
+const PREFETCH_THRESHOLD_BYTES: usize = 1600 << 10;
 
 impl Tile {
-    /// Room for `classes` classes of `features` weights each, all zero.
+    /// Returns a zeroed tile for `classes` classes with `features` weights each.
     pub(super) fn new(features: usize, classes: usize) -> Tile {
-        let width = width_of(classes);
+        let width = padded_width(classes);
         Tile { width, values: AlignedVec::zeroed(features * width) }
     }
 
-    /// Classes `at..at + classes` become `rows`, `classes` rows of `stride` numbers.
-    pub(super) fn gather(&mut self, rows: &[f32], stride: usize, classes: usize, at: usize) {
+    /// Copies `rows`, a (`classes`, `stride`) matrix, into the tile's classes `offset..offset + classes`.
+    pub(super) fn gather(&mut self, rows: &[f32], stride: usize, classes: usize, offset: usize) {
         let width = self.width;
-        for (block, features) in self.values.as_mut_slice().chunks_mut(FEATURES * width).enumerate() {
-            for first in (0..classes).step_by(STREAMS) {
-                let count = STREAMS.min(classes - first);
-                let streams = &rows[first * stride + block * FEATURES..];
+        for (block, features) in self.values.as_mut_slice().chunks_mut(TRANSPOSE_FEATURES * width).enumerate()
+        {
+            for first in (0..classes).step_by(TRANSPOSE_CLASSES) {
+                let count = TRANSPOSE_CLASSES.min(classes - first);
+                let streams = &rows[first * stride + block * TRANSPOSE_FEATURES..];
                 for (feature, weights) in features.chunks_exact_mut(width).enumerate() {
-                    for (class, weight) in weights[at + first..][..count].iter_mut().enumerate() {
+                    for (class, weight) in weights[offset + first..][..count].iter_mut().enumerate() {
                         *weight = streams[class * stride + feature];
                     }
                 }
@@ -48,14 +52,15 @@ impl Tile {
         }
     }
 
-    /// Writes classes `at..at + classes` back, times `scale`: the inverse of [`Tile::gather`] for `scale` 1.
-    pub(super) fn scatter(&self, rows: &mut [f32], stride: usize, classes: usize, at: usize, scale: f32) {
-        for (block, features) in self.values.as_slice().chunks(FEATURES * self.width).enumerate() {
-            for first in (0..classes).step_by(STREAMS) {
-                let count = STREAMS.min(classes - first);
-                let streams = &mut rows[first * stride + block * FEATURES..];
+    /// Writes the classes `offset..offset + classes` back to `rows`, multiplied by `scale`. With `scale` 1,
+    /// this is the inverse of [`Tile::gather`].
+    pub(super) fn scatter(&self, rows: &mut [f32], stride: usize, classes: usize, offset: usize, scale: f32) {
+        for (block, features) in self.values.as_slice().chunks(TRANSPOSE_FEATURES * self.width).enumerate() {
+            for first in (0..classes).step_by(TRANSPOSE_CLASSES) {
+                let count = TRANSPOSE_CLASSES.min(classes - first);
+                let streams = &mut rows[first * stride + block * TRANSPOSE_FEATURES..];
                 for (feature, weights) in features.chunks_exact(self.width).enumerate() {
-                    for (class, weight) in weights[at + first..][..count].iter().enumerate() {
+                    for (class, weight) in weights[offset + first..][..count].iter().enumerate() {
                         streams[class * stride + feature] = scale * weight;
                     }
                 }
@@ -63,22 +68,22 @@ impl Tile {
         }
     }
 
-    /// Asks the processor to fetch the rows of `columns`, which are read soon, if they may be far.
+    /// Prefetches the weights of the features `columns` if the tile is large.
     #[inline(always)]
     pub(super) fn fetch(&self, columns: &[u32]) {
         let values = self.values.as_slice();
-        if size_of_val(values) <= NEAR_BYTES {
+        if size_of_val(values) <= PREFETCH_THRESHOLD_BYTES {
             return;
         }
         for column in columns {
             let row = &values[*column as usize * self.width..][..self.width];
-            for at in (0..self.width).step_by(16) {
-                prefetch(&row[at..]);
+            for offset in (0..self.width).step_by(16) {
+                prefetch(&row[offset..]);
             }
         }
     }
 
-    /// scores = Σ_e values_e x (row columns_e), plus the row of the bias.
+    /// Sets `scores` to the product of a sparse row and the tile, plus the bias.
     #[inline(always)]
     pub(super) fn dot(&self, columns: &[u32], values: &[f32], bias: Option<usize>, scores: &mut [f32]) {
         let mut first = 0;
@@ -114,8 +119,8 @@ impl Tile {
         first
     }
 
-    /// (row columns_e) += values_e x step for each entry, and the row of the bias += step, for the classes
-    /// `from..from + length of step`.
+    /// Adds the outer product of a sparse row and `step` to the classes `from..from + step.len()`, and adds
+    /// `step` to their bias.
     #[inline(always)]
     pub(super) fn add(
         &mut self,
@@ -158,12 +163,12 @@ impl Tile {
         }
     }
 
-    /// All numbers, row by row.
+    /// Returns all elements in row-major order.
     pub(super) fn flat(&self) -> &[f32] {
         self.values.as_slice()
     }
 
-    /// All numbers, to write.
+    /// Returns all elements in row-major order, mutably.
     pub(super) fn flat_mut(&mut self) -> &mut [f32] {
         self.values.as_mut_slice()
     }

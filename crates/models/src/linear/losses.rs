@@ -2,36 +2,37 @@
 
 use super::pass::{Loss, exp};
 
-/// ln(1 + exp(−y z)), y = 1 for class 1 and −1 for class 0.
+/// The logistic loss ln(1 + exp(−y z)), with y = 1 for class 1 and −1 for class 0.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogLoss;
 
 impl Loss for LogLoss {
-    const IS_LONE: bool = true;
+    const IS_SINGLE_COLUMN: bool = true;
 
     #[inline(always)]
-    fn judge<const W: usize>(self, scores: &mut [[f64; W]], _: usize, class: usize) -> (f64, f64) {
+    fn evaluate<const W: usize>(self, scores: &mut [[f64; W]], _: usize, class: usize) -> (f64, f64) {
         let score = &mut scores.as_flattened_mut()[0];
         let sign = if class == 1 { 1.0 } else { -1.0 };
         let margin = sign * *score;
-        // Both ways the exponential is at most 1.
+        // The exponential is at most 1 for either sign of the margin, so it cannot overflow.
         let small = exp(-margin.abs());
         let loss = (-margin).max(0.0) + (1.0 + small).ln();
-        let wrong = if margin > 0.0 { small } else { 1.0 } / (1.0 + small);
-        *score = -sign * wrong;
-        (loss, wrong * (1.0 - wrong))
+        let error_probability = if margin > 0.0 { small } else { 1.0 } / (1.0 + small);
+        *score = -sign * error_probability;
+        (loss, error_probability * (1.0 - error_probability))
     }
 }
 
-/// −ln softmax(z)_y.
+/// The cross-entropy loss −ln softmax(z)_y.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CrossEntropy;
 
 impl Loss for CrossEntropy {
-    /// The second derivative is diag(p) − p pᵀ. On scores that add up to 0, as those of the optimum do, it is that of
-    /// (1 − Σ_k p_k²) / (K − 1) for every class where p is even, and of the same trace elsewhere.
+    /// The Hessian is diag(p) − p pᵀ. This function approximates it by (1 − Σ_k p_k²) / (K − 1) for every
+    /// class. On scores that sum to 0, as those of the optimum do, that is exact for uniform p and has the
+    /// correct trace otherwise.
     #[inline(always)]
-    fn judge<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
+    fn evaluate<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
         let own = scores.as_flattened()[class];
         scores.as_flattened_mut()[columns..].fill(f64::NEG_INFINITY);
         let mut tops = [f64::NEG_INFINITY; W];
@@ -63,31 +64,31 @@ impl Loss for CrossEntropy {
     }
 }
 
-/// Σ_k max(0, 1 − y_k z_k)².
+/// The squared hinge loss Σ_k max(0, 1 − y_k z_k)².
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SquaredHinge;
 
 impl Loss for SquaredHinge {
-    const BEND: Option<f64> = Some(2.0);
+    const CONSTANT_CURVATURE: Option<f64> = Some(2.0);
 
     #[inline(always)]
-    fn judge<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
-        let own = own_column(class as u32, columns);
-        let (mut loss, mut bend) = (0.0, 0.0);
+    fn evaluate<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
+        let own = positive_column(class as u32, columns);
+        let (mut loss, mut curvature) = (0.0, 0.0);
         for (k, score) in scores.as_flattened_mut()[..columns].iter_mut().enumerate() {
             let sign = if k == own { 1.0f64 } else { -1.0 };
-            let lack = sign.mul_add(-*score, 1.0).max(0.0);
-            loss += lack * lack;
-            *score = -2.0 * sign * lack;
-            bend = if lack > 0.0 { 2.0 } else { bend };
+            let deficit = sign.mul_add(-*score, 1.0).max(0.0);
+            loss += deficit * deficit;
+            *score = -2.0 * sign * deficit;
+            curvature = if deficit > 0.0 { 2.0 } else { curvature };
         }
-        (loss, bend)
+        (loss, curvature)
     }
 }
 
-/// The class that is y = 1 in column 0: the greater of two, else each column's own.
+/// Returns the column in which a row of class `class` has y = 1.
 #[inline(always)]
-pub(crate) fn own_column(class: u32, columns: usize) -> usize {
-    // With one column, class 1 is column 0 and class 0 none.
+pub(crate) fn positive_column(class: u32, columns: usize) -> usize {
+    // With a single column, class 1 maps to column 0 and class 0 maps to no column.
     if columns == 1 { (class as usize).wrapping_sub(1) } else { class as usize }
 }

@@ -1,68 +1,70 @@
-//! One pass over a block's rows in double precision: loss, gradient and, if asked for, one curvature for all columns of
-//! weights.
+//! One double-precision pass over a block that accumulates the loss, the gradient and, optionally, the
+//! curvature.
 //!
 //! ```text
 //! loss Σ_i l_i(x_i·W)    gradient Σ_i x_i l_i'ᵀ    curvature Σ_i r_i x_i x_iᵀ
 //! ```
 //!
-//! All of a row is multiplied by C and the weight of the row.
+//! Each row's terms are multiplied by C and by the row's weight.
 //!
-//! Rows that are well filled are spread out and worked four at a time, so that weights are read once for four; others go
-//! entry by entry. Every sum runs over rows and columns in their order, so both ways give the same bits.
+//! Rows with many nonzeros are expanded to dense form and processed four at a time, so the weights are read
+//! once per four rows. Sparser rows are processed entry by entry. Every sum runs over rows and columns in
+//! order, so both paths give bitwise identical results.
 
-use super::factor::start;
+use super::cholesky::row_start;
 use crate::kernel::Rows;
 use dunlin_math::isa::Kernel;
 
-/// What a row costs.
+/// A smooth loss function of one row's scores.
 pub(crate) trait Loss: Copy {
-    /// Where the columns' losses do not depend on each other: the second derivative of one with a slope other than 0.
-    const BEND: Option<f64> = None;
-    /// There is never more than one column: nothing is compiled for others.
-    const IS_LONE: bool = false;
+    /// For a loss that separates over columns, the second derivative of a column's loss wherever its first
+    /// derivative is nonzero.
+    const CONSTANT_CURVATURE: Option<f64> = None;
+    /// Whether the loss always has one column. If so, no code is generated for wider groups.
+    const IS_SINGLE_COLUMN: bool = false;
 
-    /// Turns the `columns` scores of a row of class `class` (the rest is padding) into slopes; gives the loss and a
-    /// second derivative that does for all columns. Must be `#[inline(always)]`.
-    fn judge<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64);
+    /// Replaces the first `columns` scores of a row of class `class` with the derivatives of the loss; the
+    /// remaining scores are padding. Returns the loss and one second derivative shared by all columns.
+    /// Implementations must be `#[inline(always)]`.
+    fn evaluate<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64);
 }
 
-/// Rows that are worked together.
-pub(super) const TOGETHER: usize = 4;
+/// Number of rows that the dense path processes together.
+pub(super) const ROW_BATCH: usize = 4;
 
-/// A pass; see the module. Weights and gradient are (groups, rows of weights, [`group`]), a group being some columns.
+/// The kernel for one pass. Weight columns are split into groups, and the weights and gradient have the
+/// layout (groups, weight rows, [`group_width`]).
 pub(crate) struct Pass<'a, L> {
-    /// The rows.
     pub(super) rows: Rows<'a>,
-    /// Their classes, all known.
+    /// The class of each row; none is unknown.
     pub(super) classes: &'a [u32],
-    /// Rows of weights: features, and one more if there is a bias.
+    /// Number of weight rows: the features, plus one for the intercept.
     pub(super) size: usize,
-    /// Adds a column of ones, the last.
+    /// Whether to append a constant column of ones.
     pub(super) bias: bool,
-    /// Columns of weights.
+    /// Number of weight columns.
     pub(super) columns: usize,
-    /// What a row costs.
     pub(super) loss: L,
-    /// The triangle is taken of every so many fours of rows.
-    pub(super) every: usize,
-    /// What all losses are multiplied by.
+    /// Only every n-th batch of four rows contributes to the curvature triangle.
+    pub(super) sample_period: usize,
+    /// The weight C of the loss.
     pub(super) c: f64,
-    /// W.
     pub(super) weights: &'a [f64],
-    /// Is added to.
+    /// The gradient accumulator.
     pub(super) gradient: &'a mut [f64],
-    /// Is added to: a lower triangle of some rows' curvature, then the diagonal of all rows'; one such for all columns, or
-    /// one a column.
+    /// The curvature accumulator: the lower triangle over the sampled rows, followed by the diagonal over all
+    /// rows. There is either one for all columns or one per column.
     pub(super) curvature: Option<&'a mut [f64]>,
 }
 
-/// Numbers of a curvature for `size` rows of weights.
+/// Returns the length of one curvature accumulator for `size` weight rows.
 pub(super) fn curvature_size(size: usize) -> usize {
-    start(size) + size
+    row_start(size) + size
 }
 
-/// Columns of a group: as many as fit the processor's registers for four rows.
-pub(super) fn group(columns: usize) -> usize {
+/// Returns the number of columns per group, chosen so that the scores of four rows fit in the CPU's
+/// registers.
+pub(super) fn group_width(columns: usize) -> usize {
     match columns {
         1 | 2 => columns,
         3 | 4 => 4,
@@ -77,39 +79,39 @@ impl<L: Loss> Kernel for Pass<'_, L> {
 
     #[inline(always)]
     fn run(self) -> f64 {
-        match group(self.columns) {
-            _ if L::IS_LONE => self.all::<1>(),
-            1 => self.all::<1>(),
-            2 => self.all::<2>(),
-            4 => self.all::<4>(),
-            12 => self.all::<12>(),
-            _ => self.all::<8>(),
+        match group_width(self.columns) {
+            _ if L::IS_SINGLE_COLUMN => self.run_with_width::<1>(),
+            1 => self.run_with_width::<1>(),
+            2 => self.run_with_width::<2>(),
+            4 => self.run_with_width::<4>(),
+            12 => self.run_with_width::<12>(),
+            _ => self.run_with_width::<8>(),
         }
     }
 }
 
 impl<L: Loss> Pass<'_, L> {
     #[inline(always)]
-    fn all<const W: usize>(mut self) -> f64 {
+    fn run_with_width<const W: usize>(mut self) -> f64 {
         let groups = self.columns.div_ceil(W);
         match self.rows.is_filled(self.size) {
-            true => self.spread::<W>(groups),
-            false => self.entries::<W>(groups),
+            true => self.run_dense::<W>(groups),
+            false => self.run_sparse::<W>(groups),
         }
     }
 
-    /// Four rows at a time.
+    /// Processes the rows in dense form, four at a time.
     #[inline(always)]
-    fn spread<const W: usize>(&mut self, groups: usize) -> f64 {
+    fn run_dense<const W: usize>(&mut self, groups: usize) -> f64 {
         let (size, count) = (self.size, self.classes.len());
-        let mut values = vec![0.0f64; TOGETHER * size];
-        let mut slopes = vec![[0.0f64; W]; TOGETHER * groups];
-        let own_bend = self.own_bend();
+        let mut values = vec![0.0f64; ROW_BATCH * size];
+        let mut slopes = vec![[0.0f64; W]; ROW_BATCH * groups];
+        let column_curvature = self.column_curvature();
         let mut total = 0.0;
-        for first in (0..count).step_by(TOGETHER) {
-            let present = TOGETHER.min(count - first);
+        for first in (0..count).step_by(ROW_BATCH) {
+            let present = ROW_BATCH.min(count - first);
             let mut rows = values.chunks_exact_mut(size);
-            let rows: [&mut [f64]; TOGETHER] = std::array::from_fn(|_| rows.next().unwrap_or_default());
+            let rows: [&mut [f64]; ROW_BATCH] = std::array::from_fn(|_| rows.next().unwrap_or_default());
             for (row, values) in rows.into_iter().enumerate() {
                 values.fill(0.0);
                 if row < present {
@@ -118,42 +120,42 @@ impl<L: Loss> Pass<'_, L> {
                 }
             }
             let mut rows = values.chunks_exact(size);
-            let rows: [&[f64]; TOGETHER] = std::array::from_fn(|_| rows.next().unwrap_or_default());
+            let rows: [&[f64]; ROW_BATCH] = std::array::from_fn(|_| rows.next().unwrap_or_default());
             for group in 0..groups {
                 let weights = &self.weights[group * size * W..][..size * W];
                 for (row, sums) in scores::<W>(rows, weights).into_iter().enumerate() {
                     slopes[row * groups + group] = sums;
                 }
             }
-            let mut rates = [0.0; TOGETHER];
-            let c: [f64; TOGETHER] = std::array::from_fn(|row| self.c_of(first + row));
+            let mut rates = [0.0; ROW_BATCH];
+            let c: [f64; ROW_BATCH] = std::array::from_fn(|row| self.row_scale(first + row));
             for (row, slopes) in slopes.chunks_exact_mut(groups).enumerate() {
                 match self.classes.get(first + row) {
                     None => slopes.fill([0.0; W]),
                     Some(class) => {
-                        let (loss, rate) = self.judge(slopes, *class, c[row]);
+                        let (loss, rate) = self.evaluate(slopes, *class, c[row]);
                         (total, rates[row]) = (total + loss, rate);
                     }
                 }
             }
             for group in 0..groups {
-                let slopes: [[f64; W]; TOGETHER] = std::array::from_fn(|row| slopes[row * groups + group]);
+                let slopes: [[f64; W]; ROW_BATCH] = std::array::from_fn(|row| slopes[row * groups + group]);
                 add_slopes(rows, &slopes, &mut self.gradient[group * size * W..][..size * W]);
             }
             let Some(curvature) = self.curvature.as_deref_mut() else { continue };
             for (column, curvature) in curvature.chunks_exact_mut(curvature_size(size)).enumerate() {
-                if let Some(bend) = own_bend {
-                    for row in 0..TOGETHER {
-                        let is_bent = slopes[row * groups + column / W][column % W] != 0.0;
-                        rates[row] = if is_bent { c[row] * bend } else { 0.0 };
+                if let Some(second_derivative) = column_curvature {
+                    for row in 0..ROW_BATCH {
+                        let is_active = slopes[row * groups + column / W][column % W] != 0.0;
+                        rates[row] = if is_active { c[row] * second_derivative } else { 0.0 };
                     }
                 }
-                if rates == [0.0; TOGETHER] {
+                if rates == [0.0; ROW_BATCH] {
                     continue;
                 }
-                let (triangle, diagonal) = curvature.split_at_mut(start(size));
+                let (triangle, diagonal) = curvature.split_at_mut(row_start(size));
                 add_diagonal(rows, rates, diagonal);
-                if is_taken(first, self.every) {
+                if is_sampled(first, self.sample_period) {
                     add_squares(rows, rates, triangle);
                 }
             }
@@ -161,16 +163,16 @@ impl<L: Loss> Pass<'_, L> {
         total
     }
 
-    /// One row at a time.
+    /// Processes the nonzeros of one row at a time.
     #[inline(always)]
-    fn entries<const W: usize>(&mut self, groups: usize) -> f64 {
+    fn run_sparse<const W: usize>(&mut self, groups: usize) -> f64 {
         let size = self.size;
         let mut slopes = vec![[0.0f64; W]; groups];
-        let own_bend = self.own_bend();
+        let column_curvature = self.column_curvature();
         let mut entries: Vec<(usize, f64)> = Vec::new();
         let mut total = 0.0;
         for (row, class) in self.classes.iter().enumerate() {
-            let c = self.c_of(row);
+            let c = self.row_scale(row);
             let (columns, values) = self.rows.row(row);
             entries.clear();
             entries.extend(
@@ -184,7 +186,7 @@ impl<L: Loss> Pass<'_, L> {
                     fused(sums, *value, &weights[column * W..]);
                 }
             }
-            let (loss, rate) = self.judge(&mut slopes, *class, c);
+            let (loss, rate) = self.evaluate(&mut slopes, *class, c);
             total += loss;
             for (group, slopes) in slopes.iter().enumerate() {
                 let gradient = &mut self.gradient[group * size * W..][..size * W];
@@ -195,16 +197,16 @@ impl<L: Loss> Pass<'_, L> {
             }
             let Some(curvature) = self.curvature.as_deref_mut() else { continue };
             for (column, curvature) in curvature.chunks_exact_mut(curvature_size(size)).enumerate() {
-                let rate = match own_bend {
+                let rate = match column_curvature {
                     Some(_) if slopes[column / W][column % W] == 0.0 => continue,
-                    Some(bend) => c * bend,
+                    Some(second_derivative) => c * second_derivative,
                     None => rate,
                 };
-                let (triangle, diagonal) = curvature.split_at_mut(start(size));
+                let (triangle, diagonal) = curvature.split_at_mut(row_start(size));
                 for (column, value) in &entries {
                     diagonal[*column] = (rate * value).mul_add(*value, diagonal[*column]);
                 }
-                if is_taken(row, self.every) {
+                if is_sampled(row, self.sample_period) {
                     add_square(&entries, rate, triangle);
                 }
             }
@@ -212,23 +214,24 @@ impl<L: Loss> Pass<'_, L> {
         total
     }
 
-    /// [`Loss::BEND`], if every column has its own curvature.
+    /// Returns [`Loss::CONSTANT_CURVATURE`] if each column has its own curvature accumulator.
     #[inline(always)]
-    fn own_bend(&self) -> Option<f64> {
+    fn column_curvature(&self) -> Option<f64> {
         let has_own = self.curvature.as_ref().is_some_and(|all| all.len() > curvature_size(self.size));
-        L::BEND.filter(|_| has_own)
+        L::CONSTANT_CURVATURE.filter(|_| has_own)
     }
 
-    /// What the loss of row `row` is multiplied by.
+    /// Returns C times the weight of a row.
     #[inline(always)]
-    fn c_of(&self, row: usize) -> f64 {
+    fn row_scale(&self, row: usize) -> f64 {
         self.c * f64::from(self.rows.weight(row))
     }
 
-    /// Slopes of `c` times the loss in place of the scores of a row.
+    /// Replaces a row's scores with the derivatives of `c` times its loss. Returns the scaled loss and
+    /// curvature.
     #[inline(always)]
-    fn judge<const W: usize>(&self, scores: &mut [[f64; W]], class: u32, c: f64) -> (f64, f64) {
-        let (loss, rate) = self.loss.judge(scores, self.columns, class as usize);
+    fn evaluate<const W: usize>(&self, scores: &mut [[f64; W]], class: u32, c: f64) -> (f64, f64) {
+        let (loss, rate) = self.loss.evaluate(scores, self.columns, class as usize);
         for slope in scores.as_flattened_mut() {
             *slope *= c;
         }
@@ -238,26 +241,26 @@ impl<L: Loss> Pass<'_, L> {
 }
 
 #[inline(always)]
-fn is_taken(row: usize, every: usize) -> bool {
-    (row / TOGETHER).is_multiple_of(every)
+fn is_sampled(row: usize, sample_period: usize) -> bool {
+    (row / ROW_BATCH).is_multiple_of(sample_period)
 }
 
-/// triangle += rate x xᵀ of one row; its columns ascend.
+/// Adds rate × x xᵀ of one row to `triangle`. The entries must be sorted by column.
 #[inline(always)]
 pub(super) fn add_square(entries: &[(usize, f64)], rate: f64, triangle: &mut [f64]) {
-    for (at, (column, value)) in entries.iter().enumerate() {
-        let (scaled, sums) = (rate * value, &mut triangle[start(*column)..][..=*column]);
-        for (other, value) in &entries[..=at] {
+    for (index, (column, value)) in entries.iter().enumerate() {
+        let (scaled, sums) = (rate * value, &mut triangle[row_start(*column)..][..=*column]);
+        for (other, value) in &entries[..=index] {
             sums[*other] = scaled.mul_add(*value, sums[*other]);
         }
     }
 }
 
-/// sums += value x row.
+/// Computes sums += value × row.
 #[inline(always)]
 fn fused<const W: usize>(sums: &mut [f64; W], value: f64, row: &[f64]) {
     let Some(row) = row.first_chunk::<W>() else { return };
-    // Copies tell the compiler that nothing overlaps, which it needs for vector instructions.
+    // Working on a copy shows the compiler that nothing aliases, so that it can vectorize the loop.
     let mut new = *sums;
     for k in 0..W {
         new[k] = value.mul_add(row[k], new[k]);
@@ -265,10 +268,10 @@ fn fused<const W: usize>(sums: &mut [f64; W], value: f64, row: &[f64]) {
     *sums = new;
 }
 
-/// x·W of four rows.
+/// Returns x·W for four rows.
 #[inline(always)]
-fn scores<const W: usize>([a, b, c, d]: [&[f64]; TOGETHER], weights: &[f64]) -> [[f64; W]; TOGETHER] {
-    let mut sums = [[0.0f64; W]; TOGETHER];
+fn scores<const W: usize>([a, b, c, d]: [&[f64]; ROW_BATCH], weights: &[f64]) -> [[f64; W]; ROW_BATCH] {
+    let mut sums = [[0.0f64; W]; ROW_BATCH];
     let rows = a.iter().zip(b).zip(c.iter().zip(d));
     for (((a, b), (c, d)), weights) in rows.zip(weights.chunks_exact(W)) {
         let Some(weights) = weights.first_chunk::<W>() else { continue };
@@ -281,11 +284,11 @@ fn scores<const W: usize>([a, b, c, d]: [&[f64]; TOGETHER], weights: &[f64]) -> 
     sums
 }
 
-/// gradient += Σ x slopes over four rows.
+/// Computes gradient += Σ x slopesᵀ over four rows.
 #[inline(always)]
 fn add_slopes<const W: usize>(
-    [a, b, c, d]: [&[f64]; TOGETHER],
-    slopes: &[[f64; W]; TOGETHER],
+    [a, b, c, d]: [&[f64]; ROW_BATCH],
+    slopes: &[[f64; W]; ROW_BATCH],
     gradient: &mut [f64],
 ) {
     let rows = a.iter().zip(b).zip(c.iter().zip(d));
@@ -301,9 +304,9 @@ fn add_slopes<const W: usize>(
     }
 }
 
-/// diagonal += Σ rate x² over four rows.
+/// Computes diagonal += Σ rate × x² over four rows.
 #[inline(always)]
-fn add_diagonal([a, b, c, d]: [&[f64]; TOGETHER], rates: [f64; TOGETHER], diagonal: &mut [f64]) {
+fn add_diagonal([a, b, c, d]: [&[f64]; ROW_BATCH], rates: [f64; ROW_BATCH], diagonal: &mut [f64]) {
     let others = a.iter().zip(b).zip(c.iter().zip(d));
     for (sum, ((a, b), (c, d))) in diagonal.iter_mut().zip(others) {
         let two = (rates[1] * b).mul_add(*b, (rates[0] * a).mul_add(*a, *sum));
@@ -311,9 +314,9 @@ fn add_diagonal([a, b, c, d]: [&[f64]; TOGETHER], rates: [f64; TOGETHER], diagon
     }
 }
 
-/// triangle += Σ rate x xᵀ over four rows.
+/// Computes triangle += Σ rate × x xᵀ over four rows.
 #[inline(always)]
-pub(super) fn add_squares([a, b, c, d]: [&[f64]; TOGETHER], rates: [f64; TOGETHER], triangle: &mut [f64]) {
+pub(super) fn add_squares([a, b, c, d]: [&[f64]; ROW_BATCH], rates: [f64; ROW_BATCH], triangle: &mut [f64]) {
     let mut rest = triangle;
     for row in 0..a.len() {
         let (sums, after) = rest.split_at_mut(row + 1);
@@ -327,10 +330,10 @@ pub(super) fn add_squares([a, b, c, d]: [&[f64]; TOGETHER], rates: [f64; TOGETHE
     }
 }
 
-/// exp(x) to about 1e-15 of itself, for x from −700 (below it as there) to 700.
+/// Returns exp(x) with a relative error of about 1e-15. The argument is clamped to [−700, 700].
 #[inline(always)]
 pub(crate) fn exp(x: f64) -> f64 {
-    const ROUND: f64 = 6_755_399_441_055_744.0; // 1.5 x 2^52: adding it leaves the nearest integer in the low bits
+    const ROUND: f64 = 6_755_399_441_055_744.0; // Adding 1.5 × 2^52 leaves the nearest integer in the low bits.
     const LN_2_HIGH: f64 = 0.693_147_180_369_123_8;
     const LN_2_LOW: f64 = 1.908_214_929_270_587_7e-10;
     let clamped = x.clamp(-700.0, 700.0);

@@ -17,7 +17,7 @@ mod preconditioner;
 mod search;
 
 use super::Bias;
-use super::factor::start;
+use super::cholesky::row_start;
 use super::settings::Standardize;
 use crate::details::table;
 use dunlin::algorithm::metadata::TableNote;
@@ -46,9 +46,13 @@ const STATE: usize = 7;
 /// Descriptions of the tables that no other solver has.
 pub(crate) const TABLE_NOTES: [TableNote; 4] = [
     table("moments", "(features + bias) x 2 outputs", "solver=plbfgs only; working memory, not saved"),
-    table("dense_block", "2 outputs x triangle of up to 512", "likewise"),
-    table("feature_scales", "(features + bias) x 3", "likewise"),
-    table("search_vectors", "up to 25 x weights", "likewise"),
+    table(
+        "dense_block",
+        "2 outputs x triangle of up to 512",
+        "solver=plbfgs only; working memory, not saved",
+    ),
+    table("feature_scales", "(features + bias) x 3", "solver=plbfgs only; working memory, not saved"),
+    table("search_vectors", "up to 25 x weights", "solver=plbfgs only; working memory, not saved"),
 ];
 
 /// Maximum number of features in the dense block of the preconditioner.
@@ -176,7 +180,7 @@ impl Objective {
     pub(crate) fn dimensions(&self, shape: &Shape) -> (usize, usize) {
         let classes = shape.classes.len();
         let outputs = if classes == 2 && self.loss != Loss::Softmax { 1 } else { classes };
-        (shape.columns + usize::from(self.bias.is_there()), outputs)
+        (shape.columns + usize::from(self.bias.is_enabled()), outputs)
     }
 }
 
@@ -215,7 +219,7 @@ impl Plbfgs {
         };
         let block = wanted.min((4 * MAX_BLOCK * MAX_BLOCK / outputs.max(1)).isqrt());
         // Keep the cost of the dense block near that of the gradients, unless it is small in absolute terms.
-        let cost_per_row = start(per_row.min(block)) as f64;
+        let cost_per_row = row_start(per_row.min(block)) as f64;
         let is_cheap = cost_per_row * shape.rows as f64 * outputs as f64 <= 1e8;
         let refresh_period = if is_cheap { 1.0 } else { (cost_per_row / (8 * per_row) as f64).ceil() };
         let is_newton = objective.loss == Loss::Logistic && block == penalized && refresh_period == 1.0;
@@ -255,7 +259,7 @@ impl Plbfgs {
             working("trial", inputs, outputs),
             working("gradient", inputs, outputs),
             working("moments", inputs, 2 * outputs),
-            working("dense_block", 2 * outputs, start(self.block) + 1),
+            working("dense_block", 2 * outputs, row_start(self.block) + 1),
             working("feature_scales", inputs, 3),
             working("search_vectors", HISTORY + 2 * self.history, inputs * outputs),
             working("search_state", 1, size_of::<State>() / size_of::<f64>()),

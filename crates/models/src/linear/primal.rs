@@ -1,83 +1,88 @@
-//! A quasi-Newton method that knows the curvature of the data, as a state machine that takes one pass a clock.
+//! The quasi-Newton solver (`solver=newton`), which uses a full curvature matrix of the data. It is a state
+//! machine that makes one pass over the data per clock.
 //!
 //! ```text
 //! F(W, b) = C Σ_i l_i(x_i·W + b) + ½ ‖W‖²
 //! ```
 //!
-//! The intercept b costs nothing, unless there is none or it is to cost what all weights do: then it is a row of W.
+//! The intercept b is unpenalized. A penalized intercept is a row of W instead.
 //!
-//! During a clock every lane adds its rows' gradient, and H if it is due, to tables; `end_clock` sees the sums and has the search
-//! (`search.rs`) judge the trial point and set the next one. All that lasts from clock to clock lies in tables, so that a checkpoint
-//! holds it. Every rank computes the same bits. All is in double precision, for features may be of any size; the model is the best
-//! point so far, rounded.
+//! During a clock, every lane adds the gradient of its rows, and H when it is due, to shared tables.
+//! `end_clock` passes the sums to the search (`search.rs`), which accepts or rejects the trial point and sets
+//! the next one. All state is kept in tables and is therefore checkpointed, and all ranks compute bitwise
+//! identical results. The solver uses double precision because features can have any magnitude. The model is
+//! the best point so far, rounded to single precision.
 
 use super::Bias;
-use super::pass::{Loss, Pass, curvature_size, group};
-use super::search::{FIELDS, HISTORY, Search, State, Taken};
+use super::pass::{Loss, Pass, curvature_size, group_width};
+use super::search::{FIELDS, HISTORY, HessianRefresh, Search, State};
 use crate::kernel::Rows;
 use dunlin::table::Type;
 use dunlin::{Axis, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{Isa, run_at};
 
-/// Rows of weights up to which the curvature of some rows, taken again and again, costs little.
-pub(super) const NARROW: usize = 512;
-/// Rows of weights at most: 32 MB of curvature, twice.
-const WIDEST: usize = 2048;
-/// Weights at most: there are more than twenty tables of as many.
-const MOST: usize = 1 << 16;
-/// C ‖x‖² from which rows are long for dual ascent.
-const LONG: f64 = 16.0;
-/// Where there are more rows than this for each row of weights, H is of about so many.
-const SAMPLED: usize = 10;
+/// Up to this number of weight rows, recomputing the curvature from a sample of rows is cheap.
+pub(super) const MAX_NARROW_ROWS: usize = 512;
+/// Maximum number of weight rows. The curvature and its factor are then 2048 × 2048 triangles of 16 MB each.
+const MAX_ROWS: usize = 2048;
+/// Maximum number of weights. The solver keeps more than twenty copies of them.
+const MAX_WEIGHTS: usize = 1 << 16;
+/// Above this value of C ‖x‖², dual ascent converges slowly.
+const MAX_DUAL_CONDITION: f64 = 16.0;
+/// H is estimated from about this many data rows per weight row, if the data has more.
+const SAMPLES_PER_WEIGHT_ROW: usize = 10;
 
-/// The model's own, f32: the best point, rounded; (features + bias, columns), or turned over.
+/// The model's table, in single precision: the best point so far. Its shape is (features + bias, columns) or
+/// the transpose.
 const WEIGHTS: usize = 0;
-/// The same in double precision, as all that follow.
+/// The point that this clock evaluates. This and all following tables are in double precision.
 const TRIAL: usize = 1;
-/// C Σ x_i l_i'ᵀ during a clock.
+/// Accumulates C Σ x_i l_i'ᵀ during a clock.
 const GRADIENT: usize = 2;
 /// The last accepted point.
 const POINT: usize = 3;
-/// The whole gradient there.
+/// The gradient at the accepted point, including the penalty.
 const SLOPE: usize = 4;
-/// The direction searched.
+/// The search direction.
 const DIRECTION: usize = 5;
-/// Steps between accepted points, a ring of [`HISTORY`].
+/// A ring of the last [`HISTORY`] steps between accepted points.
 const STEPS: usize = 6;
-/// The gradient's changes along them.
+/// The change in the gradient over each of those steps.
 const CHANGES: usize = 7;
-/// H − 1 during a clock in which it is due: [`Pass::curvature`].
+/// Accumulates H − I during a clock in which H is due; see [`Pass::curvature`].
 const CURVATURE: usize = 8;
-/// Its last factor L, H = L Lᵀ.
+/// The latest Cholesky factor L, with H = L Lᵀ.
 const FACTOR: usize = 9;
-/// [`State`].
+/// One row: [`State`].
 const STATE: usize = 10;
 
-/// True if weights of (`rows`, `columns`) and what the solver needs beside them take little memory.
+/// Returns whether the solver's working memory is small enough for weights of shape (`rows`, `columns`).
 fn fits(rows: usize, columns: usize) -> bool {
-    rows <= WIDEST && rows * columns <= MOST
+    rows <= MAX_ROWS && rows * columns <= MAX_WEIGHTS
 }
 
-/// True if this solver is a good choice for weights of (`rows`, `columns`). Where these are many, dual ascent is faster on rows that
-/// are nearly empty (25 times on 1,900 words of 20 newsgroups) or short, C ‖x‖² being what makes it slow (MNIST takes it a third of
-/// the time at C = 0.01, as long at 0.1, and for ever at 1).
-pub(crate) fn suits(rows: usize, columns: usize, c: f64, data: &Shape) -> bool {
+/// Returns whether this solver is a good choice for weights of shape (`rows`, `columns`).
+///
+/// With many weight rows, dual ascent is faster if the data is very sparse (25 times faster on 1,900 words of
+/// 20 Newsgroups) or C ‖x‖² is small. On MNIST it takes a third of the time at C = 0.01 and the same time at
+/// C = 0.1, and is impractically slow at C = 1.
+pub(crate) fn is_suitable(rows: usize, columns: usize, c: f64, data: &Shape) -> bool {
     let is_filled = data.entries / data.rows.max(1) >= rows / 8;
-    let is_long = c * data.mean_weight() * data.mean_square > LONG;
-    fits(rows, columns) && (rows <= NARROW || is_filled && is_long)
+    let is_ill_conditioned = c * data.mean_weight() * data.mean_square > MAX_DUAL_CONDITION;
+    fits(rows, columns) && (rows <= MAX_NARROW_ROWS || is_filled && is_ill_conditioned)
 }
 
-/// Refuses weights of (`rows`, `columns`) that do not [fit](fits).
+/// Checks that weights of shape (`rows`, `columns`) are within the solver's size limits.
 ///
 /// # Errors
-/// [`Error::Usage`].
+/// Returns [`Error::Usage`] if they are not.
 pub(crate) fn check(model: &str, rows: usize, columns: usize) -> Result<()> {
     if fits(rows, columns) {
         return Ok(());
     }
     Err(Error::Usage(format!(
-        "{model}: solver = newton with {rows} x {columns} weights; allowed: at most {WIDEST} rows and {MOST} weights, or solver = \
-         plbfgs"
+        "{model}: solver = newton cannot handle {rows} x {columns} weights; allowed: at most {MAX_ROWS} \
+         rows and {MAX_WEIGHTS} weights, or solver = plbfgs"
     )))
 }
 
@@ -85,59 +90,65 @@ fn state(params: &Params) -> State {
     State::read(params.table::<f64>(STATE).row(0))
 }
 
-/// True if the solver has begun.
-pub(crate) fn is_begun(params: &Params) -> bool {
+/// Returns whether the solver has evaluated at least one point.
+pub(crate) fn has_started(params: &Params) -> bool {
     state(params).evaluations > 0.0
 }
 
-/// The best lower bound on the optimum so far.
+/// Returns the best lower bound on the optimum so far.
 pub(crate) fn lower_bound(params: &Params) -> f64 {
     state(params).bound
 }
 
-/// What is minimised.
+/// The optimization problem.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Problem<L> {
-    /// Opens messages.
+    /// The model's name, for error messages.
     pub(crate) model: &'static str,
-    /// C.
+    /// The weight C of the loss.
     pub(crate) c: f64,
-    /// What a row costs.
+    /// The loss of one row.
     pub(crate) loss: L,
-    /// Columns of weights.
+    /// Number of weight columns.
     pub(crate) columns: usize,
-    /// What the last row of weights is.
+    /// The kind of intercept, which occupies the last weight row.
     pub(crate) bias: Bias,
-    /// Rows of the training data.
+    /// Number of training rows.
     pub(crate) rows: usize,
-    /// The model's table of weights has a row a column.
-    pub(crate) turned: bool,
-    /// Instructions at most.
+    /// Whether the model's table has one row per output.
+    pub(crate) is_transposed: bool,
+    /// The highest instruction set level to use.
     pub(crate) isa: Isa,
 }
 
 impl<L: Loss> Problem<L> {
-    /// When H of `size` weights is taken: always only where it costs little.
-    fn taken(&self, size: usize) -> Taken {
-        match L::BEND {
-            _ if size > NARROW => Taken::Once,
-            Some(_) if self.columns * size * size <= WIDEST * WIDEST => Taken::Always,
-            Some(_) => Taken::Once,
-            // What does for all columns is exact for a lone one.
-            None if self.columns == 1 => Taken::Always,
-            None => Taken::Rarely,
+    /// Returns the schedule for recomputing H with `size` weight rows. It is recomputed at every point only
+    /// if that is cheap.
+    fn refresh(&self, size: usize) -> HessianRefresh {
+        match L::CONSTANT_CURVATURE {
+            _ if size > MAX_NARROW_ROWS => HessianRefresh::Once,
+            Some(_) if self.columns * size * size <= MAX_ROWS * MAX_ROWS => HessianRefresh::Always,
+            Some(_) => HessianRefresh::Once,
+            // With a single column, the shared curvature is exact.
+            None if self.columns == 1 => HessianRefresh::Always,
+            None => HessianRefresh::Rarely,
         }
     }
 
-    /// It is of every so many fours of rows.
-    fn every(&self, size: usize) -> usize {
-        if self.taken(size) == Taken::Always { 1 } else { (self.rows / (SAMPLED * size)).max(1) }
+    /// Returns n such that H is estimated from every n-th batch of four rows.
+    fn sample_period(&self, size: usize) -> usize {
+        if self.refresh(size) == HessianRefresh::Always {
+            1
+        } else {
+            (self.rows / (SAMPLES_PER_WEIGHT_ROW * size)).max(1)
+        }
     }
 
-    /// The tables of the solver: `weights`, of which each column has `rows`, and its working memory.
+    /// Returns the model's table `weights`, which has `rows` weights per output, followed by the solver's
+    /// working tables.
     pub(crate) fn tables(&self, weights: TableSpec, rows: usize) -> Vec<TableSpec> {
         let columns = self.columns;
-        let curvatures = if self.taken(rows) == Taken::Always { columns } else { 1 };
+        let curvatures = if self.refresh(rows) == HessianRefresh::Always { columns } else { 1 };
         let double = |name: &str, rows, width| {
             TableSpec::new(name, rows, width).element(Type::F64).axis(Axis::Whole).working()
         };
@@ -158,32 +169,34 @@ impl<L: Loss> Problem<L> {
         ]
     }
 
-    /// Adds loss, gradient and, if it is due, curvature of a block.
+    /// Accumulates the loss and gradient of a block, and its curvature when that is due.
     ///
     /// # Errors
-    /// [`Error::Usage`] if clocks and epochs do not match, [`Error::Diverged`] if the first loss is not finite.
+    /// Returns [`Error::Usage`] if an epoch has more than one clock, and [`Error::Diverged`] if the first
+    /// loss is not finite.
     pub(crate) fn evaluate(&self, unit: &Unit, params: &mut Params, sums: &mut Sums) -> Result<()> {
         let state = state(params);
         if state.evaluations != unit.epoch as f64 {
             return Err(Error::Usage(format!(
-                "{}: solver = newton has seen {} clocks in {} epochs; it needs one clock per epoch (or use solver = dual)",
+                "{}: solver = newton requires one clock per epoch, but has run {} clocks in {} epochs; \
+                 use one clock per epoch or solver = dual",
                 self.model, state.evaluations, unit.epoch
             )));
         }
         let Some((rows, classes)) = Rows::new(unit.block) else { return Ok(()) };
         let trial = params.table::<f64>(TRIAL);
-        let (size, width) = (trial.rows(), group(self.columns));
+        let (size, width) = (trial.rows(), group_width(self.columns));
         let weights = grouped(trial.flat(), trial.stride(), size, width, self.columns);
         let mut sum = vec![0.0; weights.len()];
         let curvatures = params.table::<f64>(CURVATURE).rows();
-        let is_due = state.is_due(self.taken(size));
+        let is_due = state.is_due(self.refresh(size));
         let mut curvature = is_due.then(|| vec![0.0; curvatures * curvature_size(size)]);
         let pass = Pass {
             rows,
             classes,
             size,
-            bias: self.bias.is_there(),
-            every: self.every(size),
+            bias: self.bias.is_enabled(),
+            sample_period: self.sample_period(size),
             columns: self.columns,
             loss: self.loss,
             c: self.c,
@@ -197,15 +210,15 @@ impl<L: Loss> Problem<L> {
         }
         let mut gradient = params.table_mut::<f64>(GRADIENT);
         for row in 0..size {
-            let own = gradient.row_mut(row);
-            for (column, own) in own.iter_mut().enumerate() {
-                *own += sum[(column / width * size + row) * width + column % width];
+            let entry = gradient.row_mut(row);
+            for (column, entry) in entry.iter_mut().enumerate() {
+                *entry += sum[(column / width * size + row) * width + column % width];
             }
         }
         if let Some(curvature) = curvature {
             let mut table = params.table_mut::<f64>(CURVATURE);
-            for (row, own) in curvature.chunks_exact(curvature_size(size)).enumerate() {
-                table.row_mut(row).iter_mut().zip(own).for_each(|(sum, value)| *sum += value);
+            for (row, entry) in curvature.chunks_exact(curvature_size(size)).enumerate() {
+                table.row_mut(row).iter_mut().zip(entry).for_each(|(sum, value)| *sum += value);
             }
         }
         sums.add("loss", loss);
@@ -213,13 +226,13 @@ impl<L: Loss> Problem<L> {
         Ok(())
     }
 
-    /// Judges the point evaluated in this clock and sets the next one.
+    /// Accepts or rejects the point evaluated in this clock and sets the next trial point.
     ///
     /// # Errors
-    /// [`Error::Diverged`] if the first objective is no finite number.
+    /// Returns [`Error::Diverged`] if the first objective is not finite.
     pub(crate) fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if sums.get("rows") == 0.0 {
-            return Ok(()); // the clock of `begin`
+            return Ok(()); // the clock that runs `begin`
         }
         let mut state = state(params);
         let stride = params.table::<f64>(TRIAL).stride();
@@ -236,8 +249,8 @@ impl<L: Loss> Problem<L> {
         ] = params.tables_mut([TRIAL, GRADIENT, POINT, SLOPE, DIRECTION, STEPS, CHANGES, CURVATURE, FACTOR]);
         let search = Search {
             curvatures: curvature.rows(),
-            taken: self.taken(trial.rows()),
-            trust: if self.every(trial.rows()) == 1 { 1.0 } else { 0.9 },
+            refresh: self.refresh(trial.rows()),
+            correlation_scale: if self.sample_period(trial.rows()) == 1 { 1.0 } else { 0.9 },
             is_free: self.bias == Bias::Free,
             loss: sums.get("loss"),
             stride,
@@ -254,28 +267,28 @@ impl<L: Loss> Problem<L> {
         };
         let finite = run_at(self.isa, search);
         params.table_mut::<f64>(STATE).row_mut(0).copy_from_slice(bytemuck::cast_slice(&[state]));
-        // Nobody knows yet what the new trial point is worth, but any is better than zero weights.
+        // The first step has not been evaluated yet, but it classifies better than zero weights.
         let best = if state.accepted > 1.0 { POINT } else { TRIAL };
         let best = params.table::<f64>(best).flat().to_vec();
         let mut weights = params.table_mut::<f32>(WEIGHTS);
         for (row, best) in best.chunks_exact(stride).enumerate() {
             for (column, best) in best[..self.columns].iter().enumerate() {
-                let (row, column) = if self.turned { (column, row) } else { (row, column) };
+                let (row, column) = if self.is_transposed { (column, row) } else { (row, column) };
                 weights.row_mut(row)[column] = *best as f32;
             }
         }
-        if finite { Ok(()) } else { Err(self.diverged("the objective is no finite number")) }
+        if finite { Ok(()) } else { Err(self.diverged("the objective is not finite")) }
     }
 
-    fn diverged(&self, what: &str) -> Error {
+    fn diverged(&self, cause: &str) -> Error {
         Error::Diverged(format!(
-            "{}: {what}; scale the features down or lower `c` (it is {})",
+            "{}: {cause}; scale the features down or lower `c` (it is {})",
             self.model, self.c
         ))
     }
 }
 
-/// (rows, stride) as (groups, rows, width).
+/// Rearranges a (rows, stride) matrix into the layout (groups, rows, width).
 fn grouped(flat: &[f64], stride: usize, rows: usize, width: usize, columns: usize) -> Vec<f64> {
     let mut all = vec![0.0; columns.div_ceil(width) * rows * width];
     for (row, values) in flat.chunks_exact(stride).enumerate() {

@@ -1,48 +1,52 @@
-//! The search of `primal.rs`: L-BFGS (Nocedal and Wright, Numerical Optimization, algorithm 7.4) whose first guess of the second
-//! derivative is not a multiple of the identity but
+//! The search direction and line search of the quasi-Newton solver in `primal.rs`.
+//!
+//! The method is L-BFGS (Nocedal and Wright, Numerical Optimization, algorithm 7.4). For every weight column,
+//! its initial Hessian approximation is not a multiple of the identity but
 //!
 //! ```text
-//! H = C Σ_i r_i x_i x_iᵀ + 1
+//! H = C Σ_i r_i x_i x_iᵀ + I
 //! ```
 //!
-//! for every column of weights, r_i being what a row's loss bends on average over the columns. So units and correlations of the
-//! features cost no steps. When H is taken, and of which rows, goes by the number of weights ([`Taken`]). Where it is exact for every
-//! column and taken at every point, steps are Newton's.
+//! where r_i is the curvature of the loss of row i, averaged over the columns. Feature scales and
+//! correlations therefore do not slow convergence. The number of weights determines how often H is computed
+//! and from which rows ([`HessianRefresh`]). If H is exact for every column and recomputed at every point,
+//! the method is Newton's method.
 //!
-//! F − ½‖W‖² is convex, so F* ≥ F(W) − ½‖∇F(W)‖² at any W: the best such bound is kept. With an intercept the gradient is that
-//! at fixed scores of a mean row m, ∇_W F − m ∇_b Fᵀ, and these scores s are taken to be within 2 |s| + [`FAR`] of the optimum's:
-//! beyond it a loss would be below e^-10.
+//! F − ½‖W‖² is convex, so F* ≥ F(W) − ½‖∇F(W)‖² at any W. The solver keeps the best such bound. With an
+//! unpenalized intercept, the bound uses the gradient with the scores s of the mean row m held fixed, ∇_W F −
+//! m ∇_b Fᵀ, and assumes that s is within 2 |s| + [`SCORE_RADIUS`] of its optimal value. Beyond that distance
+//! a loss would be below e^-10.
 
-use super::factor::{complete, factorise, inner, shift, solve, start, take_last_out};
+use super::cholesky::{axpy, eliminate_last, factorize, inner, rescale_to_diagonal, row_start, solve};
 use dunlin_math::isa::Kernel;
 
-/// Steps that are remembered.
+/// Number of steps in the L-BFGS history.
 pub(super) const HISTORY: usize = 10;
-/// How far the scores of a mean row may be from the optimum's, where these are small.
-const FAR: f64 = 10.0;
-/// Sufficient decrease: F ≤ F₀ + this x length x slope.
-const DECREASE: f64 = 1e-4;
-/// Trials along one direction before it is given up.
-const TRIALS: f64 = 30.0;
+/// Assumed maximum distance of the mean row's scores from their optimal values, when the scores are small.
+const SCORE_RADIUS: f64 = 10.0;
+/// The Armijo constant: a step is accepted if F ≤ F₀ + this × length × slope.
+const SUFFICIENT_DECREASE: f64 = 1e-4;
+/// Maximum number of trials along one direction.
+const MAX_TRIALS: f64 = 30.0;
 
-/// The numbers kept in the table of state.
+/// The scalar state of the search, stored in a table.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, bytemuck::Pod, bytemuck::Zeroable)]
 pub(super) struct State {
     pub(super) evaluations: f64,
-    /// Points accepted; the next step goes to this place of the ring, modulo its size.
+    /// Number of accepted points. It determines the next slot of the history ring.
     pub(super) accepted: f64,
     /// F at the accepted point.
     value: f64,
-    /// Slope of F there along the direction.
+    /// The directional derivative of F at the accepted point.
     slope: f64,
-    /// The trial point is point + length x direction.
+    /// The step length: the trial point is point + length × direction.
     length: f64,
-    /// Trials along this direction.
+    /// Number of rejected trials along this direction.
     trials: f64,
-    /// The best lower bound on F*, from 0.
+    /// The best lower bound on F* so far; initially 0.
     pub(super) bound: f64,
-    /// 1 once no step helps any more.
+    /// 1 once no step can decrease the objective.
     finished: f64,
 }
 
@@ -53,42 +57,42 @@ impl State {
         bytemuck::pod_read_unaligned(bytemuck::cast_slice(&row[..FIELDS]))
     }
 
-    /// True if H is to be taken at the point that is tried now.
-    pub(super) fn is_due(&self, taken: Taken) -> bool {
+    /// Returns whether H must be computed at the current trial point.
+    pub(super) fn is_due(&self, refresh: HessianRefresh) -> bool {
         let (next, mut due) = (self.accepted, 1.0);
         while due < next {
             due *= 3.0;
         }
-        match taken {
-            Taken::Always => true,
-            Taken::Rarely => next == 0.0 || next == due,
-            Taken::Once => next == 0.0,
+        match refresh {
+            HessianRefresh::Always => true,
+            HessianRefresh::Rarely => next == 0.0 || next == due,
+            HessianRefresh::Once => next == 0.0,
         }
     }
 }
 
-/// When H is taken.
+/// The schedule for recomputing H.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Taken {
-    /// At every point, for every column its own: steps are Newton's.
+pub(super) enum HessianRefresh {
+    /// At every point and separately for each column, which gives Newton steps.
     Always,
-    /// At the first point, and the 1st, 3rd, 9th, ... accepted after it.
+    /// At the first point, and at the 1st, 3rd, 9th, ... point accepted after it.
     Rarely,
-    /// At the first point, where nothing can bend more.
+    /// Only at the first point, where the curvature is largest.
     Once,
 }
 
-/// What `end_clock` works on: tables, flat.
+/// One step of the search, over flat views of the solver's tables.
 pub(super) struct Search<'a> {
     /// C Σ loss at the trial point.
     pub(super) loss: f64,
     pub(super) stride: usize,
-    /// How many H there are: 1, or one a column.
+    /// Number of Hessians: 1, or one per column.
     pub(super) curvatures: usize,
-    pub(super) taken: Taken,
-    /// How far the correlations in H are believed.
-    pub(super) trust: f64,
-    /// The last row of weights is an intercept, which costs nothing.
+    pub(super) refresh: HessianRefresh,
+    /// The factor applied to the off-diagonal entries of H; below 1 if they come from a sample.
+    pub(super) correlation_scale: f64,
+    /// Whether the last row of weights is an unpenalized intercept.
     pub(super) is_free: bool,
     pub(super) trial: &'a mut [f64],
     pub(super) gradient: &'a mut [f64],
@@ -103,19 +107,19 @@ pub(super) struct Search<'a> {
 }
 
 impl Kernel for Search<'_> {
-    /// False if there is nothing finite to start from.
+    /// False if the objective or its gradient is not finite at the first point.
     type Out = bool;
 
     #[inline(always)]
     fn run(mut self) -> bool {
-        let weights = &self.trial[..self.costly()];
+        let weights = &self.trial[..self.penalized()];
         for (gradient, weight) in self.gradient.iter_mut().zip(weights) {
             *gradient += weight;
         }
         let value = self.loss + 0.5 * inner(weights, weights);
-        let bound = value - self.most_gain();
+        let bound = value - self.max_decrease();
         let first = self.state.evaluations == 0.0;
-        let due = self.state.is_due(self.taken);
+        let due = self.state.is_due(self.refresh);
         self.state.evaluations += 1.0;
         if first && !bound.is_finite() {
             return false;
@@ -124,13 +128,13 @@ impl Kernel for Search<'_> {
             self.state.bound = bound;
         }
         if self.state.finished == 0.0 {
-            // Double precision cannot tell values nearer than this.
-            let blur = 1e-14 * self.state.value.abs();
+            // Smaller differences in the objective are rounding error in double precision.
+            let rounding = 1e-14 * self.state.value.abs();
             let State { length, slope, .. } = *self.state;
-            if first || value <= self.state.value + DECREASE * length * slope + blur {
+            if first || value <= self.state.value + SUFFICIENT_DECREASE * length * slope + rounding {
                 self.accept(value, first, due);
             } else {
-                self.shorten(value);
+                self.backtrack(value);
             }
         }
         if self.state.finished == 0.0 {
@@ -138,7 +142,7 @@ impl Kernel for Search<'_> {
                 *trial = self.state.length.mul_add(*direction, *point);
             }
         } else {
-            // The direction may be no number where rounding is all that is left.
+            // The direction may be NaN once the gradient consists of rounding error only.
             self.trial.copy_from_slice(self.point);
         }
         self.gradient.fill(0.0);
@@ -150,26 +154,26 @@ impl Kernel for Search<'_> {
 }
 
 impl Search<'_> {
-    /// How many numbers of a point the penalty is on.
+    /// Returns the number of penalized entries of a point.
     #[inline(always)]
-    fn costly(&self) -> usize {
+    fn penalized(&self) -> usize {
         self.trial.len() - if self.is_free { self.stride } else { 0 }
     }
 
-    /// What any other point may be better by.
+    /// Returns an upper bound on how far the objective can fall from the trial point.
     #[inline(always)]
-    fn most_gain(&self) -> f64 {
+    fn max_decrease(&self) -> f64 {
         if !self.is_free {
             return 0.5 * inner(self.gradient, self.gradient);
         }
-        let (slopes, free) = self.gradient.split_at(self.costly());
+        let (slopes, free) = self.gradient.split_at(self.penalized());
         let rows = slopes.len() / self.stride;
         let size = self.factor.len() / self.curvatures;
         let mut gain = 0.0;
         for column in 0..self.stride {
-            // Padding has no H of its own, nor slopes.
-            let own = if column < self.curvatures { column * size } else { 0 };
-            let means = &self.factor[own + start(rows)..][..rows];
+            // Padding columns have no Hessian of their own, and their gradient is zero.
+            let offset = if column < self.curvatures { column * size } else { 0 };
+            let means = &self.factor[offset + row_start(rows)..][..rows];
             let mut score = self.trial[slopes.len() + column];
             let weights = self.trial.chunks_exact(self.stride);
             for ((slopes, weights), mean) in slopes.chunks_exact(self.stride).zip(weights).zip(means) {
@@ -177,21 +181,21 @@ impl Search<'_> {
                 gain = (0.5 * slope).mul_add(slope, gain);
                 score = mean.mul_add(weights[column], score);
             }
-            gain = score.abs().mul_add(2.0, FAR).mul_add(free[column].abs(), gain);
+            gain = score.abs().mul_add(2.0, SCORE_RADIUS).mul_add(free[column].abs(), gain);
         }
         gain
     }
 
-    /// Keeps the trial point and finds a new direction.
+    /// Accepts the trial point and computes a new direction.
     #[inline(always)]
     fn accept(&mut self, value: f64, first: bool, due: bool) {
         let length = self.trial.len();
         if !first {
             let slot = (self.state.accepted as usize - 1) % HISTORY * length;
             let (step, change) = (&mut self.steps[slot..][..length], &mut self.changes[slot..][..length]);
-            for at in 0..length {
-                step[at] = self.trial[at] - self.point[at];
-                change[at] = self.gradient[at] - self.slope[at];
+            for index in 0..length {
+                step[index] = self.trial[index] - self.point[index];
+                change[index] = self.gradient[index] - self.slope[index];
             }
         }
         self.state.accepted += 1.0;
@@ -199,95 +203,103 @@ impl Search<'_> {
         self.point.copy_from_slice(self.trial);
         self.slope.copy_from_slice(self.gradient);
         if due {
-            let (size, costly) = (length / self.stride, self.costly() / self.stride);
+            let (size, penalized) = (length / self.stride, self.penalized() / self.stride);
             self.factor.copy_from_slice(self.curvature);
             for factor in self.factor.chunks_exact_mut(self.curvature.len() / self.curvatures) {
-                let (triangle, diagonal) = factor.split_at_mut(start(size));
-                complete(triangle, &diagonal[..size], self.trust);
+                let (triangle, diagonal) = factor.split_at_mut(row_start(size));
+                rescale_to_diagonal(triangle, &diagonal[..size], self.correlation_scale);
                 if self.is_free {
-                    take_last_out(triangle, size);
+                    eliminate_last(triangle, size);
                 }
-                for row in 0..costly {
-                    triangle[start(row) + row] += 1.0;
+                for row in 0..penalized {
+                    triangle[row_start(row) + row] += 1.0;
                 }
-                factorise(triangle, costly);
+                factorize(triangle, penalized);
             }
         }
-        self.turn();
+        self.update_direction();
     }
 
-    /// direction = −H⁻¹ gradient, H being what the remembered steps and the factor say.
+    /// Sets direction = −H⁻¹ gradient by the two-loop recursion over the history and the Cholesky factor.
     #[inline(always)]
-    fn turn(&mut self) {
+    fn update_direction(&mut self) {
         let length = self.trial.len();
-        let steps = if self.taken == Taken::Always { 0 } else { self.state.accepted as usize - 1 };
-        let places = (steps.saturating_sub(HISTORY)..steps).rev().map(|step| step % HISTORY * length);
+        let steps = if self.refresh == HessianRefresh::Always { 0 } else { self.state.accepted as usize - 1 };
+        let offsets = (steps.saturating_sub(HISTORY)..steps).rev().map(|step| step % HISTORY * length);
         let mut pairs: Vec<(&[f64], &[f64])> =
-            places.map(|at| (&self.steps[at..][..length], &self.changes[at..][..length])).collect();
-        // Near the limit of double precision a step may seem to bend the wrong way.
+            offsets.map(|index| (&self.steps[index..][..length], &self.changes[index..][..length])).collect();
+        // Near the limit of double precision, a pair can appear to have negative curvature.
         pairs.retain(|(step, change)| inner(step, change) > f64::MIN_POSITIVE);
         self.direction.iter_mut().zip(&*self.slope).for_each(|(direction, slope)| *direction = -slope);
-        let mut shares = Vec::with_capacity(pairs.len());
+        let mut alphas = Vec::with_capacity(pairs.len());
         for (step, change) in &pairs {
-            let share = inner(step, self.direction) / inner(step, change);
-            shift(self.direction, -share, change);
-            shares.push(share);
+            let alpha = inner(step, self.direction) / inner(step, change);
+            axpy(self.direction, -alpha, change);
+            alphas.push(alpha);
         }
-        divide(self.factor, self.curvatures, self.is_free, self.direction, self.stride);
+        apply_inverse_hessian(self.factor, self.curvatures, self.is_free, self.direction, self.stride);
         if let Some((step, change)) = pairs.first() {
             let mut solved = change.to_vec();
-            divide(self.factor, self.curvatures, self.is_free, &mut solved, self.stride);
+            apply_inverse_hessian(self.factor, self.curvatures, self.is_free, &mut solved, self.stride);
             let scale = inner(step, change) / inner(change, &solved).max(f64::MIN_POSITIVE);
             self.direction.iter_mut().for_each(|value| *value *= scale);
         }
-        for ((step, change), share) in pairs.iter().zip(&shares).rev() {
-            let other = inner(change, self.direction) / inner(step, change);
-            shift(self.direction, share - other, step);
+        for ((step, change), alpha) in pairs.iter().zip(&alphas).rev() {
+            let beta = inner(change, self.direction) / inner(step, change);
+            axpy(self.direction, alpha - beta, step);
         }
         self.state.slope = inner(self.direction, self.slope);
         (self.state.length, self.state.trials) = (1.0, 0.0);
-        // Not below zero only where rounding is all that is left.
+        // The slope fails to be negative only when the gradient is rounding error.
         self.state.finished =
             f64::from(u8::from(self.state.slope.partial_cmp(&0.0) != Some(std::cmp::Ordering::Less)));
     }
 
-    /// A shorter step along the same direction, or none.
+    /// Shortens the step along the same direction, or ends the search after too many trials.
     #[inline(always)]
-    fn shorten(&mut self, value: f64) {
+    fn backtrack(&mut self, value: f64) {
         let state = &mut *self.state;
         state.trials += 1.0;
-        if state.trials > TRIALS {
+        if state.trials > MAX_TRIALS {
             state.finished = 1.0;
             return;
         }
         let (low, high) = (0.1 * state.length, 0.5 * state.length);
-        let least = least_of_parabola([state.value, value], state.slope, state.length);
-        state.length = least.map_or(low, |least| least.clamp(low, high));
+        let minimizer = parabola_minimizer([state.value, value], state.slope, state.length);
+        state.length = minimizer.map_or(low, |minimizer| minimizer.clamp(low, high));
     }
 }
 
-/// Where the parabola is least that has the first of `values` and `slope` at 0 and the second at `length`; `None` if nowhere.
+/// Returns the minimizer of the parabola that has value `values[0]` and derivative `slope` at 0 and value
+/// `values[1]` at `length`, or `None` if it is not finite.
 #[inline(always)]
-pub(crate) fn least_of_parabola(values: [f64; 2], slope: f64, length: f64) -> Option<f64> {
-    let bend = values[1] - values[0] - slope * length;
-    let least = -0.5 * slope * length * length / bend;
-    least.is_finite().then_some(least)
+pub(crate) fn parabola_minimizer(values: [f64; 2], slope: f64, length: f64) -> Option<f64> {
+    let quadratic = values[1] - values[0] - slope * length;
+    let minimizer = -0.5 * slope * length * length / quadratic;
+    minimizer.is_finite().then_some(minimizer)
 }
 
-/// direction := H⁻¹ direction, with one H for all columns or `curvatures`, one a column.
+/// Multiplies `direction` by H⁻¹. `curvatures` is 1 if all columns share one H, and otherwise the number of
+/// columns.
 #[inline(always)]
-fn divide(factor: &[f64], curvatures: usize, is_free: bool, direction: &mut [f64], stride: usize) {
+fn apply_inverse_hessian(
+    factor: &[f64],
+    curvatures: usize,
+    is_free: bool,
+    direction: &mut [f64],
+    stride: usize,
+) {
     if curvatures == 1 {
         return solve(factor, is_free, direction, stride);
     }
-    let mut own = vec![0.0; direction.len() / stride];
+    let mut entries = vec![0.0; direction.len() / stride];
     for (column, triangle) in factor.chunks_exact(factor.len() / curvatures).enumerate() {
-        for (own, row) in own.iter_mut().zip(direction.chunks_exact(stride)) {
-            *own = row[column];
+        for (entries, row) in entries.iter_mut().zip(direction.chunks_exact(stride)) {
+            *entries = row[column];
         }
-        solve(triangle, is_free, &mut own, 1);
-        for (own, row) in own.iter().zip(direction.chunks_exact_mut(stride)) {
-            row[column] = *own;
+        solve(triangle, is_free, &mut entries, 1);
+        for (entries, row) in entries.iter().zip(direction.chunks_exact_mut(stride)) {
+            row[column] = *entries;
         }
     }
 }

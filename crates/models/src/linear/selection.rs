@@ -48,15 +48,17 @@ impl<C> Extended<C> {
         }
     }
 
-    /// Returns `plbfgs` if it is requested or is the best choice, and `None` to let the model choose among its other solvers.
+    /// Returns `plbfgs` if it is requested or is the best choice, and `None` to let the model choose among
+    /// its other solvers.
     ///
     /// # Errors
-    /// [`Error::Usage`] if the settings need `plbfgs` where it cannot run, or if `auto` has no solver that would converge.
+    /// Returns [`Error::Usage`] if the settings need `plbfgs` where it cannot run, or if `auto` has no solver
+    /// that would converge.
     pub(crate) fn select(
         &self,
         objective: Objective,
         is_solver_auto: bool,
-        at: &TrainingContext,
+        context: &TrainingContext,
     ) -> Result<Option<Plbfgs>> {
         let fail = |text: String| Err(Error::Usage(format!("{}: {text}", objective.model)));
         let is_required = self.is_plbfgs || self.standardize == Standardize::Always;
@@ -66,13 +68,13 @@ impl<C> Extended<C> {
         if !is_required && (self.is_legacy || !is_solver_auto) {
             return Ok(None);
         }
-        let (place, fix, fallback) = match at.strategy {
-            StrategyKind::Rotation if at.lanes > 1 => {
-                (format!("on {} lanes", at.lanes), "train `softmax` instead, or use --lanes 1", "dual")
+        let (place, fix, fallback) = match context.strategy {
+            StrategyKind::Rotation if context.lanes > 1 => {
+                (format!("on {} lanes", context.lanes), "train `softmax` instead, or use --lanes 1", "dual")
             }
             StrategyKind::AllReduce | StrategyKind::Bsp | StrategyKind::Rotation => {
-                let is_chosen = is_required || !has_better_solver(&objective, at);
-                return Ok(is_chosen.then(|| Plbfgs::new(objective, at.shape)));
+                let is_chosen = is_required || !has_better_solver(&objective, context);
+                return Ok(is_chosen.then(|| Plbfgs::new(objective, context.shape)));
             }
             // Coordinate descent does not depend on the units of the features.
             StrategyKind::Scheduled if !is_required => return Ok(None),
@@ -81,7 +83,7 @@ impl<C> Extended<C> {
         if is_required {
             return fail(format!("solver=plbfgs and standardise=true are not supported {place}; {fix}"));
         }
-        let condition = condition(objective.c, at.shape);
+        let condition = condition(objective.c, context.shape);
         if condition > MAX_FIRST_ORDER_CONDITION {
             return fail(format!(
                 "the features are too large to converge {place}: c times the mean squared row norm is {condition:.1e}, and the limit \
@@ -93,22 +95,23 @@ impl<C> Extended<C> {
 }
 
 /// Returns whether the model's own choice between `newton` and `dual` is preferable to `plbfgs`.
-fn has_better_solver(objective: &Objective, at: &TrainingContext) -> bool {
-    let (shape, Objective { loss, c, bias, .. }) = (at.shape, *objective);
+fn has_better_solver(objective: &Objective, context: &TrainingContext) -> bool {
+    let (shape, Objective { loss, c, bias, .. }) = (context.shape, *objective);
     let (inputs, outputs) = objective.dimensions(shape);
     let per_row = shape.entries / shape.rows.max(1);
     let may_standardize = objective.standardize != Standardize::Never;
     if loss == Loss::Logistic && !bias.may_be_free() {
         // Newton's method without a free intercept handles a limited number of nonzero weights.
         let is_narrow = match objective.is_l1 {
-            true => inputs.min(shape.rows) <= primal::NARROW,
-            false => inputs <= primal::NARROW.min(shape.rows),
+            true => inputs.min(shape.rows) <= primal::MAX_NARROW_ROWS,
+            false => inputs <= primal::MAX_NARROW_ROWS.min(shape.rows),
         };
-        if is_narrow && at.strategy == StrategyKind::AllReduce {
+        if is_narrow && context.strategy == StrategyKind::AllReduce {
             return true;
         }
-    } else if loss != Loss::Hinge && !objective.is_l1 && primal::suits(inputs, outputs, c, shape) {
-        let is_image = per_row > MAX_TABLE_NONZEROS && 2 * per_row < inputs && inputs > primal::NARROW;
+    } else if loss != Loss::Hinge && !objective.is_l1 && primal::is_suitable(inputs, outputs, c, shape) {
+        let is_image =
+            per_row > MAX_TABLE_NONZEROS && 2 * per_row < inputs && inputs > primal::MAX_NARROW_ROWS;
         return !may_standardize || is_image;
     }
     // Dual ascent supports neither the L1 penalty nor an unpenalized intercept.
@@ -119,6 +122,6 @@ fn has_better_solver(objective: &Objective, at: &TrainingContext) -> bool {
         return condition(c, shape) <= MAX_FIRST_ORDER_CONDITION;
     }
     let curvature = if matches!(loss, Loss::Logistic | Loss::Softmax) { 0.25 } else { 2.0 };
-    at.lanes as f64 * curvature * condition(c, shape) <= MAX_DUAL_CONDITION
+    context.lanes as f64 * curvature * condition(c, shape) <= MAX_DUAL_CONDITION
         && (!may_standardize || is_normalized_text(shape))
 }

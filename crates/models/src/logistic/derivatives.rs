@@ -1,33 +1,34 @@
-//! First and second derivatives of the logistic loss, summed over rows: what a step of Newton's method is made of.
+//! The gradient and Hessian of the logistic loss, summed over rows, for Newton's method.
 
 use crate::kernel::Rows;
-use crate::linear::factor::start;
+use crate::linear::cholesky::row_start;
 use dunlin::TableMut;
 use dunlin_math::isa::Kernel;
 
-/// The rows of a block whose x xᵀ are taken.
+/// The rows of a block that contribute x xᵀ to the Hessian.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
-    /// `skipped`, `skipped` + `every`, ...
-    pub(super) every: usize,
-    pub(super) skipped: usize,
-    /// Of these, rows whose p (1 − p) is below this are passed over: the diagonal has their share.
-    pub(super) least: f32,
+    /// The sampled rows are `offset`, `offset` + `period`, and so on.
+    pub(super) period: usize,
+    pub(super) offset: usize,
+    /// Sampled rows with p (1 − p) below this value are skipped. They still contribute to the diagonal.
+    pub(super) min_curvature: f32,
 }
 
 impl Sample {
-    /// No row.
-    pub(super) const NONE: Sample = Sample { every: 1, skipped: usize::MAX, least: 0.0 };
+    /// The empty sample.
+    pub(super) const NONE: Sample = Sample { period: 1, offset: usize::MAX, min_curvature: 0.0 };
 }
 
-/// Adds up first and second derivatives over a block's rows; gives how many were sampled.
+/// A kernel that accumulates first and second derivatives over a block and returns the number of sampled
+/// rows.
 pub(super) struct Derivatives<'a, 'b> {
     pub(super) rows: Rows<'a>,
     /// y σ(−y s) and p (1 − p) of each row.
     pub(super) slopes: &'a [f32],
     pub(super) rates: &'a [f32],
-    /// Of every weight 1 + its place in H, or 0.
-    pub(super) places: &'a [u16],
+    /// For each weight, its index in H plus 1, or 0 if it is not in the working set.
+    pub(super) slots: &'a [u16],
     pub(super) sample: Sample,
     pub(super) bias: Option<usize>,
     pub(super) c: f64,
@@ -42,14 +43,14 @@ impl Kernel for Derivatives<'_, '_> {
 
     #[inline(always)]
     fn run(mut self) -> usize {
-        let Sample { every, skipped, least } = self.sample;
-        let (mut sampled, mut next) = (0, skipped);
-        // Beside the table, which notes every row that is written.
+        let Sample { period, offset, min_curvature } = self.sample;
+        let (mut sampled, mut next) = (0, offset);
+        // Accumulate locally, because the table tracks every row that is written.
         let mut totals = vec![[0.0f64; 2]; self.gradient.rows()];
         let mut entries: Vec<(u32, f32)> = Vec::new();
         let triangle = self.hessian.row_mut(0);
         for (row, (slope, rate)) in self.slopes.iter().zip(self.rates).enumerate() {
-            let is_light = *rate < least;
+            let is_negligible = *rate < min_curvature;
             let (slope, rate) = (-self.c * f64::from(*slope), self.c * f64::from(*rate));
             let (columns, values) = self.rows.row(row);
             if let Some(bias) = self.bias {
@@ -57,19 +58,18 @@ impl Kernel for Derivatives<'_, '_> {
                 *sums = [sums[0] + slope, sums[1] + rate];
             }
             if row == next {
-                (sampled, next) = (sampled + 1, next + every);
-                if !is_light {
+                (sampled, next) = (sampled + 1, next + period);
+                if !is_negligible {
                     let mut count = add_and_select(
                         (columns, values),
                         [slope, rate],
                         &mut totals,
-                        self.places,
+                        self.slots,
                         &mut entries,
                     );
-                    if let Some(place) =
-                        self.bias.and_then(|bias| u32::from(self.places[bias]).checked_sub(1))
+                    if let Some(slot) = self.bias.and_then(|bias| u32::from(self.slots[bias]).checked_sub(1))
                     {
-                        entries[count] = (place, 1.0);
+                        entries[count] = (slot, 1.0);
                         count += 1;
                     }
                     add_square(&entries[..count], rate, triangle);
@@ -89,14 +89,14 @@ impl Kernel for Derivatives<'_, '_> {
     }
 }
 
-/// Adds a row's derivatives to `totals`, and puts place and value of those of its weights that have a place at the front of
-/// `to`, which grows to have room for one more; gives how many there are.
+/// Adds a row's derivatives to `totals` and writes the (index in H, value) pairs of its working-set entries
+/// to the front of `to`. Returns the number of pairs. `to` is grown so that it can hold one more.
 #[inline(always)]
 fn add_and_select(
     (columns, values): (&[u32], &[f32]),
     [slope, rate]: [f64; 2],
     totals: &mut [[f64; 2]],
-    places: &[u16],
+    slots: &[u16],
     to: &mut Vec<(u32, f32)>,
 ) -> usize {
     if to.len() <= columns.len() {
@@ -104,23 +104,23 @@ fn add_and_select(
     }
     let mut count = 0;
     for (column, value) in columns.iter().zip(values) {
-        let (sums, place) = (&mut totals[*column as usize], places[*column as usize]);
-        // Written whether it counts or not: a jump would be guessed wrong half of the time.
-        to[count] = (u32::from(place).wrapping_sub(1), *value);
-        count += usize::from(place > 0);
+        let (sums, slot) = (&mut totals[*column as usize], slots[*column as usize]);
+        // Write unconditionally, because a branch would be mispredicted half of the time.
+        to[count] = (u32::from(slot).wrapping_sub(1), *value);
+        count += usize::from(slot > 0);
         let value = f64::from(*value);
         *sums = [slope.mul_add(value, sums[0]), (rate * value).mul_add(value, sums[1])];
     }
     count
 }
 
-/// Adds rate x xᵀ to the lower triangle; the places of the entries of x ascend.
+/// Adds rate × x xᵀ to the lower triangle. The entries must be sorted by index.
 #[inline(always)]
 fn add_square(entries: &[(u32, f32)], rate: f64, triangle: &mut [f64]) {
-    for (at, (place, value)) in entries.iter().enumerate() {
-        let (place, scaled) = (*place as usize, rate * f64::from(*value));
-        let sums = &mut triangle[start(place)..][..=place];
-        for (other, value) in &entries[..=at] {
+    for (index, (slot, value)) in entries.iter().enumerate() {
+        let (slot, scaled) = (*slot as usize, rate * f64::from(*value));
+        let sums = &mut triangle[row_start(slot)..][..=slot];
+        for (other, value) in &entries[..=index] {
             let sum = &mut sums[*other as usize];
             *sum = scaled.mul_add(f64::from(*value), *sum);
         }

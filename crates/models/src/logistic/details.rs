@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use crate::linear::plbfgs::TABLE_NOTES;
@@ -18,7 +18,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "penalty",
             "l2 or l1",
-            "½|w|², or the sum of absolute weights, which leaves few that are not zero",
+            "l2 is ½|w|²; l1 is the sum of absolute weights and gives a sparse model",
         ),
         INTERCEPT,
         setting(
@@ -33,26 +33,59 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         AUTO_RULES,
     ],
     tables: &[
-        table("weights", "(features + bias) x 1", "of the greater label; shared"),
+        table("weights", "(features + bias) x 1", "weights for the greater label; shared"),
         table(
             "gradient",
             "(features + bias) x 2",
-            "solver=newton: first derivative and diagonal of the second (solver=proximal: x 1, of the loss, summed over \
-             lanes, beside products, x 4, and proximal_state, 1 x 2); working memory, not saved",
+            "solver=newton: the gradient and the diagonal of the Hessian; solver=proximal: one column, \
+             the gradient of the loss summed over lanes, along with the tables products (4 columns) and \
+             proximal_state (1 x 2); working memory, not saved",
         ),
-        table("hessian", "1 x k (k + 1) / 2", "second derivative of k weights; likewise"),
-        table("search", "(features + bias) x 2", "likewise"),
-        table("places", "(features + bias) x 1", "likewise"),
-        table("newton_state", "1 x 8", "likewise"),
-        table("trial", "(features + bias) x 1", "with a free intercept only, as all below; likewise"),
-        table("point", "(features + bias) x 1", "likewise"),
-        table("slope", "(features + bias) x 1", "likewise"),
-        table("direction", "(features + bias) x 1", "likewise"),
-        table("steps", "10 (features + bias) x 1", "likewise"),
-        table("changes", "10 (features + bias) x 1", "likewise"),
-        table("curvature", "1 x triangle of (features + bias)", "likewise"),
-        table("factor", "1 x triangle of (features + bias)", "likewise"),
-        table("search_state", "1 x fields", "likewise"),
+        table("hessian", "1 x k (k + 1) / 2", "the Hessian of k weights; working memory, not saved"),
+        table("search", "(features + bias) x 2", "solver=newton only; working memory, not saved"),
+        table("places", "(features + bias) x 1", "solver=newton only; working memory, not saved"),
+        table("newton_state", "1 x 8", "solver=newton only; working memory, not saved"),
+        table(
+            "trial",
+            "(features + bias) x 1",
+            "only with an unpenalized intercept; working memory, not saved",
+        ),
+        table(
+            "point",
+            "(features + bias) x 1",
+            "only with an unpenalized intercept; working memory, not saved",
+        ),
+        table(
+            "slope",
+            "(features + bias) x 1",
+            "only with an unpenalized intercept; working memory, not saved",
+        ),
+        table(
+            "direction",
+            "(features + bias) x 1",
+            "only with an unpenalized intercept; working memory, not saved",
+        ),
+        table(
+            "steps",
+            "10 (features + bias) x 1",
+            "only with an unpenalized intercept; working memory, not saved",
+        ),
+        table(
+            "changes",
+            "10 (features + bias) x 1",
+            "only with an unpenalized intercept; working memory, not saved",
+        ),
+        table(
+            "curvature",
+            "1 x triangle of (features + bias)",
+            "only with an unpenalized intercept; working memory, not saved",
+        ),
+        table(
+            "factor",
+            "1 x triangle of (features + bias)",
+            "only with an unpenalized intercept; working memory, not saved",
+        ),
+        table("search_state", "1 x fields", "only with an unpenalized intercept; working memory, not saved"),
         TABLE_NOTES[0],
         TABLE_NOTES[1],
         TABLE_NOTES[2],
@@ -61,24 +94,29 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
     metrics: &[
         metric(
             "train_objective",
-            "C Σ log loss + penalty, what is minimised; a sum over rows, not a mean; falls",
+            "the minimized objective, C Σ log loss + penalty, summed over rows; lower is better",
         ),
-        metric("dual_objective", "a lower bound of the optimum; rises up to it"),
-        metric("relative_gap", "(train_objective - dual_objective) / train_objective; falls to 0"),
-        metric("nonzeros", "weights that are not zero; with penalty=l1 few"),
-        metric("train_accuracy", "share of training rows whose likelier class is theirs, 0 to 1; rises"),
+        metric("dual_objective", "a lower bound on the optimum; increases toward it"),
+        metric("relative_gap", "(train_objective - dual_objective) / train_objective; decreases to 0"),
+        metric("nonzeros", "number of nonzero weights; small with penalty=l1"),
+        metric("train_accuracy", "fraction of training rows classified correctly, 0 to 1; higher is better"),
         test_metric(
             "test_accuracy",
-            "the same of test rows; a class not seen in training is an error; rises",
+            "fraction of test rows classified correctly; a class not seen in training counts as an \
+             error; higher is better",
         ),
-        test_metric("test_log_loss", "mean -log p(class), in nats, of test rows whose class is known; falls"),
+        test_metric(
+            "test_log_loss",
+            "mean -log p(class) in nats, over test rows whose class was seen in training; lower is better",
+        ),
     ],
-    predicts: "two numbers, in the order of the labels: the probability of each class",
+    predicts: "the probabilities of the two classes, in label order",
     predicted: Predicted::Classes,
     example: "dunlin train logistic --train 'synth:softmax?classes=2' --test 'synth:softmax?classes=2&part=test' --epochs 20",
     ..ModelInfo::new(
         "logistic",
-        "logistic regression of two classes, penalty ½‖w‖² or ‖w‖₁, by quasi-Newton steps, dual ascent or proximal gradient",
+        "binary logistic regression with penalty ½‖w‖² or ‖w‖₁, by quasi-Newton steps, dual ascent or \
+         proximal gradient",
         Kind::Labelled,
         &[
             StrategyKind::AllReduce,

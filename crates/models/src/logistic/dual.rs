@@ -1,15 +1,17 @@
-//! Stochastic dual coordinate ascent for the penalty ½‖w‖²: one example's dual at a time, solved exactly.
+//! Stochastic dual coordinate ascent for the penalty ½‖w‖². Each step solves exactly for the dual variable of
+//! one example.
 //!
-//! The dual of an example is p in [0, 1]; w = C Σ_i p_i y_i x_i, and with all others fixed (curvature
-//! a = C σ' ‖x‖², score z = y w·x) the best p has
+//! The dual variable of an example is p in [0, 1], and w = C Σ_i p_i y_i x_i. With all other variables fixed,
+//! curvature a = C σ' ‖x‖² and score z = y w·x, the optimal p satisfies
 //!
 //! ```text
 //! ln(p / (1 − p)) + a p = a p_old − z
 //! ```
 //!
-//! What is kept is u = ln(p / (1 − p)), which loses nothing near 0 and 1. u + a σ(u) = t is solved by Newton's
-//! method from the side on which it never overshoots. Over V lanes it is CoCoA+, as in
-//! [`softmax::dual`](crate::softmax::dual): σ' = V, and the mean of the copies is the weights of all duals.
+//! The solver stores the logit u = ln(p / (1 − p)), which stays accurate near 0 and 1. It solves u + a σ(u) =
+//! t by Newton's method, from the side on which the iteration cannot overshoot. On V lanes the method is
+//! CoCoA+, as in [`softmax::dual`](crate::softmax::dual): σ' = V, and the mean of the lanes' copies equals
+//! the weights implied by all dual variables.
 
 use super::pass::{dot, sigmoid};
 use crate::kernel::Rows;
@@ -19,41 +21,39 @@ use dunlin_math::isa::Kernel;
 use dunlin_math::loops::exp;
 use serde::{Deserialize, Serialize};
 
-/// The duals of a block; empty for the other solver.
+/// The dual variables of a block. They are empty for the other solvers.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Duals {
-    /// ‖x‖² of each row, the bias column included.
+    /// ‖x‖² of each row, including the bias column.
     pub squares: Vec<f32>,
     /// ln(p / (1 − p)) of each row.
     pub logits: Vec<f32>,
 }
 
-/// The logit of p = 0: its σ is exactly 0.
-const NOTHING: f32 = -100.0;
+/// The logit that represents p = 0. Its sigmoid is exactly 0.
+const ZERO_LOGIT: f32 = -100.0;
 
 impl Duals {
-    /// The start, which belongs to zero weights: all p = 0.
+    /// Returns the initial state, p = 0 for every row, which corresponds to zero weights.
     pub(super) fn start(rows: &mut Rows, count: usize, bias: bool) -> Duals {
         let mut square = |row: usize| {
             let (_, values) = rows.row(row);
             let square = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
             (square + f64::from(u8::from(bias))) as f32
         };
-        Duals { squares: (0..count).map(&mut square).collect(), logits: vec![NOTHING; count] }
+        Duals { squares: (0..count).map(&mut square).collect(), logits: vec![ZERO_LOGIT; count] }
     }
 }
 
-/// One pass over a block's rows in the order given. Gives false if scores were not finite.
+/// One pass over a block's rows in the given order. It returns false if a score is not finite.
 pub(super) struct Pass<'a, 'b> {
-    /// The rows.
     pub(super) rows: Rows<'a>,
-    /// Their classes, 0 or 1.
+    /// The class of each row, 0 or 1.
     pub(super) classes: &'a [u32],
-    /// Their order.
+    /// The order in which to visit the rows.
     pub(super) order: &'a [u32],
-    /// Their duals.
     pub(super) duals: &'a mut Duals,
-    /// (features + bias, 1).
+    /// The weights, of shape (features + bias, 1).
     pub(super) weights: TableMut<'b, f32>,
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
@@ -61,8 +61,8 @@ pub(super) struct Pass<'a, 'b> {
     pub(super) c: f32,
     /// σ': the number of lanes.
     pub(super) scale: f32,
-    /// Duals that move by a smaller share than this stay as they are.
-    pub(super) least_move: f32,
+    /// A dual variable is left unchanged if it would change by less than this fraction of min(p, 1 − p).
+    pub(super) min_change: f32,
 }
 
 impl Kernel for Pass<'_, '_> {
@@ -71,7 +71,8 @@ impl Kernel for Pass<'_, '_> {
     #[inline(always)]
     fn run(mut self) -> bool {
         for (index, row) in self.order.iter().enumerate() {
-            // The order is random: what is needed soon is asked for now, what leads to it earlier still.
+            // Rows are visited in random order, so prefetch in two stages: first a row's offset, then its
+            // entries.
             if let Some(later) = self.order.get(index + 6) {
                 self.rows.prefetch_offset(*later as usize);
                 prefetch(&self.duals.squares[*later as usize..]);
@@ -91,11 +92,11 @@ impl Kernel for Pass<'_, '_> {
                 return false;
             }
             let old = self.duals.logits[row];
-            let share = sigmoid(old);
-            let rest = sigmoid(-old);
-            let new = solve(a.mul_add(share, -score), a.mul_add(-rest, -score), a, old);
-            let change = sigmoid(new) - share;
-            if change.abs() <= self.least_move * share.min(rest) {
+            let probability = sigmoid(old);
+            let complement = sigmoid(-old);
+            let new = solve(a.mul_add(probability, -score), a.mul_add(-complement, -score), a, old);
+            let change = sigmoid(new) - probability;
+            if change.abs() <= self.min_change * probability.min(complement) {
                 continue;
             }
             self.duals.logits[row] = new;
@@ -112,23 +113,24 @@ impl Kernel for Pass<'_, '_> {
     }
 }
 
-/// Most Newton iterations for one example; a guard.
-const ITERATIONS: usize = 30;
+/// A safety limit on the Newton iterations for one example.
+const MAX_ITERATIONS: usize = 30;
 
-/// The u with u + a σ(u) = t, a ≥ 0, given t and t − a (each exact where it is small), starting near `near`.
+/// Solves u + a σ(u) = t for u, with a ≥ 0, starting from `guess`. The caller passes both t and t − a so that
+/// each is accurate when it is small.
 #[inline(always)]
-pub(super) fn solve(t: f32, beyond: f32, a: f32, near: f32) -> f32 {
-    // σ(−u) = 1 − σ(u): the solution for t < a / 2 is minus the one for a − t, which is not negative. There the
-    // function u − a σ(−u) − (t − a) is concave, so from below Newton's method climbs to the solution and does not
-    // pass it.
-    let mirrored = t + beyond < 0.0;
-    let (least, near) = if mirrored { (-t, -near) } else { (beyond, near) };
-    let floor = least.max(0.0);
-    let mut u = near.max(floor);
-    for _ in 0..ITERATIONS {
+pub(super) fn solve(t: f32, t_minus_a: f32, a: f32, guess: f32) -> f32 {
+    // Since σ(−u) = 1 − σ(u), the solution for t < a / 2 is the negative of the solution for a − t, which is
+    // nonnegative. For u ≥ 0, the function u − a σ(−u) − (t − a) is concave, so Newton's method approaches
+    // the root from below without overshooting.
+    let mirrored = t + t_minus_a < 0.0;
+    let (lower, guess) = if mirrored { (-t, -guess) } else { (t_minus_a, guess) };
+    let floor = lower.max(0.0);
+    let mut u = guess.max(floor);
+    for _ in 0..MAX_ITERATIONS {
         let small = exp(-u);
         let inverse = 1.0 / (1.0 + small);
-        let value = a.mul_add(-small * inverse, u - least);
+        let value = a.mul_add(-small * inverse, u - lower);
         let change = value / a.mul_add(small * inverse * inverse, 1.0);
         let next = (u - change).max(floor);
         let moved = (next - u).abs();
@@ -141,7 +143,7 @@ pub(super) fn solve(t: f32, beyond: f32, a: f32, near: f32) -> f32 {
     if mirrored { -u } else { u }
 }
 
-/// By what share a dual must move not to be left as it is.
-pub(super) fn least_move(tolerance: f64) -> f32 {
+/// Returns the minimum relative change for which a dual variable is updated.
+pub(super) fn min_change(tolerance: f64) -> f32 {
     (1e-3 * tolerance) as f32
 }

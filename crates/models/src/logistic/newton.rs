@@ -1,53 +1,63 @@
-//! Newton's method as a state machine that takes one pass over the data a clock.
+//! Newton's method, as a state machine that makes one pass over the data per clock.
 //!
-//! During a clock every lane adds up, at the trial point, the loss, the gradient and the diagonal of the second
-//! derivative H = C Σ p (1 − p) x xᵀ over its rows, and the rest of H over a sample of them: every n-th row,
-//! another n-th each time, so many that a step made of them is off by a small share (about √(weights / rows
-//! sampled)), and all of them near the optimum. What a sample lacks on the diagonal is put there, so that a rare feature does not look flat. `end_clock`
-//! judges the point (sufficient decrease, halving) and solves for the next direction:
-//! for `l2` by Cholesky's factorisation, for `l1` by coordinate descent on the quadratic model, and now
-//! and then the exact solution for the weights that are not zero (proximal Newton: Lee, Sun and Saunders 2014).
+//! During a clock, every lane accumulates the loss, the gradient and the diagonal of the Hessian H = C Σ p (1
+//! − p) x xᵀ over its rows at the trial point. The rest of H comes from every n-th row, with a different
+//! offset in each epoch. The sample is large enough to keep the relative error of a step, about √(weights /
+//! sampled rows), small, and it grows to all rows near the optimum. Diagonal entries are raised to their
+//! exact values, so that a rare feature does not appear to have no curvature.
 //!
-//! H has room for [`NARROW`] weights under `l1` (those that are not zero, and those that the gradient pushes most;
-//! chosen anew at every accepted point) and for all under `l2`. All that lasts from clock to clock lies in tables, so
-//! that a checkpoint holds it. Every rank computes the same bits.
+//! `end_clock` tests the trial point for sufficient decrease, backtracks if necessary, and solves for the
+//! next direction. For `l2` it uses a Cholesky factorization. For `l1` it uses coordinate descent on the
+//! quadratic model, with an occasional exact solve for the nonzero weights (proximal Newton: Lee, Sun and
+//! Saunders 2014).
 //!
-//! Lower bounds. `l2`: F* ≥ F(w) − ½‖∇F(w)‖², since F − ½‖w‖² is convex. `l1`: with g = ∇(C Σ loss) and
-//! s = min(1, 1/‖g‖∞), the duals s C p are feasible, and entropy is concave, so F* ≥ s (C Σ loss(w) − w·g).
+//! Under `l2`, H covers all weights. Under `l1`, it covers a working set of at most [`NARROW`] weights: the
+//! nonzero ones and those that most violate the optimality conditions, reselected at every accepted point.
+//! All state is kept in tables and is therefore checkpointed, and all ranks compute bitwise identical
+//! results.
+//!
+//! # Lower bounds
+//!
+//! - `l2`: F* ≥ F(w) − ½‖∇F(w)‖², since F − ½‖w‖² is convex.
+//! - `l1`: with g = ∇(C Σ loss) and s = min(1, 1/‖g‖∞), the dual variables s C p are feasible. Entropy is
+//!   concave, so F* ≥ s (C Σ loss(w) − w·g).
 
 use super::derivatives::{Derivatives, Sample};
 use super::pass::Losses;
-use super::step::{Curvature, descend, factorise};
+use super::step::{Curvature, coordinate_descent, factorize};
 use super::{Logistic, Penalty, WEIGHTS};
 use crate::kernel::Rows;
-use crate::linear::factor::start;
-use crate::linear::search::least_of_parabola;
+use crate::linear::cholesky::row_start;
+use crate::linear::search::parabola_minimizer;
 use dunlin::table::Type;
 use dunlin::{Axis, Error, Params, Result, Sums, Table, TableSpec, Unit};
 use dunlin_math::isa::run_at;
 
-/// Weights up to which this is the default for `l2`, and that H has room for under `l1`.
+/// The maximum number of weights for which this solver is the default under `l2`, and the maximum size of the
+/// working set under `l1`.
 pub const NARROW: usize = 512;
-/// Weights that are refused for `l2`: 16 MB of H.
+/// The maximum number of weights under `l2`, at which H takes 16 MB.
 pub const MOST_L2: usize = 2048;
-/// Rows sampled for every weight of H, for `l2`, and at first for `l1`, whose steps find out which weights count.
-const SAMPLED: usize = 64;
-const SAMPLED_L1: usize = 16;
-/// For `l1`: at first, rows are light whose p (1 − p) is below this share of the mean. At most so much of H is missing.
-const LIGHT: f32 = 0.3;
+/// Initial number of sampled rows per weight in H. `l1` uses fewer, because its first steps only identify the
+/// relevant weights.
+const SAMPLES_PER_WEIGHT: usize = 64;
+const SAMPLES_PER_WEIGHT_L1: usize = 16;
+/// Under `l1`, rows whose p (1 − p) is below this fraction of the mean are initially left out of the sample.
+/// At most this fraction of H is lost.
+const MIN_RELATIVE_CURVATURE: f32 = 0.3;
 
 /// (weights, 2): C Σ −y σ(−y s) x, and C Σ p (1 − p) x².
 const GRADIENT: usize = 1;
-/// (1, size (size + 1) / 2): the lower triangle of H, row after row, of the sample.
+/// (1, size (size + 1) / 2): the packed lower triangle of H over the sampled rows.
 const HESSIAN: usize = 2;
-/// (weights, 2): the last accepted point, and the direction searched.
+/// (weights, 2): the last accepted point and the search direction.
 const SEARCH: usize = 3;
-/// (weights, 1): 1 + place in H, or 0.
-const PLACES: usize = 4;
-/// [`State`].
+/// (weights, 1): the index in H plus 1, or 0 for a weight outside the working set.
+const SLOTS: usize = 4;
+/// One row: [`State`].
 const STATE: usize = 5;
 
-/// Weights that H has room for.
+/// Returns the maximum number of weights in H.
 fn size(model: &Logistic) -> usize {
     match model.config.penalty {
         Penalty::L2 => model.rows(),
@@ -55,7 +65,7 @@ fn size(model: &Logistic) -> usize {
     }
 }
 
-/// The tables of the solver.
+/// Returns the tables of this solver.
 pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
     let (rows, size) = (model.rows(), size(model));
     let double = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
@@ -69,23 +79,23 @@ pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
     ]
 }
 
-/// The numbers kept in the table of state.
+/// The scalar state of the solver, stored in a table.
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
     evaluations: f64,
     /// F at the accepted point.
     value: f64,
-    /// How much F should fall along the whole direction, to first order; negative.
+    /// The first-order change of F over a full step; negative.
     slope: f64,
-    /// The trial point is point + length x direction.
+    /// The step length: the trial point is point + length × direction.
     length: f64,
-    /// Trials along this direction.
+    /// Number of rejected trials along this direction.
     trials: f64,
     /// The best lower bound on F*.
     bound: f64,
-    /// 1 once no step helps any more.
+    /// 1 once no step can decrease the objective.
     finished: f64,
-    /// How many times the share of rows that are sampled has been doubled.
+    /// Number of times that the sampling rate has been doubled.
     doublings: f64,
 }
 
@@ -106,15 +116,16 @@ impl State {
     }
 }
 
-/// The best lower bound on the optimum so far.
+/// Returns the best lower bound on the optimum so far.
 pub(super) fn lower_bound(params: &Params) -> f64 {
     State::load(&params.table(STATE)).bound
 }
 
-/// Adds loss, gradient and second derivative of a block, given w·x of its rows.
+/// Accumulates the loss, gradient and Hessian of a block, given the scores w·x of its rows.
 ///
 /// # Errors
-/// [`Error::Usage`] if clocks and epochs do not match, [`Error::Diverged`] if the loss is not finite.
+/// Returns [`Error::Usage`] if an epoch has more than one clock, and [`Error::Diverged`] if the first loss is
+/// not finite.
 pub(super) fn evaluate(
     model: &Logistic,
     unit: &Unit,
@@ -125,8 +136,8 @@ pub(super) fn evaluate(
     let State { evaluations, doublings, .. } = State::load(&params.table(STATE));
     if evaluations != unit.epoch as f64 {
         return Err(Error::Usage(format!(
-            "logistic: solver = newton has seen {evaluations} clocks in {} epochs; it needs one clock per epoch \
-             (or use solver = dual)",
+            "logistic: solver = newton requires one clock per epoch, but has run {evaluations} clocks \
+             in {} epochs; use one clock per epoch or solver = dual",
             unit.epoch
         )));
     }
@@ -140,42 +151,47 @@ pub(super) fn evaluate(
     }
     let doublings = doublings as usize;
     let size = size(model);
-    let places: Vec<u16> = match size < model.rows() {
-        true => params.table::<i32>(PLACES).flat().iter().map(|place| *place as u16).collect(),
+    let slots: Vec<u16> = match size < model.rows() {
+        true => params.table::<i32>(SLOTS).flat().iter().map(|slot| *slot as u16).collect(),
         false => (1..=size as u16).collect(),
     };
-    let (wanted, least) = match model.config.penalty {
-        Penalty::L2 => (SAMPLED * size, 0.0),
+    let (sample_size, min_curvature) = match model.config.penalty {
+        Penalty::L2 => (SAMPLES_PER_WEIGHT * size, 0.0),
         Penalty::L1 => {
-            let taken = places.iter().filter(|place| **place > 0).count();
+            let active = slots.iter().filter(|slot| **slot > 0).count();
             let mean = rates.iter().sum::<f32>() / rates.len().max(1) as f32;
-            (SAMPLED_L1 * taken.max(1), LIGHT * mean * 0.25f32.powi(doublings as i32))
+            (
+                SAMPLES_PER_WEIGHT_L1 * active.max(1),
+                MIN_RELATIVE_CURVATURE * mean * 0.25f32.powi(doublings as i32),
+            )
         }
     };
-    let every = ((model.examples / wanted) >> doublings).max(1);
-    let skipped = (every - (unit.block.first_row + unit.epoch) % every) % every;
-    let sample = Sample { every, skipped, least };
-    let sampled = add(model, rows, (&slopes, &rates), (&places, sample), params);
+    let period = ((model.examples / sample_size) >> doublings).max(1);
+    let offset = (period - (unit.block.first_row + unit.epoch) % period) % period;
+    let sample = Sample { period, offset, min_curvature };
+    let sampled = add(model, rows, (&slopes, &rates), (&slots, sample), params);
     sums.add("sampled", sampled as f64);
     sums.add("loss", loss);
     sums.add("rows", classes.len() as f64);
     Ok(())
 }
 
-/// Adds the derivatives of a block to the tables, given slopes and rates of its rows; gives how many rows were sampled.
+/// Adds a block's derivatives to the tables, given the first (`slopes`) and second (`rates`) derivatives of
+/// each row's loss. Returns the number of sampled rows.
 fn add(
     model: &Logistic,
     rows: Rows,
     (slopes, rates): (&[f32], &[f32]),
-    (places, sample): (&[u16], Sample),
+    (slots, sample): (&[u16], Sample),
     params: &mut Params,
 ) -> usize {
     let [gradient, hessian] = params.tables_mut::<f64, 2>([GRADIENT, HESSIAN]);
     let (bias, c) = (model.bias(), model.config.c);
-    run_at(model.isa, Derivatives { rows, slopes, rates, places, sample, bias, c, gradient, hessian })
+    run_at(model.isa, Derivatives { rows, slopes, rates, slots, sample, bias, c, gradient, hessian })
 }
 
-/// Where H has no room for all weights: the gradient at zero, from which `end_clock` knows the first that have places.
+/// If H cannot hold all weights, accumulates the gradient at zero, from which `end_clock` selects the first
+/// working set.
 pub(super) fn begin(model: &Logistic, unit: &Unit, params: &mut Params) {
     let Some((rows, classes)) = Rows::new(unit.block).filter(|_| size(model) < model.rows()) else { return };
     let (mut slopes, mut rates) = (vec![0.0; classes.len()], vec![0.0; classes.len()]);
@@ -184,62 +200,69 @@ pub(super) fn begin(model: &Logistic, unit: &Unit, params: &mut Params) {
     add(model, rows, (&slopes, &rates), (&[], Sample::NONE), params);
 }
 
-/// Judges the point evaluated in this clock and sets the next one.
+/// Accepts or rejects the point evaluated in this clock and sets the next trial point.
 ///
 /// # Errors
-/// [`Error::Diverged`] if the first objective is no finite number.
+/// Returns [`Error::Diverged`] if the first objective is not finite.
 pub(super) fn end_clock(model: &Logistic, sums: &Sums, params: &mut Params) -> Result<()> {
     let weights: Vec<f64> = params.table::<f32>(WEIGHTS).flat().iter().map(|w| f64::from(*w)).collect();
     let derivatives = params.table::<f64>(GRADIENT).flat();
     let mut gradient: Vec<f64> = derivatives.chunks_exact(2).map(|pair| pair[0]).collect();
     if sums.get("rows") == 0.0 {
-        // The clock of `begin`.
+        // This is the clock that runs `begin`.
         if size(model) < model.rows() {
-            choose(model, params, &weights, &gradient);
+            select_working_set(model, params, &weights, &gradient);
             params.table_mut::<f64>(GRADIENT).flat_mut().fill(0.0);
         }
         return Ok(());
     }
-    let chosen = chosen(model, params);
+    let working_set = working_set(model, params);
     let mut state = State::load(&params.table(STATE));
-    let (value, bound) = judge(model, model.config.c * sums.get("loss"), &weights, &mut gradient);
+    let (value, bound) =
+        objective_and_bound(model, model.config.c * sums.get("loss"), &weights, &mut gradient);
     let first = state.evaluations == 0.0;
     if first && !(value.is_finite() && bound.is_finite()) {
-        return Err(model.diverged("the objective is no finite number"));
+        return Err(model.diverged("the objective is not finite"));
     }
     state.evaluations += 1.0;
     if first || bound > state.bound {
         state.bound = bound;
     }
     if state.finished == 0.0 {
-        // Weights in single precision cannot tell values nearer than this.
-        let blur = 1e-7 * state.value.abs();
-        if first || value <= state.value + DECREASE * state.length * state.slope + blur {
-            if !first && state.value - value < NEAR * value {
+        // Smaller differences in the objective are rounding error of the single-precision weights.
+        let rounding = 1e-7 * state.value.abs();
+        if first || value <= state.value + SUFFICIENT_DECREASE * state.length * state.slope + rounding {
+            if !first && state.value - value < SAMPLE_DOUBLING_THRESHOLD * value {
                 state.doublings = (state.doublings + 1.0).min(32.0);
             }
             state.value = value;
-            turn(model, sums, params, (&chosen, &weights, &gradient), &mut state);
+            update_direction(model, sums, params, (&working_set, &weights, &gradient), &mut state);
         } else {
-            shorten(&mut state, value);
+            backtrack(&mut state, value);
         }
     }
-    place(params, if state.finished == 0.0 { state.length } else { 0.0 });
+    set_trial_point(params, if state.finished == 0.0 { state.length } else { 0.0 });
     params.table_mut::<f64>(GRADIENT).flat_mut().fill(0.0);
-    params.table_mut::<f64>(HESSIAN).row_mut(0)[..start(chosen.len())].fill(0.0);
+    params.table_mut::<f64>(HESSIAN).row_mut(0)[..row_start(working_set.len())].fill(0.0);
     state.store(params);
     Ok(())
 }
 
-/// Sufficient decrease: F ≤ F₀ + this x length x slope.
-const DECREASE: f64 = 1e-4;
-/// Once a step gains less than this share of the objective, the sample is doubled from clock to clock.
-const NEAR: f64 = 0.01;
-/// Trials along one direction before the search ends: no step of single precision helps.
-const TRIALS: f64 = 20.0;
+/// The Armijo constant: a step is accepted if F ≤ F₀ + this × length × slope.
+const SUFFICIENT_DECREASE: f64 = 1e-4;
+/// The sample is doubled after each step that decreases the objective by less than this fraction.
+const SAMPLE_DOUBLING_THRESHOLD: f64 = 0.01;
+/// After this many trials along one direction, the search ends, because no single-precision step helps.
+const MAX_TRIALS: f64 = 20.0;
 
-/// The objective and a lower bound of the optimum, given C Σ loss and its gradient; for `l2` the gradient of the penalty is added.
-pub(super) fn judge(model: &Logistic, loss: f64, weights: &[f64], gradient: &mut [f64]) -> (f64, f64) {
+/// Returns the objective and a lower bound on the optimum, given C Σ loss and its gradient. For `l2`, it also
+/// adds the gradient of the penalty to `gradient`.
+pub(super) fn objective_and_bound(
+    model: &Logistic,
+    loss: f64,
+    weights: &[f64],
+    gradient: &mut [f64],
+) -> (f64, f64) {
     let inner = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
     match model.config.penalty {
         Penalty::L2 => {
@@ -248,100 +271,101 @@ pub(super) fn judge(model: &Logistic, loss: f64, weights: &[f64], gradient: &mut
             (value, value - 0.5 * inner(gradient, gradient))
         }
         Penalty::L1 => {
-            let steepest = gradient.iter().fold(1.0f64, |most, slope| most.max(slope.abs()));
+            let steepest = gradient.iter().fold(1.0f64, |limit, slope| limit.max(slope.abs()));
             let value = loss + weights.iter().map(|w| w.abs()).sum::<f64>();
             (value, (loss - inner(weights, gradient)) / steepest)
         }
     }
 }
 
-/// Keeps the trial point and finds a new direction for the weights that are `chosen`.
-fn turn(
+/// Accepts the trial point and computes a new direction for the weights in `working_set`.
+fn update_direction(
     model: &Logistic,
     sums: &Sums,
     params: &mut Params,
-    (chosen, weights, gradient): (&[usize], &[f64], &[f64]),
+    (working_set, weights, gradient): (&[usize], &[f64], &[f64]),
     state: &mut State,
 ) {
     let diagonal: Vec<f64> =
-        chosen.iter().map(|weight| params.table::<f64>(GRADIENT).row(*weight)[1]).collect();
+        working_set.iter().map(|weight| params.table::<f64>(GRADIENT).row(*weight)[1]).collect();
     let scale = sums.get("rows") / sums.get("sampled").max(1.0);
     let triangle = params.table::<f64>(HESSIAN).row(0);
-    let slopes: Vec<f64> = chosen.iter().map(|weight| gradient[*weight]).collect();
-    let at: Vec<f64> = chosen.iter().map(|weight| weights[*weight]).collect();
+    let slopes: Vec<f64> = working_set.iter().map(|weight| gradient[*weight]).collect();
+    let current: Vec<f64> = working_set.iter().map(|weight| weights[*weight]).collect();
     let curvature = Curvature::new(triangle, scale, &diagonal);
     let (direction, slope) = match model.config.penalty {
-        Penalty::L2 => factorise(model.isa, curvature, &slopes),
-        Penalty::L1 => descend(model.isa, &curvature, &slopes, &at),
+        Penalty::L2 => factorize(model.isa, curvature, &slopes),
+        Penalty::L1 => coordinate_descent(model.isa, &curvature, &slopes, &current),
     };
     let mut search = params.table_mut::<f64>(SEARCH);
     for (pair, weight) in search.flat_mut().chunks_exact_mut(2).zip(weights) {
         pair.copy_from_slice(&[*weight, 0.0]);
     }
-    for (weight, change) in chosen.iter().zip(&direction) {
+    for (weight, change) in working_set.iter().zip(&direction) {
         search.row_mut(*weight)[1] = *change;
     }
-    let changes_places = size(model) < model.rows() && choose(model, params, weights, gradient);
+    let has_set_changed = size(model) < model.rows() && select_working_set(model, params, weights, gradient);
     (state.slope, state.length, state.trials) = (slope, 1.0, 0.0);
     if slope >= 0.0 {
         state.length = 0.0;
-        // Nothing to gain with these weights; others may have taken their places.
-        state.finished = f64::from(u8::from(!changes_places));
+        // The working set is optimal. Continue only if it has just changed.
+        state.finished = f64::from(u8::from(!has_set_changed));
     }
 }
 
-/// The weights that have a place in H, in the order of the places.
-fn chosen(model: &Logistic, params: &Params) -> Vec<usize> {
+/// Returns the weights in the working set, in their order in H.
+fn working_set(model: &Logistic, params: &Params) -> Vec<usize> {
     if size(model) == model.rows() {
         return (0..model.rows()).collect();
     }
-    let places = params.table::<i32>(PLACES);
-    (0..model.rows()).filter(|weight| places.row(*weight)[0] > 0).collect()
+    let slots = params.table::<i32>(SLOTS);
+    (0..model.rows()).filter(|weight| slots.row(*weight)[0] > 0).collect()
 }
 
-/// Gives places in H to the weights that are not zero and to those that the gradient pushes most, as many again and
-/// some: what H costs grows with their square. True if others have places than before.
-fn choose(model: &Logistic, params: &mut Params, weights: &[f64], gradient: &[f64]) -> bool {
+/// Selects the working set and returns whether it changed. It consists of the nonzero weights and the zero
+/// weights that most violate the optimality conditions. The latter may outnumber the former by at most 32,
+/// because the cost of H is quadratic in its size.
+fn select_working_set(model: &Logistic, params: &mut Params, weights: &[f64], gradient: &[f64]) -> bool {
     let size = size(model);
-    let push = |weight: &usize| match weights[*weight] {
+    let violation = |weight: &usize| match weights[*weight] {
         0.0 => (gradient[*weight].abs() - 1.0).max(0.0),
         value => (gradient[*weight] + value.signum()).abs(),
     };
-    let strongest = |weights: &mut Vec<usize>, most: usize| {
-        weights.sort_by(|a, b| push(b).total_cmp(&push(a)).then(a.cmp(b)));
-        weights.truncate(most);
+    let keep_most_violating = |weights: &mut Vec<usize>, limit: usize| {
+        weights.sort_by(|a, b| violation(b).total_cmp(&violation(a)).then(a.cmp(b)));
+        weights.truncate(limit);
     };
-    let (mut zeros, mut others): (Vec<usize>, Vec<usize>) =
+    let (mut zeros, mut nonzeros): (Vec<usize>, Vec<usize>) =
         (0..weights.len()).partition(|weight| weights[*weight] == 0.0);
-    zeros.retain(|weight| push(weight) > 0.0);
-    strongest(&mut others, size - (size / 4).min(zeros.len()));
-    let room = (size - others.len()).min(others.len() + 32);
-    strongest(&mut zeros, room);
-    let mut chosen = [others, zeros].concat();
-    chosen.sort_unstable();
+    zeros.retain(|weight| violation(weight) > 0.0);
+    keep_most_violating(&mut nonzeros, size - (size / 4).min(zeros.len()));
+    let capacity = (size - nonzeros.len()).min(nonzeros.len() + 32);
+    keep_most_violating(&mut zeros, capacity);
+    let mut working_set = [nonzeros, zeros].concat();
+    working_set.sort_unstable();
     let mut new = vec![0; weights.len()];
-    chosen.iter().enumerate().for_each(|(place, weight)| new[*weight] = place as i32 + 1);
-    let mut places = params.table_mut::<i32>(PLACES);
-    let places = places.flat_mut();
-    let changed = *places != new[..];
-    places.copy_from_slice(&new);
+    working_set.iter().enumerate().for_each(|(slot, weight)| new[*weight] = slot as i32 + 1);
+    let mut slots = params.table_mut::<i32>(SLOTS);
+    let slots = slots.flat_mut();
+    let changed = *slots != new[..];
+    slots.copy_from_slice(&new);
     changed
 }
 
-/// A shorter step along the same direction, or none.
-fn shorten(state: &mut State, value: f64) {
+/// Shortens the step along the same direction, or ends the search after too many trials.
+fn backtrack(state: &mut State, value: f64) {
     state.trials += 1.0;
-    if state.trials > TRIALS {
+    if state.trials > MAX_TRIALS {
         state.finished = 1.0;
         return;
     }
     let (low, high) = (0.1 * state.length, 0.5 * state.length);
-    let least = least_of_parabola([state.value, value], state.slope, state.length);
-    state.length = least.map_or(high, |least| least.clamp(low, high));
+    let minimizer = parabola_minimizer([state.value, value], state.slope, state.length);
+    state.length = minimizer.map_or(high, |minimizer| minimizer.clamp(low, high));
 }
 
-/// weights = point + length x direction.
-fn place(params: &mut Params, length: f64) {
+/// Sets weights = point + length × direction.
+fn set_trial_point(params: &mut Params, length: f64) {
     let new: Vec<f32> = params
         .table::<f64>(SEARCH)
         .flat()

@@ -1,27 +1,27 @@
-//! Passes that only read weights: scores of rows, their losses, entropies of duals.
+//! Kernels that do not modify the weights: row scores, losses and the entropy of the dual variables.
 
 use crate::kernel::Rows;
 use dunlin::data::UNKNOWN;
 use dunlin_math::isa::Kernel;
 use dunlin_math::loops::{exp, ln};
 
-/// 1 / (1 + exp(−x)), to about 1 ulp; exactly 0 below −87.
+/// Returns 1 / (1 + exp(−x)) to about 1 ulp. The result is exactly 0 below −87.
 #[inline(always)]
 pub(super) fn sigmoid(x: f32) -> f32 {
     let small = exp(-x.abs());
     (if x < 0.0 { small } else { 1.0 }) / (1.0 + small)
 }
 
-/// ln(1 + exp(−|x|)) given exp(−|x|).
+/// Returns ln(1 + exp(−|x|)), given exp(−|x|).
 #[inline(always)]
 fn log1p(small: f32) -> f32 {
     if small < 1e-3 { small * small.mul_add(-0.5, 1.0) } else { ln(1.0 + small) }
 }
 
-/// w·x of one row: four running sums. Columns must be within the weights.
+/// Returns w·x for one row, using four accumulators. All columns must be valid weight indices.
 #[inline(always)]
 pub(super) fn dot(weights: impl Fn(usize) -> f32, columns: &[u32], values: &[f32]) -> f32 {
-    // Four names, not an array: that would live in memory, and every product wait for it.
+    // Use four variables: an array would be kept in memory and stall every multiply-add.
     let (mut a, mut b, mut c, mut d) = (0.0f32, 0.0f32, 0.0f32, 0.0f32);
     let (mut column_fours, mut value_fours) = (columns.chunks_exact(4), values.chunks_exact(4));
     for (columns, values) in (&mut column_fours).zip(&mut value_fours) {
@@ -36,15 +36,14 @@ pub(super) fn dot(weights: impl Fn(usize) -> f32, columns: &[u32], values: &[f32
     (a + c) + (b + d)
 }
 
-/// w·x + b of every row.
+/// A kernel that computes w·x + b for every row.
 pub(super) struct Margins<'a> {
-    /// The rows.
     pub(super) rows: Rows<'a>,
-    /// How many there are.
+    /// Number of rows.
     pub(super) count: usize,
-    /// (features + bias).
+    /// One weight per feature, followed by the bias.
     pub(super) weights: &'a [f32],
-    /// The place of the bias, if there is one.
+    /// The index of the bias, if there is one.
     pub(super) bias: Option<usize>,
 }
 
@@ -63,21 +62,21 @@ impl Kernel for Margins<'_> {
     }
 }
 
-/// Turns scores s into slopes y σ(−y s) and gives Σ ln(1 + exp(−y s)), y = ±1 by class; rows of an
-/// unknown class count nothing. Where there is room, `rates` takes σ(s) σ(−s). Slopes, losses and rates are multiplied by the
-/// weights of the rows, if they have any.
+/// A kernel that replaces each score s with y σ(−y s) and returns Σ ln(1 + exp(−y s)), where y = ±1 depends
+/// on the class. Rows of an unknown class contribute nothing. All outputs are multiplied by the row weights,
+/// if there are any.
 pub(super) struct Losses<'a> {
-    /// Scores, then slopes: (rows).
+    /// The score of each row on input, and y σ(−y s) on output.
     pub(super) margins: &'a mut [f32],
     /// Classes: 0, 1 or [`UNKNOWN`].
     pub(super) classes: &'a [u32],
-    /// (rows), or nothing.
+    /// The weight of each row, or empty.
     pub(super) weights: &'a [f32],
-    /// (rows), or nothing.
+    /// Receives the second derivative σ(s) σ(−s) of each row, unless it is empty.
     pub(super) rates: &'a mut [f32],
 }
 
-/// Rows worked at a time.
+/// Number of rows processed at a time.
 const CHUNK: usize = 64;
 
 impl Kernel for Losses<'_> {
@@ -88,9 +87,9 @@ impl Kernel for Losses<'_> {
         let mut total = 0.0f64;
         let (mut rates, mut weights) = (self.rates.chunks_mut(CHUNK), self.weights.chunks(CHUNK));
         for (margins, classes) in self.margins.chunks_mut(CHUNK).zip(self.classes.chunks(CHUNK)) {
-            let (mut losses, mut bends) = ([0.0f32; CHUNK], [0.0f32; CHUNK]);
-            let numbers = losses.iter_mut().zip(&mut bends);
-            for ((margin, class), (loss, bend)) in margins.iter_mut().zip(classes).zip(numbers) {
+            let (mut losses, mut curvatures) = ([0.0f32; CHUNK], [0.0f32; CHUNK]);
+            let numbers = losses.iter_mut().zip(&mut curvatures);
+            for ((margin, class), (loss, curvature)) in margins.iter_mut().zip(classes).zip(numbers) {
                 let sign = if *class == 0 { -1.0f32 } else { 1.0 };
                 let known = if *class == UNKNOWN { 0.0f32 } else { 1.0 };
                 let m = sign * *margin;
@@ -98,26 +97,27 @@ impl Kernel for Losses<'_> {
                 let inverse = 1.0 / (1.0 + small);
                 *loss = known * (log1p(small) + if m < 0.0 { -m } else { 0.0 });
                 let slope = if m < 0.0 { inverse } else { small * inverse };
-                *bend = known * (small * inverse * inverse);
+                *curvature = known * (small * inverse * inverse);
                 *margin = known * sign * slope;
             }
             if let Some(weights) = weights.next() {
-                for (((margin, loss), bend), weight) in
-                    margins.iter_mut().zip(&mut losses).zip(&mut bends).zip(weights)
+                for (((margin, loss), curvature), weight) in
+                    margins.iter_mut().zip(&mut losses).zip(&mut curvatures).zip(weights)
                 {
-                    (*margin, *loss, *bend) = (*margin * weight, *loss * weight, *bend * weight);
+                    (*margin, *loss, *curvature) = (*margin * weight, *loss * weight, *curvature * weight);
                 }
             }
             total += losses.iter().map(|loss| f64::from(*loss)).sum::<f64>();
             if let Some(rates) = rates.next() {
-                rates.copy_from_slice(&bends[..rates.len()]);
+                rates.copy_from_slice(&curvatures[..rates.len()]);
             }
         }
         total
     }
 }
 
-/// Σ −p ln p − (1 − p) ln(1 − p), p = σ(logit), in nats, by the weights of rows, if they have any.
+/// A kernel that returns Σ −p ln p − (1 − p) ln(1 − p) in nats, where p = σ(logit). The fields are the logits
+/// and the row weights, which may be empty.
 pub(super) struct Entropy<'a>(pub(super) &'a [f32], pub(super) &'a [f32]);
 
 impl Kernel for Entropy<'_> {

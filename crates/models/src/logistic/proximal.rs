@@ -1,7 +1,9 @@
-//! Proximal gradient ([`crate::proximal`]) for the logistic loss: bounded staleness, `l1` and `l2`.
+//! Proximal gradient ([`crate::proximal`]) for the logistic loss. It supports `l1`, `l2` and bounded
+//! staleness.
 //!
-//! With p = σ(−y w·x) the duals of the rows and G = Σ y p x, which the shared table holds, the dual objective is a lower
-//! bound of the optimum at any p in [0, 1], so also at those of weights that the lanes saw some clocks ago. H is entropy:
+//! Let p = σ(−y w·x) be the dual variable of a row, H the entropy, and G = Σ y p x, which a shared table
+//! holds. The dual objective is a lower bound on the optimum for any p in [0, 1], including those computed
+//! from stale weights:
 //!
 //! ```text
 //! l2:  F* ≥ C Σ H(p) − ½ ‖C G‖²
@@ -15,16 +17,16 @@ use crate::proximal::{self, NUMBERS, POWER, Problem, Tables, VECTORS};
 use dunlin::table::Type;
 use dunlin::{Axis, Params, TableSpec, Unit};
 
-/// The clock of `begin` in which the power method begins: rows are checked before it.
-const FIRST: usize = 1;
+/// The clock of `begin` in which power iteration starts. The preceding clock validates the rows.
+const FIRST_POWER_CLOCK: usize = 1;
 /// (weights, 1): G.
 const GRADIENT: usize = 1;
-/// (weights, [`VECTORS`]): of the power method.
+/// (weights, [`VECTORS`]): the vectors of the power iteration.
 const PRODUCTS: usize = 2;
-/// (1, [`NUMBERS`]): Σ H(p), and one that is not used.
+/// (1, [`NUMBERS`]): Σ H(p) and one unused value.
 const STATE: usize = 3;
 
-/// The tables of this solver.
+/// Returns the tables of this solver.
 pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
     let double = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
     vec![
@@ -35,9 +37,9 @@ pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
     ]
 }
 
-/// Clocks of `begin`.
+/// Returns the number of clocks that `begin` needs.
 pub(super) fn rounds() -> usize {
-    FIRST + POWER
+    FIRST_POWER_CLOCK + POWER
 }
 
 impl Problem for Logistic {
@@ -64,19 +66,19 @@ impl Problem for Logistic {
         Tables { gradient: GRADIENT, products: PRODUCTS, numbers: (STATE, 0) }
     }
 
-    fn weight(&self, params: &Params, at: usize) -> f64 {
-        f64::from(params.table::<f32>(WEIGHTS).row(at)[0])
+    fn weight(&self, params: &Params, index: usize) -> f64 {
+        f64::from(params.table::<f32>(WEIGHTS).row(index)[0])
     }
 
-    fn set(&self, params: &mut Params, at: usize, weight: f64) {
+    fn set(&self, params: &mut Params, index: usize, weight: f64) {
         let new = weight as f32;
-        if new != params.table::<f32>(WEIGHTS).row(at)[0] {
-            params.table_mut::<f32>(WEIGHTS).row_mut(at)[0] = new;
+        if new != params.table::<f32>(WEIGHTS).row(index)[0] {
+            params.table_mut::<f32>(WEIGHTS).row_mut(index)[0] = new;
         }
     }
 }
 
-/// A block's rows, with a one at the end of each if there is a bias.
+/// A block's rows, each extended with a 1 if the model has an intercept.
 struct Rows<'a> {
     rows: kernel::Rows<'a>,
     classes: &'a [u32],
@@ -84,7 +86,7 @@ struct Rows<'a> {
 }
 
 impl<'a> Rows<'a> {
-    /// Of the block of `unit`; `None` if it holds no labelled rows.
+    /// Returns the rows of the unit's block, or `None` if it has no labeled rows.
     fn new(model: &Logistic, unit: &Unit<'a>) -> Option<Rows<'a>> {
         let (rows, classes) = kernel::Rows::new(unit.block)?;
         Some(Rows { rows, classes, bias: model.bias() })
@@ -92,7 +94,7 @@ impl<'a> Rows<'a> {
 }
 
 impl proximal::Rows for Rows<'_> {
-    /// σ' is 1/4 at 0.
+    /// The derivative of the sigmoid has its maximum, 1/4, at 0.
     const BEND: f64 = 0.25;
 
     fn scores(&mut self, weights: &[f64]) -> Vec<f64> {
@@ -109,17 +111,17 @@ impl proximal::Rows for Rows<'_> {
         f64::from(self.rows.weight(row))
     }
 
-    /// y p; Σ H(p).
+    /// Replaces each score with y p and returns Σ H(p).
     fn pulls(&self, scores: &mut [f64]) -> [f64; NUMBERS] {
         let mut entropy = 0.0;
         for (row, (score, class)) in scores.iter_mut().zip(self.classes).enumerate() {
             let weight = self.weight(row);
             let sign = if *class == 0 { -1.0 } else { 1.0 };
             let margin = sign * *score;
-            let far = margin.abs();
-            let small = (-far).exp();
+            let magnitude = margin.abs();
+            let small = (-magnitude).exp();
             let rest = small / (1.0 + small); // min(p, 1 − p)
-            entropy += weight * (small.ln_1p() + far * rest);
+            entropy += weight * (small.ln_1p() + magnitude * rest);
             *score = sign * weight * if margin < 0.0 { 1.0 - rest } else { rest };
         }
         [entropy, 0.0]
@@ -138,26 +140,26 @@ impl proximal::Rows for Rows<'_> {
     }
 }
 
-/// A clock of `begin` after the first.
+/// Runs one step of power iteration, in every clock of `begin` after the first.
 pub(super) fn power(model: &Logistic, unit: &Unit, params: &mut Params) {
     if let Some(mut rows) = Rows::new(model, unit) {
-        proximal::power(model, unit, params, &mut rows, FIRST);
+        proximal::power(model, unit, params, &mut rows, FIRST_POWER_CLOCK);
     }
 }
 
-/// One clock of one lane.
+/// Runs one clock of one lane.
 pub(super) fn take(model: &Logistic, unit: &Unit, params: &mut Params, local: &mut Local) {
     if let Some(mut rows) = Rows::new(model, unit) {
-        local.published.take(model, unit, params, &mut rows, FIRST);
+        local.published.take(model, unit, params, &mut rows, FIRST_POWER_CLOCK);
     }
 }
 
-/// A lower bound of the optimum, from the duals that the lanes came to last.
+/// Returns a lower bound on the optimum from the lanes' latest dual variables.
 pub(super) fn lower_bound(model: &Logistic, params: &Params) -> f64 {
     let c = model.config.c;
     let entropy = c * params.table::<f64>(STATE).row(0)[0];
     let gradient = params.table::<f64>(GRADIENT);
-    let pulls = (0..gradient.rows()).map(|at| (c * gradient.row(at)[0]).abs());
+    let pulls = (0..gradient.rows()).map(|index| (c * gradient.row(index)[0]).abs());
     match model.config.penalty {
         Penalty::L2 => entropy - 0.5 * pulls.map(|pull| pull * pull).sum::<f64>(),
         Penalty::L1 => entropy / pulls.fold(1.0, f64::max),

@@ -1,4 +1,4 @@
-//! What can be set of [`Logistic`](super::Logistic)(super::Logistic).
+//! Settings of [`Logistic`](super::Logistic).
 
 use crate::linear::Bias;
 use dunlin::algorithm::Settings;
@@ -9,24 +9,25 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// C, the weight of the loss, a sum over examples, against the penalty. Above 0, at most 10⁹. Default 1.
+    /// The weight C of the loss, which is summed over examples, relative to the penalty. Above 0, at most
+    /// 10⁹. Default 1.
     pub c: f64,
-    /// `l2` for ½‖w‖², `l1` for ‖w‖₁, which leaves few weights other than zero. Default `l2`.
+    /// `l2` for ½‖w‖², or `l1` for ‖w‖₁, which gives a sparse model. Default `l2`.
     pub penalty: Penalty,
-    /// `auto`, `free`, `true` or `false`. `free` adds an intercept (the last row of the table) that is not penalised, which
-    /// `newton` can do for `l2`; `true` a column of ones, whose weight is penalised like all others. Default `auto`: `free`
-    /// where that suits the data, else `false`.
+    /// `auto`, `free`, `true` or `false`. `free` adds an unpenalized intercept as the last row of the table,
+    /// which `newton` supports for `l2`. `true` adds a column of ones whose weight is penalized like the
+    /// others. Default `auto`: `free` if that suits the data, otherwise `false`.
     pub bias: Bias,
     /// `auto`, `newton`, `dual`, `coordinate` or `proximal`. Default `auto`.
     pub solver: Solver,
-    /// The run has converged when the relative gap (objective − lower bound) / objective is at most this. Above 0,
-    /// below 1; single precision allows about 10⁻⁶. Default 0.001.
+    /// Training has converged when the relative gap (objective − lower bound) / objective is at most this
+    /// value. Above 0, below 1; single precision reaches about 10⁻⁶. Default 0.001.
     pub tolerance: f64,
-    /// `none`, `balanced` or `a=2,b=1`: what the rows of each class count. Default `none`.
+    /// The weight of each class's rows: `none`, `balanced` or a list such as `a=2,b=1`. Default `none`.
     pub class_weight: ClassWeights,
 }
 
-/// What keeps the weights small.
+/// The regularization term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Penalty {
@@ -36,19 +37,19 @@ pub enum Penalty {
     L1,
 }
 
-/// How the optimum is sought.
+/// The optimization method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Solver {
-    /// What suits penalty, shape and strategy.
+    /// Selected from the penalty, the shape of the data and the strategy.
     Auto,
-    /// Newton's method, one pass over the whole data a clock.
+    /// Newton's method, with one pass over the data per clock.
     Newton,
     /// Stochastic dual coordinate ascent; `l2` only.
     Dual,
     /// Coordinate descent, under the strategy `scheduled` only.
     Coordinate,
-    /// Proximal gradient: takes more passes, and stale reads.
+    /// Proximal gradient, which takes more passes but tolerates stale reads.
     Proximal,
 }
 
@@ -66,7 +67,8 @@ impl Default for Config {
 }
 
 impl Settings for Config {
-    /// With an intercept of its own no column needs to keep its place; without one it may stand for the intercept.
+    /// Lets the reader shift features only if an unpenalized intercept absorbs the shift. Otherwise a
+    /// feature's offset may be serving as the intercept.
     fn reading(&self, options: &mut ReadOptions) {
         let has_intercept = self.bias == Bias::Auto && self.penalty == Penalty::L2;
         options.from_origins = has_intercept || self.bias == Bias::Free;

@@ -1,93 +1,101 @@
-//! Steps of Newton's method: the least of a quadratic model, alone or with the penalty ‖w‖₁.
+//! Newton directions: minimizers of a quadratic model, with or without the penalty ‖w‖₁.
 
-use crate::linear::factor::{self, inner, solve_one, start};
+use crate::linear::cholesky::{self, inner, row_start, solve_one};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
-/// A symmetric matrix as its lower triangle, row after row.
+/// A symmetric matrix, stored as its packed lower triangle in row-major order.
 #[derive(Debug)]
 pub(super) struct Curvature {
-    /// Rows.
+    /// Number of rows.
     size: usize,
-    /// (size (size + 1) / 2).
+    /// The size (size + 1) / 2 entries.
     triangle: Vec<f64>,
 }
 
 impl Curvature {
-    /// H from `scale` times the triangle of a sample, and its exact diagonal: what the sample lacks there is put on.
+    /// Builds H from `scale` times the triangle of a sample, raising each diagonal entry to at least its
+    /// exact value.
     pub(super) fn new(triangle: &[f64], scale: f64, diagonal: &[f64]) -> Curvature {
         let size = diagonal.len();
-        let mut triangle: Vec<f64> = triangle[..start(size)].iter().map(|value| scale * value).collect();
+        let mut triangle: Vec<f64> = triangle[..row_start(size)].iter().map(|value| scale * value).collect();
         for (row, exact) in diagonal.iter().enumerate() {
-            let value = &mut triangle[start(row) + row];
+            let value = &mut triangle[row_start(row) + row];
             *value = value.max(*exact);
         }
         Curvature { size, triangle }
     }
 }
 
-/// −(H + 1)⁻¹ g, and its product with g.
-pub(super) fn factorise(isa: Isa, curvature: Curvature, slopes: &[f64]) -> (Vec<f64>, f64) {
-    run_at(isa, Factorise(curvature, slopes))
+/// Returns the direction −(H + I)⁻¹ g and its dot product with g.
+pub(super) fn factorize(isa: Isa, curvature: Curvature, slopes: &[f64]) -> (Vec<f64>, f64) {
+    run_at(isa, Factorize(curvature, slopes))
 }
 
-struct Factorise<'a>(Curvature, &'a [f64]);
+struct Factorize<'a>(Curvature, &'a [f64]);
 
-impl Kernel for Factorise<'_> {
+impl Kernel for Factorize<'_> {
     type Out = (Vec<f64>, f64);
 
     #[inline(always)]
     fn run(self) -> (Vec<f64>, f64) {
-        let Factorise(Curvature { size, mut triangle }, slopes) = self;
-        (0..size).for_each(|row| triangle[start(row) + row] += 1.0);
+        let Factorize(Curvature { size, mut triangle }, slopes) = self;
+        (0..size).for_each(|row| triangle[row_start(row) + row] += 1.0);
         let direction = solve(&mut triangle, slopes);
         let slope = inner(&direction, slopes);
         (direction, slope)
     }
 }
 
-/// −A⁻¹ g; A's factor takes the place of its lower triangle.
+/// Returns −A⁻¹ g and overwrites the triangle of A with its Cholesky factor.
 #[inline(always)]
 fn solve(triangle: &mut [f64], slopes: &[f64]) -> Vec<f64> {
     let mut direction: Vec<f64> = slopes.iter().map(|slope| -slope).collect();
-    factor::factorise(triangle, slopes.len());
+    cholesky::factorize(triangle, slopes.len());
     solve_one(triangle, &mut direction);
     direction
 }
 
-/// The d of the least g·d + ½ dᵀH d + ‖w + d‖₁, nearly, and g·d + ‖w + d‖₁ − ‖w‖₁.
-pub(super) fn descend(isa: Isa, curvature: &Curvature, slopes: &[f64], weights: &[f64]) -> (Vec<f64>, f64) {
-    run_at(isa, Descend { curvature, slopes, weights })
+/// Returns the direction d that approximately minimizes g·d + ½ dᵀH d + ‖w + d‖₁, and the predicted change
+/// g·d + ‖w + d‖₁ − ‖w‖₁.
+pub(super) fn coordinate_descent(
+    isa: Isa,
+    curvature: &Curvature,
+    slopes: &[f64],
+    weights: &[f64],
+) -> (Vec<f64>, f64) {
+    run_at(isa, CoordinateDescent { curvature, slopes, weights })
 }
 
-struct Descend<'a> {
+struct CoordinateDescent<'a> {
     curvature: &'a Curvature,
     slopes: &'a [f64],
     weights: &'a [f64],
 }
 
-/// Most sweeps over the coordinates.
-const SWEEPS: usize = 200;
-/// Coordinates have settled once a sweep gains this share of what the first one gained: the next step mends the rest.
-const SETTLED: f64 = 1e-3;
-/// Sweeps between two exact solutions for the weights that are not zero: sweeps find out which those are, and then
-/// creep where columns nearly depend on each other.
-const FACE: usize = 8;
+/// Maximum number of sweeps over the coordinates.
+const MAX_SWEEPS: usize = 200;
+/// Descent stops when a sweep gains at most this fraction of the first sweep's gain. The next Newton step
+/// corrects the remaining error.
+const SWEEP_TOLERANCE: f64 = 1e-3;
+/// Number of sweeps between exact solves for the nonzero weights. Sweeps identify those weights quickly, but
+/// converge slowly when columns are nearly collinear.
+const SWEEPS_PER_EXACT_SOLVE: usize = 8;
 
-impl Kernel for Descend<'_> {
+impl Kernel for CoordinateDescent<'_> {
     type Out = (Vec<f64>, f64);
 
     #[inline(always)]
     fn run(self) -> (Vec<f64>, f64) {
         let mut model = Quadratic::new(self.curvature, self.slopes, self.weights);
         let mut first = 0.0;
-        for sweep in 0..SWEEPS {
+        for sweep in 0..MAX_SWEEPS {
             let gained = model.sweep();
             first = if sweep == 0 { gained } else { first };
-            if gained <= SETTLED * first {
+            if gained <= SWEEP_TOLERANCE * first {
                 break;
             }
-            if sweep % FACE == FACE - 1 {
-                model.face();
+            if sweep % SWEEPS_PER_EXACT_SOLVE == SWEEPS_PER_EXACT_SOLVE - 1 {
+                model.solve_on_support();
             }
         }
         let pairs = || model.new.iter().zip(self.weights);
@@ -97,12 +105,12 @@ impl Kernel for Descend<'_> {
     }
 }
 
-/// The quadratic model at a moving point.
+/// The quadratic model and the current iterate.
 struct Quadratic {
-    /// H, both triangles: (size, size), with a little on the diagonal, so that a column without curvature divides by
-    /// something.
+    /// H as a full (size, size) matrix. The diagonal is slightly increased to avoid dividing by zero for a
+    /// column without curvature.
     square: Vec<f64>,
-    /// Slopes of the quadratic at `new`, without the penalty.
+    /// The gradient of the quadratic at `new`, excluding the penalty.
     slopes: Vec<f64>,
     /// w + d.
     new: Vec<f64>,
@@ -115,7 +123,7 @@ impl Quadratic {
         let mut square = vec![0.0; size * size];
         for row in 0..size {
             for column in 0..=row {
-                let value = curvature.triangle[start(row) + column];
+                let value = curvature.triangle[row_start(row) + column];
                 square[row * size + column] = value;
                 square[column * size + row] = value;
             }
@@ -125,58 +133,60 @@ impl Quadratic {
         Quadratic { square, slopes: slopes.to_vec(), new: weights.to_vec() }
     }
 
-    /// Adds to one weight.
+    /// Updates the gradient after one weight has changed by `change`.
     #[inline(always)]
-    fn shift(&mut self, at: usize, change: f64) {
+    fn update_slopes(&mut self, index: usize, change: f64) {
         let size = self.new.len();
-        for (slope, value) in self.slopes.iter_mut().zip(&self.square[at * size..][..size]) {
+        for (slope, value) in self.slopes.iter_mut().zip(&self.square[index * size..][..size]) {
             *slope = value.mul_add(change, *slope);
         }
     }
 
-    /// Each weight in turn to its best value; gives what that gained.
+    /// Minimizes over each weight in turn and returns the total gain.
     #[inline(always)]
     fn sweep(&mut self) -> f64 {
         let mut gained = 0.0;
-        for at in 0..self.new.len() {
-            let bend = self.square[at * (self.new.len() + 1)];
-            let target = self.new[at] - self.slopes[at] / bend;
-            let shrunk = (target.abs() - 1.0 / bend).max(0.0).copysign(target);
-            let change = shrunk - self.new[at];
+        for index in 0..self.new.len() {
+            let curvature = self.square[index * (self.new.len() + 1)];
+            let target = self.new[index] - self.slopes[index] / curvature;
+            let shrunk = (target.abs() - 1.0 / curvature).max(0.0).copysign(target);
+            let change = shrunk - self.new[index];
             if change == 0.0 {
                 continue;
             }
-            self.new[at] = shrunk;
-            gained += bend * change * change;
-            self.shift(at, change);
+            self.new[index] = shrunk;
+            gained += curvature * change * change;
+            self.update_slopes(index, change);
         }
         gained
     }
 
-    /// Towards the best values of the weights that are not zero, keeping their signs, up to where the first is zero.
+    /// Moves the nonzero weights toward their joint optimum with their signs fixed, stopping when the first
+    /// one reaches zero.
     #[inline(always)]
-    fn face(&mut self) {
+    fn solve_on_support(&mut self) {
         let size = self.new.len();
-        let face: Vec<usize> = (0..size).filter(|at| self.new[*at] != 0.0).collect();
-        let mut triangle = Vec::with_capacity(start(face.len()));
-        for (place, row) in face.iter().enumerate() {
-            triangle.extend(face[..=place].iter().map(|column| self.square[row * size + column]));
+        let support: Vec<usize> = (0..size).filter(|index| self.new[*index] != 0.0).collect();
+        let mut triangle = Vec::with_capacity(row_start(support.len()));
+        for (position, row) in support.iter().enumerate() {
+            triangle.extend(support[..=position].iter().map(|column| self.square[row * size + column]));
         }
-        let slopes: Vec<f64> = face.iter().map(|at| self.slopes[*at] + self.new[*at].signum()).collect();
+        let slopes: Vec<f64> =
+            support.iter().map(|index| self.slopes[*index] + self.new[*index].signum()).collect();
         let direction = solve(&mut triangle, &slopes);
         let mut length = 1.0f64;
         let mut stopped = None;
-        for (at, change) in face.iter().zip(&direction) {
-            let room = -self.new[*at] / change;
-            if room > 0.0 && room < length {
-                (length, stopped) = (room, Some(*at));
+        for (index, change) in support.iter().zip(&direction) {
+            let to_zero = -self.new[*index] / change;
+            if to_zero > 0.0 && to_zero < length {
+                (length, stopped) = (to_zero, Some(*index));
             }
         }
-        for (at, change) in face.iter().zip(&direction) {
-            let new = if stopped == Some(*at) { 0.0 } else { length.mul_add(*change, self.new[*at]) };
-            let change = new - self.new[*at];
-            self.new[*at] = new;
-            self.shift(*at, change);
+        for (index, change) in support.iter().zip(&direction) {
+            let new = if stopped == Some(*index) { 0.0 } else { length.mul_add(*change, self.new[*index]) };
+            let change = new - self.new[*index];
+            self.new[*index] = new;
+            self.update_slopes(*index, change);
         }
     }
 }

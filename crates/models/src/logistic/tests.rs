@@ -1,4 +1,4 @@
-//! Tests of logistic regression against slow and independent ways to the same answers.
+//! Tests of logistic regression against independent reference implementations.
 
 use super::*;
 use crate::softmax::tests::{data, rows};
@@ -33,7 +33,8 @@ fn weights(run: &Serial<Logistic>) -> Vec<f32> {
     run.params.table::<f32>(WEIGHTS).flat().to_vec()
 }
 
-/// Objectives of the golden set (that of the tests of softmax, with two classes), with or without a column of ones:
+/// Optimal objectives on the two-class version of the softmax tests' golden dataset, with or without a column
+/// of ones, from
 ///
 /// ```text
 /// LogisticRegression(C=C, penalty="l2", solver="newton-cg", fit_intercept=False, tol=1e-12)   # scikit-learn 1.9.1
@@ -51,7 +52,7 @@ const OPTIMA: [(Penalty, f64, bool, f64); 8] = [
 ];
 
 #[test]
-fn solvers_reach_the_optimum_of_an_independent_implementation_on_any_number_of_lanes() {
+fn solvers_match_reference_optimum_on_any_number_of_lanes() {
     for (penalty, c, bias, optimum) in OPTIMA {
         for (solver, lanes) in
             [(Solver::Newton, 1), (Solver::Newton, 3), (Solver::Dual, 1), (Solver::Dual, 4)]
@@ -63,9 +64,11 @@ fn solvers_reach_the_optimum_of_an_independent_implementation_on_any_number_of_l
                 serial(Config { c, bias: bias.into(), penalty, ..config(solver) }, golden(4, false), lanes);
             train(&mut run, if solver == Solver::Newton { 20 } else { 600 });
             let (primal, dual) = (metric(&run, "train_objective"), metric(&run, "dual_objective"));
-            let place = format!("{penalty:?} {solver:?} C {c} {lanes} lanes: {primal}, {dual} for {optimum}");
-            assert!((primal / optimum - 1.0).abs() < 5e-6, "{place}");
-            assert!(dual < primal * (1.0 + 1e-6) && dual > optimum * (1.0 - 1e-4), "{place}");
+            let context = format!(
+                "{penalty:?} {solver:?} C {c} {lanes} lanes: primal {primal}, dual {dual}, expected {optimum}"
+            );
+            assert!((primal / optimum - 1.0).abs() < 5e-6, "{context}");
+            assert!(dual < primal * (1.0 + 1e-6) && dual > optimum * (1.0 - 1e-4), "{context}");
             assert_eq!(
                 run.measure(None).converged,
                 Some(primal - dual <= run.algorithm.config.tolerance * primal)
@@ -74,10 +77,10 @@ fn solvers_reach_the_optimum_of_an_independent_implementation_on_any_number_of_l
     }
 }
 
-/// At the optimum what rows pull at the intercept adds up to 0, and at each weight to the weight. Where the features' origin
-/// lies does not matter.
+/// At the optimum, the residuals sum to 0, and their product with each feature equals that feature's weight.
+/// Shifting the features does not change the objective.
 #[test]
-fn a_free_intercept_is_where_rows_balance_wherever_the_origin_lies() {
+fn free_intercept_is_optimal_and_invariant_to_feature_offsets() {
     let (rows, labels) = rows(200, 20, 2);
     let mut objectives = Vec::new();
     for (offset, lanes) in [(0.0, 1), (0.0, 3), (500.0, 2)] {
@@ -93,36 +96,42 @@ fn a_free_intercept_is_where_rows_balance_wherever_the_origin_lies() {
             continue;
         }
         let weights: Vec<f64> = weights(&run).into_iter().map(f64::from).collect();
-        let mut pull = vec![0.0; 21];
+        let mut residual_sum = vec![0.0; 21];
         for (row, label) in rows.iter().zip(&labels) {
             let margin = weights[20] + row.iter().zip(&weights).map(|(x, w)| f64::from(*x) * w).sum::<f64>();
             let error = f64::from(u8::from(*label == 1)) - 1.0 / (1.0 + (-margin).exp());
-            row.iter().zip(&mut pull).for_each(|(x, pull)| *pull += error * f64::from(*x));
-            pull[20] += error;
+            row.iter()
+                .zip(&mut residual_sum)
+                .for_each(|(x, residual_sum)| *residual_sum += error * f64::from(*x));
+            residual_sum[20] += error;
         }
-        let costs = weights[..20].iter().chain([&0.0]);
-        let off = pull.iter().zip(costs).map(|(pull, weight)| (pull - weight).abs()).fold(0.0, f64::max);
-        assert!(off < 1e-2, "{lanes} lanes: {off}");
+        let penalty_gradient = weights[..20].iter().chain([&0.0]);
+        let max_error = residual_sum
+            .iter()
+            .zip(penalty_gradient)
+            .map(|(residual_sum, weight)| (residual_sum - weight).abs())
+            .fold(0.0, f64::max);
+        assert!(max_error < 1e-2, "{lanes} lanes: {max_error}");
     }
-    // Far from the origin single precision rounds the values themselves.
+    // With a large offset, single precision rounds the feature values themselves.
     assert!(objectives.iter().all(|value| (value / objectives[0] - 1.0).abs() < 1e-5), "{objectives:?}");
 }
 
 #[test]
-fn few_weights_remain_under_l1() {
+fn l1_penalty_gives_sparse_weights() {
     let l1 = Config { c: 0.1, penalty: Penalty::L1, ..config(Solver::Auto) };
     let mut run = serial(l1.clone(), golden(2, false), 2);
     train(&mut run, 30);
-    assert_eq!(metric(&run, "nonzeros"), 9.0); // so many by scikit-learn
+    assert_eq!(metric(&run, "nonzeros"), 9.0); // as in scikit-learn
     let mut none = serial(Config { c: 1e-4, ..l1 }, golden(2, false), 1);
     train(&mut none, 5);
     assert!(weights(&none).iter().all(|w| *w == 0.0));
-    assert!(metric(&none, "relative_gap") < 1e-6, "zero is known to be the optimum");
+    assert!(metric(&none, "relative_gap") < 1e-6, "the bound must prove that zero weights are optimal");
 }
 
-/// More columns than H has room for: the places are given anew, and the gap still closes.
+/// With more features than H can hold, the working set changes over time and the gap still closes.
 #[test]
-fn wide_data_have_places_in_turn() {
+fn working_set_converges_on_wide_data() {
     let (rows, labels) = rows(60, 1500, 2);
     for c in [0.1, 10.0] {
         let settings = Config { c, penalty: Penalty::L1, ..config(Solver::Auto) };
@@ -145,27 +154,30 @@ fn the_dual_step_solves_its_equation() {
         let share = if case % 3 == 0 { 0.0 } else { rng.unit() };
         let score = rng.normal() * 10f64.powf(rng.unit() * 3.0 - 1.0);
         let old = if share == 0.0 { -100.0 } else { (share / (1.0 - share)).ln() };
-        let (t, beyond) = (a * share - score, a * (share - 1.0) - score);
-        let u = f64::from(dual::solve(t as f32, beyond as f32, a as f32, old as f32));
-        let (mut low, mut high) = (beyond - 1.0, t + 1.0);
+        let (t, t_minus_a) = (a * share - score, a * (share - 1.0) - score);
+        let u = f64::from(dual::solve(t as f32, t_minus_a as f32, a as f32, old as f32));
+        let (mut low, mut high) = (t_minus_a - 1.0, t + 1.0);
         for _ in 0..300 {
             let middle = 0.5 * (low + high);
             let inverse = 1.0 / (1.0 + (-middle).exp());
-            // σ or 1 − σ, whichever is small.
+            // Use the smaller of σ and 1 − σ, for accuracy.
             let value = if middle < 0.0 {
                 middle + a * inverse - t
             } else {
-                middle - a / (1.0 + middle.exp()) - beyond
+                middle - a / (1.0 + middle.exp()) - t_minus_a
             };
             if value < 0.0 { low = middle } else { high = middle }
         }
         let error = (u - low).abs() / low.abs().max(1.0);
-        assert!(error < 2e-4, "seed {seed} case {case}: a {a} score {score} share {share}: {u} for {low}");
+        assert!(
+            error < 2e-4,
+            "seed {seed} case {case}: a {a} score {score} share {share}: got {u}, expected {low}"
+        );
     }
 }
 
 #[test]
-fn one_lane_of_dual_ascent_is_a_plain_serial_loop() {
+fn dual_ascent_on_one_lane_matches_serial_reference() {
     let mut run = serial(Config { tolerance: 1e-9, ..config(Solver::Dual) }, golden(3, false), 1);
     train(&mut run, 3);
     let blocks = golden(3, false).blocks;
@@ -174,7 +186,7 @@ fn one_lane_of_dual_ascent_is_a_plain_serial_loop() {
     for epoch in 0..3 {
         for at in dunlin::placement::block_order(3, 0, epoch as usize, blocks.len()) {
             let block = &blocks[at];
-            let (mut rows, labels) = Rows::new(block).expect("labelled");
+            let (mut rows, labels) = Rows::new(block).expect("labeled rows");
             let mut order: Vec<u32> = (0..labels.len() as u32).collect();
             stream(3, "logistic order", &[u64::from(block.id), epoch]).shuffle(&mut order);
             for row in order {
@@ -197,13 +209,13 @@ fn one_lane_of_dual_ascent_is_a_plain_serial_loop() {
             }
         }
     }
-    for (got, wanted) in weights(&run).iter().zip(&w) {
-        assert!((f64::from(*got) - wanted).abs() < 1e-5, "{got} for {wanted}");
+    for (got, expected) in weights(&run).iter().zip(&w) {
+        assert!((f64::from(*got) - expected).abs() < 1e-5, "got {got}, expected {expected}");
     }
 }
 
 #[test]
-fn instruction_levels_and_layouts_give_the_same_bits() {
+fn results_are_bitwise_identical_across_isas_and_layouts() {
     for (solver, penalty) in
         [(Solver::Dual, Penalty::L2), (Solver::Newton, Penalty::L2), (Solver::Newton, Penalty::L1)]
     {
@@ -223,7 +235,7 @@ fn instruction_levels_and_layouts_give_the_same_bits() {
     }
 }
 
-/// The derivatives that a clock gathers, against differences of the objective.
+/// Compares the derivatives accumulated in a clock with finite differences of the objective.
 #[test]
 fn derivatives_agree_with_finite_differences() {
     let settings = Config { c: 0.7, bias: Bias::Costly, ..config(Solver::Newton) };
@@ -249,26 +261,29 @@ fn derivatives_agree_with_finite_differences() {
     let (_, first, second) = gradient(&point);
     for at in [0, 3, 19, 20] {
         let moved = |by: f64| -> Vec<f64> {
-            point.iter().enumerate().map(|(place, p)| if place == at { p + by } else { *p }).collect()
+            point.iter().enumerate().map(|(index, p)| if index == at { p + by } else { *p }).collect()
         };
         let (above, up, _) = gradient(&moved(0.01));
         let (below, down, _) = gradient(&moved(-0.01));
         let slope = (above - below) / 0.02;
-        assert!((slope - first[at]).abs() < 2e-3, "weight {at}: {} for {slope}", first[at]);
+        assert!((slope - first[at]).abs() < 2e-3, "weight {at}: got {}, expected {slope}", first[at]);
         for other in 0..=at {
-            let bend = (up[other] - down[other]) / 0.02;
+            let second_derivative = (up[other] - down[other]) / 0.02;
             let got = second[at * (at + 1) / 2 + other];
-            assert!((bend - got).abs() < 5e-3, "weights {at}, {other}: {got} for {bend}");
+            assert!(
+                (second_derivative - got).abs() < 5e-3,
+                "weights {at}, {other}: got {got}, expected {second_derivative}"
+            );
         }
     }
 }
 
 #[test]
-fn degenerate_rows_do_no_harm() {
+fn degenerate_rows_give_finite_weights() {
     let (mut rows, mut labels) = rows(60, 20, 2);
     rows[3].fill(0.0);
     rows[40].fill(0.0);
-    // Two equal columns, a constant one, and one of zeros; blocks of one class each.
+    // Two identical columns, a constant column and a zero column, in blocks sorted by class.
     rows.iter_mut().for_each(|row| (row[1], row[2], row[5]) = (row[0], 1.0, 0.0));
     let mut order: Vec<usize> = (0..60).collect();
     order.sort_by_key(|row| labels[*row]);
@@ -290,42 +305,46 @@ fn degenerate_rows_do_no_harm() {
 }
 
 #[test]
-fn huge_values_are_reported_or_do_no_harm() {
+fn huge_values_give_an_error_or_finite_weights() {
     let (mut rows, labels) = rows(20, 20, 2);
     rows.iter_mut().flatten().for_each(|x| *x *= 3e38);
     let data = || data(&rows, &labels, 2, 1, false);
     let error = serial(config(Solver::Dual), data(), 1).epoch().expect_err("squares overflow").to_string();
     assert!(error.contains("lower `c`"), "{error}");
-    // Newton's sums are in double precision and hold them.
+    // Newton's method accumulates in double precision, so its sums do not overflow.
     let mut run = serial(config(Solver::Newton), data(), 1);
     train(&mut run, 5);
     assert!(weights(&run).iter().all(|w| w.is_finite()));
 }
 
 #[test]
-fn bad_settings_and_data_are_named() {
+fn invalid_settings_and_data_are_rejected() {
     let shape = golden(1, false).shape;
-    let refuse = |config: Config, shape: &Shape, what: &str| {
-        let error = Logistic::new(&config, &at(shape)).expect_err("refused").to_string();
-        assert!(error.contains(what), "{error}");
+    let assert_rejected = |config: Config, shape: &Shape, fragment: &str| {
+        let error = Logistic::new(&config, &at(shape)).expect_err("must be rejected").to_string();
+        assert!(error.contains(fragment), "{error}");
     };
     let normal = Config::default;
-    refuse(Config { c: 0.0, ..normal() }, &shape, "c = 0;");
-    refuse(Config { c: f64::NAN, ..normal() }, &shape, "c = NaN;");
-    refuse(Config { tolerance: 1.0, ..normal() }, &shape, "tolerance = 1;");
-    refuse(Config { solver: Solver::Dual, penalty: Penalty::L1, ..normal() }, &shape, "newton or auto");
+    assert_rejected(Config { c: 0.0, ..normal() }, &shape, "c = 0;");
+    assert_rejected(Config { c: f64::NAN, ..normal() }, &shape, "c = NaN;");
+    assert_rejected(Config { tolerance: 1.0, ..normal() }, &shape, "tolerance = 1;");
+    assert_rejected(
+        Config { solver: Solver::Dual, penalty: Penalty::L1, ..normal() },
+        &shape,
+        "newton or auto",
+    );
     let with = |classes: Vec<i64>| Shape { classes, ..shape.clone() };
-    refuse(normal(), &with(vec![1, 2, 3]), "softmax");
-    refuse(normal(), &with(vec![4]), "the only label is [4]");
+    assert_rejected(normal(), &with(vec![1, 2, 3]), "softmax");
+    assert_rejected(normal(), &with(vec![4]), "the only label is [4]");
     let wide = Shape { columns: 5000, ..shape.clone() };
-    refuse(Config { solver: Solver::Newton, ..normal() }, &wide, "at most 2048, or solver = dual");
+    assert_rejected(Config { solver: Solver::Newton, ..normal() }, &wide, "at most 2048, or solver = dual");
     let mut run = Serial::<Logistic>::new(&config(Solver::Newton), golden(4, false), 1, 2, 3).expect("valid");
     let error = run.epoch().expect_err("two clocks per epoch").to_string();
     assert!(error.contains("one clock per epoch"), "{error}");
 }
 
 #[test]
-fn predictions_are_probabilities_and_test_measures_count() {
+fn predicted_probabilities_match_test_metrics() {
     for solver in [Solver::Dual, Solver::Newton] {
         let mut run = serial(Config { bias: Bias::Costly, ..config(solver) }, golden(2, false), 1);
         train(&mut run, 20);
@@ -339,7 +358,7 @@ fn predictions_are_probabilities_and_test_measures_count() {
             correct += f64::from(u8::from(row > 0 && (p[1] > p[0]) == (labels[row] == 1)));
             loss -= if row > 0 { f64::from(p[labels[row] as usize]).ln() } else { 0.0 };
         };
-        run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("labelled");
+        run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("labeled rows");
         let metrics = run.metrics(Some(&test));
         let metric = |name: &str| metrics.iter().find(|(found, _)| *found == name).expect("known").1;
         assert_eq!(metric("test_accuracy"), correct / 200.0);

@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use crate::linear::plbfgs::TABLE_NOTES;
@@ -22,29 +22,53 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
              plbfgs unless newton or dual is faster",
         ),
         TOLERANCE,
-        setting("history", "1 to 100, steps", "for solver=lbfgs: how many steps it remembers"),
+        setting("history", "1 to 100, steps", "for solver=lbfgs: the number of past steps to keep"),
         CLASS_WEIGHT,
         STANDARDIZE,
         AUTO_RULES,
     ],
     tables: &[
-        table("weights", "(features + bias) x classes", "one weight a class; shared"),
+        table("weights", "(features + bias) x classes", "one weight per feature and class; shared"),
         table(
             "gradient",
             "(features + bias) x classes",
             "solver=newton and lbfgs only; working memory, not saved",
         ),
-        table("point", "(features + bias) x classes", "likewise"),
-        table("point_gradient", "(features + bias) x classes", "likewise"),
-        table("direction", "(features + bias) x classes", "likewise"),
-        table("steps", "history (features + bias) x classes", "likewise"),
-        table("changes", "history (features + bias) x classes", "likewise"),
-        table("lbfgs_state", "1 x (fields + history)", "solver=lbfgs only; likewise"),
-        table("trial", "(features + bias) x classes", "solver=newton only; likewise"),
-        table("slope", "(features + bias) x classes", "likewise"),
-        table("curvature", "1 x triangle of (features + bias)", "likewise"),
-        table("factor", "1 x triangle of (features + bias)", "likewise"),
-        table("search_state", "1 x fields", "likewise"),
+        table(
+            "point",
+            "(features + bias) x classes",
+            "solver=newton and lbfgs only; working memory, not saved",
+        ),
+        table(
+            "point_gradient",
+            "(features + bias) x classes",
+            "solver=lbfgs only; working memory, not saved",
+        ),
+        table(
+            "direction",
+            "(features + bias) x classes",
+            "solver=newton and lbfgs only; working memory, not saved",
+        ),
+        table(
+            "steps",
+            "history (features + bias) x classes",
+            "solver=newton and lbfgs only; working memory, not saved",
+        ),
+        table(
+            "changes",
+            "history (features + bias) x classes",
+            "solver=newton and lbfgs only; working memory, not saved",
+        ),
+        table("lbfgs_state", "1 x (fields + history)", "solver=lbfgs only; working memory, not saved"),
+        table("trial", "(features + bias) x classes", "solver=newton only; working memory, not saved"),
+        table("slope", "(features + bias) x classes", "solver=newton only; working memory, not saved"),
+        table(
+            "curvature",
+            "1 x triangle of (features + bias)",
+            "solver=newton only; working memory, not saved",
+        ),
+        table("factor", "1 x triangle of (features + bias)", "solver=newton only; working memory, not saved"),
+        table("search_state", "1 x fields", "solver=newton only; working memory, not saved"),
         TABLE_NOTES[0],
         TABLE_NOTES[1],
         TABLE_NOTES[2],
@@ -53,18 +77,22 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
     metrics: &[
         metric(
             "train_objective",
-            "C Σ log loss + ½|W|², what is minimised; a sum over rows, not a mean; falls",
+            "the minimized objective, C Σ log loss + ½|W|², summed over rows; lower is better",
         ),
-        metric("dual_objective", "a lower bound of the optimum; rises up to it"),
-        metric("relative_gap", "(train_objective - dual_objective) / train_objective; falls to 0"),
-        metric("train_accuracy", "share of training rows whose likeliest class is theirs, 0 to 1; rises"),
+        metric("dual_objective", "a lower bound on the optimum; increases toward it"),
+        metric("relative_gap", "(train_objective - dual_objective) / train_objective; decreases to 0"),
+        metric("train_accuracy", "fraction of training rows classified correctly, 0 to 1; higher is better"),
         test_metric(
             "test_accuracy",
-            "the same of test rows; a class not seen in training is an error; rises",
+            "fraction of test rows classified correctly; a class not seen in training counts as an \
+             error; higher is better",
         ),
-        test_metric("test_log_loss", "mean -log p(class), in nats, of test rows whose class is known; falls"),
+        test_metric(
+            "test_log_loss",
+            "mean -log p(class) in nats, over test rows whose class was seen in training; lower is better",
+        ),
     ],
-    predicts: "one number a class, in the order of the labels: its probability; they add up to 1",
+    predicts: "the probability of each class, in label order; they sum to 1",
     predicted: Predicted::Classes,
     example: "dunlin train softmax --train sample:digits --test sample:digits-test --set c=0.1 --epochs 20",
     ..ModelInfo::new(

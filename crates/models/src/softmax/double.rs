@@ -1,35 +1,39 @@
-//! One example's duals in double precision, for curvatures that single precision cannot follow.
+//! The dual step in double precision, for curvatures that are too large for single precision.
 //!
-//! With a = C ‖x‖² in the millions, the duals of an example that is told apart well lie within 1/a of its own class:
-//! 1 − p_y is less than what single precision rounds p_y by, times a it is many units of a score. So the dual of the own
-//! class is not read but taken as what the others leave of 1; those are tiny and exact to seven digits of their own.
+//! When a = C ‖x‖² is in the millions, the distribution of a well-separated example is within 1/a of its true
+//! class y. 1 − p_y is then below the single-precision rounding error of p_y, yet a times that error shifts a
+//! score by many units. This module therefore ignores the stored p_y and computes it as 1 minus the other
+//! probabilities, which are tiny but have seven significant digits each.
 
 #[cfg(test)]
 mod tests;
 
-/// Examples of a greater curvature are solved in double precision.
-pub(crate) const CURVATURE: f32 = 1e4;
+/// Examples with a larger curvature are solved in double precision.
+pub(crate) const CURVATURE_THRESHOLD: f32 = 1e4;
 
-/// Duals whose move changes the example's own scores by more than this are never left as they are.
-pub(crate) const SCORE: f32 = 0.25;
+/// An update that changes the example's own scores by more than this is never skipped.
+pub(crate) const MAX_SKIPPED_SCORE_CHANGE: f32 = 0.25;
 
-/// A move in double precision that changes the example's own scores by less than this is left out: scores are rounded
-/// by as much.
-const LEAST_SCORE: f64 = 1e-5;
+/// A double-precision update that changes the example's own scores by less than this is skipped, because the
+/// scores have a rounding error of that size.
+const MIN_SCORE_CHANGE: f64 = 1e-5;
 
-/// Newton iterations at most; a log climbs by at most 3 in each, from no lower than ln 10⁻³⁰.
-const ITERATIONS: usize = 60;
+/// Maximum number of Newton iterations. A log probability starts at ln 10⁻³⁰ or above and increases by at
+/// most 3 per iteration.
+const MAX_ITERATIONS: usize = 60;
 
-/// Writes to `new` the duals that maximise H(p) + z·p − ½ Σ_k a_k (p_k − p_old_k)² on the simplex, and p_old − p to
-/// `moves`, by the method of [`super::dual::solve_with`]. The dual of class `own` is what the others leave of 1. Gives
-/// whether the move is worth making; `None` if a score is not finite.
+/// Maximizes H(p) + z·p − ½ Σ_k a_k (p_k − p_old_k)² on the simplex, by the method of
+/// [`super::dual::solve_with`]. Writes p to `new` and p_old − p to `moves`. The probability of class `label`
+/// is computed as 1 minus the others.
+///
+/// Returns whether the update is large enough to apply, or `None` if a score is not finite.
 #[cold]
 #[inline(never)]
 pub(crate) fn solve(
     scores: &[f32],
     old: &[f32],
     a: impl Fn(usize) -> f64,
-    own: Option<usize>,
+    label: Option<usize>,
     new: &mut [f32],
     moves: &mut [f32],
 ) -> Option<bool> {
@@ -39,21 +43,21 @@ pub(crate) fn solve(
     if !z.iter().all(|z| z.is_finite()) || !(0..count).all(|k| a(k).is_finite()) {
         return None;
     }
-    let before = distribution(old, own);
-    let mut logs = start(&z, &before, &a);
+    let before = distribution(old, label);
+    let mut logs = initial_logs(&z, &before, &a);
     let mut p: Vec<f64> = logs.iter().map(|log| log.exp()).collect();
     let mut residuals = vec![0.0f64; count];
-    for _ in 0..ITERATIONS {
-        // Linearised: (1 + a p) d + μ = r, Σ p d = 1 − Σ p, with r = z + a (p_old − p) − ln p.
-        let (mut shares, mut push, mut total) = (0.0, 0.0, 0.0);
+    for _ in 0..MAX_ITERATIONS {
+        // Linearized: (1 + a p) d + μ = r, Σ p d = 1 − Σ p, with r = z + a (p_old − p) − ln p.
+        let (mut shares, mut weighted_residual, mut total) = (0.0, 0.0, 0.0);
         for k in 0..count {
             residuals[k] = a(k).mul_add(before[k] - p[k], z[k] - logs[k]);
             let share = p[k] / a(k).mul_add(p[k], 1.0);
             shares += share;
-            push += share * residuals[k];
+            weighted_residual += share * residuals[k];
             total += p[k];
         }
-        let mu = (push + (total - 1.0)) / shares;
+        let mu = (weighted_residual + (total - 1.0)) / shares;
         let mut greatest = 0.0f64;
         for k in 0..count {
             let change = ((residuals[k] - mu) / a(k).mul_add(p[k], 1.0)).min(3.0);
@@ -61,7 +65,7 @@ pub(crate) fn solve(
             p[k] = logs[k].exp();
             greatest = greatest.max(change.abs());
         }
-        // The error left is of the order of its square.
+        // The remaining error is of the order of the square of this change.
         if greatest < 1e-3 {
             break;
         }
@@ -71,19 +75,25 @@ pub(crate) fn solve(
         return None;
     }
     new.iter_mut().zip(&p).for_each(|(new, p)| *new = (p / total) as f32);
-    let after = distribution(new, own);
-    if let Some(own) = own {
-        new[own] = after[own] as f32;
+    let after = distribution(new, label);
+    if let Some(label) = label {
+        new[label] = after[label] as f32;
     }
-    Some(moved(old, new, own, a, moves) > LEAST_SCORE)
+    Some(write_changes(old, new, label, a, moves) > MIN_SCORE_CHANGE)
 }
 
-/// Writes p_old − p to `moves`; gives the greatest change of the example's own scores by them.
-fn moved(old: &[f32], new: &[f32], own: Option<usize>, a: impl Fn(usize) -> f64, moves: &mut [f32]) -> f64 {
+/// Writes p_old − p to `moves` and returns the largest resulting change in the example's own scores.
+fn write_changes(
+    old: &[f32],
+    new: &[f32],
+    label: Option<usize>,
+    a: impl Fn(usize) -> f64,
+    moves: &mut [f32],
+) -> f64 {
     let mut score = 0.0f64;
     for k in 0..old.len() {
-        let by = match own == Some(k) {
-            true => others(new, k) - others(old, k),
+        let by = match label == Some(k) {
+            true => sum_of_others(new, k) - sum_of_others(old, k),
             false => f64::from(old[k]) - f64::from(new[k]),
         };
         moves[k] = by as f32;
@@ -92,16 +102,17 @@ fn moved(old: &[f32], new: &[f32], own: Option<usize>, a: impl Fn(usize) -> f64,
     score
 }
 
-/// Σ of all duals but that of class `own`.
-fn others(duals: &[f32], own: usize) -> f64 {
-    duals.iter().enumerate().filter(|(k, _)| *k != own).map(|(_, dual)| f64::from(*dual)).sum()
+/// Returns the sum of the dual variables of all classes except `label`.
+fn sum_of_others(duals: &[f32], label: usize) -> f64 {
+    duals.iter().enumerate().filter(|(k, _)| *k != label).map(|(_, dual)| f64::from(*dual)).sum()
 }
 
-/// The duals as a distribution: the own class has what the others leave of 1.
-fn distribution(duals: &[f32], own: Option<usize>) -> Vec<f64> {
+/// Returns the dual variables as a distribution. Class `label` gets 1 minus the others; without a label, all
+/// are normalized.
+fn distribution(duals: &[f32], label: Option<usize>) -> Vec<f64> {
     let mut wide: Vec<f64> = duals.iter().map(|dual| f64::from(*dual)).collect();
-    match own {
-        Some(own) => wide[own] = 1.0 - others(duals, own),
+    match label {
+        Some(label) => wide[label] = 1.0 - sum_of_others(duals, label),
         None => {
             let inverse = 1.0 / wide.iter().sum::<f64>();
             wide.iter_mut().for_each(|dual| *dual *= inverse);
@@ -110,26 +121,28 @@ fn distribution(duals: &[f32], own: Option<usize>) -> Vec<f64> {
     wide
 }
 
-/// Logs to start from: softmax(z), or the upper side of the solution if that is far.
-fn start(z: &[f64], before: &[f64], a: &impl Fn(usize) -> f64) -> Vec<f64> {
+/// Returns the log probabilities to start from: those of softmax(z), or a point above the solution if
+/// softmax(z) is far from it.
+fn initial_logs(z: &[f64], before: &[f64], a: &impl Fn(usize) -> f64) -> Vec<f64> {
     let total = z.iter().map(|z| z.exp()).sum::<f64>().ln();
-    let likely = z.iter().map(|z| z - total);
-    let far = likely.clone().enumerate().map(|(k, log)| a(k) * (log.exp() - before[k]).abs()).sum::<f64>();
-    if far <= 1.0 {
-        return likely.collect();
+    let predicted = z.iter().map(|z| z - total);
+    let distance =
+        predicted.clone().enumerate().map(|(k, log)| a(k) * (log.exp() - before[k]).abs()).sum::<f64>();
+    if distance <= 1.0 {
+        return predicted.collect();
     }
     let upper = |(k, log): (usize, f64)| log.exp().min(before[k] + 2.0 / a(k)).max(before[k]).max(1e-30).ln();
-    likely.enumerate().map(upper).collect()
+    predicted.enumerate().map(upper).collect()
 }
 
-/// −p ln p of class `own`, its dual p being what the others leave of 1.
-pub(crate) fn own_entropy(duals: &[f32], own: usize) -> f64 {
-    let rest = others(duals, own);
+/// Returns −p ln p for class `label`, with p computed as 1 minus the other dual variables.
+pub(crate) fn label_entropy(duals: &[f32], label: usize) -> f64 {
+    let rest = sum_of_others(duals, label);
     -(1.0 - rest) * (-rest).ln_1p()
 }
 
-/// ln Σ_k exp(z_k − greatest z), exact however near 0 it is.
-pub(crate) fn log_total(scores: &[f32]) -> f64 {
+/// Returns ln Σ_k exp(z_k − max z), which stays accurate when the result is near 0.
+pub(crate) fn log_sum_exp(scores: &[f32]) -> f64 {
     let top =
         scores.iter().enumerate().fold(0, |best, (k, score)| if *score > scores[best] { k } else { best });
     let high = f64::from(scores[top]);

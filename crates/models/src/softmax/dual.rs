@@ -1,16 +1,19 @@
-//! Stochastic dual coordinate ascent: one example's duals at a time, solved exactly.
+//! Stochastic dual coordinate ascent. Each step solves exactly for the dual variables of one example.
 //!
-//! The dual of an example is a distribution p over the classes; weights = C Σ_i (e_{y_i} − p_i) x_iᵀ. With all
-//! others fixed, the best p of one example (curvature a = C σ' ‖x‖², scores z at the present weights) is
+//! The dual variables of an example form a distribution p over the classes, and the weights are C Σ_i
+//! (e_{y_i} − p_i) x_iᵀ. With all other examples fixed, curvature a = C σ' ‖x‖² and current scores z, the
+//! optimal p is
 //!
 //! ```text
 //! argmax over the simplex  H(p) + z·p − a/2 ‖p − p_old‖²,    so    ln p_k + a p_k = z_k + a p_old_k − μ,  Σ p = 1
 //! ```
 //!
-//! `solve` finds it by Newton's method on (ln p, μ) together, which costs one exp per class and iteration.
-//! σ' = 1 with one lane. With V lanes each works alone on its copy for a clock with σ' = V, and its copy moves
-//! V times as far as its duals say (CoCoA+, Ma et al. 2015, γ = 1); the mean of the copies is then exactly the
-//! weights of all duals, and the joint step never lowers the dual objective: ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖².
+//! `solve` finds it by Newton's method on (ln p, μ) jointly, which costs one exponential per class and
+//! iteration.
+//!
+//! On V lanes σ' = V. Each lane works on its own copy of the weights for one clock and scales its updates by
+//! V (CoCoA+, Ma et al. 2015, with γ = 1). The mean of the copies then equals the weights implied by all dual
+//! variables. The combined step never decreases the dual objective, because ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖².
 
 use super::double;
 use crate::kernel::{Rows, Width, WidthWork};
@@ -19,17 +22,17 @@ use dunlin::table::prefetch;
 use dunlin_math::loops::{distance, exp, greatest, ln, sum};
 use serde::{Deserialize, Serialize};
 
-/// The duals of a block.
+/// The dual variables of a block.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Duals {
-    /// ‖x‖² of each row, the bias column included.
+    /// ‖x‖² of each row, including the bias column.
     pub squares: Vec<f32>,
     /// The distributions: (rows, stride of the weights), padded with zeros.
     pub probabilities: Vec<f32>,
 }
 
 impl Duals {
-    /// The start, which belongs to zero weights: all mass on the row's own class.
+    /// Returns the initial state, with all mass on each row's true class, which corresponds to zero weights.
     pub(super) fn start(rows: &mut Rows, classes: &[u32], stride: usize, bias: bool) -> Duals {
         let mut duals = Duals {
             squares: Vec::with_capacity(classes.len()),
@@ -45,19 +48,17 @@ impl Duals {
     }
 }
 
-/// One pass over a block's rows in the order given. Gives whether any duals moved; `None` if scores were not finite.
+/// One pass over a block's rows in the given order. It returns whether any dual variable changed, or `None`
+/// if a score is not finite.
 pub(super) struct Pass<'a, 'b> {
-    /// The rows.
     pub(super) rows: Rows<'a>,
-    /// Their classes.
     pub(super) labels: &'a [u32],
-    /// The order of the rows.
+    /// The order in which to visit the rows.
     pub(super) order: &'a [u32],
-    /// Their duals.
     pub(super) duals: &'a mut Duals,
-    /// (features, width).
+    /// The weights, of shape (features + bias, width).
     pub(super) weights: TableMut<'b, f32>,
-    /// Number of classes; what follows in a padded row is padding.
+    /// Number of classes, excluding padding.
     pub(super) classes: usize,
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
@@ -65,8 +66,8 @@ pub(super) struct Pass<'a, 'b> {
     pub(super) c: f32,
     /// σ': the number of lanes.
     pub(super) scale: f32,
-    /// Duals that move less than this (sum of absolute changes) stay as they are.
-    pub(super) least_move: f32,
+    /// A distribution is left unchanged if it would move by at most this L1 distance.
+    pub(super) min_change: f32,
 }
 
 impl WidthWork for Pass<'_, '_> {
@@ -81,7 +82,8 @@ impl WidthWork for Pass<'_, '_> {
         let (scores, new) = (&mut scores.as_mut()[..stride], &mut new.as_mut()[..stride]);
         let step = &mut step.as_mut()[..stride];
         for (index, row) in self.order.iter().enumerate() {
-            // The order is random: what is needed soon is asked for now, what leads to it earlier still.
+            // Rows are visited in random order, so prefetch in two stages: first a row's offset, then its
+            // entries.
             if let Some(later) = self.order.get(index + 6) {
                 self.rows.prefetch_offset(*later as usize);
                 prefetch(&self.duals.squares[*later as usize..]);
@@ -99,7 +101,7 @@ impl WidthWork for Pass<'_, '_> {
                 add(scores, self.weights.padded(bias));
             }
             let curvature = c * self.scale * self.duals.squares[row];
-            if curvature > double::CURVATURE {
+            if curvature > double::CURVATURE_THRESHOLD {
                 let (all, own) = (..self.classes, Some(self.labels[row] as usize));
                 let a = f64::from(curvature);
                 if !double::solve(&scores[all], &old[all], |_| a, own, &mut new[all], &mut step[all])? {
@@ -111,7 +113,7 @@ impl WidthWork for Pass<'_, '_> {
                 if !solve(scores, old, curvature, self.classes, new, &mut scratch) {
                     return None;
                 }
-                if distance(old, new) <= self.least_move {
+                if distance(old, new) <= self.min_change {
                     continue;
                 }
                 for k in 0..stride {
@@ -129,7 +131,7 @@ impl WidthWork for Pass<'_, '_> {
     }
 }
 
-/// scores += row.
+/// Computes scores += row.
 #[inline(always)]
 pub(crate) fn add(scores: &mut [f32], row: &[f32]) {
     for (score, weight) in scores.iter_mut().zip(row) {
@@ -137,8 +139,8 @@ pub(crate) fn add(scores: &mut [f32], row: &[f32]) {
     }
 }
 
-/// Turns `scores` (padded) into scores − max, padding at −10⁴, and writes softmax(scores) to `new`. Gives the
-/// sum of exp(scores − max), which is no number if a score was none.
+/// Subtracts the maximum from `scores`, sets their padding to −10⁴ and writes softmax(scores) to `new`.
+/// Returns Σ exp(scores − max), which is NaN if any score is.
 #[inline(always)]
 pub(super) fn softmax(scores: &mut [f32], classes: usize, new: &mut [f32]) -> f32 {
     for padding in &mut scores[classes..] {
@@ -158,10 +160,11 @@ pub(super) fn softmax(scores: &mut [f32], classes: usize, new: &mut [f32]) -> f3
     total
 }
 
-/// Most Newton iterations for one example; a guard, for a step that is not exact still leaves a valid dual.
-const ITERATIONS: usize = 40;
+/// A safety limit on the Newton iterations for one example. An inexact step still gives a feasible dual
+/// point.
+const MAX_ITERATIONS: usize = 40;
 
-/// Rows that [`solve`] works in.
+/// Scratch buffers for [`solve`].
 #[derive(Debug)]
 pub(crate) struct Scratch<R> {
     target: R,
@@ -171,15 +174,16 @@ pub(crate) struct Scratch<R> {
 }
 
 impl<R> Scratch<R> {
-    /// Rows of `width`.
+    /// Allocates buffers of the given width.
     #[inline(always)]
     pub(crate) fn new<W: Width<Row = R>>(width: W) -> Scratch<R> {
         Scratch { target: width.zeros(), logs: width.zeros(), share: width.zeros(), part: width.zeros() }
     }
 }
 
-/// Writes to `new` the best duals of one example; see the module. All slices have one (padded) length; `scores`
-/// is scratch afterwards. False if a score is not finite.
+/// Writes the optimal dual variables of one example to `new`, as described in the module documentation.
+/// Returns false if a score is not finite. All slices must have the same padded length, and `scores` is
+/// overwritten.
 #[inline(always)]
 pub(crate) fn solve<R: AsMut<[f32]>>(
     scores: &mut [f32],
@@ -192,8 +196,9 @@ pub(crate) fn solve<R: AsMut<[f32]>>(
     solve_with(scores, old, (|_| a, a), classes, new, scratch)
 }
 
-/// For a start `new` far from the solution, which lies between p_old and softmax(z): goes to its upper side, from where Newton's method
-/// on this convex function comes down without overshooting. `logs` are ln new, plus ln `total`.
+/// Replaces a starting point `new` that is far from the solution, which lies between p_old and softmax(z),
+/// with one above it. From there, Newton's method descends on this convex function without overshooting. Sets
+/// `logs` to ln `new` + ln `total`.
 #[inline(always)]
 fn start_above(old: &[f32], a: impl Fn(usize) -> f32, total: f32, logs: &mut [f32], new: &mut [f32]) {
     let inverse = 1.0 / total;
@@ -204,13 +209,13 @@ fn start_above(old: &[f32], a: impl Fn(usize) -> f32, total: f32, logs: &mut [f3
     }
 }
 
-/// The same where every class k has a curvature `a(k)` of its own, `most` at most: a/2 ‖p − p_old‖² becomes
-/// ½ Σ_k a_k (p_k − p_old_k)².
+/// Generalizes [`solve`] to a separate curvature `a(k)` ≤ `max_curvature` for each class k, so that a/2 ‖p −
+/// p_old‖² becomes ½ Σ_k a_k (p_k − p_old_k)².
 #[inline(always)]
 pub(crate) fn solve_with<R: AsMut<[f32]>>(
     scores: &mut [f32],
     old: &[f32],
-    (a, most): (impl Fn(usize) -> f32, f32),
+    (a, max_curvature): (impl Fn(usize) -> f32, f32),
     classes: usize,
     new: &mut [f32],
     scratch: &mut Scratch<R>,
@@ -222,7 +227,7 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
     let (share, part) = (&mut scratch.share.as_mut()[..width], &mut scratch.part.as_mut()[..width]);
     let total = softmax(scores, classes, new);
     // NaN fails the comparison too.
-    if !(total >= 1.0 && total.is_finite() && most.is_finite()) {
+    if !(total >= 1.0 && total.is_finite() && max_curvature.is_finite()) {
         return false;
     }
     let inverse = 1.0 / total;
@@ -230,11 +235,11 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
         target[k] = a(k).mul_add(old[k], scores[k]);
         logs[k] = scores[k];
     }
-    if most * distance(old, new) > 1.0 {
+    if max_curvature * distance(old, new) > 1.0 {
         start_above(old, &a, total, logs, new);
     }
-    for _ in 0..ITERATIONS {
-        // Linearised: (1 + a p) d + μ = r, Σ p d = 1 − Σ p, with r = target − ln p − a p.
+    for _ in 0..MAX_ITERATIONS {
+        // Linearized: (1 + a p) d + μ = r, Σ p d = 1 − Σ p, with r = target − ln p − a p.
         for k in 0..width {
             share[k] = 1.0 / a(k).mul_add(new[k], 1.0);
             part[k] = new[k] * share[k];
@@ -251,8 +256,8 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
             logs[k] += change;
             let before = new[k];
             new[k] = exp(logs[k]) * inverse;
-            // Newton's error is of the order of the square of the last change. What is still tiny, but climbs
-            // by more than a factor of e, may yet grow to any size.
+            // The error of a Newton step is of the order of its square. A tiny probability that grew by more
+            // than a factor of e may still become arbitrarily large.
             part[k] = before.max(new[k]).mul_add(change * change, (change - 1.0).max(0.0));
         }
         if sum(part) < 1e-5 {
@@ -264,7 +269,7 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
     true
 }
 
-/// How little a distribution must move (sum of absolute changes) to be left as it is.
-pub(super) fn least_move(tolerance: f64) -> f32 {
+/// Returns the minimum L1 distance for which a distribution is updated.
+pub(super) fn min_change(tolerance: f64) -> f32 {
     (1e-3 * tolerance) as f32
 }

@@ -1,72 +1,143 @@
-//! Limited-memory BFGS as a state machine that takes one evaluation a clock.
+//! Limited-memory BFGS, as a state machine that evaluates one point per clock.
 //!
-//! During a clock every lane adds the gradient of its rows to a table; `end_clock` sees the sum, judges the
-//! step by the weak Wolfe conditions (bracketing and bisection) and sets `weights` to the next trial point; the
-//! direction comes from the two-loop recursion (Nocedal and Wright, Numerical Optimization, algorithm 7.4).
-//! All that lasts from clock to clock lies in tables, so that a
-//! checkpoint holds it. Every rank computes the same bits, in loops of fixed order.
+//! During a clock, every lane adds the gradient of its rows to a shared table. `end_clock` tests the step
+//! against the weak Wolfe conditions, using bracketing and bisection, and sets `weights` to the next trial
+//! point. Directions come from the two-loop recursion (Nocedal and Wright, Numerical Optimization, algorithm
+//! 7.4). All state is kept in tables and is therefore checkpointed. Loops run in a fixed order, so all ranks
+//! compute bitwise identical results.
 //!
-//! F − ½‖W‖² is convex, so F* ≥ F(W) − ½‖∇F(W)‖² at any W: the best such bound stands in for the dual objective
-//! (it equals the dual objective at the distributions softmax(W x_i)).
-
-mod state;
+//! F − ½‖W‖² is convex, so F* ≥ F(W) − ½‖∇F(W)‖² at any W. The best such bound is reported as the dual
+//! objective; it equals the dual objective at the distributions softmax(W x_i).
 
 use super::dual::{add, softmax};
 use super::{Softmax, WEIGHTS};
 use crate::kernel::{Rows, Width, WidthWork, dispatch_width};
-use crate::linear::search::least_of_parabola;
+use crate::linear::search::parabola_minimizer;
 use dunlin::table::Type;
-use dunlin::{Axis, Error, Params, Result, Sums, TableMut, TableSpec, Unit};
+use dunlin::{Axis, Error, Params, Result, Sums, Table, TableMut, TableSpec, Unit};
 use dunlin_math::isa::{Isa, Kernel, run_at};
-use state::{FIELDS, State};
 
-/// Σ C (softmax(W x_i) − e_{y_i}) x_iᵀ during a clock; the whole gradient after it.
+/// Accumulates Σ C (softmax(W x_i) − e_{y_i}) x_iᵀ during a clock. `end_clock` adds the gradient of the
+/// penalty.
 const GRADIENT: usize = 1;
 /// The last accepted point.
 const POINT: usize = 2;
-/// The gradient there.
+/// The gradient at the accepted point.
 const POINT_GRADIENT: usize = 3;
-/// The direction searched.
+/// The search direction.
 const DIRECTION: usize = 4;
-/// Steps between accepted points, a ring of `history`.
+/// A ring of the last `history` steps between accepted points.
 const STEPS: usize = 5;
-/// The gradient's changes along them.
+/// The change in the gradient over each of those steps.
 const CHANGES: usize = 6;
-/// [`State`].
+/// One row: [`State`].
 const STATE: usize = 7;
 
-/// The tables of the solver.
+/// The scalar state of the solver, stored in a table, followed by 1 / (step·change) for each pair in the
+/// history.
+#[derive(Clone, Debug, Default)]
+struct State {
+    evaluations: f64,
+    /// F at the accepted point.
+    value: f64,
+    /// The directional derivative of F at the accepted point.
+    slope: f64,
+    /// The step length: the trial point is point + length × direction.
+    length: f64,
+    /// Step lengths known to be too short and too long, or 0.
+    too_short: f64,
+    too_long: f64,
+    /// Number of rejected trials along this direction.
+    trials: f64,
+    /// Number of pairs written to the ring. The next one goes to this index modulo the ring's size.
+    pairs: f64,
+    /// Number of most recent pairs in use.
+    used: f64,
+    /// The best lower bound on F*.
+    bound: f64,
+    /// 1 once no step can decrease the objective.
+    finished: f64,
+    inverses: Vec<f64>,
+}
+
+const FIELDS: usize = 11;
+
+impl State {
+    fn load(table: &Table<f64>) -> State {
+        let row = table.row(0);
+        let [evaluations, value, slope, length, too_short, too_long, trials, pairs, used, bound, finished] =
+            std::array::from_fn(|field| row[field]);
+        let inverses = row[FIELDS..].to_vec();
+        State {
+            evaluations,
+            value,
+            slope,
+            length,
+            too_short,
+            too_long,
+            trials,
+            pairs,
+            used,
+            bound,
+            finished,
+            inverses,
+        }
+    }
+
+    fn store(&self, table: &mut TableMut<f64>) {
+        let s = self;
+        let fields: [f64; FIELDS] = [
+            s.evaluations,
+            s.value,
+            s.slope,
+            s.length,
+            s.too_short,
+            s.too_long,
+            s.trials,
+            s.pairs,
+            s.used,
+            s.bound,
+            s.finished,
+        ];
+        let row = table.row_mut(0);
+        row[..FIELDS].copy_from_slice(&fields);
+        row[FIELDS..].copy_from_slice(&self.inverses);
+    }
+}
+
+/// Returns the tables of this solver.
 pub(super) fn tables(rows: usize, classes: usize, history: usize) -> Vec<TableSpec> {
-    let like = |name: &str| TableSpec::new(name, rows, classes).working();
-    let many = |name: &str| TableSpec::new(name, rows * history, classes).axis(Axis::Whole).working();
+    let vector = |name: &str| TableSpec::new(name, rows, classes).working();
+    let ring = |name: &str| TableSpec::new(name, rows * history, classes).axis(Axis::Whole).working();
     let state = TableSpec::new("lbfgs_state", 1, FIELDS + history).axis(Axis::Whole);
     vec![
         TableSpec::new("weights", rows, classes),
-        like("gradient"),
-        like("point"),
-        like("point_gradient"),
-        like("direction"),
-        many("steps"),
-        many("changes"),
+        vector("gradient"),
+        vector("point"),
+        vector("point_gradient"),
+        vector("direction"),
+        ring("steps"),
+        ring("changes"),
         state.element(Type::F64).working(),
     ]
 }
 
-/// The best lower bound on the optimum so far.
+/// Returns the best lower bound on the optimum so far.
 pub(super) fn lower_bound(params: &Params) -> f64 {
     State::load(&params.table(STATE)).bound
 }
 
-/// Adds loss and gradient of a block.
+/// Accumulates the loss and gradient of a block.
 ///
 /// # Errors
-/// [`Error::Usage`] if clocks and epochs do not match, [`Error::Diverged`] if scores are not finite.
+/// Returns [`Error::Usage`] if an epoch has more than one clock, and [`Error::Diverged`] if the loss is not
+/// finite.
 pub(super) fn evaluate(model: &Softmax, unit: &Unit, params: &mut Params, sums: &mut Sums) -> Result<()> {
     let evaluations = State::load(&params.table(STATE)).evaluations;
     if evaluations != unit.epoch as f64 {
         return Err(Error::Usage(format!(
-            "softmax: solver = lbfgs has seen {evaluations} clocks in {} epochs; it needs one clock per epoch \
-             (or use solver = dual)",
+            "softmax: solver = lbfgs requires one clock per epoch, but has run {evaluations} clocks in \
+             {} epochs; use one clock per epoch or solver = dual",
             unit.epoch
         )));
     }
@@ -74,7 +145,8 @@ pub(super) fn evaluate(model: &Softmax, unit: &Unit, params: &mut Params, sums: 
     let [weights, gradient] = params.tables_mut::<f32, 2>([WEIGHTS, GRADIENT]);
     let stride = weights.stride();
     let (classes, bias, c) = (model.classes, model.bias(), model.config.c as f32);
-    let loss = dispatch_width(model.isa, stride, Slope { rows, labels, weights, gradient, classes, bias, c });
+    let loss =
+        dispatch_width(model.isa, stride, LossGradient { rows, labels, weights, gradient, classes, bias, c });
     if !loss.is_finite() {
         return Err(model.diverged(&format!("the loss of block {} is {loss}", unit.block.id)));
     }
@@ -83,8 +155,8 @@ pub(super) fn evaluate(model: &Softmax, unit: &Unit, params: &mut Params, sums: 
     Ok(())
 }
 
-/// Loss and gradient over a block's rows; gives Σ −ln p(class).
-struct Slope<'a, 'b> {
+/// A kernel that accumulates the gradient over a block's rows and returns the loss Σ −ln p(class).
+struct LossGradient<'a, 'b> {
     rows: Rows<'a>,
     labels: &'a [u32],
     weights: TableMut<'b, f32>,
@@ -94,14 +166,14 @@ struct Slope<'a, 'b> {
     c: f32,
 }
 
-impl WidthWork for Slope<'_, '_> {
+impl WidthWork for LossGradient<'_, '_> {
     type Out = f64;
 
     #[inline(always)]
     fn run(mut self, width: impl Width) -> f64 {
         let stride = width.get();
-        let (mut scores, mut likely) = (width.zeros(), width.zeros());
-        let (scores, likely) = (&mut scores.as_mut()[..stride], &mut likely.as_mut()[..stride]);
+        let (mut scores, mut predicted) = (width.zeros(), width.zeros());
+        let (scores, predicted) = (&mut scores.as_mut()[..stride], &mut predicted.as_mut()[..stride]);
         let mut loss = 0.0;
         for (row, label) in self.labels.iter().enumerate() {
             let weight = self.rows.weight(row);
@@ -110,27 +182,27 @@ impl WidthWork for Slope<'_, '_> {
             if let Some(bias) = self.bias {
                 add(scores, self.weights.padded(bias));
             }
-            let total = softmax(scores, self.classes, likely);
+            let total = softmax(scores, self.classes, predicted);
             let own = f64::from(scores[*label as usize]);
             loss += f64::from(weight) * (f64::from(total).ln() - own);
-            likely[*label as usize] -= 1.0;
-            likely.iter_mut().for_each(|step| *step *= self.c * weight);
-            width.add(&mut self.gradient, columns, values, likely);
+            predicted[*label as usize] -= 1.0;
+            predicted.iter_mut().for_each(|step| *step *= self.c * weight);
+            width.add(&mut self.gradient, columns, values, predicted);
             if let Some(bias) = self.bias {
-                width.add(&mut self.gradient, &[bias as u32], &[1.0], likely);
+                width.add(&mut self.gradient, &[bias as u32], &[1.0], predicted);
             }
         }
         loss
     }
 }
 
-/// Judges the point evaluated in this clock and sets the next one.
+/// Accepts or rejects the point evaluated in this clock and sets the next trial point.
 ///
 /// # Errors
-/// [`Error::Diverged`] if the first objective is no finite number.
+/// Returns [`Error::Diverged`] if the first objective is not finite.
 pub(super) fn end_clock(model: &Softmax, sums: &Sums, params: &mut Params) -> Result<()> {
     if sums.get("rows") == 0.0 {
-        return Ok(()); // the clock of `begin`
+        return Ok(()); // the clock that runs `begin`
     }
     let mut state = State::load(&params.table(STATE));
     let [mut weights, mut gradient, mut point, mut slope, mut direction, mut steps, mut changes] =
@@ -145,9 +217,9 @@ pub(super) fn end_clock(model: &Softmax, sums: &Sums, params: &mut Params) -> Re
         steps: steps.flat_mut(),
         changes: changes.flat_mut(),
     };
-    let finite = search.judge(&mut state, model.config.c * sums.get("loss"));
+    let finite = search.process_trial(&mut state, model.config.c * sums.get("loss"));
     state.store(&mut params.table_mut(STATE));
-    if finite { Ok(()) } else { Err(model.diverged("the objective is no finite number")) }
+    if finite { Ok(()) } else { Err(model.diverged("the objective is not finite")) }
 }
 
 struct Search<'a> {
@@ -161,16 +233,17 @@ struct Search<'a> {
     changes: &'a mut [f32],
 }
 
-/// Sufficient decrease: F ≤ F₀ + this x length x slope.
-const DECREASE: f64 = 1e-4;
-/// Curvature: the slope at the end is at least this share of the slope at the start.
-const CURVATURE: f64 = 0.9;
-/// Trials along one direction before it is given up.
-const TRIALS: f64 = 25.0;
+/// The Armijo constant: sufficient decrease means F ≤ F₀ + this × length × slope.
+const SUFFICIENT_DECREASE: f64 = 1e-4;
+/// The curvature condition: a step is too short if more than this fraction of the initial slope remains.
+const MAX_REMAINING_SLOPE: f64 = 0.9;
+/// Maximum number of trials along one direction.
+const MAX_TRIALS: f64 = 25.0;
 
 impl Search<'_> {
-    /// Takes C Σ loss at the trial point; false if there is nothing finite to start from.
-    fn judge(&mut self, state: &mut State, loss: f64) -> bool {
+    /// Advances the search, given C Σ loss at the trial point. Returns false if the objective or its gradient
+    /// is not finite at the first point.
+    fn process_trial(&mut self, state: &mut State, loss: f64) -> bool {
         self.gradient.iter_mut().zip(self.weights.iter()).for_each(|(gradient, weight)| *gradient += weight);
         let value = loss + 0.5 * inner(self.isa, self.weights, self.weights);
         let square = inner(self.isa, self.gradient, self.gradient);
@@ -184,48 +257,49 @@ impl Search<'_> {
             state.bound = bound;
         }
         if state.finished == 0.0 {
-            let along = inner(self.isa, self.gradient, self.direction);
-            // Single precision cannot tell values nearer than this.
-            let blur = 1e-7 * state.value.abs();
-            let fits = value <= state.value + DECREASE * state.length * state.slope + blur;
-            if first || (fits && along >= CURVATURE * state.slope) {
+            let trial_slope = inner(self.isa, self.gradient, self.direction);
+            // Smaller differences in the objective are rounding error in single precision.
+            let rounding = 1e-7 * state.value.abs();
+            let has_decreased =
+                value <= state.value + SUFFICIENT_DECREASE * state.length * state.slope + rounding;
+            if first || (has_decreased && trial_slope >= MAX_REMAINING_SLOPE * state.slope) {
                 self.accept(state, value, first);
             } else {
-                self.adjust(state, value, fits);
+                self.adjust_step_length(state, value, has_decreased);
             }
         }
-        self.place(if state.finished == 0.0 { state.length as f32 } else { 0.0 });
+        self.set_trial_point(if state.finished == 0.0 { state.length as f32 } else { 0.0 });
         self.gradient.fill(0.0);
         true
     }
 
-    /// weights = point + length x direction.
-    fn place(&mut self, length: f32) {
+    /// Sets weights = point + length × direction.
+    fn set_trial_point(&mut self, length: f32) {
         for ((weight, point), direction) in self.weights.iter_mut().zip(&*self.point).zip(&*self.direction) {
             *weight = point + length * direction;
         }
     }
 
-    /// Keeps the trial point and turns to a new direction.
+    /// Accepts the trial point and computes a new direction.
     fn accept(&mut self, state: &mut State, value: f64, first: bool) {
         if !first {
-            self.remember(state);
+            self.push_pair(state);
         }
         self.point.copy_from_slice(self.weights);
         self.point_gradient.copy_from_slice(self.gradient);
         state.value = value;
-        self.turn(state);
+        self.update_direction(state);
     }
 
-    /// Puts the last step and the gradient's change into the ring, if their product is positive.
-    fn remember(&mut self, state: &mut State) {
+    /// Adds the last step and its gradient change to the history if their dot product is positive.
+    fn push_pair(&mut self, state: &mut State) {
         let slot = state.pairs as usize % state.inverses.len();
         let length = self.weights.len();
         let (step, change) =
             (&mut self.steps[slot * length..][..length], &mut self.changes[slot * length..][..length]);
-        for at in 0..length {
-            step[at] = self.weights[at] - self.point[at];
-            change[at] = self.gradient[at] - self.point_gradient[at];
+        for index in 0..length {
+            step[index] = self.weights[index] - self.point[index];
+            change[index] = self.gradient[index] - self.point_gradient[index];
         }
         let product = inner(self.isa, step, change);
         if product > 0.0 {
@@ -235,82 +309,86 @@ impl Search<'_> {
         }
     }
 
-    /// direction = −H x gradient by the two loops; resets the search along it.
-    fn turn(&mut self, state: &mut State) {
+    /// Computes the direction by the two-loop recursion and resets the line search.
+    fn update_direction(&mut self, state: &mut State) {
         let (length, size) = (self.weights.len(), state.inverses.len());
         let (isa, used, pairs) = (self.isa, state.used as usize, state.pairs as usize);
         let slots: Vec<usize> = (1..=used).map(|back| (pairs + size * used - back) % size).collect();
         let direction = &mut *self.direction;
         direction.copy_from_slice(self.point_gradient);
-        let mut shares = vec![0.0; used];
-        for (share, slot) in shares.iter_mut().zip(&slots) {
-            *share = state.inverses[*slot] * inner(isa, &self.steps[slot * length..][..length], direction);
-            shift(direction, -*share, &self.changes[slot * length..][..length]);
+        let mut alphas = vec![0.0; used];
+        for (alpha, slot) in alphas.iter_mut().zip(&slots) {
+            *alpha = state.inverses[*slot] * inner(isa, &self.steps[slot * length..][..length], direction);
+            axpy(direction, -*alpha, &self.changes[slot * length..][..length]);
         }
         if let Some(slot) = slots.first() {
             let change = &self.changes[slot * length..][..length];
             let scale = 1.0 / (state.inverses[*slot] * inner(isa, change, change));
             direction.iter_mut().for_each(|value| *value *= scale as f32);
         }
-        for (share, slot) in shares.iter().zip(&slots).rev() {
-            let other =
+        for (alpha, slot) in alphas.iter().zip(&slots).rev() {
+            let beta =
                 state.inverses[*slot] * inner(isa, &self.changes[slot * length..][..length], direction);
-            shift(direction, share - other, &self.steps[slot * length..][..length]);
+            axpy(direction, alpha - beta, &self.steps[slot * length..][..length]);
         }
         direction.iter_mut().for_each(|value| *value = -*value);
         state.slope = inner(isa, self.direction, self.point_gradient);
         state.length = 1.0;
         if used == 0 || state.slope >= 0.0 {
-            self.steepest(state);
+            self.restart_steepest_descent(state);
         }
-        (state.short, state.long, state.trials) = (0.0, 0.0, 0.0);
+        (state.too_short, state.too_long, state.trials) = (0.0, 0.0, 0.0);
     }
 
-    /// Starts anew along −gradient, with a first step of length 1 at most.
-    fn steepest(&mut self, state: &mut State) {
+    /// Discards the history and searches along the negative gradient, with a first step of norm at most 1.
+    fn restart_steepest_descent(&mut self, state: &mut State) {
         for (direction, gradient) in self.direction.iter_mut().zip(&*self.point_gradient) {
             *direction = -gradient;
         }
         state.used = 0.0;
         state.slope = -inner(self.isa, self.point_gradient, self.point_gradient);
         state.length = if state.slope == 0.0 { 0.0 } else { (1.0 / (-state.slope).sqrt()).min(1.0) };
-        (state.short, state.long, state.trials) = (0.0, 0.0, 0.0);
+        (state.too_short, state.too_long, state.trials) = (0.0, 0.0, 0.0);
         if state.slope == 0.0 {
             state.finished = 1.0;
         }
     }
 
-    /// Chooses another length along the same direction, or gives the direction up.
-    fn adjust(&mut self, state: &mut State, value: f64, fits: bool) {
+    /// Chooses another step length, or abandons the direction after too many trials.
+    fn adjust_step_length(&mut self, state: &mut State, value: f64, has_decreased: bool) {
         state.trials += 1.0;
-        if state.trials > TRIALS {
+        if state.trials > MAX_TRIALS {
             if state.used == 0.0 {
                 state.finished = 1.0;
             } else {
-                self.steepest(state);
+                self.restart_steepest_descent(state);
             }
             return;
         }
-        if fits {
-            state.short = state.length;
-            state.length =
-                if state.long == 0.0 { 2.0 * state.length } else { 0.5 * (state.short + state.long) };
+        if has_decreased {
+            state.too_short = state.length;
+            state.length = if state.too_long == 0.0 {
+                2.0 * state.length
+            } else {
+                0.5 * (state.too_short + state.too_long)
+            };
             return;
         }
-        state.long = state.length;
-        let (low, high) = (0.9 * state.short + 0.1 * state.long, 0.5 * (state.short + state.long));
-        let least = least_of_parabola([state.value, value], state.slope, state.length);
-        state.length = least.map_or(high, |least| least.clamp(low, high));
+        state.too_long = state.length;
+        let (low, high) =
+            (0.9 * state.too_short + 0.1 * state.too_long, 0.5 * (state.too_short + state.too_long));
+        let minimizer = parabola_minimizer([state.value, value], state.slope, state.length);
+        state.length = minimizer.map_or(high, |minimizer| minimizer.clamp(low, high));
     }
 }
 
-/// to += scale x by.
-fn shift(to: &mut [f32], scale: f64, by: &[f32]) {
+/// Computes to += scale × by.
+fn axpy(to: &mut [f32], scale: f64, by: &[f32]) {
     let scale = scale as f32;
     to.iter_mut().zip(by).for_each(|(to, by)| *to += scale * by);
 }
 
-/// a·b in double precision: eight running sums, then one by one.
+/// Returns a dot product in double precision, using eight accumulators.
 pub(crate) fn inner(isa: Isa, a: &[f32], b: &[f32]) -> f64 {
     run_at(isa, Inner(a, b))
 }

@@ -1,6 +1,6 @@
-//! Tests of softmax regression against slow and independent ways to the same answers.
+//! Tests of softmax regression against independent reference implementations.
 
-mod plain;
+mod reference;
 
 use super::dual::{Scratch, solve};
 use super::*;
@@ -13,7 +13,7 @@ use dunlin::data::{Contents, DenseRows, SparseRows};
 use dunlin::placement::share;
 use dunlin::rng::stream;
 
-/// The numbers of a linear congruential generator, as a Python script makes them too:
+/// A linear congruential generator that is easy to reproduce in Python:
 ///
 /// ```text
 /// s = (s * 1103515245 + 12345) % 2**31; return (s >> 16) / 16384 - 1
@@ -26,7 +26,8 @@ impl Draws {
     }
 }
 
-/// Rows of numbers in [−1, 1), those below 1/2 in size set to 0, and labels that depend on them.
+/// Returns random rows with values in [−1, 1), and labels that depend on them. Values of magnitude below 1/2
+/// are set to 0.
 pub(crate) fn rows(count: usize, width: usize, classes: usize) -> (Vec<Vec<f32>>, Vec<u32>) {
     let mut draws = Draws(7);
     let mut rows: Vec<Vec<f32>> = (0..count).map(|_| (0..width).map(|_| draws.draw()).collect()).collect();
@@ -101,23 +102,24 @@ fn weights(run: &Serial<Softmax>) -> Vec<f32> {
     run.params.table::<f32>(WEIGHTS).flat().to_vec()
 }
 
-/// Σ_i C (e_{y_i} − p_i) x_iᵀ over all blocks, in double precision: (features, stride).
+/// Returns Σ_i C (e_{y_i} − p_i) x_iᵀ over all blocks, in double precision and with shape (features, stride).
 fn combination(run: &Serial<Softmax>) -> Vec<f64> {
     let stride = run.params.table::<f32>(WEIGHTS).stride();
     let features = run.params.table::<f32>(WEIGHTS).rows();
     let mut sums = vec![0.0f64; features * stride];
     for (block, duals) in run.blocks().iter().zip(&run.locals) {
-        let (mut rows, labels) = Rows::new(block).expect("labelled");
+        let (mut rows, labels) = Rows::new(block).expect("labeled rows");
         for (row, label) in labels.iter().enumerate() {
             let (columns, values) = rows.row(row);
             for k in 0..run.algorithm.classes {
                 let own = f64::from(u8::from(k == *label as usize));
-                let push = run.algorithm.config.c * (own - f64::from(duals.probabilities[row * stride + k]));
+                let coefficient =
+                    run.algorithm.config.c * (own - f64::from(duals.probabilities[row * stride + k]));
                 for (column, value) in columns.iter().zip(values) {
-                    sums[*column as usize * stride + k] += push * f64::from(*value);
+                    sums[*column as usize * stride + k] += coefficient * f64::from(*value);
                 }
                 if let Some(bias) = run.algorithm.bias() {
-                    sums[bias * stride + k] += push;
+                    sums[bias * stride + k] += coefficient;
                 }
             }
         }
@@ -125,8 +127,8 @@ fn combination(run: &Serial<Softmax>) -> Vec<f64> {
     sums
 }
 
-/// Objectives of the golden set without intercept at C = 1, .1, 10, with a column of ones at C = 1, and with an intercept that
-/// costs nothing (`fit_intercept=True`), by
+/// Optimal objectives on the golden dataset without an intercept, with a column of ones, and with an
+/// unpenalized intercept (`fit_intercept=True`), from
 ///
 /// ```text
 /// X = array of 200 x 20 draws (see Draws, s = 7), |x| < .5 set to 0; y = argmax_k(x[4k:4k+4].sum() + draw())
@@ -144,16 +146,19 @@ const OPTIMA: [(f64, Bias, f64); 6] = [
 #[test]
 fn all_solvers_reach_the_optimum_of_an_independent_implementation() {
     for (c, bias, optimum) in OPTIMA {
-        let penalised = [Solver::Dual, Solver::Lbfgs].into_iter().filter(|_| bias != Bias::Free);
-        for solver in penalised.chain([Solver::Newton]) {
+        let penalized_solvers = [Solver::Dual, Solver::Lbfgs].into_iter().filter(|_| bias != Bias::Free);
+        for solver in penalized_solvers.chain([Solver::Newton]) {
             let mut run =
                 serial(Config { c, bias, solver, tolerance: 1e-6, ..Config::default() }, golden(2, false), 1);
             train(&mut run, 400);
             let (primal, dual) = (metric(&run, "train_objective"), metric(&run, "dual_objective"));
-            assert!((primal / optimum - 1.0).abs() < 2e-6, "{solver:?} C {c}: {primal} for {optimum}");
+            assert!(
+                (primal / optimum - 1.0).abs() < 2e-6,
+                "{solver:?} C {c}: got {primal}, expected {optimum}"
+            );
             assert!(
                 dual < primal * (1.0 + 1e-6) && dual > optimum * (1.0 - 1e-4),
-                "{solver:?} C {c}: dual {dual} for {optimum}"
+                "{solver:?} C {c}: dual {dual}, expected {optimum}"
             );
             assert_eq!(run.measure(None).converged, Some(primal - dual <= 1e-6 * primal));
         }
@@ -210,13 +215,17 @@ fn lbfgs_gradient_agrees_with_finite_differences() {
         for k in 0..5 {
             let slope = (loss(&mut params, row, k, 0.01) - loss(&mut params, row, k, -0.01)) / 0.02;
             let error = (slope - f64::from(gradient[row * stride + k])).abs();
-            assert!(error < 2e-3, "row {row} class {k}: {} for {slope}", gradient[row * stride + k]);
+            assert!(
+                error < 2e-3,
+                "row {row} class {k}: got {}, expected {slope}",
+                gradient[row * stride + k]
+            );
         }
     }
 }
 
 #[test]
-fn lbfgs_on_lanes_reaches_the_same_optimum_and_refuses_other_clocks() {
+fn lbfgs_converges_on_several_lanes_and_requires_one_clock_per_epoch() {
     let config = Config { solver: Solver::Lbfgs, bias: Bias::None, ..Config::default() };
     let mut run = serial(config.clone(), golden(4, false), 3);
     train(&mut run, 60);
@@ -226,9 +235,10 @@ fn lbfgs_on_lanes_reaches_the_same_optimum_and_refuses_other_clocks() {
     assert!(error.contains("one clock per epoch"), "{error}");
 }
 
-/// Columns between a thousandth and a million, far from zero and nearly dependent; what `dual` does not solve in 1,000 passes.
+/// The features have scales from 10⁻³ to 10⁶ and large offsets, and two are nearly collinear. `dual` does not
+/// solve this in 1,000 passes.
 #[test]
-fn features_of_any_units_reach_the_optimum_by_default() {
+fn default_solver_converges_on_unscaled_features() {
     let (mut rows, labels) = rows(200, 20, 5);
     for row in &mut rows {
         (0..20).for_each(|column| row[column] = (row[column] + 3.0) * 10f32.powi(column as i32 % 10 - 3));
@@ -247,8 +257,8 @@ fn features_of_any_units_reach_the_optimum_by_default() {
 }
 
 #[test]
-fn degenerate_rows_do_no_harm() {
-    // Rows without entries, two equal columns, and blocks of one class each.
+fn degenerate_rows_give_finite_weights() {
+    // Empty rows and two identical columns, in blocks sorted by class.
     let (mut rows, mut labels) = rows(60, 20, 5);
     rows[3].fill(0.0);
     rows[40].fill(0.0);
@@ -274,7 +284,7 @@ fn degenerate_rows_do_no_harm() {
 }
 
 #[test]
-fn huge_values_are_reported_and_no_number_comes_out() {
+fn huge_values_give_a_divergence_error() {
     for (solver, huge) in [(Solver::Dual, 1e30), (Solver::Lbfgs, 3e38)] {
         let (mut rows, labels) = rows(20, 20, 5);
         rows.iter_mut().flatten().for_each(|x| *x *= huge);
@@ -285,27 +295,28 @@ fn huge_values_are_reported_and_no_number_comes_out() {
 }
 
 #[test]
-fn bad_settings_and_data_are_named() {
+fn invalid_settings_and_data_are_rejected() {
     let shape = golden(1, false).shape;
-    let refuse = |config: Config, what: &str| {
-        let error = Softmax::new(&config, &at(&shape)).expect_err("refused").to_string();
-        assert!(error.contains(what), "{error}");
+    let assert_rejected = |config: Config, fragment: &str| {
+        let error = Softmax::new(&config, &at(&shape)).expect_err("must be rejected").to_string();
+        assert!(error.contains(fragment), "{error}");
     };
-    refuse(Config { c: 0.0, ..Config::default() }, "c = 0;");
-    refuse(Config { c: f64::NAN, ..Config::default() }, "c = NaN;");
-    refuse(Config { tolerance: 1.0, ..Config::default() }, "tolerance = 1;");
-    refuse(Config { history: 101, ..Config::default() }, "history = 101;");
+    assert_rejected(Config { c: 0.0, ..Config::default() }, "c = 0;");
+    assert_rejected(Config { c: f64::NAN, ..Config::default() }, "c = NaN;");
+    assert_rejected(Config { tolerance: 1.0, ..Config::default() }, "tolerance = 1;");
+    assert_rejected(Config { history: 101, ..Config::default() }, "history = 101;");
     assert!(Softmax::new(&Config { c: 1e9, history: 100, ..Config::default() }, &at(&shape)).is_ok());
     let one = Shape { classes: vec![4], ..shape };
     assert!(Softmax::new(&Config::default(), &at(&one)).expect_err("one class").to_string().contains("[4]"));
     let mut wrong = golden(1, false);
     wrong.shape.columns = 19;
-    let error = Serial::<Softmax>::new(&Config::default(), wrong, 1, 1, 1).expect_err("a column too many");
+    let error =
+        Serial::<Softmax>::new(&Config::default(), wrong, 1, 1, 1).expect_err("a column is out of range");
     assert!(error.to_string().contains("column 19 of 19"), "{error}");
 }
 
 #[test]
-fn predictions_are_distributions_and_test_measures_count() {
+fn predicted_probabilities_match_test_metrics() {
     let mut run = serial(Config::default(), golden(2, false), 1);
     train(&mut run, 20);
     let mut test = golden(1, true);
@@ -320,13 +331,13 @@ fn predictions_are_distributions_and_test_measures_count() {
         correct += f64::from(u8::from(row > 0 && best == labels[row] as usize));
         loss -= if row > 0 { f64::from(p[labels[row] as usize]).ln() } else { 0.0 };
     };
-    run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("labelled");
+    run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("labeled rows");
     let metrics = run.metrics(Some(&test));
     let metric = |name: &str| metrics.iter().find(|(found, _)| *found == name).expect("known").1;
     assert_eq!(metric("test_accuracy"), correct / 200.0);
     assert!((metric("test_log_loss") - loss / 199.0).abs() < 1e-5);
     assert!(metric("test_accuracy") > 0.6);
-    // Of classes that are all unknown there is no loss; of no rows, nothing at all.
+    // The loss is omitted if all classes are unknown, and all test metrics are omitted if there are no rows.
     let test_names = |test: &Data| {
         let metrics = run.metrics(Some(test)).into_iter();
         metrics.map(|(name, _)| name).filter(|name| name.starts_with("test")).collect::<Vec<_>>()
@@ -338,35 +349,39 @@ fn predictions_are_distributions_and_test_measures_count() {
     assert_eq!(test_names(&test), [""; 0]);
 }
 
-/// An intercept that costs nothing makes up for any origin, and every class as likely, on average, as it is.
+/// An unpenalized intercept absorbs any feature offset, and makes each class's mean predicted probability
+/// equal its frequency.
 #[test]
-fn the_origin_does_not_matter() {
+fn free_intercept_is_invariant_to_feature_offsets() {
     let (mut rows, labels) = rows(200, 20, 5);
     let solve = |rows: &[Vec<f32>]| {
         let mut run = serial(Config::default(), data(rows, &labels, 5, 3, true), 2);
         train(&mut run, 60);
-        let mut likely = [0.0f64; 5];
+        let mut predicted = [0.0f64; 5];
         for block in run.blocks() {
             let mut add = |_: usize, all: &[f32]| {
-                likely.iter_mut().zip(all).for_each(|(sum, value)| *sum += f64::from(*value));
+                predicted.iter_mut().zip(all).for_each(|(sum, value)| *sum += f64::from(*value));
             };
             run.algorithm.predict(block, &run.params, &mut add).expect("rows");
         }
-        (metric(&run, "train_objective"), likely)
+        (metric(&run, "train_objective"), predicted)
     };
-    let (near, likely) = solve(&rows);
-    for (class, likely) in likely.into_iter().enumerate() {
-        let there = labels.iter().filter(|label| **label as usize == class).count() as f64;
-        assert!((likely - there).abs() < 1e-2, "class {class}: {likely} for {there}");
+    let (near, predicted) = solve(&rows);
+    for (class, predicted) in predicted.into_iter().enumerate() {
+        let class_count = labels.iter().filter(|label| **label as usize == class).count() as f64;
+        assert!(
+            (predicted - class_count).abs() < 1e-2,
+            "class {class}: got {predicted}, expected {class_count}"
+        );
     }
     rows.iter_mut().flatten().for_each(|value| *value += 512.0);
     let (far, _) = solve(&rows);
-    assert!((far / near - 1.0).abs() < 1e-4, "{far} for {near}");
+    assert!((far / near - 1.0).abs() < 1e-4, "got {far}, expected {near}");
 }
 
-/// Digits as pixels from 0 to 1, a row having ‖x‖² = 100, and words of which a row has few.
+/// The shapes imitate digit images with pixels in [0, 1] and ‖x‖² = 100, and sparse text.
 #[test]
-fn the_solver_is_chosen_by_the_length_of_rows() {
+fn auto_solver_depends_on_row_norms_and_density() {
     let solver = |c: f64, columns: usize, entries: usize, mean_square: f64| {
         let shape = Shape { columns, entries: 200 * entries, mean_square, ..golden(1, false).shape };
         Softmax::new(&Config { c, ..Config::default() }, &at(&shape)).expect("valid settings").0.config.solver

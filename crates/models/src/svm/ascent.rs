@@ -1,18 +1,21 @@
-//! One pass of dual coordinate ascent, and one that only reads.
+//! The dual coordinate ascent and evaluation kernels of the SVM.
 //!
-//! w = Σ_i α_i y_i x_i with 0 ≤ α ≤ C (hinge) or 0 ≤ α (squared hinge, which adds D = 1 / 2C to the curvature).
-//! With all other duals fixed, the best α of a row is
+//! The weights are w = Σ_i α_i y_i x_i. The hinge requires 0 ≤ α ≤ C. The squared hinge requires only 0 ≤ α,
+//! and adds D = 1 / 2C to the curvature. With all other dual variables fixed, the optimal α of a row is
 //!
 //! ```text
-//! clamp(α − (y w·x − 1 + D α) / (σ' ‖x‖² + D), 0, most)
+//! clamp(α − (y w·x − 1 + D α) / (σ' ‖x‖² + D), 0, upper bound)
 //! ```
 //!
-//! C is multiplied by the weight of each row. σ' = 1 with one lane; with V lanes σ' = V, and a lane's copy of w moves V times as far as its duals say
-//! (CoCoA+). A row whose duals stay at their bounds, pass after pass, is looked at less and less often, every
-//! [`SLEEP`] epochs at the least often: the place of shrinking, with no bookkeeping over rows of other lanes.
+//! C is multiplied by the weight of each row. On V lanes σ' = V, and each lane applies its updates to its
+//! copy of w scaled by V (CoCoA+).
+//!
+//! A row whose dual variables stay at their bounds is visited less and less often, but at least every
+//! [`SLEEP`] epochs. This replaces the usual shrinking heuristic and needs no information about the rows of
+//! other lanes.
 
 use crate::kernel::{Each, Rows, Width, WidthWork};
-use crate::linear::losses::own_column;
+use crate::linear::losses::positive_column;
 use crate::softmax::dual::add;
 use dunlin::data::UNKNOWN;
 use dunlin::rng::Stream;
@@ -20,22 +23,23 @@ use dunlin::table::prefetch;
 use dunlin::{Table, TableMut};
 use serde::{Deserialize, Serialize};
 
-/// The duals of a block.
+/// The dual variables of a block.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Duals {
-    /// ‖x‖² of each row, the bias column included.
+    /// ‖x‖² of each row, including the bias column.
     pub squares: Vec<f32>,
     /// α: (rows, stride of the weights), padded with zeros.
     pub alphas: Vec<f32>,
-    /// For how many looks the duals of each row have stayed at their bounds, up to 255.
+    /// For each row, the number of consecutive visits in which its dual variables stayed at their bounds, up
+    /// to 255.
     pub quiet: Vec<u8>,
 }
 
-/// Epochs between two looks at a row that has long been at its bounds.
+/// Maximum number of epochs between visits to a row whose dual variables stay at their bounds.
 pub const SLEEP: usize = 8;
 
 impl Duals {
-    /// The start, which belongs to zero weights: all 0.
+    /// Returns the initial state, α = 0 for every row, which corresponds to zero weights.
     pub(super) fn start(rows: &mut Rows, count: usize, stride: usize, bias: bool) -> Duals {
         let mut square = |row: usize| {
             let (_, values) = rows.row(row);
@@ -49,18 +53,18 @@ impl Duals {
         }
     }
 
-    /// The rows to be looked at in `epoch`, in random order.
-    pub(super) fn awake(&self, epoch: usize, rng: &mut Stream) -> Vec<u32> {
+    /// Returns the rows to visit in `epoch`, in random order.
+    pub(super) fn active_rows(&self, epoch: usize, rng: &mut Stream) -> Vec<u32> {
         let due = |row: &u32| {
-            let pause = usize::from(self.quiet[*row as usize]).clamp(1, SLEEP);
-            (*row as usize + epoch).is_multiple_of(pause)
+            let period = usize::from(self.quiet[*row as usize]).clamp(1, SLEEP);
+            (*row as usize + epoch).is_multiple_of(period)
         };
         let mut order: Vec<u32> = (0..self.quiet.len() as u32).filter(due).collect();
         rng.shuffle(&mut order);
         order
     }
 
-    /// Σ α − ½ D α² over the block's rows and `columns` of each.
+    /// Returns Σ α − ½ D α² over all rows of the block and their first `columns` dual variables.
     pub(super) fn value(&self, columns: usize, stride: usize, curvature: f64, weights: &[f32]) -> f64 {
         let mut sum = 0.0;
         for (row, alphas) in self.alphas.chunks_exact(stride).enumerate() {
@@ -74,25 +78,23 @@ impl Duals {
     }
 }
 
-/// One pass over rows in the order given. Gives false if scores were not finite.
+/// One pass over rows in the given order. It returns false if a score is not finite.
 pub(super) struct Pass<'a, 'b> {
-    /// The rows.
     pub(super) rows: Rows<'a>,
-    /// Their classes.
     pub(super) classes: &'a [u32],
-    /// The rows to look at.
+    /// The rows to visit.
     pub(super) order: &'a [u32],
-    /// The duals of all.
+    /// The dual variables of all rows of the block.
     pub(super) duals: &'a mut Duals,
-    /// (features + bias, width).
+    /// The weights, of shape (features + bias, width).
     pub(super) weights: TableMut<'b, f32>,
-    /// Columns of weights; what follows in a padded row is padding.
+    /// Number of weight columns, excluding padding.
     pub(super) columns: usize,
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
-    /// The largest dual of a row that counts 1.
-    pub(super) most: f32,
-    /// D of such a row.
+    /// The upper bound on a dual variable, for a row of weight 1.
+    pub(super) max_dual: f32,
+    /// D for a row of weight 1.
     pub(super) curvature: f32,
     /// σ': the number of lanes.
     pub(super) scale: f32,
@@ -107,7 +109,8 @@ impl WidthWork for Pass<'_, '_> {
         let (mut scores, mut step) = (width.zeros(), width.zeros());
         let (scores, step) = (&mut scores.as_mut()[..stride], &mut step.as_mut()[..stride]);
         for (index, row) in self.order.iter().enumerate() {
-            // The order is random: what is needed soon is asked for now, what leads to it earlier still.
+            // Rows are visited in random order, so prefetch in two stages: first a row's offset, then its
+            // entries.
             if let Some(later) = self.order.get(index + 6) {
                 self.rows.prefetch_offset(*later as usize);
                 prefetch(&self.duals.squares[*later as usize..]);
@@ -123,23 +126,24 @@ impl WidthWork for Pass<'_, '_> {
             if let Some(bias) = self.bias {
                 add(scores, self.weights.padded(bias));
             }
-            let own = own_column(self.classes[row], self.columns);
-            let (most, curvature) = match weight == 1.0 {
-                true => (self.most, self.curvature),
-                false => (self.most * weight, self.curvature / weight),
+            let positive = positive_column(self.classes[row], self.columns);
+            let (max_dual, curvature) = match weight == 1.0 {
+                true => (self.max_dual, self.curvature),
+                false => (self.max_dual * weight, self.curvature / weight),
             };
-            let bend = self.scale.mul_add(self.duals.squares[row], curvature);
+            let denominator = self.scale.mul_add(self.duals.squares[row], curvature);
             let alphas = &mut self.duals.alphas[row * stride..][..stride];
-            let (mut moved, mut inside, mut finite) = (false, false, bend.is_finite());
+            let (mut moved, mut inside, mut finite) = (false, false, denominator.is_finite());
             for k in 0..self.columns {
-                let sign = if k == own { 1.0f32 } else { -1.0 };
+                let sign = if k == positive { 1.0f32 } else { -1.0 };
                 let slope = curvature.mul_add(alphas[k], sign * scores[k] - 1.0);
                 finite &= slope.is_finite();
-                // A row of zeros has no curvature under hinge, and slope −1: its best dual is the largest.
-                let new = (alphas[k] - slope / bend).clamp(0.0, most);
+                // Under the hinge, an all-zero row has no curvature and slope −1, so its variable goes to the
+                // upper bound.
+                let new = (alphas[k] - slope / denominator).clamp(0.0, max_dual);
                 step[k] = sign * self.scale * (new - alphas[k]);
                 moved |= new != alphas[k];
-                inside |= new > 0.0 && new < most;
+                inside |= new > 0.0 && new < max_dual;
                 alphas[k] = new;
             }
             if !finite {
@@ -159,44 +163,43 @@ impl WidthWork for Pass<'_, '_> {
     }
 }
 
-/// One pass over a block's rows in their order; `each(row, margins)` is called with (columns) values.
-pub(super) struct Measure<'a> {
-    /// The rows.
+/// A kernel that evaluates the model on a block's rows, in order.
+pub(super) struct Evaluation<'a> {
     pub(super) rows: Rows<'a>,
-    /// Their classes, or [`UNKNOWN`].
+    /// The class of each row, or [`UNKNOWN`].
     pub(super) classes: &'a [u32],
-    /// (features + bias, width).
+    /// The weights, of shape (features + bias, width).
     pub(super) weights: Table<'a, f32>,
-    /// Columns of weights.
+    /// Number of weight columns.
     pub(super) columns: usize,
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
-    /// Called for each row, if anybody wants to know.
+    /// An optional callback that receives each row's index and its `columns` margins.
     pub(super) each: Option<Each<'a>>,
 }
 
-/// What [`Measure`] finds, each row by its weight.
+/// The sums that [`Evaluation`] returns, weighted by the row weights.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Found {
-    /// Σ max(0, 1 − y w·x) over rows of known class and columns.
+pub(super) struct Totals {
+    /// Σ max(0, 1 − y w·x) over all columns and all rows of a known class.
     pub(super) hinge: f64,
-    /// The same of its square.
+    /// The corresponding sum of squares.
     pub(super) squared: f64,
-    /// Rows, those of a known class, and those whose class has the greatest margin (the lowest of equals).
+    /// All rows, rows of a known class, and correctly classified rows. Ties go to the lowest class.
     pub(super) rows: f64,
     pub(super) known: f64,
     pub(super) correct: f64,
 }
 
-impl WidthWork for Measure<'_> {
-    type Out = Found;
+impl WidthWork for Evaluation<'_> {
+    type Out = Totals;
 
     #[inline(always)]
-    fn run(mut self, width: impl Width) -> Found {
+    fn run(mut self, width: impl Width) -> Totals {
         let stride = width.get();
         let mut scores = width.zeros();
         let scores = &mut scores.as_mut()[..stride];
-        let mut found = Found::default();
+        let mut totals = Totals::default();
         for (row, class) in self.classes.iter().enumerate() {
             let (columns, values) = self.rows.row(row);
             width.dot(&self.weights, columns, values, scores);
@@ -208,21 +211,21 @@ impl WidthWork for Measure<'_> {
                 each(row, scores);
             }
             let weight = f64::from(self.rows.weight(row));
-            found.rows += weight;
+            totals.rows += weight;
             if *class == UNKNOWN {
                 continue;
             }
-            found.known += weight;
-            let own = own_column(*class, self.columns);
+            totals.known += weight;
+            let positive = positive_column(*class, self.columns);
             for (k, score) in scores.iter().enumerate() {
-                let short = f64::from((1.0 - if k == own { *score } else { -score }).max(0.0));
-                found.hinge += weight * short;
-                found.squared += weight * (short * short);
+                let deficit = f64::from((1.0 - if k == positive { *score } else { -score }).max(0.0));
+                totals.hinge += weight * deficit;
+                totals.squared += weight * (deficit * deficit);
             }
             let best = (1..scores.len()).fold(0, |best, k| if scores[k] > scores[best] { k } else { best });
             let best = if self.columns == 1 { usize::from(scores[0] > 0.0) } else { best };
-            found.correct += if best == *class as usize { weight } else { 0.0 };
+            totals.correct += if best == *class as usize { weight } else { 0.0 };
         }
-        found
+        totals
     }
 }

@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use crate::linear::plbfgs::TABLE_NOTES;
@@ -33,34 +33,36 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "weights",
             "(features + bias) x columns",
-            "one column for two classes (of the greater label), else one a class, against all others; shared",
+            "one column for two classes (the greater label), otherwise one one-vs-rest column per \
+             class; shared",
         ),
         table("trial", "(features + bias) x columns", "solver=newton only; working memory, not saved"),
-        table("gradient", "(features + bias) x columns", "likewise"),
-        table("point", "(features + bias) x columns", "likewise"),
-        table("slope", "(features + bias) x columns", "likewise"),
-        table("direction", "(features + bias) x columns", "likewise"),
-        table("steps", "10 (features + bias) x columns", "likewise"),
-        table("changes", "10 (features + bias) x columns", "likewise"),
-        table("curvature", "1 x triangle of (features + bias)", "likewise"),
-        table("factor", "1 x triangle of (features + bias)", "likewise"),
-        table("search_state", "1 x fields", "likewise"),
+        table("gradient", "(features + bias) x columns", "solver=newton only; working memory, not saved"),
+        table("point", "(features + bias) x columns", "solver=newton only; working memory, not saved"),
+        table("slope", "(features + bias) x columns", "solver=newton only; working memory, not saved"),
+        table("direction", "(features + bias) x columns", "solver=newton only; working memory, not saved"),
+        table("steps", "10 (features + bias) x columns", "solver=newton only; working memory, not saved"),
+        table("changes", "10 (features + bias) x columns", "solver=newton only; working memory, not saved"),
+        table("curvature", "1 x triangle of (features + bias)", "solver=newton only; working memory, not saved"),
+        table("factor", "1 x triangle of (features + bias)", "solver=newton only; working memory, not saved"),
+        table("search_state", "1 x fields", "solver=newton only; working memory, not saved"),
         TABLE_NOTES[0],
         TABLE_NOTES[1],
         TABLE_NOTES[2],
         TABLE_NOTES[3],
     ],
     metrics: &[
-        metric("train_objective", "C Σ loss + ½|w|², what is minimised; summed over rows and columns; falls"),
-        metric("dual_objective", "a lower bound of the optimum; rises up to it"),
-        metric("relative_gap", "(train_objective - dual_objective) / train_objective; falls to 0"),
-        metric("train_accuracy", "share of training rows told right, 0 to 1; rises"),
+        metric("train_objective", "the minimized objective, C Σ loss + ½|w|², summed over rows and columns; lower is better"),
+        metric("dual_objective", "a lower bound on the optimum; increases toward it"),
+        metric("relative_gap", "(train_objective - dual_objective) / train_objective; decreases to 0"),
+        metric("train_accuracy", "fraction of training rows classified correctly, 0 to 1; higher is better"),
         test_metric(
             "test_accuracy",
-            "the same of test rows; a class not seen in training is an error; rises",
+            "fraction of test rows classified correctly; a class not seen in training counts as an \
+             error; higher is better",
         ),
     ],
-    predicts: "the margin w·x: one number for two classes (above 0: the greater label), else one a class",
+    predicts: "the margin w·x: one value for two classes (positive for the greater label), otherwise one per class",
     predicted: Predicted::Margins,
     example: "dunlin train svm --train sample:digits --test sample:digits-test --set c=0.1 --epochs 20",
     ..ModelInfo::new(

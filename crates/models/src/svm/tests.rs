@@ -1,4 +1,4 @@
-//! Tests of support vector machines against slow and independent ways to the same answers.
+//! Tests of support vector machines against independent reference implementations.
 
 use super::*;
 use crate::softmax::tests::{data, rows};
@@ -33,14 +33,14 @@ fn weights(run: &Serial<Svm>) -> Vec<f32> {
     run.params.table::<f32>(WEIGHTS).flat().to_vec()
 }
 
-/// Objectives of the golden set (that of the tests of softmax) with two classes, by
+/// Optimal objectives on the two-class version of the softmax tests' golden dataset, from
 ///
 /// ```text
 /// LinearSVC(C=C, loss=loss, fit_intercept=False, tol=1e-12, max_iter=5000000)   # scikit-learn 1.9.1
 /// ```
 ///
-/// Only the first is by another loop in double precision, whose duality gap is below 1e-11: there the above does not
-/// converge, and ends at 45.92.
+/// In the first case `LinearSVC` does not converge and stops at 45.92. That value comes from a separate
+/// double-precision implementation with a duality gap below 1e-11.
 const OPTIMA: [(Loss, f64, f64); 4] = [
     (Loss::Hinge, 1.0, 45.913_545_351_6),
     (Loss::Hinge, 0.1, 8.149_209_499_506),
@@ -49,22 +49,23 @@ const OPTIMA: [(Loss, f64, f64); 4] = [
 ];
 
 #[test]
-fn the_optimum_is_that_of_an_independent_implementation_on_any_number_of_lanes() {
+fn matches_reference_optimum_on_any_number_of_lanes() {
     for (loss, c, optimum) in OPTIMA {
         for lanes in [1, 4] {
             let mut run = serial(Config { c, ..config(loss) }, golden(2, 4, false), lanes);
             train(&mut run, 2000);
             let (primal, dual) = (metric(&run, "train_objective"), metric(&run, "dual_objective"));
-            let place = format!("{loss:?} C {c} {lanes} lanes: {primal}, {dual} for {optimum}");
-            assert!((primal / optimum - 1.0).abs() < 5e-5, "{place}");
-            assert!(dual < primal * (1.0 + 1e-6) && dual > optimum * (1.0 - 1e-4), "{place}");
+            let context =
+                format!("{loss:?} C {c} {lanes} lanes: primal {primal}, dual {dual}, expected {optimum}");
+            assert!((primal / optimum - 1.0).abs() < 5e-5, "{context}");
+            assert!(dual < primal * (1.0 + 1e-6) && dual > optimum * (1.0 - 1e-4), "{context}");
         }
     }
 }
 
 #[test]
-fn features_of_any_units_reach_the_optimum_by_default() {
-    // By BFGS on the same in double precision, with an intercept that costs nothing.
+fn default_solver_converges_on_unscaled_features() {
+    // The reference value comes from BFGS in double precision, with an unpenalized intercept.
     for (classes, optimum) in [(2, Some(47.613_596_810)), (5, None)] {
         let mut run = serial(Config::default(), golden(classes, 2, false), 2);
         train(&mut run, 60);
@@ -82,12 +83,12 @@ fn features_of_any_units_reach_the_optimum_by_default() {
     }
     let error =
         Svm::new(&Config { solver: Solver::Newton, ..config(Loss::Hinge) }, &at(&golden(2, 1, false).shape));
-    assert!(error.expect_err("corners").to_string().contains("squared_hinge"));
+    assert!(error.expect_err("newton must reject the hinge").to_string().contains("squared_hinge"));
 }
 
-/// Five classes: each column is the solution of its own class against the others.
+/// With five classes, each column solves the binary problem of its class against the rest.
 #[test]
-fn columns_are_one_against_the_rest() {
+fn multiclass_columns_match_one_vs_rest_models() {
     let (rows, labels) = rows(200, 20, 5);
     let settings = || Config { c: 0.1, bias: Bias::Costly, ..config(Loss::SquaredHinge) };
     let mut run = serial(settings(), data(&rows, &labels, 5, 2, false), 1);
@@ -116,12 +117,15 @@ fn weights_are_the_combination_of_the_duals_and_the_dual_never_falls() {
             train(&mut run, 1);
             let mut exact = [0.0f64; 21];
             for (block, duals) in run.blocks().iter().zip(&run.locals) {
-                let (mut rows, labels) = Rows::new(block).expect("labelled");
+                let (mut rows, labels) = Rows::new(block).expect("labeled rows");
                 for (row, label) in labels.iter().enumerate() {
-                    let push = f64::from(duals.alphas[row]) * if *label == 1 { 1.0 } else { -1.0 };
+                    let coefficient = f64::from(duals.alphas[row]) * if *label == 1 { 1.0 } else { -1.0 };
                     let (columns, values) = rows.row(row);
-                    columns.iter().zip(values).for_each(|(c, v)| exact[*c as usize] += push * f64::from(*v));
-                    exact[20] += push;
+                    columns
+                        .iter()
+                        .zip(values)
+                        .for_each(|(c, v)| exact[*c as usize] += coefficient * f64::from(*v));
+                    exact[20] += coefficient;
                 }
             }
             for (weight, exact) in weights(&run).iter().zip(exact) {
@@ -135,7 +139,7 @@ fn weights_are_the_combination_of_the_duals_and_the_dual_never_falls() {
 }
 
 #[test]
-fn one_lane_is_a_plain_serial_loop() {
+fn one_lane_matches_serial_reference() {
     let mut run = serial(Config { c: 0.3, ..config(Loss::Hinge) }, golden(2, 3, false), 1);
     train(&mut run, 4);
     let blocks = golden(2, 3, false).blocks;
@@ -143,7 +147,7 @@ fn one_lane_is_a_plain_serial_loop() {
     let mut state: Vec<Vec<(f64, usize)>> = blocks.iter().map(|block| vec![(0.0, 0); block.rows()]).collect();
     for epoch in 0..4 {
         for at in dunlin::placement::block_order(3, 0, epoch, blocks.len()) {
-            let (mut rows, labels) = Rows::new(&blocks[at]).expect("labelled");
+            let (mut rows, labels) = Rows::new(&blocks[at]).expect("labeled rows");
             let due =
                 |row: &u32| (*row as usize + epoch).is_multiple_of(state[at][*row as usize].1.clamp(1, 8));
             let mut order: Vec<u32> = (0..labels.len() as u32).filter(due).collect();
@@ -155,22 +159,22 @@ fn one_lane_is_a_plain_serial_loop() {
                 let score: f64 = entries().map(|(c, v)| v * w[c]).sum();
                 let square: f64 = entries().map(|(_, v)| v * v).sum();
                 let (alpha, quiet) = &mut state[at][row as usize];
-                let most = f64::from(0.3f32);
-                let new = (*alpha - (sign * score - 1.0) / square).clamp(0.0, most);
-                let rests = new == *alpha && (new == 0.0 || new == most);
-                *quiet = if rests { *quiet + 1 } else { 0 };
+                let max_dual = f64::from(0.3f32);
+                let new = (*alpha - (sign * score - 1.0) / square).clamp(0.0, max_dual);
+                let stays_at_bound = new == *alpha && (new == 0.0 || new == max_dual);
+                *quiet = if stays_at_bound { *quiet + 1 } else { 0 };
                 entries().for_each(|(c, v)| w[c] += sign * (new - *alpha) * v);
                 *alpha = new;
             }
         }
     }
-    for (got, wanted) in weights(&run).iter().zip(&w) {
-        assert!((f64::from(*got) - wanted).abs() < 1e-5, "{got} for {wanted}");
+    for (got, expected) in weights(&run).iter().zip(&w) {
+        assert!((f64::from(*got) - expected).abs() < 1e-5, "got {got}, expected {expected}");
     }
 }
 
 #[test]
-fn instruction_levels_and_layouts_give_the_same_bits() {
+fn results_are_bitwise_identical_across_isas_and_layouts() {
     for classes in [2, 5] {
         let result = |isa: Isa, dense: bool| {
             let mut run =
@@ -189,7 +193,7 @@ fn instruction_levels_and_layouts_give_the_same_bits() {
 }
 
 #[test]
-fn degenerate_rows_do_no_harm() {
+fn degenerate_rows_give_finite_weights() {
     for classes in [2u32, 5] {
         let (mut rows, labels) = rows(60, 20, classes as usize);
         rows[3].fill(0.0);
@@ -212,20 +216,20 @@ fn degenerate_rows_do_no_harm() {
 }
 
 #[test]
-fn bad_settings_and_data_are_named() {
+fn invalid_settings_and_data_are_rejected() {
     let shape = golden(2, 1, false).shape;
-    let refuse = |config: Config, what: &str| {
-        let error = Svm::new(&config, &at(&shape)).expect_err("refused").to_string();
-        assert!(error.contains(what), "{error}");
+    let assert_rejected = |config: Config, fragment: &str| {
+        let error = Svm::new(&config, &at(&shape)).expect_err("must be rejected").to_string();
+        assert!(error.contains(fragment), "{error}");
     };
-    refuse(Config { c: 0.0, ..Config::default() }, "c = 0;");
-    refuse(Config { tolerance: 0.0, ..Config::default() }, "tolerance = 0;");
+    assert_rejected(Config { c: 0.0, ..Config::default() }, "c = 0;");
+    assert_rejected(Config { tolerance: 0.0, ..Config::default() }, "tolerance = 0;");
     let one = Shape { classes: vec![4], ..shape };
     assert!(Svm::new(&Config::default(), &at(&one)).expect_err("one class").to_string().contains("[4]"));
 }
 
 #[test]
-fn predictions_are_margins_and_test_measures_count() {
+fn predicted_margins_match_test_metrics() {
     for classes in [2, 5] {
         let mut run = serial(config(Loss::SquaredHinge), golden(classes, 2, false), 1);
         train(&mut run, 30);
@@ -241,7 +245,7 @@ fn predictions_are_margins_and_test_measures_count() {
             };
             correct += f64::from(u8::from(row > 0 && best == labels[row] as usize));
         };
-        run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("labelled");
+        run.algorithm.predict(&test.blocks[0], &run.params, &mut out).expect("labeled rows");
         let metrics = run.metrics(Some(&test));
         let accuracy = metrics.iter().find(|(name, _)| *name == "test_accuracy").expect("known").1;
         assert_eq!(accuracy, correct / 200.0);

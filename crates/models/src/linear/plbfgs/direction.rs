@@ -5,7 +5,7 @@
 
 use super::preconditioner::Preconditioner;
 use super::{HISTORY, Plbfgs, State, VECTORS, Vector, coefficients};
-use crate::linear::factor::{inner, shift};
+use crate::linear::cholesky::{axpy, inner};
 use crate::penalty::soft;
 use dunlin::Params;
 use dunlin_math::isa::{Kernel, run_at};
@@ -120,7 +120,7 @@ impl Kernel for TwoLoop<'_> {
             let curvature = inner(&step, change);
             if curvature > f64::MIN_POSITIVE {
                 let share = inner(&step, &direction) / curvature;
-                shift(&mut direction, -share, change);
+                axpy(&mut direction, -share, change);
                 pairs.push((step, change, curvature, share));
             }
         }
@@ -134,7 +134,7 @@ impl Kernel for TwoLoop<'_> {
         }
         for (step, change, curvature, share) in pairs.iter().rev() {
             let correction = share - inner(change, &direction) / curvature;
-            shift(&mut direction, correction, step);
+            axpy(&mut direction, correction, step);
         }
         direction
     }

@@ -12,9 +12,9 @@
 
 use super::{DENSE_BLOCK, FEATURES, GRADIENT, Loss, LossSums, MOMENTS, Plbfgs, State, TRIAL};
 use crate::kernel::Rows;
-use crate::linear::factor::{shift, start};
-use crate::linear::losses::{CrossEntropy, LogLoss, own_column};
-use crate::linear::pass::{Loss as _, TOGETHER, add_square, add_squares};
+use crate::linear::cholesky::{axpy, row_start};
+use crate::linear::losses::{CrossEntropy, LogLoss, positive_column};
+use crate::linear::pass::{Loss as _, ROW_BATCH, add_square, add_squares};
 use dunlin::{Block, Params, Sums, TableMut};
 use dunlin_math::isa::{Kernel, run_at};
 
@@ -60,8 +60,8 @@ impl RowLosses<'_> {
         if matches!(self.loss, Loss::Logistic | Loss::Softmax) {
             let groups = bytemuck::cast_slice_mut::<f64, [f64; 1]>(scores);
             let (loss, _) = match self.loss {
-                Loss::Logistic => LogLoss.judge(groups, outputs, class as usize),
-                _ => CrossEntropy.judge(groups, outputs, class as usize),
+                Loss::Logistic => LogLoss.evaluate(groups, outputs, class as usize),
+                _ => CrossEntropy.evaluate(groups, outputs, class as usize),
             };
             self.count(c, [loss; 3]);
             for (slope, curvature) in scores.iter_mut().zip(curvatures) {
@@ -71,7 +71,7 @@ impl RowLosses<'_> {
             return;
         }
         for (output, (score, curvature)) in scores.iter_mut().zip(curvatures).enumerate() {
-            let sign = if output == own_column(class, outputs) { 1.0 } else { -1.0 };
+            let sign = if output == positive_column(class, outputs) { 1.0 } else { -1.0 };
             let (slope, second) = self.add_margin(row * outputs + output, c, 1.0 - sign * *score);
             (*score, *curvature) = (-c * sign * slope, c * second.max(MIN_CURVATURE));
         }
@@ -150,14 +150,14 @@ impl Pass<'_> {
             entries.extend(
                 columns.iter().zip(values).map(|(column, value)| (*column as usize, f64::from(*value))),
             );
-            entries.extend(solver.objective.bias.is_there().then(|| (solver.inputs - 1, 1.0)));
+            entries.extend(solver.objective.bias.is_enabled().then(|| (solver.inputs - 1, 1.0)));
             scores.fill(0.0);
             for &(input, value) in &entries {
-                shift(scores, value, &trial.row(input)[..outputs]);
+                axpy(scores, value, &trial.row(input)[..outputs]);
             }
             self.losses.add(row, *class, c, scores, curvatures);
             for &(input, value) in &entries {
-                shift(&mut gradient.row_mut(input)[..outputs], value, scores);
+                axpy(&mut gradient.row_mut(input)[..outputs], value, scores);
             }
             if !self.losses.state.needs_curvature() {
                 continue;
@@ -165,8 +165,8 @@ impl Pass<'_> {
             in_block.clear();
             for &(input, value) in &entries {
                 let (first, second) = moments.row_mut(input).split_at_mut(outputs);
-                shift(first, value, curvatures);
-                shift(second, value * value, curvatures);
+                axpy(first, value, curvatures);
+                axpy(second, value * value, curvatures);
                 if let Some(position) = (features.row(input)[1] as usize).checked_sub(1) {
                     in_block.push((position, value));
                 }
@@ -184,13 +184,13 @@ struct OuterProducts<'a> {
     size: usize,
     pending: usize,
     values: Vec<f64>,
-    curvatures: Vec<[f64; TOGETHER]>,
+    curvatures: Vec<[f64; ROW_BATCH]>,
 }
 
 impl<'a> OuterProducts<'a> {
     fn new(table: TableMut<'a, f64>, solver: &Plbfgs) -> OuterProducts<'a> {
-        let (size, curvatures) = (solver.block, vec![[0.0; TOGETHER]; solver.outputs]);
-        OuterProducts { table, size, pending: 0, values: vec![0.0; TOGETHER * size], curvatures }
+        let (size, curvatures) = (solver.block, vec![[0.0; ROW_BATCH]; solver.outputs]);
+        OuterProducts { table, size, pending: 0, values: vec![0.0; ROW_BATCH * size], curvatures }
     }
 
     #[inline(always)]
@@ -198,7 +198,7 @@ impl<'a> OuterProducts<'a> {
         let is_sparse = 3 * entries.len() <= self.size;
         for (output, curvature) in curvatures.iter().enumerate() {
             let sums = self.table.row_mut(output);
-            sums[start(self.size)] += curvature;
+            sums[row_start(self.size)] += curvature;
             if is_sparse {
                 add_square(entries, *curvature, sums);
             } else {
@@ -212,7 +212,7 @@ impl<'a> OuterProducts<'a> {
             self.values[self.pending * self.size + position] = *value;
         }
         self.pending += 1;
-        if self.pending == TOGETHER {
+        if self.pending == ROW_BATCH {
             self.flush();
         }
     }

@@ -9,7 +9,7 @@
 //! is inverted by the Sherman-Morrison formula.
 
 use super::{DENSE_BLOCK, FEATURES, Loss, MOMENTS, Plbfgs, State, Vector, coefficients};
-use crate::linear::factor::{factorise, inner, shift, solve_one, start};
+use crate::linear::cholesky::{axpy, factorize, inner, row_start, solve_one};
 use dunlin::Params;
 
 /// The fraction of Σ h x² added to the diagonal. It exceeds the rounding error of centering, which keeps S positive definite.
@@ -19,7 +19,7 @@ impl Plbfgs {
     /// Centers the curvature sums of this epoch and stores them for the following steps.
     pub(super) fn refresh_preconditioner(&self, params: &mut Params) {
         let (moments, blocks) = (params.table::<f64>(MOMENTS), params.table::<f64>(DENSE_BLOCK));
-        let total = |output: usize| blocks.row(output)[start(self.block)];
+        let total = |output: usize| blocks.row(output)[row_start(self.block)];
         let means = self.collect(|input, output| moments.row(input)[output] / total(output));
         let scatter = self.collect(|input, output| {
             let (sum, square) = (moments.row(input)[output], moments.row(input)[self.outputs + output]);
@@ -29,9 +29,9 @@ impl Plbfgs {
         let mut blocks = params.table_mut::<f64>(DENSE_BLOCK);
         for (output, means) in means.chunks_exact(self.inputs).enumerate() {
             let mut sums = blocks.row(output).to_vec();
-            let total = sums[start(self.block)];
+            let total = sums[row_start(self.block)];
             for (row, input) in members.iter().enumerate() {
-                for (sum, other) in sums[start(row)..][..=row].iter_mut().zip(&members) {
+                for (sum, other) in sums[row_start(row)..][..=row].iter_mut().zip(&members) {
                     *sum -= total * means[*input] * means[*other];
                 }
             }
@@ -43,7 +43,7 @@ impl Plbfgs {
 
     /// Returns Σ h of an output at the last refresh.
     pub(super) fn total_curvature(&self, params: &Params, output: usize) -> f64 {
-        params.table::<f64>(DENSE_BLOCK).row(self.outputs + output)[start(self.block)]
+        params.table::<f64>(DENSE_BLOCK).row(self.outputs + output)[row_start(self.block)]
     }
 
     fn block_members(&self, params: &Params) -> Vec<usize> {
@@ -111,12 +111,12 @@ impl<'a> Preconditioner<'a> {
                     .for_each(|(value, coefficient)| *value = scale * coefficient);
             }
             let block = params.table::<f64>(DENSE_BLOCK).row(solver.outputs + output);
-            let mut triangle = Vec::with_capacity(start(members.len()));
+            let mut triangle = Vec::with_capacity(row_start(members.len()));
             for (count, (row, input)) in members.iter().enumerate() {
-                triangle.extend(members[..count].iter().map(|(column, _)| block[start(*row) + column]));
+                triangle.extend(members[..count].iter().map(|(column, _)| block[row_start(*row) + column]));
                 triangle.push(diagonal[*input]);
             }
-            factorise(&mut triangle, members.len());
+            factorize(&mut triangle, members.len());
             for (value, is_frozen) in diagonal.iter_mut().zip(frozen) {
                 *value = if *is_frozen { 0.0 } else { 1.0 / *value };
             }
@@ -133,7 +133,7 @@ impl<'a> Preconditioner<'a> {
         for (factor, part) in self.factors.iter().zip(vector.chunks_exact_mut(inputs)) {
             let (weights, intercept) = part.split_at_mut(penalized);
             if let [intercept] = intercept {
-                shift(weights, -*intercept, factor.means);
+                axpy(weights, -*intercept, factor.means);
                 factor.solve(&self.members, weights);
                 *intercept = *intercept / factor.total - inner(factor.means, weights);
             } else {
@@ -142,17 +142,17 @@ impl<'a> Preconditioner<'a> {
                 factor.solve(&self.members, weights);
                 let scale =
                     inner(factor.means, weights) / (1.0 / factor.total + inner(factor.means, &solved));
-                shift(weights, -scale, &solved);
+                axpy(weights, -scale, &solved);
             }
         }
         if objective.loss == Loss::Softmax {
             // Adding one vector to all classes changes only the penalty, which is lowest when they sum to zero.
             let mut sum = vec![0.0; inputs];
             for part in vector.chunks_exact(inputs) {
-                shift(&mut sum, 1.0, part);
+                axpy(&mut sum, 1.0, part);
             }
             for part in vector.chunks_exact_mut(inputs) {
-                shift(part, -1.0 / outputs as f64, &sum);
+                axpy(part, -1.0 / outputs as f64, &sum);
             }
         }
     }

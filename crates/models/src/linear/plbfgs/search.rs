@@ -5,7 +5,7 @@ use super::{
     DENSE_BLOCK, GRADIENT, HISTORY, LossSums, MOMENTS, Plbfgs, State, TRIAL, VECTORS, Vector, WEIGHTS,
     coefficients,
 };
-use crate::linear::search::least_of_parabola;
+use crate::linear::search::parabola_minimizer;
 use dunlin::{Error, Params, Result, Sums};
 
 /// A step must achieve this fraction of the decrease that the initial slope predicts.
@@ -26,7 +26,7 @@ impl Plbfgs {
     /// Takes the sums of a clock. Once they cover all rows, decides on the trial point and sets the next one.
     ///
     /// # Errors
-    /// [`Error::Diverged`] if the objective or its gradient is not finite at zero weights.
+    /// Returns [`Error::Diverged`] if the objective or its gradient is not finite at zero weights.
     pub(crate) fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let mut state = State::load(params);
         if state.is_initialized == 0.0 {
@@ -184,7 +184,7 @@ impl State {
         } else if self.too_short > 0.0 {
             (self.too_short * self.too_long).sqrt()
         } else {
-            let minimum = least_of_parabola([self.value, value], self.slope, self.step);
+            let minimum = parabola_minimizer([self.value, value], self.slope, self.step);
             minimum.unwrap_or(0.0).clamp(0.1 * self.step, 0.5 * self.step)
         };
     }

@@ -1,4 +1,5 @@
-//! Proximal gradient comes to the optimum of Newton's method, in lock-step and with stale reads.
+//! Tests that proximal gradient reaches the optimum of Newton's method, both synchronously and with stale
+//! reads.
 
 use super::*;
 use crate::logistic::{Config, Solver};
@@ -22,7 +23,7 @@ fn train(
     change: impl Fn(&mut Run),
 ) -> Outcome {
     let options = ReadOptions { blocks: lanes, ..ReadOptions::default() };
-    let source = Source::new(read(DATA, &options, None).expect("made up"), None);
+    let source = Source::new(read(DATA, &options, None).expect("synthetic data"), None);
     let mut run = Run { workers, lanes, eval_every: 20, ..crate::run("logistic", DATA).expect("known") };
     run.strategy = strategy.parse().expect("a strategy");
     run.settings = serde_json::to_value(set).expect("a value");
@@ -37,32 +38,32 @@ fn optimum(config: &Config) -> f64 {
     outcome.metrics["train_objective"]
 }
 
-/// Ends on the gap, which bounds the distance from the optimum.
-fn check(outcome: &Outcome, wanted: f64, tolerance: f64, place: &str) {
-    let excess = outcome.metrics["train_objective"] / wanted - 1.0;
+/// Checks that the run converged and that its gap bounds the distance from the optimum.
+fn check(outcome: &Outcome, expected: f64, tolerance: f64, context: &str) {
+    let excess = outcome.metrics["train_objective"] / expected - 1.0;
     let gap = outcome.metrics["relative_gap"];
-    let place = format!("{place}: {excess:e}, gap {gap:e} after {} epochs", outcome.epochs);
-    assert_eq!(outcome.reason, "converged", "{place}");
-    assert!(gap <= tolerance && excess <= gap + 3e-6 && excess > -3e-6, "{place}");
+    let context = format!("{context}: {excess:e}, gap {gap:e} after {} epochs", outcome.epochs);
+    assert_eq!(outcome.reason, "converged", "{context}");
+    assert!(gap <= tolerance && excess <= gap + 3e-6 && excess > -3e-6, "{context}");
 }
 
 #[test]
-fn in_lock_step_it_comes_to_the_optimum_of_newtons_method() {
+fn synchronous_strategies_match_newton_optimum() {
     for (penalty, c, bias) in [(Penalty::L2, 1.0, true), (Penalty::L1, 0.1, true), (Penalty::L1, 2.0, false)]
     {
         let (bias, solver) = (bias.into(), Solver::Proximal);
         let config = Config { penalty, c, bias, solver, tolerance: 1e-4, ..Config::default() };
-        let wanted = optimum(&config);
+        let expected = optimum(&config);
         for (strategy, lanes) in [("bsp", 1), ("bsp", 3), ("allreduce", 3)] {
             let outcome = train(&Cluster::Threads(1), strategy, [1, lanes], &config, |_| ());
-            check(&outcome, wanted, 1e-4, &format!("{penalty:?}, C {c}, {strategy}, {lanes} lanes"));
+            check(&outcome, expected, 1e-4, &format!("{penalty:?}, C {c}, {strategy}, {lanes} lanes"));
         }
     }
 }
 
-/// One of three simulated workers is five times slower, so that reads are as old as they may be.
+/// One of three simulated workers is five times slower, so reads reach the staleness bound.
 #[test]
-fn with_stale_reads_it_comes_to_the_optimum() {
+fn converges_with_stale_reads() {
     for (penalty, strategy, seed) in
         [(Penalty::L1, "ssp:2", 1), (Penalty::L2, "essp:2", 2), (Penalty::L1, "asp", 3)]
             .into_iter()
@@ -77,20 +78,25 @@ fn with_stale_reads_it_comes_to_the_optimum() {
         check(&outcome, optimum(&config), 1e-4, &format!("{penalty:?}, {strategy}, seed {seed}"));
         if strategy == "ssp:2" {
             let seen = outcome.report.staleness.values().flat_map(|table| table.keys()).max();
-            assert_eq!(seen, Some(&2), "reads are as old as they may be: {:?}", outcome.report.staleness);
+            assert_eq!(
+                seen,
+                Some(&2),
+                "reads must reach the staleness bound: {:?}",
+                outcome.report.staleness
+            );
         }
     }
 }
 
-/// One lane takes the steps of the textbook, 1 / L each, with an L that is a bound.
+/// One lane takes textbook proximal steps of size 1 / L, where L bounds the curvature.
 #[test]
-fn one_lane_is_a_plain_loop() {
+fn one_lane_matches_serial_reference() {
     let (points, labels) = rows(80, 12, 2);
     for (penalty, c) in [(Penalty::L1, 0.3), (Penalty::L2, 2.0)] {
         let config = Config { penalty, c, solver: Solver::Proximal, ..Config::default() };
         let mut run = Serial::<Logistic>::new(&config, data(&points, &labels, 2, 1, false), 1, 1, 3)
             .expect("valid settings");
-        let steep = 0.25 * c * proximal::greatest(&run.params, PRODUCTS, FIRST);
+        let lipschitz = 0.25 * c * proximal::greatest(&run.params, PRODUCTS, FIRST);
         let mut weights = [0.0f64; 12];
         for _ in 0..25 {
             run.epoch().expect("no divergence");
@@ -103,32 +109,35 @@ fn one_lane_is_a_plain_loop() {
                 pulls.iter_mut().zip(row).for_each(|(pull, x)| *pull += share * f64::from(*x));
             }
             for (weight, pull) in weights.iter_mut().zip(pulls) {
-                let free = *weight + pull / steep;
+                let free = *weight + pull / lipschitz;
                 *weight = match penalty {
-                    Penalty::L1 => soft(free, 1.0 / steep),
-                    Penalty::L2 => free / (1.0 + 1.0 / steep),
+                    Penalty::L1 => soft(free, 1.0 / lipschitz),
+                    Penalty::L2 => free / (1.0 + 1.0 / lipschitz),
                 };
             }
         }
         let found = run.params.table::<f32>(WEIGHTS).flat();
         assert!(weights.iter().any(|weight| *weight != 0.0));
-        for (own, weight) in found.iter().zip(&weights) {
-            assert!((f64::from(*own) - weight).abs() < 1e-5, "{penalty:?}: {own} for {weight}");
+        for (actual, weight) in found.iter().zip(&weights) {
+            assert!(
+                (f64::from(*actual) - weight).abs() < 1e-5,
+                "{penalty:?}: got {actual}, expected {weight}"
+            );
         }
     }
 }
 
 #[test]
-fn what_does_not_go_together_is_refused_in_words() {
-    let refused = |strategy: &str, solver: Solver| {
-        let source = Source::new(read(DATA, &ReadOptions::default(), None).expect("made up"), None);
+fn incompatible_solver_and_strategy_are_rejected() {
+    let error_message = |strategy: &str, solver: Solver| {
+        let source = Source::new(read(DATA, &ReadOptions::default(), None).expect("synthetic data"), None);
         let mut run = crate::run("logistic", DATA).expect("known");
         run.strategy = strategy.parse().expect("a strategy");
         run.settings = serde_json::to_value(Config { solver, ..Config::default() }).expect("a value");
-        crate::train(&Cluster::Threads(1), &run, &source).expect_err("refused").to_string()
+        crate::train(&Cluster::Threads(1), &run, &source).expect_err("must be rejected").to_string()
     };
-    assert!(refused("ssp:2", Solver::Newton).contains("newton and dual take no stale reads"));
-    assert!(refused("asp", Solver::Dual).contains("allowed: solver = proximal or auto"));
-    assert!(refused("scheduled", Solver::Proximal).contains("it goes by solver = coordinate or auto"));
-    assert!(refused("essp:1", Solver::Coordinate).contains("that of --strategy scheduled"));
+    assert!(error_message("ssp:2", Solver::Newton).contains("newton and dual do not support stale reads"));
+    assert!(error_message("asp", Solver::Dual).contains("allowed: solver = proximal or auto"));
+    assert!(error_message("scheduled", Solver::Proximal).contains("requires solver = coordinate or auto"));
+    assert!(error_message("essp:1", Solver::Coordinate).contains("requires --strategy scheduled"));
 }

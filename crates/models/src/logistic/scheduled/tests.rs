@@ -1,4 +1,4 @@
-//! Weight by weight comes to the optimum of the other solvers, on any number of workers to the same bits.
+//! Tests of scheduled coordinate descent against Newton's method and a serial reference.
 
 use super::*;
 use crate::logistic::{Config, Solver};
@@ -13,7 +13,7 @@ const DATA: &str = "synth:softmax?classes=2&n=400&columns=30";
 
 fn train(strategy: &str, [workers, lanes]: [usize; 2], set: &Config, change: impl Fn(&mut Run)) -> Outcome {
     let options = ReadOptions { blocks: lanes, ..ReadOptions::default() };
-    let source = Source::new(read(DATA, &options, None).expect("made up"), None);
+    let source = Source::new(read(DATA, &options, None).expect("synthetic data"), None);
     let mut run = Run { workers, lanes, ..crate::run("logistic", DATA).expect("known") };
     run.strategy = strategy.parse().expect("a strategy");
     run.settings = serde_json::to_value(set).expect("a value");
@@ -23,7 +23,7 @@ fn train(strategy: &str, [workers, lanes]: [usize; 2], set: &Config, change: imp
 }
 
 #[test]
-fn it_comes_to_the_optimum_of_newtons_method() {
+fn coordinate_descent_matches_newton_optimum() {
     for (penalty, c, bias) in [
         (Penalty::L2, 1.0, true),
         (Penalty::L2, 100.0, false),
@@ -32,22 +32,23 @@ fn it_comes_to_the_optimum_of_newtons_method() {
     ] {
         let config = Config { penalty, c, bias: bias.into(), tolerance: 1e-6, ..Config::default() };
         let newton = Config { solver: Solver::Newton, ..config.clone() };
-        let wanted = train("allreduce", [1, 1], &newton, |_| ()).metrics["train_objective"];
+        let expected = train("allreduce", [1, 1], &newton, |_| ()).metrics["train_objective"];
         for (strategy, lanes) in
             [("scheduled", 1), ("scheduled:dependency,want=8", 3), ("scheduled:workingset,want=8,depth=2", 2)]
         {
             let config = Config { tolerance: 1e-5, ..config.clone() };
             let outcome = train(strategy, [1, lanes], &config, |run| run.eval_every = 5);
             let (value, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
-            let excess = value / wanted - 1.0;
-            let place = format!("{penalty:?}, C {c}, {strategy}, {lanes} lanes: {excess:e}, gap {gap:e}");
-            assert_eq!(outcome.reason, "converged", "{place} after {} epochs", outcome.epochs);
-            assert!(excess < gap + 3e-6 && excess > -3e-6, "{place}");
+            let excess = value / expected - 1.0;
+            let context = format!("{penalty:?}, C {c}, {strategy}, {lanes} lanes: {excess:e}, gap {gap:e}");
+            assert_eq!(outcome.reason, "converged", "{context} after {} epochs", outcome.epochs);
+            assert!(excess < gap + 3e-6 && excess > -3e-6, "{context}");
         }
     }
 }
 
-/// The radius keeps every round of nearly independent weights from making the objective greater, from the first step.
+/// The trust radius keeps every round of nearly independent weights from increasing the objective, starting
+/// with the first.
 #[test]
 fn the_objective_never_rises() {
     for (c, want, lanes) in [(1.0, 8, 3), (1e4, 8, 2), (1e4, 1, 1)] {
@@ -66,12 +67,13 @@ fn the_objective_never_rises() {
     }
 }
 
-/// One lane, in turn: a loop over the weights with the rule of the module's text.
+/// Round-robin scheduling on one lane matches a simple loop over the weights that applies the documented
+/// update rule.
 #[test]
-fn one_lane_is_a_plain_loop() {
+fn one_lane_matches_serial_reference() {
     let options = ReadOptions { blocks: 1, ..ReadOptions::default() };
-    let data = read(DATA, &options, None).expect("made up");
-    let (mut rows, classes) = Rows::new(&data.blocks[0]).expect("labelled rows");
+    let data = read(DATA, &options, None).expect("synthetic data");
+    let (mut rows, classes) = Rows::new(&data.blocks[0]).expect("labeled rows");
     let width = data.shape.columns;
     let mut table = vec![vec![0.0f64; width]; classes.len()];
     for (row, values) in table.iter_mut().enumerate() {
@@ -85,9 +87,10 @@ fn one_lane_is_a_plain_loop() {
         for (values, sign) in table.iter().zip(&sign) {
             let score: f64 = values.iter().zip(&weights).map(|(x, w)| x * w).sum();
             slope -= sign * values[column] / (1.0 + (sign * score).exp());
-            let least = score.abs() - radii[column] * values[column].abs();
-            let bend = if least <= 0.0 { 0.25 } else { 1.0 / (2.0 + least.exp() + (-least).exp()) };
-            curvature += values[column] * values[column] * bend;
+            let min_score = score.abs() - radii[column] * values[column].abs();
+            let second_derivative =
+                if min_score <= 0.0 { 0.25 } else { 1.0 / (2.0 + min_score.exp() + (-min_score).exp()) };
+            curvature += values[column] * values[column] * second_derivative;
         }
         let step = -(slope + weights[column]) / (curvature + 1.0);
         let step = step.clamp(-radii[column], radii[column]);
@@ -103,19 +106,19 @@ fn one_lane_is_a_plain_loop() {
     };
     let config = Config { tolerance: 1e-9, ..Config::default() };
     let outcome = train("scheduled:roundrobin,want=5", [1, 1], &config, |run| run.stop.epochs = 3);
-    let (found, wanted) = (outcome.metrics["train_objective"], objective(&weights));
-    assert!((found / wanted - 1.0).abs() < 1e-5, "{found} for {wanted}");
+    let (found, expected) = (outcome.metrics["train_objective"], objective(&weights));
+    assert!((found / expected - 1.0).abs() < 1e-5, "got {found}, expected {expected}");
 }
 
 #[test]
-fn solvers_and_strategies_that_do_not_go_together_are_refused() {
-    let refused = |strategy: &str, solver: Solver| {
-        let source = Source::new(read(DATA, &ReadOptions::default(), None).expect("made up"), None);
+fn incompatible_solver_and_strategy_are_rejected() {
+    let error_message = |strategy: &str, solver: Solver| {
+        let source = Source::new(read(DATA, &ReadOptions::default(), None).expect("synthetic data"), None);
         let mut run = crate::run("logistic", DATA).expect("known");
         run.strategy = strategy.parse().expect("a strategy");
         run.settings["solver"] = json!(solver);
-        crate::train(&Cluster::Threads(1), &run, &source).expect_err("refused").to_string()
+        crate::train(&Cluster::Threads(1), &run, &source).expect_err("must be rejected").to_string()
     };
-    assert!(refused("scheduled", Solver::Newton).contains("goes by solver = coordinate or auto"));
-    assert!(refused("allreduce", Solver::Coordinate).contains("is that of --strategy scheduled"));
+    assert!(error_message("scheduled", Solver::Newton).contains("requires solver = coordinate or auto"));
+    assert!(error_message("allreduce", Solver::Coordinate).contains("requires --strategy scheduled"));
 }

@@ -1,4 +1,4 @@
-//! Tests of large C: no step may be lost in rounding.
+//! Tests that no dual step is lost to rounding when C is large.
 
 use super::*;
 use crate::ds_softmax::{self, DsSoftmax};
@@ -7,10 +7,15 @@ use crate::softmax::{self, Softmax};
 use dunlin::algorithm::serial::Serial;
 use dunlin::{Algorithm, Data};
 
-/// Residuals of ln p + a (p − p_old) = z − μ for every class, the own class by its complement, less their mean.
-fn spread(z: &[f32], old: &[f32], new: &[f32], a: f64, own: usize) -> f64 {
-    let residual = |k: usize| match k == own {
-        true => (-others(new, own)).ln_1p() - a * (others(new, own) - others(old, own)) - f64::from(z[k]),
+/// Returns the largest deviation of the residuals of ln p + a (p − p_old) = z − μ from their mean. The
+/// probability of class `label` is computed from its complement.
+fn max_residual(z: &[f32], old: &[f32], new: &[f32], a: f64, label: usize) -> f64 {
+    let residual = |k: usize| match k == label {
+        true => {
+            (-sum_of_others(new, label)).ln_1p()
+                - a * (sum_of_others(new, label) - sum_of_others(old, label))
+                - f64::from(z[k])
+        }
         false => f64::from(new[k]).ln() + a * (f64::from(new[k]) - f64::from(old[k])) - f64::from(z[k]),
     };
     let residuals: Vec<f64> = (0..z.len()).map(residual).collect();
@@ -29,10 +34,10 @@ fn steps_are_exact_at_any_curvature() {
             [0.0, 0.0, 30.0, 1.0, 2.0],
         ] {
             let (mut new, mut moves) = (vec![0.0f32; 5], vec![0.0f32; 5]);
-            let worth = solve(&z, &old, |_| a, Some(2), &mut new, &mut moves).expect("finite");
-            let off = spread(&z, &old, &new, a, 2);
+            let is_significant = solve(&z, &old, |_| a, Some(2), &mut new, &mut moves).expect("finite");
+            let off = max_residual(&z, &old, &new, a, 2);
             assert!(off < 1e-3, "a = {a:e}, z = {z:?}: off by {off}");
-            assert!(worth, "a = {a:e}, z = {z:?}");
+            assert!(is_significant, "a = {a:e}, z = {z:?}");
             let rest: f32 = moves.iter().sum();
             assert!(rest.abs() <= 1e-6 * moves[2].abs(), "moves add up to {rest}: {moves:?}");
             old.copy_from_slice(&new);
@@ -44,50 +49,58 @@ fn steps_are_exact_at_any_curvature() {
     }
 }
 
-/// Rows like raw pixels: ‖x‖² of thousands.
+/// Returns rows that resemble raw pixels, with ‖x‖² in the thousands.
 fn pixels(blocks: usize) -> Data {
     let (mut values, labels) = rows(120, 30, 4);
     values.iter_mut().flatten().for_each(|value| *value *= 16.0);
     data(&values, &labels, 4, blocks, false)
 }
 
-fn found<A: Algorithm>(run: &Serial<A>, name: &str) -> f64 {
-    run.metrics(None).into_iter().find(|(found, _)| *found == name).expect("told").1
+fn metric<A: Algorithm>(run: &Serial<A>, name: &str) -> f64 {
+    run.metrics(None).into_iter().find(|(key, _)| *key == name).expect("a known metric").1
 }
 
-/// Epochs until the gap is at most 10⁻², at most 3000. Gives the objective.
-fn solved<A: Algorithm>(mut run: Serial<A>, what: &str) -> f64 {
+/// Trains for at most 3,000 epochs, until the gap is at most 10⁻², and returns the objective.
+fn converged_objective<A: Algorithm>(mut run: Serial<A>, model: &str) -> f64 {
     for _ in 0..300 {
         (0..10).for_each(|_| run.epoch().expect("no divergence"));
-        if found(&run, "relative_gap") <= 1e-2 {
-            return found(&run, "train_objective");
+        if metric(&run, "relative_gap") <= 1e-2 {
+            return metric(&run, "train_objective");
         }
     }
-    panic!("{what}: a gap of {} after 3000 epochs", found(&run, "relative_gap"));
+    panic!("{model}: a gap of {} after 3000 epochs", metric(&run, "relative_gap"));
 }
 
 #[test]
-fn a_large_c_is_solved() {
+fn dual_ascent_converges_with_large_c() {
     for c in [1e3, 1e5, 1e9] {
         let config = softmax::Config { c, solver: softmax::Solver::Dual, ..Default::default() };
-        let soft = solved(Serial::<Softmax>::new(&config, pixels(1), 1, 1, 3).expect("valid"), "softmax");
+        let soft = converged_objective(
+            Serial::<Softmax>::new(&config, pixels(1), 1, 1, 3).expect("valid"),
+            "softmax",
+        );
         let config = ds_softmax::Config { c, solver: ds_softmax::Solver::Dual, ..Default::default() };
-        let split =
-            solved(Serial::<DsSoftmax>::new(&config, pixels(1), 1, 1, 3).expect("valid"), "ds-softmax");
+        let split = converged_objective(
+            Serial::<DsSoftmax>::new(&config, pixels(1), 1, 1, 3).expect("valid"),
+            "ds-softmax",
+        );
         // Both primal values are at most 1.02 times the optimum.
         assert!((soft / split - 1.0).abs() < 0.02, "c = {c:e}: {soft} and {split}");
-        assert!(split < 120.0 * c * 4f64.ln() / 100.0, "c = {c:e}: {split} is that of zero weights");
+        assert!(
+            split < 120.0 * c * 4f64.ln() / 100.0,
+            "c = {c:e}: objective {split} is too close to that of zero weights"
+        );
     }
 }
 
 #[test]
-fn lanes_move_from_zero_at_a_large_c() {
+fn dual_increases_on_several_lanes_with_large_c() {
     let config = softmax::Config { c: 1e6, solver: softmax::Solver::Dual, ..Default::default() };
     let mut run = Serial::<Softmax>::new(&config, pixels(3), 3, 1, 3).expect("valid");
     let mut before = 0.0;
     for epoch in 0..20 {
         run.epoch().expect("no divergence");
-        let dual = found(&run, "dual_objective");
+        let dual = metric(&run, "dual_objective");
         assert!(dual > before, "epoch {epoch}: {before} to {dual}");
         before = dual;
     }

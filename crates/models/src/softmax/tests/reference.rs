@@ -1,8 +1,8 @@
-//! Dual ascent against slow and plain forms of it.
+//! Tests of dual ascent against slow, straightforward reference implementations.
 
 use super::*;
 
-/// The dual subproblem by bisection on μ and on each ln p, in double precision.
+/// Solves the dual subproblem by bisection on μ and on each ln p, in double precision.
 fn slow_solve(scores: &[f32], old: &[f32], a: f64) -> Vec<f64> {
     let target: Vec<f64> = scores.iter().zip(old).map(|(z, p)| f64::from(*z) + a * f64::from(*p)).collect();
     let all = |mu: f64| -> Vec<f64> {
@@ -32,7 +32,7 @@ fn padded(values: &[f32], stride: usize) -> Vec<f32> {
 }
 
 #[test]
-fn the_dual_step_maximises_its_subproblem() {
+fn dual_step_maximizes_its_subproblem() {
     let seed = 11;
     let mut rng = stream(seed, "test", &[]);
     for case in 0..300 {
@@ -60,20 +60,28 @@ fn the_dual_step_maximises_its_subproblem() {
             };
             (0..classes).map(one).sum()
         };
-        // Classes that hardly matter may be off by their own probability.
+        // For classes with negligible probability, the error may be as large as the probability itself.
         let (got, best, start) =
             (value(&|k| f64::from(new[k])), value(&|k| exact[k]), value(&|k| f64::from(old[k])));
-        assert!(best - got < 1e-4 + 1e-4 * (best - start), "seed {seed} case {case} a {a}: {got} for {best}");
+        assert!(
+            best - got < 1e-4 + 1e-4 * (best - start),
+            "seed {seed} case {case} a {a}: got {got}, expected {best}"
+        );
         for k in 0..classes {
             let error = (f64::from(new[k]) - exact[k]).abs();
-            assert!(error < 1e-4, "seed {seed} case {case} a {a} class {k}: {} for {}", new[k], exact[k]);
+            assert!(
+                error < 1e-4,
+                "seed {seed} case {case} a {a} class {k}: got {}, expected {}",
+                new[k],
+                exact[k]
+            );
         }
         assert!(new[classes..].iter().all(|p| *p == 0.0), "padding stays zero");
     }
 }
 
 #[test]
-fn one_lane_is_a_plain_serial_loop() {
+fn one_lane_matches_serial_reference() {
     let config = Config { solver: Solver::Dual, bias: Bias::None, ..Config::default() };
     let mut run = serial(config, golden(3, false), 1);
     train(&mut run, 3);
@@ -83,7 +91,7 @@ fn one_lane_is_a_plain_serial_loop() {
     let mut duals: Vec<Vec<[f32; 8]>> = blocks
         .iter()
         .map(|block| {
-            let (_, labels) = Rows::new(block).expect("labelled");
+            let (_, labels) = Rows::new(block).expect("labeled rows");
             labels
                 .iter()
                 .map(|label| std::array::from_fn(|k| f32::from(u8::from(k == *label as usize))))
@@ -95,7 +103,7 @@ fn one_lane_is_a_plain_serial_loop() {
             let (block, duals) = (&blocks[at], &mut duals[at]);
             let mut order: Vec<u32> = (0..duals.len() as u32).collect();
             stream(3, "softmax order", &[u64::from(block.id), epoch]).shuffle(&mut order);
-            let (mut rows, _) = Rows::new(block).expect("labelled");
+            let (mut rows, _) = Rows::new(block).expect("labeled rows");
             for row in order {
                 let (columns, values) = rows.row(row as usize);
                 let square: f64 = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum();
@@ -124,7 +132,7 @@ fn one_lane_is_a_plain_serial_loop() {
 }
 
 #[test]
-fn instruction_levels_and_layouts_give_the_same_bits() {
+fn results_are_bitwise_identical_across_isas_and_layouts() {
     use Solver::{Dual, Lbfgs, Newton};
     let newton = [2, 3, 5, 10, 20].map(|classes| (classes, Newton));
     for (classes, solver) in

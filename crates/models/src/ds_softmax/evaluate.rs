@@ -1,0 +1,237 @@
+//! Evaluation by class block. Per-row statistics accumulate as blocks are visited, and are reduced to sums
+//! after the last one.
+
+use super::reserve::Reserve;
+use super::tile::Tile;
+use super::{DsSoftmax, Part};
+use crate::kernel::Rows;
+use crate::softmax::double;
+use dunlin::data::UNKNOWN;
+use dunlin::{Block, Params, Sums};
+use dunlin_math::isa::{Kernel, run_at};
+use dunlin_math::loops::{exp, greatest, ln, sum};
+use std::collections::BTreeMap;
+
+/// Number of statistics per row; see [`Visit::statistics`].
+pub(super) const FIELDS: usize = 6;
+
+const TOP: usize = 0;
+const REST: usize = 1;
+const BEST: usize = 2;
+const LABEL_MARGIN: usize = 3;
+const ENTROPY: usize = 4;
+const SHIFT: usize = 5;
+
+/// Returns the statistics of `rows` rows before any class is visited. The initial maximum margin is −10³⁰, so
+/// its term vanishes when the first class is added.
+pub(super) fn initial_statistics(rows: usize) -> Vec<f32> {
+    [-1e30, 0.0, 0.0, 0.0, 0.0, 0.0].repeat(rows)
+}
+
+/// Above this dual variable p, the single-precision rounding error is about a thousandth of 1 − p or more.
+const NEAR_ONE: f32 = 0.999_9;
+
+/// A chunk of 16 classes is skipped if its total deviation is below this value, which is less than the
+/// rounding error of the dual variables.
+const MIN_SHIFT: f32 = 1e-7;
+
+/// A kernel that adds the classes of one tile to the statistics of every row.
+pub(super) struct Visit<'a> {
+    pub(super) rows: Rows<'a>,
+    pub(super) labels: &'a [u32],
+    /// The weights of the classes to add.
+    pub(super) tile: &'a Tile,
+    /// The first class of the tile.
+    pub(super) first: usize,
+    /// Number of classes in the tile.
+    pub(super) classes: usize,
+    /// The row of the bias, if there is one.
+    pub(super) bias: Option<usize>,
+    /// The dual variables of these classes, if there are any.
+    pub(super) duals: Option<Duals<'a>>,
+    /// (rows, FIELDS): the maximum margin, Σ exp(margin − maximum) over the other classes, the best class,
+    /// the margin of the true class, −Σ â ln â, and Σ (a − â) margin.
+    pub(super) statistics: &'a mut [f32],
+}
+
+/// The dual variables of the resident classes. A row's variables may not sum to 1 over all classes, so the
+/// bound uses the normalized â_i = a_i / Σ_k a_ik.
+pub(super) struct Duals<'a> {
+    /// The variables in row-major order.
+    pub(super) values: &'a [f32],
+    /// Number of values per row.
+    pub(super) stride: usize,
+    /// The offset of the tile's first class within a row.
+    pub(super) start: usize,
+    /// The reserve and a zeroed accumulator for Σ_i (a_i − â_i) x_i, or `None` if all rows are already
+    /// normalized.
+    pub(super) excess: Option<(&'a Reserve, &'a mut Tile)>,
+}
+
+impl Kernel for Visit<'_> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(mut self) {
+        let mut margins = vec![0.0f32; self.tile.width];
+        let mut terms = vec![0.0f32; self.tile.width];
+        for (row, statistics) in self.statistics.chunks_exact_mut(FIELDS).enumerate() {
+            let next = self.rows.stored_columns(row + 1);
+            let (columns, values) = self.rows.row(row);
+            self.tile.dot(columns, values, self.bias, &mut margins);
+            self.tile.fetch(next);
+            if let Some(Duals { values: duals, stride, start, excess }) = &mut self.duals {
+                let row_duals = &duals[row * *stride..][..*stride];
+                let duals = &row_duals[*start..][..self.classes];
+                let correction = excess.as_ref().map_or(0.0, |(reserve, _)| reserve.correction(row));
+                let scale = 1.0 + correction;
+                for (term, a) in terms.iter_mut().zip(duals) {
+                    let a = scale * a;
+                    *term = -a * ln(a.max(1e-30));
+                }
+                let own = (self.labels[row] as usize).wrapping_sub(self.first);
+                if excess.is_none() && duals.get(own).is_some_and(|p| *p > NEAR_ONE) {
+                    terms[own] = double::label_entropy(row_duals, *start + own) as f32;
+                }
+                statistics[ENTROPY] += sum(&terms[..self.classes]);
+                if let Some((_, tile)) = excess {
+                    terms.fill(0.0);
+                    for (term, a) in terms.iter_mut().zip(duals) {
+                        *term = -correction * a;
+                    }
+                    let shift =
+                        terms.iter().zip(&margins).map(|(excess, margin)| excess * margin).sum::<f32>();
+                    statistics[SHIFT] += shift;
+                    for first in (0..tile.width).step_by(16) {
+                        let terms = &terms[first..tile.width.min(first + 16)];
+                        if terms.iter().map(|excess| excess.abs()).sum::<f32>() > MIN_SHIFT {
+                            tile.add(columns, values, self.bias, terms, first);
+                        }
+                    }
+                }
+            }
+            margins[self.classes..].fill(f32::NEG_INFINITY);
+            let top = greatest(&margins);
+            if let Some(own) =
+                margins[..self.classes].get((self.labels[row] as usize).wrapping_sub(self.first))
+            {
+                statistics[LABEL_MARGIN] = *own;
+            }
+            accumulate_margins(statistics, top, self.first, &margins, &mut terms);
+            terms[self.classes..].fill(0.0);
+        }
+    }
+}
+
+/// Adds the `margins` of the classes starting at `first` to a row's `statistics`. `top` is the largest of the
+/// margins, and `terms` is scratch space.
+#[inline(always)]
+fn accumulate_margins(statistics: &mut [f32], top: f32, first: usize, margins: &[f32], terms: &mut [f32]) {
+    let new_top = if top > statistics[TOP] { top } else { statistics[TOP] };
+    for (term, margin) in terms.iter_mut().zip(margins) {
+        *term = exp(margin - new_top);
+    }
+    // Leave out the maximum's own term, 1, so that much smaller terms are not lost to rounding.
+    if top > statistics[TOP] {
+        let position = margins.iter().position(|margin| *margin == top).unwrap_or(0);
+        statistics[BEST] = (first + position) as f32;
+        terms[position] = 0.0;
+        statistics[REST] = (1.0 + statistics[REST]) * exp(statistics[TOP] - new_top) + sum(terms);
+    } else {
+        statistics[REST] += sum(terms);
+    }
+    statistics[TOP] = new_top;
+}
+
+/// Reduces the statistics after the last class block. Adds the row counts, loss, entropy of the dual
+/// variables and per-class counts to `sums`.
+pub(super) fn finish(statistics: &[f32], labels: &[u32], is_test: bool, sums: &mut Sums) {
+    let (mut known, mut correct, mut loss) = (0usize, 0usize, 0.0f64);
+    let (mut entropy, mut shift) = (0.0f64, 0.0f64);
+    let mut counts: BTreeMap<u32, [f64; 3]> = BTreeMap::new();
+    for (statistics, label) in statistics.chunks_exact(FIELDS).zip(labels) {
+        // The margins are subtracted first, because their difference is exactly 0 if the true class is the
+        // best.
+        let log_rest = f64::from(statistics[REST]).ln_1p();
+        let best = statistics[BEST] as u32;
+        if *label != UNKNOWN {
+            known += 1;
+            loss += (f64::from(statistics[TOP]) - f64::from(statistics[LABEL_MARGIN])) + log_rest;
+            correct += usize::from(best == *label);
+        }
+        entropy += f64::from(statistics[ENTROPY]);
+        shift += f64::from(statistics[SHIFT]);
+        if is_test {
+            counts.entry(best).or_default()[usize::from(best != *label)] += 1.0;
+            if best != *label && *label != UNKNOWN {
+                counts.entry(*label).or_default()[2] += 1.0;
+            }
+        }
+    }
+    sums.add("rows", labels.len() as f64);
+    sums.add("known", known as f64);
+    sums.add("correct", correct as f64);
+    sums.add("loss", loss);
+    sums.add("entropy", entropy);
+    sums.add("shift", shift);
+    for (class, [hits, wrong, missed]) in counts {
+        sums.add_at("hits", class as usize, hits);
+        sums.add_at("wrong", class as usize, wrong);
+        sums.add_at("missed", class as usize, missed);
+    }
+}
+
+/// Returns the mean F1 = 2 p r / (p + r), with p = hits / (hits + wrong) and r = hits / (hits + missed), over
+/// the classes that occur in the labels or predictions. This matches scikit-learn's
+/// `f1_score(average="macro")`. Returns `None` if there are no such classes.
+pub(super) fn macro_f1(sums: &Sums, classes: usize) -> Option<f64> {
+    let f1 = |class: usize| {
+        let [hits, wrong, missed] = ["hits", "wrong", "missed"].map(|name| sums.get_at(name, class));
+        let (precision, recall) = (hits / (hits + wrong), hits / (hits + missed));
+        let f1 = if hits > 0.0 { 2.0 * precision * recall / (precision + recall) } else { 0.0 };
+        (hits + wrong + missed > 0.0).then_some(f1)
+    };
+    let scores: Vec<f64> = (0..classes).filter_map(f1).collect();
+    (!scores.is_empty()).then(|| scores.iter().sum::<f64>() / scores.len() as f64)
+}
+
+/// Number of classes evaluated together. Fewer would read every row more often, and more would overflow the
+/// fast caches.
+const CLASSES_PER_TILE: usize = 128;
+
+impl DsSoftmax {
+    /// Adds the resident classes `first..first + classes` to the statistics of the rows of `block`. Returns
+    /// ‖Σ_i (a_i − â_i) x_i‖² summed over these classes, which measures how far the dual variables are from
+    /// being normalized.
+    pub(super) fn evaluate_classes(
+        &self,
+        block: &Block,
+        params: &Params,
+        (first, classes): (usize, usize),
+        (part, reserve): (Option<&Part>, Option<&Reserve>),
+        statistics: &mut [f32],
+    ) -> f64 {
+        let mut square = 0.0;
+        for start in (first..first + classes).step_by(CLASSES_PER_TILE) {
+            let Some((rows, labels)) = Rows::new(block) else { return 0.0 };
+            let classes = CLASSES_PER_TILE.min(first + classes - start);
+            let tile = self.tile(params, start, classes);
+            let part = part.filter(|part| !part.duals.is_empty());
+            let mut shift_tile = reserve.map(|_| Tile::new(self.width(), classes));
+            let duals = part.map(|part| Duals {
+                values: &part.duals,
+                stride: part.classes,
+                start: start - first,
+                excess: reserve.zip(shift_tile.as_mut()),
+            });
+            let (bias, statistics) = (self.bias(), &mut *statistics);
+            run_at(
+                self.isa,
+                Visit { rows, labels, tile: &tile, first: start, classes, bias, duals, statistics },
+            );
+            let shift = shift_tile.as_ref().map(Tile::flat);
+            square += shift.map_or(0.0, |shift| crate::softmax::lbfgs::inner(self.isa, shift, shift));
+        }
+        square
+    }
+}

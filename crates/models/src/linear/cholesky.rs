@@ -1,0 +1,157 @@
+//! Cholesky factorization A = L Lᵀ of a symmetric matrix, stored as its packed lower triangle in row-major
+//! order.
+//!
+//! Like all kernels, this code uses plain loops. A closure passed to the standard library may be compiled
+//! without the caller's target features, which turns a fused multiply-add into a function call.
+
+/// The minimum pivot as a fraction of the diagonal entry. Smaller pivots are rounding error.
+const MIN_RELATIVE_PIVOT: f64 = 1e-12;
+
+/// Returns the offset of a row in a packed triangle.
+#[inline(always)]
+pub(crate) fn row_start(row: usize) -> usize {
+    row * (row + 1) / 2
+}
+
+/// Returns the dot product of two slices of equal length, using eight accumulators.
+#[inline(always)]
+pub(crate) fn inner(a: &[f64], b: &[f64]) -> f64 {
+    let (mut left, mut right) = (a.chunks_exact(8), b.chunks_exact(8));
+    let mut sums = [0.0f64; 8];
+    for (left, right) in (&mut left).zip(&mut right) {
+        for lane in 0..8 {
+            sums[lane] = left[lane].mul_add(right[lane], sums[lane]);
+        }
+    }
+    let rest = left.remainder().iter().zip(right.remainder()).map(|(a, b)| a * b).sum::<f64>();
+    sums.iter().sum::<f64>() + rest
+}
+
+/// Overwrites A, which has `size` rows, with its factor L.
+#[inline(always)]
+pub(crate) fn factorize(triangle: &mut [f64], size: usize) {
+    for row in 0..size {
+        let (above, current) = triangle.split_at_mut(row_start(row));
+        let current = &mut current[..=row];
+        for column in 0..row {
+            let other = &above[row_start(column)..][..=column];
+            current[column] = (current[column] - inner(&current[..column], &other[..column])) / other[column];
+        }
+        let pivot = current[row] - inner(&current[..row], &current[..row]);
+        current[row] = pivot.max(MIN_RELATIVE_PIVOT * current[row]).sqrt();
+    }
+}
+
+/// Estimates A over all data rows from the triangle of a sample and the exact diagonal. The result has the
+/// exact diagonal and `correlation_scale` times the sample's correlations. Directions that are missing from
+/// the sample thus keep part of the diagonal; steps along them would otherwise be too long.
+#[inline(always)]
+pub(crate) fn rescale_to_diagonal(triangle: &mut [f64], diagonal: &[f64], correlation_scale: f64) {
+    let mut scales = vec![0.0; diagonal.len()];
+    for (row, exact) in diagonal.iter().enumerate() {
+        let current = &mut triangle[row_start(row)..][..=row];
+        scales[row] = if current[row] > 0.0 { (exact / current[row]).sqrt() } else { 0.0 };
+        for (value, scale) in current.iter_mut().zip(&scales) {
+            *value *= correlation_scale * scales[row] * scale;
+        }
+        current[row] = *exact;
+    }
+}
+
+/// Eliminates the last variable from A = [[B, h], [hᵀ, β]]. B becomes the Schur complement B − h hᵀ / β, and
+/// the last row becomes h / β followed by β.
+#[inline(always)]
+pub(crate) fn eliminate_last(triangle: &mut [f64], size: usize) {
+    let (rest, last) = triangle.split_at_mut(row_start(size - 1));
+    let (means, weight) = last.split_at_mut(size - 1);
+    weight[0] = weight[0].max(f64::MIN_POSITIVE);
+    for row in 0..size - 1 {
+        let scaled = means[row];
+        means[row] /= weight[0];
+        for (value, mean) in rest[row_start(row)..][..=row].iter_mut().zip(&*means) {
+            *value = mean.mul_add(-scaled, *value);
+        }
+    }
+}
+
+/// Overwrites x with (L Lᵀ)⁻¹ x.
+#[inline(always)]
+pub(crate) fn solve_one(factor: &[f64], x: &mut [f64]) {
+    for row in 0..x.len() {
+        let factors = &factor[row_start(row)..][..=row];
+        x[row] = (x[row] - inner(&factors[..row], &x[..row])) / factors[row];
+    }
+    for row in (0..x.len()).rev() {
+        let factors = &factor[row_start(row)..][..=row];
+        let value = x[row] / factors[row];
+        x[row] = value;
+        for (earlier, factor) in x[..row].iter_mut().zip(factors) {
+            *earlier = factor.mul_add(-value, *earlier);
+        }
+    }
+}
+
+/// Overwrites X, of shape (rows of A, `stride`), with A⁻¹ X. `is_free` means that the last variable was removed
+/// by [`eliminate_last`].
+#[inline(always)]
+pub(crate) fn solve(factor: &[f64], is_free: bool, x: &mut [f64], stride: usize) {
+    if !is_free {
+        return solve_columns(factor, x, stride);
+    }
+    let (rest, last) = x.split_at_mut(x.len() - stride);
+    let size = rest.len() / stride;
+    let (factor, means) = factor.split_at(row_start(size));
+    for (row, mean) in rest.chunks_exact_mut(stride).zip(means) {
+        axpy(row, -mean, last);
+    }
+    solve_columns(factor, rest, stride);
+    for value in last.iter_mut() {
+        *value /= means[size];
+    }
+    for (row, mean) in rest.chunks_exact(stride).zip(means) {
+        axpy(last, -mean, row);
+    }
+}
+
+/// Computes to += scale × by.
+#[inline(always)]
+pub(crate) fn axpy(to: &mut [f64], scale: f64, by: &[f64]) {
+    for (to, by) in to.iter_mut().zip(by) {
+        *to = scale.mul_add(*by, *to);
+    }
+}
+
+/// Applies [`solve_one`] to every column of X.
+#[inline(always)]
+fn solve_columns(factor: &[f64], x: &mut [f64], stride: usize) {
+    if stride == 1 {
+        return solve_one(factor, x);
+    }
+    let size = x.len() / stride;
+    for row in 0..size {
+        let (above, current) = x.split_at_mut(row * stride);
+        let current = &mut current[..stride];
+        let factors = &factor[row_start(row)..][..=row];
+        for (other, factor) in above.chunks_exact(stride).zip(factors) {
+            for (current, other) in current.iter_mut().zip(other) {
+                *current = factor.mul_add(-other, *current);
+            }
+        }
+        for current in current {
+            *current /= factors[row];
+        }
+    }
+    for row in (0..size).rev() {
+        let (above, current) = x.split_at_mut(row * stride);
+        let current = &mut current[..stride];
+        let factors = &factor[row_start(row)..][..=row];
+        for current in current.iter_mut() {
+            *current /= factors[row];
+        }
+        for (other, factor) in above.chunks_exact_mut(stride).zip(factors) {
+            for (other, current) in other.iter_mut().zip(&*current) {
+                *other = factor.mul_add(-current, *other);
+            }
+        }
+    }
+}
