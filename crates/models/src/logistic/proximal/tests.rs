@@ -96,7 +96,7 @@ fn one_lane_matches_serial_reference() {
         let config = Config { penalty, c, solver: Solver::Proximal, ..Config::default() };
         let mut run = Serial::<Logistic>::new(&config, data(&points, &labels, 2, 1, false), 1, 1, 3)
             .expect("valid settings");
-        let lipschitz = 0.25 * c * proximal::greatest(&run.params, PRODUCTS, FIRST);
+        let lipschitz = 0.25 * c * proximal::greatest(&run.params, PRODUCTS, FIRST_POWER_CLOCK);
         let mut weights = [0.0f64; 12];
         for _ in 0..25 {
             run.epoch().expect("no divergence");
