@@ -4,42 +4,49 @@
 //! 1/(2n) ‖y − X w − b‖² + λ (ratio ‖w‖₁ + (1 − ratio)/2 ‖w‖²)
 //! ```
 //!
-//! Where rows have weights v_i, the first term is Σ v_i (y_i − x_i·w − b)² / 2 Σ v_i: means are weighted, and then a row is multiplied by
-//! √(n v_i / Σ v), its *root*, so that all that follows is the problem above.
+//! With sample weights v_i, the first term is Σ v_i (y_i − x_i·w − b)² / 2 Σ v_i. Columns are centered with
+//! weighted means, and each row is then multiplied by its *root weight* √(n v_i / Σ v), which reduces the
+//! problem to the unweighted one.
 //!
-//! With `standardise` the penalty is on the coefficients of the columns scaled to unit deviation (sparse columns are
-//! centred by a correction and stay sparse). The solution is found on a growing working set (Johnson and Guestrin 2015;
-//! Massias et al. 2018) whose small problem needs the columns' Gram matrix only (`lasso/small.rs`); it ends on the
-//! duality gap at the residual, over all columns. One lane has everything at hand (`lasso/single.rs`); with several, the
-//! rows are cut, and correlations and new parts of the Gram matrix are summed over the lanes (`lasso/lanes.rs`), or, where there
-//! are more columns than rows, the columns are, and lanes exchange those of the working set (`lasso/by_columns.rs`). Beside it
-//! stand coordinate descent, which `--strategy scheduled` chooses, cut either way (`lasso/scheduled.rs`), and `solver=proximal` for the
-//! parameter server and its stale reads ([`proximal`](crate::proximal)).
+//! With `standardise`, the penalty applies to the coefficients of columns scaled to unit variance. Sparse
+//! columns are centered implicitly, so they stay sparse.
 //!
-//! `solver=cg` (`lasso/cg.rs`) adds ridge, least squares, nonnegative coefficients and the selection of λ by cross-validation. It is
-//! available through [`crate::MODELS`], whose settings are a superset of [`Config`].
+//! The working-set solver (Johnson and Guestrin 2015; Massias et al. 2018) repeatedly solves a subproblem on
+//! a growing set of columns, using only their Gram matrix (`lasso/working_set.rs`). It stops on the duality
+//! gap over all columns. It has three variants:
+//!
+//! - A single lane holds all the data (`lasso/single.rs`).
+//! - Lanes partition the rows, and sum the correlations and new Gram matrix entries (`lasso/by_rows.rs`).
+//! - Lanes partition the columns, and exchange those that enter the working set (`lasso/by_columns.rs`). This
+//!   suits data with more columns than rows.
+//!
+//! `--strategy scheduled` selects coordinate descent, with either partitioning (`lasso/scheduled.rs`).
+//! `solver=proximal` tolerates the stale reads of the parameter server ([`proximal`](crate::proximal)).
+//!
+//! `solver=cg` (`lasso/cg.rs`) adds ridge, least squares, nonnegative coefficients and the selection of λ by
+//! cross-validation. It is available through [`crate::MODELS`], whose settings are a superset of [`Config`].
 
 mod by_columns;
+mod by_rows;
 mod cg;
 mod cholesky;
 mod columns;
 mod config;
 mod details;
+mod init;
 mod input;
 mod kernel;
-mod lanes;
 mod moments;
 mod outcome;
 pub mod problem;
+mod protocol;
 mod proximal;
 mod scheduled;
 mod settings;
 mod single;
-mod small;
-mod start;
 #[cfg(test)]
 mod tests;
-mod turn;
+mod working_set;
 
 use crate::linear::{is_near, per_row};
 use crate::proximal::{POWER, Published, VECTORS, delay};
@@ -52,43 +59,45 @@ use dunlin::placement::share;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
-use input::{Held, targets};
+use input::{PreparedBlock, targets};
 use outcome::Solved;
+use protocol::{Clock, RoundState};
 use serde::{Deserialize, Serialize};
 use settings::LassoSettings;
 use single::Progress;
 use std::ops::Range;
 use std::sync::OnceLock;
-use turn::{Clock, Turn};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Lasso, LassoSettings>();
 
-/// Number of the table of coefficients, for columns as they are in the data: (columns, 1).
+/// The index of the coefficient table, (columns, 1). Coefficients apply to the unscaled columns.
 pub const COEFFICIENTS: usize = 0;
-/// Number of the table of the intercept: (1, 1).
+/// The index of the intercept table, (1, 1).
 pub const INTERCEPT: usize = 1;
-/// Number of the table of the path: (λs, λ · non-zeros · objective · relative gap).
+/// The index of the path table. It has one row per λ: λ, the number of nonzeros, the objective and the
+/// relative gap.
 pub const PATH: usize = 2;
-/// Σ x, Σ (x − centre)² and Σ x (y − mean y) of each column.
+/// Σ x, Σ (x − center)² and Σ x (y − mean y) of each column.
 const SQUARES: usize = 3;
-/// [`TARGET_SUM`] to [`JUDGED`], and what lanes sum up.
+/// Scalar state, indexed by [`TARGET_SUM`] through [`RESIDUAL`].
 const STATE: usize = 4;
 /// x̃ᵀ r of each column, summed over lanes.
 const CORRELATIONS: usize = 5;
 /// New rows of the Gram matrix, summed over lanes.
 const PRODUCTS: usize = 6;
-/// The residual without its shift, its shift, and its sum, of scheduled lanes that have some columns each; else one zero.
+/// For scheduled updates partitioned by columns: the unshifted residual, its shift and its sum. Otherwise a
+/// single zero.
 const RESIDUALS: usize = 7;
 
 const TARGET_SUM: usize = 0;
 const BLOCKS: usize = 1;
 const LAMBDA: usize = 2;
-/// λs that are solved.
+/// The number of λs solved so far.
 const SOLVED: usize = 3;
-/// 1 once the gap is known.
-const JUDGED: usize = 4;
-/// ‖r‖² and yᵀr over lanes.
+/// 1 once the duality gap has been computed.
+const HAS_GAP: usize = 4;
+/// ‖r‖², followed by yᵀr, both summed over lanes.
 const RESIDUAL: usize = 5;
 const FIELDS: usize = 7;
 
@@ -100,13 +109,13 @@ pub struct Lasso {
     solver: Solver,
     rows: usize,
     width: usize,
-    /// Of all rows.
+    /// The mean sample weight over all rows.
     mean_weight: f64,
     isa: Isa,
-    /// Of `solver=proximal`: clocks that the coefficients behind a step may be old.
+    /// For `solver=proximal`: the maximum staleness of the coefficients, in clocks.
     delay: u64,
     strategy: StrategyKind,
-    /// The number of lanes, if each has some columns of all rows.
+    /// The number of lanes, if the data is partitioned by columns.
     by_columns: Option<usize>,
     /// The settings of the conjugate gradient solver, if it replaces `solver`.
     cg: Option<LassoSettings>,
@@ -116,47 +125,50 @@ pub struct Lasso {
     selected: OnceLock<[f64; 2]>,
 }
 
-/// What is kept for a block.
+/// The solver state of one block.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Local {
     progress: Progress,
-    rows: Turn<lanes::ByRows>,
-    columns: Turn<by_columns::ByColumns>,
+    rows: RoundState<by_rows::ByRows>,
+    columns: RoundState<by_columns::ByColumns>,
     residual: scheduled::Residual,
     published: Published,
-    /// Made again after a checkpoint.
+    /// Rebuilt after restoring a checkpoint.
     #[serde(skip)]
-    held: Option<Held>,
+    prepared: Option<PreparedBlock>,
 }
 
 impl Lasso {
     fn from_config(config: &Config, at: &TrainingContext) -> Result<Lasso> {
         let &TrainingContext { shape, strategy, staleness, .. } = at;
-        let refuse = |text: &str| Err(Error::Usage(format!("lasso: {text}")));
+        let reject = |text: &str| Err(Error::Usage(format!("lasso: {text}")));
         if shape.kind != Kind::Labelled {
             let kind = shape.kind;
-            return refuse(&format!("data of kind {kind:?}; needed: rows with a target each (Labelled)"));
+            return reject(&format!(
+                "expected labeled rows with a target each, but the data is of kind {kind:?}"
+            ));
         }
         config.check()?;
-        let word = strategy.word();
-        let is_lock_step = matches!(strategy, StrategyKind::AllReduce | StrategyKind::Scheduled);
+        let strategy_name = strategy.word();
+        let is_synchronous = matches!(strategy, StrategyKind::AllReduce | StrategyKind::Scheduled);
         let solver = match config.solver {
-            Solver::Auto if is_lock_step => Solver::WorkingSet,
+            Solver::Auto if is_synchronous => Solver::WorkingSet,
             Solver::Auto => Solver::Proximal,
-            Solver::WorkingSet if !is_lock_step => {
-                return refuse(&format!(
-                    "--strategy {word}: solver = workingset needs what all lanes found; allowed: proximal or auto"
+            Solver::WorkingSet if !is_synchronous => {
+                return reject(&format!(
+                    "solver = workingset needs synchronous sums, which --strategy {strategy_name} does not \
+                     provide; use solver = proximal or auto"
                 ));
             }
             Solver::Proximal if strategy == StrategyKind::Scheduled => {
-                return refuse(&format!(
-                    "--strategy {word}: it goes by its own rule; leave solver = proximal away"
+                return reject(&format!(
+                    "--strategy {strategy_name} uses coordinate descent; remove solver = proximal"
                 ));
             }
             solver => solver,
         };
         if solver == Solver::Proximal && config.path > 1 {
-            return refuse(&format!("path = {} with solver = proximal; allowed: 1", config.path));
+            return reject(&format!("path = {} with solver = proximal; allowed: 1", config.path));
         }
         Ok(Lasso {
             config: config.clone(),
@@ -167,7 +179,7 @@ impl Lasso {
             isa: isa::level(),
             delay: delay(staleness),
             strategy,
-            by_columns: lanes_of_columns(config, solver, at)?,
+            by_columns: column_lanes(config, solver, at)?,
             cg: None,
             selector: None,
             selected: OnceLock::new(),
@@ -186,10 +198,10 @@ impl Lasso {
 
     fn plan(&self) -> Plan {
         let table = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64);
-        let (new, most) = match (self.solver, self.by_columns) {
+        let (new, max_columns) = match (self.solver, self.by_columns) {
             (Solver::Proximal, _) => (self.width, VECTORS),
             (_, Some(lanes)) => (by_columns::slots(lanes), self.rows),
-            _ => lanes::sizes(self.width),
+            _ => by_rows::sizes(self.width),
         };
         let correlations = self.by_columns.map_or(self.width, |lanes| new + lanes);
         let element = if self.by_columns.is_some() { Type::F32 } else { Type::F64 };
@@ -200,14 +212,14 @@ impl Lasso {
             table("squares", self.width, 3).working(),
             table("lasso_state", 1, FIELDS).axis(Axis::Whole).working(),
             table("correlations", correlations, 1).working(),
-            table("products", new, most).axis(Axis::Whole).working().element(element),
+            table("products", new, max_columns).axis(Axis::Whole).working().element(element),
             table("residual", 1, 1).axis(Axis::Whole).working(),
         ];
         if let Some(cg) = self.cg() {
             return cg.plan(tables);
         }
         if self.schedules_columns() {
-            tables[SQUARES] = table("squares", self.width, scheduled::by_columns::KNOWN).working();
+            tables[SQUARES] = table("squares", self.width, scheduled::by_columns::COLUMN_STATS).working();
             tables[CORRELATIONS] = table("correlations", 1, 1).working();
             tables[PRODUCTS] = table("products", 1, 1).axis(Axis::Whole).working();
             tables[RESIDUALS] = table("residual", self.rows + 2, 1).axis(Axis::Whole).working();
@@ -217,45 +229,48 @@ impl Lasso {
         Plan { cut, rounds, ..Plan::new(tables) }
     }
 
-    /// The columns that are at hand in `lane`.
+    /// Returns the range of columns that `lane` holds.
     fn own(&self, lane: usize) -> Range<usize> {
         self.by_columns.map_or(0..self.width, |lanes| share(self.width, lanes, lane))
     }
 
-    /// True if `lane` speaks for the targets of its rows: one does where all lanes have all rows.
+    /// Returns whether `lane` contributes to sums over the targets. If every lane has all rows, only lane 0
+    /// does.
     fn counts(&self, lane: usize) -> bool {
         lane == 0 || self.by_columns.is_none()
     }
 
-    /// True if each lane has some columns of all rows, and they are updated as a scheduler says.
+    /// Returns whether the run uses scheduled updates on data partitioned by columns.
     fn schedules_columns(&self) -> bool {
         self.by_columns.is_some() && self.strategy == StrategyKind::Scheduled
     }
 }
 
-/// The number of lanes, if each is to have some columns of all rows.
+/// Returns the number of lanes if the data is to be partitioned by columns.
 ///
 /// # Errors
-/// [`Error::Usage`] if the settings ask for columns where that cannot be.
-fn lanes_of_columns(config: &Config, solver: Solver, at: &TrainingContext) -> Result<Option<usize>> {
+/// Returns [`Error::Usage`] if `cut = columns` is requested but not supported for this run.
+fn column_lanes(config: &Config, solver: Solver, at: &TrainingContext) -> Result<Option<usize>> {
     let &TrainingContext {
         shape: Shape { rows, columns, total_weight, .. }, strategy, lanes, at_hand, ..
     } = at;
-    let can =
+    let is_supported =
         solver == Solver::WorkingSet && matches!(strategy, StrategyKind::AllReduce | StrategyKind::Scheduled);
-    let refuse = |text: &str| Err(Error::Usage(format!("lasso: cut = columns: {text}")));
+    let reject = |text: &str| Err(Error::Usage(format!("lasso: cut = columns: {text}")));
     let is_wide = match config.cut {
         Cut::Rows => false,
-        Cut::Columns if !can => {
-            return refuse("needs --strategy allreduce or scheduled, and solver = workingset or auto");
+        Cut::Columns if !is_supported => {
+            return reject("needs --strategy allreduce or scheduled, and solver = workingset or auto");
         }
-        Cut::Columns if *total_weight > 0.0 => return refuse("the rows have weights; leave it away"),
-        Cut::Columns if !at_hand => return refuse("needs all rows in memory; leave --memory away"),
+        Cut::Columns if *total_weight > 0.0 => {
+            return reject("sample weights are not supported; use cut = rows");
+        }
+        Cut::Columns if !at_hand => return reject("needs all rows in memory; remove --memory"),
         Cut::Columns if lanes > *columns => {
-            return refuse(&format!("{columns} columns for {lanes} lanes; give fewer --lanes"));
+            return reject(&format!("{columns} columns for {lanes} lanes; use fewer --lanes"));
         }
         Cut::Columns => true,
-        Cut::Auto if can && strategy == StrategyKind::AllReduce => {
+        Cut::Auto if is_supported && strategy == StrategyKind::AllReduce => {
             at_hand && columns > rows && *total_weight == 0.0
         }
         Cut::Auto => false,
@@ -292,8 +307,8 @@ impl Algorithm for Lasso {
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
         let mut local = local.unwrap_or_default();
         match unit.epoch {
-            0 => self.sum_up(unit, params)?,
-            1 => self.square_up(unit, params)?,
+            0 => self.add_sums(unit, params)?,
+            1 => self.add_squares(unit, params)?,
             _ => proximal::begin(self, unit, params, &mut local)?,
         }
         Ok(local)
@@ -307,23 +322,24 @@ impl Algorithm for Lasso {
         if local.progress.is_done() {
             return Ok(());
         }
-        if local.held.is_none() {
-            // One lane with all of the data goes over the rows, and needs the columns of its working set alone.
+        if local.prepared.is_none() {
+            // A single lane computes correlations row by row, so it only needs to transpose the columns of
+            // its working set.
             let is_alone = unit.lanes == 1 && self.solver == Solver::WorkingSet;
-            let columns = if is_alone { Columns::none_yet } else { Columns::new };
-            local.held = Some(self.hold(unit.block, params, self.own(unit.lane), columns)?);
+            let columns = if is_alone { Columns::lazy } else { Columns::new };
+            local.prepared = Some(self.prepare_block(unit.block, params, self.own(unit.lane), columns)?);
         }
         if self.solver == Solver::Proximal {
-            proximal::take(self, unit, params, local);
+            proximal::step(self, unit, params, local);
             return Ok(());
         }
-        let Local { progress, rows, columns, held: Some(held), .. } = local else { return Ok(()) };
+        let Local { progress, rows, columns, prepared: Some(prepared), .. } = local else { return Ok(()) };
         if unit.lanes > 1 {
-            let clock = Clock { model: self, unit, params, progress, held, sums };
-            return if self.by_columns.is_some() { columns.take(clock) } else { rows.take(clock) };
+            let clock = Clock { model: self, unit, params, progress, prepared, sums };
+            return if self.by_columns.is_some() { columns.step(clock) } else { rows.step(clock) };
         }
         let mut found = Vec::new();
-        single::advance(&self.resolved_config(), self.isa, unit.block, held, progress, |at, solved| {
+        single::advance(&self.resolved_config(), self.isa, unit.block, prepared, progress, |at, solved| {
             found.push((at, solved))
         })?;
         self.write(params, progress, &found);
@@ -378,7 +394,7 @@ impl Algorithm for Lasso {
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         if !matches!(block.contents, Contents::Dense(_) | Contents::Sparse(_)) {
-            return Err(Error::Data(format!("lasso: block {} holds no rows of features", block.id)));
+            return Err(Error::Data(format!("lasso: block {} contains no feature rows", block.id)));
         }
         for (row, value) in self.predictions(block, params).into_iter().enumerate() {
             out(row, &[value as f32]);
@@ -386,11 +402,12 @@ impl Algorithm for Lasso {
         Ok(())
     }
 
-    /// `coefficients.tsv`: the intercept and every coefficient that is not zero; `path.tsv`, if there is a path.
+    /// Writes `coefficients.tsv` with the intercept and the nonzero coefficients, and `path.tsv` if there are
+    /// several λs.
     fn readable(&self, shape: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        out("coefficients.tsv", self.coefficients_in_text(shape, names, params));
+        out("coefficients.tsv", self.coefficients_tsv(shape, names, params));
         if self.config.path > 1 {
-            out("path.tsv", self.path_in_text(params));
+            out("path.tsv", self.path_tsv(params));
         }
     }
 }

@@ -1,22 +1,25 @@
-//! Several lanes, cut by columns: for more columns than rows. A lane has its columns over all rows, and the residual.
+//! The working-set solver on data partitioned by columns, for more columns than rows. Each lane holds its
+//! columns over all rows, and the residual.
 //!
-//! Two clocks a round. In one, every lane solves the small problem of the working set, works out the residual r and
-//! x̃ᵀ r of its own columns, and says how great the greatest is. In the next, all judge the same gap, and every lane gives
-//! those of its columns that violate most, as they are in the data: a column goes over the wire once, when it enters
-//! the working set. From then on all lanes have it, so that its products with the others, the small problem and the residual
-//! are the same everywhere, to the same bits, and need no reduction. What a round sends is n numbers for each new column,
-//! one a lane, and the coefficients that changed: nothing that grows with the columns of the data.
+//! A round takes two clocks. In the first, every lane solves the subproblem, computes the residual r and x̃ᵀ
+//! r for its own columns, and publishes the largest magnitude. In the second, all lanes compute the same
+//! duality gap, and each publishes the raw values of its columns that most violate the optimality conditions.
+//! A column is thus sent once, when it enters the working set. Every lane then has it, so the Gram matrix,
+//! the subproblem and the residual are bitwise identical everywhere and need no reduction. A round sends n
+//! values per new column, one value per lane and the changed coefficients, regardless of the total number of
+//! columns.
 //!
-//! Why not each lane on its own columns, the changes of the residual summed: lanes that do not know each other's columns
-//! must damp their steps by their number, and where columns of two lanes are nearly alike the rate is that of the angle between
-//! their spans, thousands of rounds for what the Gram matrix of the whole working set settles in ten.
+//! The alternative is for each lane to optimize its own columns and sum the changes to the residual. That
+//! requires dividing the step by the number of lanes. If two lanes hold nearly collinear columns, the rate of
+//! convergence then depends on the angle between their spans, and thousands of rounds are needed instead of
+//! about ten.
 
 use super::columns::Residual;
 use super::input::gather;
-use super::kernel::{Matrix, VECTOR, exact_pairs, mixed, pairs, plus};
+use super::kernel::{Matrix, VECTOR, axpy, dot_f64, exact_pairs, pairs};
 use super::problem::Scale;
-use super::single::{Progress, Round, greatest_beyond};
-use super::turn::{Clock, Form};
+use super::protocol::{Clock, Partitioning};
+use super::single::{Progress, Round, max_outside_set};
 use super::{CORRELATIONS, PRODUCTS};
 use crate::penalty::Penalty;
 use dunlin::placement::share;
@@ -24,53 +27,56 @@ use dunlin::{Params, Result, Sums, Unit};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 use serde::{Deserialize, Serialize};
 
-/// New columns in a round, at least one a lane.
-const MOST_NEW: usize = 128;
-/// Lanes that took the new columns in.
-const TAKEN: &str = "taken";
-/// Columns in the working set.
-const MOST_COLUMNS: usize = 4096;
+/// The maximum number of new columns per round, unless there are more lanes than this.
+const MAX_NEW_COLUMNS: usize = 128;
+/// The sum that counts the lanes that have received the new columns.
+const RECEIVED: &str = "taken";
+/// The maximum size of the working set.
+const MAX_COLUMNS: usize = 4096;
 
-/// New columns in a round of `lanes` lanes. The table of correlations has their numbers + 1, then what each lane says; the
-/// table of products has their values.
+/// Returns the number of slots for new columns per round.
+///
+/// The correlation table holds each slot's column index + 1, followed by each lane's largest correlation. The
+/// product table holds the column values.
 pub(super) fn slots(lanes: usize) -> usize {
-    MOST_NEW.max(lanes)
+    MAX_NEW_COLUMNS.max(lanes)
 }
 
-/// What a lane keeps from clock to clock.
+/// The state that a lane keeps between clocks.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ByColumns {
-    set: Set,
-    /// c of the own columns, and of the working set.
+    set: SetColumns,
+    /// The correlations of this lane's columns. `correlations` has those of the working set.
     own: Vec<f64>,
     correlations: Vec<f64>,
-    /// r.
+    /// The residual r.
     residual: Vec<f64>,
-    /// r at the coefficients that are on the table; none before the first.
-    shown: Option<Vec<f64>>,
+    /// The residual at the published coefficients; `None` until some are published.
+    published_residual: Option<Vec<f64>>,
 }
 
 /// The columns of the working set.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Set {
-    /// As in the data.
+struct SetColumns {
+    /// The raw values of each column.
     values: Vec<Vec<f32>>,
-    /// Centred and scaled, one after another in whole vectors; made again after a checkpoint.
+    /// The centered and scaled columns, concatenated and padded to whole vectors. Rebuilt after restoring a
+    /// checkpoint.
     #[serde(skip)]
     scaled: Vec<f32>,
 }
 
-impl Set {
+impl SetColumns {
     fn stride(&self) -> usize {
         self.values.first().map_or(0, |column| column.len().next_multiple_of(VECTOR))
     }
 
-    /// Takes new columns in, and gives all products that `progress` lacks.
+    /// Scales the new columns and fills in the missing Gram matrix entries of `progress`.
     fn complete(&mut self, isa: Isa, scales: &[Scale], progress: &mut Progress) {
-        let (stride, small) = (self.stride(), &mut progress.small);
-        self.scaled.resize(self.scaled.len().min(small.known * stride), 0.0);
-        let there = self.scaled.len() / stride.max(1);
-        for (column, Scale { centre, factor }) in self.values.iter().zip(scales).skip(there) {
+        let (stride, working_set) = (self.stride(), &mut progress.working_set);
+        self.scaled.resize(self.scaled.len().min(working_set.known * stride), 0.0);
+        let scaled_count = self.scaled.len() / stride.max(1);
+        for (column, Scale { centre, factor }) in self.values.iter().zip(scales).skip(scaled_count) {
             let end = self.scaled.len() + stride;
             self.scaled.extend(column.iter().map(|value| ((f64::from(*value) - centre) * factor) as f32));
             self.scaled.resize(end, 0.0);
@@ -78,26 +84,26 @@ impl Set {
         let matrix = Matrix { values: &self.scaled, stride };
         let which: Vec<u32> = (0..self.values.len() as u32).collect();
         let rows = self.values.first().map_or(1, Vec::len) as f64;
-        let (first, exact) = (small.known, small.is_exact());
-        let set = |i: usize, j: usize, product: f64| small.set(i, j, product / rows);
+        let (first, exact) = (working_set.known, working_set.is_exact());
+        let set = |i: usize, j: usize, product: f64| working_set.set(i, j, product / rows);
         match exact {
             true => exact_pairs(isa, matrix, &which, first, set),
             false => pairs(isa, matrix, &which, first, set),
         }
-        small.known = which.len();
+        working_set.known = which.len();
     }
 
-    /// `target` − Σ w x̃, from the values of the data.
+    /// Returns `target` − Σ w x̃, computed from the raw values.
     fn residual(&self, isa: Isa, scales: &[Scale], weights: &[f64], target: &[f64]) -> Vec<f64> {
         let factors: Vec<f64> =
             weights.iter().zip(scales).map(|(weight, scale)| weight * scale.factor).collect();
         let shift: f64 = factors.iter().zip(scales).map(|(factor, scale)| factor * scale.centre).sum();
-        let mut left: Vec<f64> = target.iter().map(|target| target + shift).collect();
-        run_at(isa, Subtract { columns: &self.values, factors: &factors, from: &mut left });
-        left
+        let mut residual: Vec<f64> = target.iter().map(|target| target + shift).collect();
+        run_at(isa, Subtract { columns: &self.values, factors: &factors, from: &mut residual });
+        residual
     }
 
-    /// x̃ᵀ r / n.
+    /// Returns x̃ᵀ r / n for each column.
     fn correlations(&self, isa: Isa, scales: &[Scale], residual: &[f64]) -> Vec<f64> {
         let (sum, rows) = (residual.iter().sum::<f64>(), residual.len() as f64);
         let products = run_at(isa, Products { columns: &self.values, vector: residual });
@@ -118,7 +124,7 @@ impl Kernel for Subtract<'_> {
     #[inline(always)]
     fn run(self) {
         for (column, factor) in self.columns.iter().zip(self.factors).filter(|(_, factor)| **factor != 0.0) {
-            plus(self.from, -factor, column);
+            axpy(self.from, -factor, column);
         }
     }
 }
@@ -133,13 +139,13 @@ impl Kernel for Products<'_> {
 
     #[inline(always)]
     fn run(self) -> Vec<f64> {
-        self.columns.iter().map(|column| mixed(self.vector, column)).collect()
+        self.columns.iter().map(|column| dot_f64(self.vector, column)).collect()
     }
 }
 
-/// At the end of a clock in which all lanes took the new columns in: every rank empties the slots by itself.
+/// Clears the slots after a clock in which all lanes received the new columns. Every rank does this locally.
 pub(super) fn end_clock(lanes: usize, sums: &Sums, params: &mut Params) {
-    if sums.get(TAKEN) == 0.0 {
+    if sums.get(RECEIVED) == 0.0 {
         return;
     }
     for slot in 0..slots(lanes) {
@@ -151,12 +157,12 @@ pub(super) fn end_clock(lanes: usize, sums: &Sums, params: &mut Params) {
 }
 
 impl ByColumns {
-    /// The residual of all rows at the coefficients on the table; none before the first.
-    pub(super) fn shown(&self) -> Option<&[f64]> {
-        self.shown.as_deref()
+    /// Returns the residual of all rows at the published coefficients, or `None` if none are published yet.
+    pub(super) fn published_residual(&self) -> Option<&[f64]> {
+        self.published_residual.as_deref()
     }
 
-    /// The new columns that are on the tables.
+    /// Reads the new columns from the tables and returns their indices.
     fn receive(&mut self, slots: usize, params: &Params) -> Vec<u32> {
         let mut new = Vec::new();
         for slot in 0..slots {
@@ -169,18 +175,18 @@ impl ByColumns {
         new
     }
 
-    /// Makes room for as many columns as a round may bring; drops those without a coefficient if it must.
+    /// Makes room for `new` columns, dropping columns with a zero coefficient if necessary.
     fn make_room(&mut self, new: usize, progress: &mut Progress) -> Result<()> {
-        if progress.small.len() + new <= MOST_COLUMNS {
+        if progress.working_set.len() + new <= MAX_COLUMNS {
             return Ok(());
         }
-        let mut weights = progress.small.weights.clone().into_iter();
+        let mut weights = progress.working_set.weights.clone().into_iter();
         self.set.values.retain(|_| weights.next().is_some_and(|weight| weight != 0.0));
         self.set.scaled.clear();
-        progress.shrink_to(MOST_COLUMNS - new.min(MOST_COLUMNS))
+        progress.shrink_to(MAX_COLUMNS - new.min(MAX_COLUMNS))
     }
 
-    /// Puts the first of the columns that are `missing` into the own slots.
+    /// Writes as many of the `missing` columns as fit into this lane's slots.
     fn offer(&self, unit: &Unit, params: &mut Params, first: usize, missing: &[u32], width: usize) {
         let slots = share(slots(unit.lanes), unit.lanes, unit.lane);
         let chosen = &missing[..missing.len().min(slots.len())];
@@ -192,56 +198,57 @@ impl ByColumns {
     }
 }
 
-impl Form for ByColumns {
-    const SCREENS: bool = true;
+impl Partitioning for ByColumns {
+    const SUPPORTS_SCREENING: bool = true;
 
-    /// Takes the new columns in, solves the small problem, and looks at the own columns.
-    fn solve(&mut self, clock: &mut Clock, asked: Option<f64>) {
-        let Clock { model, unit, params, progress, held, sums } = clock;
+    /// Receives the new columns, solves the subproblem and computes the correlations of this lane's columns.
+    fn solve(&mut self, clock: &mut Clock, pending_lambda: Option<f64>) {
+        let Clock { model, unit, params, progress, prepared, sums } = clock;
         let slots = slots(unit.lanes);
-        let asked = asked.map(|lambda| (lambda, self.receive(slots, params)));
-        if let Some((_, new)) = &asked {
-            progress.small.extend(new);
+        let pending_lambda = pending_lambda.map(|lambda| (lambda, self.receive(slots, params)));
+        if let Some((_, new)) = &pending_lambda {
+            progress.working_set.extend(new);
         }
-        let columns = progress.small.columns.iter();
+        let columns = progress.working_set.columns.iter();
         let scales: Vec<Scale> = columns.map(|column| model.scale(params, *column as usize)).collect();
-        if let Some((lambda, new)) = asked {
+        if let Some((lambda, new)) = pending_lambda {
             self.set.complete(model.isa, &scales, progress);
             let correlations = self.set.correlations(model.isa, &scales, &self.residual);
             let penalty = Penalty::new(lambda, model.config.l1_ratio);
             progress.improve(model.isa, penalty, correlations, [!new.is_empty(), false]);
-            sums.add(TAKEN, 1.0);
+            sums.add(RECEIVED, 1.0);
         }
-        self.residual = self.set.residual(model.isa, &scales, &progress.small.weights, &held.target);
+        self.residual =
+            self.set.residual(model.isa, &scales, &progress.working_set.weights, &prepared.target);
         self.correlations = self.set.correlations(model.isa, &scales, &self.residual);
         let residual = Residual::new(self.residual.clone());
-        let which = progress.kept.as_ref().unwrap_or(&held.all);
-        self.own = held.correlations_with(unit.block, &residual, which, std::iter::empty());
+        let which = progress.unscreened.as_ref().unwrap_or(&prepared.all);
+        self.own = prepared.correlations_with(unit.block, &residual, which, std::iter::empty());
         self.own.iter_mut().for_each(|c| *c /= model.rows as f64);
         let first = share(model.width, unit.lanes, unit.lane).start;
-        let most = greatest_beyond(&self.own, first, &progress.small);
-        params.table_mut::<f64>(CORRELATIONS).row_mut(slots + unit.lane)[0] = most;
+        let max_outside = max_outside_set(&self.own, first, &progress.working_set);
+        params.table_mut::<f64>(CORRELATIONS).row_mut(slots + unit.lane)[0] = max_outside;
     }
 
-    fn round(&mut self, Clock { model, unit, params, held, .. }: &mut Clock) -> Round {
+    fn round(&mut self, Clock { model, unit, params, prepared, .. }: &mut Clock) -> Round {
         let slots = slots(unit.lanes);
-        let told = params.table::<f64>(CORRELATIONS);
-        let most = (0..unit.lanes).map(|lane| told.row(slots + lane)[0]).fold(0.0, f64::max);
+        let table = params.table::<f64>(CORRELATIONS);
+        let max_outside = (0..unit.lanes).map(|lane| table.row(slots + lane)[0]).fold(0.0, f64::max);
         params.table_mut::<f64>(CORRELATIONS).row_mut(slots + unit.lane)[0] = 0.0;
         let first = share(model.width, unit.lanes, unit.lane).start;
         let (correlations, set) = (std::mem::take(&mut self.own), std::mem::take(&mut self.correlations));
-        Round { correlations, first, set, most, point: held.point(&self.residual) }
+        Round { correlations, first, set, max_outside, point: prepared.point(&self.residual) }
     }
 
-    fn judged(&mut self, _: &mut Clock, _: Round) {
-        self.shown = Some(self.residual.clone());
+    fn finish_round(&mut self, _: &mut Clock, _: Round) {
+        self.published_residual = Some(self.residual.clone());
     }
 
-    fn ask(&mut self, clock: &mut Clock, missing: Vec<u32>) -> Result<()> {
-        let Clock { model, unit, params, progress, held, .. } = clock;
+    fn add_columns(&mut self, clock: &mut Clock, missing: Vec<u32>) -> Result<()> {
+        let Clock { model, unit, params, progress, prepared, .. } = clock;
         self.make_room(slots(unit.lanes), progress)?;
         let first = share(model.width, unit.lanes, unit.lane).start;
-        self.offer(unit, params, first, &missing, held.all.len());
+        self.offer(unit, params, first, &missing, prepared.all.len());
         Ok(())
     }
 }

@@ -10,9 +10,9 @@ mod fit;
 mod products;
 mod search;
 
-use super::kernel::mixed;
+use super::kernel::dot_f64;
 use super::settings::LassoSettings;
-use super::{COEFFICIENTS, INTERCEPT, JUDGED, LAMBDA, Lasso, Local, PATH, SOLVED, SQUARES, STATE};
+use super::{COEFFICIENTS, HAS_GAP, INTERCEPT, LAMBDA, Lasso, Local, PATH, SOLVED, SQUARES, STATE};
 use dunlin::algorithm::{LaneBlocks, Plan};
 use dunlin::table::{Replica, Type};
 use dunlin::{Algorithm, Axis, Block, Params, Result, Sums, TableSpec, Unit};
@@ -118,7 +118,7 @@ impl Cg<'_> {
         let design = Design {
             block,
             shifts: self.columns(params).iter().map(|column| column.shift).collect(),
-            target_shift: self.model.target_centre(params),
+            target_shift: self.model.target_center(params),
             folds: self.folds(),
         };
         let products = match self.stores_grams() {
@@ -178,7 +178,7 @@ impl Cg<'_> {
     fn publish(&self, problem: &Problem, search: &Search, params: &mut Params) {
         let best = &search.best;
         let centers: Vec<f64> = self.model.scales(params).iter().map(|scale| scale.centre).collect();
-        let intercept = self.model.target_centre(params) - mixed(&centers, &best.weights);
+        let intercept = self.model.target_center(params) - dot_f64(&centers, &best.weights);
         params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = intercept;
         params.table_mut::<f64>(COEFFICIENTS).flat_mut()[..centers.len()].copy_from_slice(&best.weights);
         let penalty = problem.objective(best.scaling, best.lambda).penalty_of(&best.weights);
@@ -188,19 +188,20 @@ impl Cg<'_> {
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
         (state[LAMBDA], state[PENALTY], state[CV_RMSE]) = (best.lambda, penalty, best.held_out_error.sqrt());
-        (state[JUDGED], state[SOLVED]) = (f64::from(search.has_penalty()), f64::from(search.is_finished()));
+        (state[HAS_GAP], state[SOLVED]) = (f64::from(search.has_penalty()), f64::from(search.is_finished()));
     }
 }
 
-/// Runs the cross-validation of `selector` in this thread, for the solvers that cannot run it themselves. Returns λ and its RMSE.
+/// Runs the cross-validation of `selector` in this thread, for the solvers that cannot run it themselves.
+/// Returns λ and its RMSE.
 ///
 /// # Errors
-/// If a block cannot be read or is invalid.
+/// Returns an error if a block cannot be read or is invalid.
 pub(super) fn select_locally(selector: &Lasso, lanes: usize, blocks: &mut LaneBlocks) -> Result<[f64; 2]> {
     let Plan { tables, rounds, .. } = selector.plan();
     let replicas = tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
     let (mut params, mut clock, mut count) = (Params { replicas, lanes: 1 }, 0, 0);
-    while params.table::<f64>(STATE).row(0)[JUDGED] == 0.0 && (clock == 0 || count > 0) {
+    while params.table::<f64>(STATE).row(0)[HAS_GAP] == 0.0 && (clock == 0 || count > 0) {
         let (mut sums, mut result) = (Sums::default(), Ok(()));
         for lane in 0..lanes {
             blocks(lane, &mut |block| {

@@ -1,23 +1,25 @@
-//! Cholesky factors in single precision: directions for Newton steps, which are refined by whoever takes them.
+//! Cholesky factorizations for Newton steps. The caller refines the single-precision solutions iteratively.
 
-use super::kernel::{VECTOR, Vector, mixed, plus};
+use super::kernel::{VECTOR, Vector, axpy, dot_f64};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
-/// A pivot below this share of its diagonal is no pivot: the column depends on those before it.
-const LEAST_PIVOT: f32 = 1e-5;
+/// A pivot below this fraction of its diagonal entry marks a column as linearly dependent on the previous
+/// ones.
+const MIN_PIVOT: f32 = 1e-5;
 
-/// L with L Lᵀ = A, row after row.
+/// The single-precision factor L of A = L Lᵀ, in row-major order.
 pub(super) struct Cholesky {
     isa: Isa,
     size: usize,
     stride: usize,
     values: Vec<f32>,
-    /// 1 / L_ii; 0 for a column that depends on those before it, whose part of a solution is 0.
+    /// 1 / L_ii, or 0 for a linearly dependent column, whose component of a solution is 0.
     inverses: Vec<f64>,
 }
 
 impl Cholesky {
-    /// Of the symmetric matrix whose lower half `row(i, values)` fills in: `values[..=i]` of row i.
+    /// Factors a symmetric matrix. `row(i, values)` must fill `values[..=i]` with row i of its lower
+    /// triangle.
     pub(super) fn new(isa: Isa, size: usize, mut row: impl FnMut(usize, &mut [f32])) -> Cholesky {
         let stride = size.next_multiple_of(VECTOR);
         let mut values = vec![0.0f32; size * stride];
@@ -27,7 +29,7 @@ impl Cholesky {
         Cholesky { isa, size, stride, values, inverses }
     }
 
-    /// `vector` = A⁻¹ `vector`.
+    /// Replaces `vector` with A⁻¹ `vector`.
     pub(super) fn solve(&self, vector: &mut [f64]) {
         run_at(self.isa, Solve(self, vector));
     }
@@ -40,12 +42,12 @@ struct Factor<'a> {
     inverses: &'a mut [f64],
 }
 
-/// Rows that are reduced together.
+/// The number of rows that are reduced together.
 const ROWS: usize = 6;
 
 impl Factor<'_> {
-    /// Column by column, the values that the `VECTOR` rows from `done` on have in the columns before: `packed[k]` are
-    /// those of column k.
+    /// Transposes the first `done` columns of the `VECTOR` rows that start at `done`, so that `packed[k]`
+    /// holds column k.
     #[inline(always)]
     fn pack(&self, done: usize, packed: &mut [Vector]) {
         for lane in 0..VECTOR.min(self.size - done) {
@@ -54,8 +56,8 @@ impl Factor<'_> {
         }
     }
 
-    /// Gives `each` of the rows from `first` on the products of its values in the columns from `start` on with the
-    /// `packed` columns, and room for the panel at `done`.
+    /// Multiplies each row from `first` on, starting at column `start`, by `packed`. Calls `each` with the
+    /// row's panel at column `done` and the product.
     #[inline(always)]
     fn each_row(
         &mut self,
@@ -77,8 +79,8 @@ impl Factor<'_> {
         }
     }
 
-    /// Factors the square on the diagonal at `done`. Gives the inverse of its factor, column by column.
-    #[allow(clippy::needless_range_loop, reason = "several arrays by row and column")]
+    /// Factors the diagonal block at `done` and returns the inverse of its factor, in column-major order.
+    #[allow(clippy::needless_range_loop, reason = "several arrays are indexed by row and column")]
     #[inline(always)]
     fn square(&mut self, done: usize, diagonal: &[f32]) -> [Vector; VECTOR] {
         let count = VECTOR.min(self.size - done);
@@ -95,7 +97,7 @@ impl Factor<'_> {
             let sum: f32 = (0..row).map(|at| square[row][at] * square[row][at]).sum();
             let pivot = square[row][row] - sum;
             square[row][row..].fill(0.0);
-            if pivot > LEAST_PIVOT * diagonal[done + row] {
+            if pivot > MIN_PIVOT * diagonal[done + row] {
                 square[row][row] = pivot.sqrt();
                 self.inverses[done + row] = 1.0 / f64::from(square[row][row]);
                 let own = self.inverses[done + row] as f32;
@@ -111,7 +113,7 @@ impl Factor<'_> {
     }
 }
 
-/// The products of parts of rows with `packed` columns.
+/// Returns the products of the row segments with the `packed` columns.
 #[inline(always)]
 fn times(rows: [&[f32]; ROWS], packed: &[Vector]) -> [Vector; ROWS] {
     let mut sums = [[0.0f32; VECTOR]; ROWS];
@@ -156,32 +158,34 @@ impl Kernel for Solve<'_> {
         let Solve(factor, vector) = self;
         for row in 0..factor.size {
             let values = &factor.values[row * factor.stride..][..row];
-            vector[row] = (vector[row] - mixed(&vector[..row], values)) * factor.inverses[row];
+            vector[row] = (vector[row] - dot_f64(&vector[..row], values)) * factor.inverses[row];
         }
         for row in (0..factor.size).rev() {
             vector[row] *= factor.inverses[row];
             let value = vector[row];
-            plus(&mut vector[..row], -value, &factor.values[row * factor.stride..][..row]);
+            axpy(&mut vector[..row], -value, &factor.values[row * factor.stride..][..row]);
         }
     }
 }
 
-/// A factor of the matrix and a little more on its diagonal, in double precision: for the few times that single precision is
-/// not enough. So a solution goes far along what the matrix does not hold back, where columns depend on each other, and
-/// whoever takes it stops where it should.
-pub(super) struct Plain {
+/// A double-precision factor of the matrix plus a small ridge, for the rare cases in which single precision
+/// is insufficient.
+///
+/// If columns are linearly dependent, a solution has a large component in the null space, and the caller's
+/// line search limits the step.
+pub(super) struct DoubleCholesky {
     size: usize,
-    /// (size, size), the lower half.
+    /// The lower triangle, (size, size).
     values: Vec<f64>,
 }
 
-/// What is added, as a share of the diagonal: far above rounding, so that no pivot is made of it, and far below what is
-/// told apart.
+/// The ridge, relative to the diagonal. It is large enough that no pivot consists of rounding error, and too
+/// small to affect the eigenvalues that matter.
 const RIDGE: f64 = 1e-11;
 
-impl Plain {
-    /// As [`Cholesky::new`].
-    pub(super) fn new(size: usize, mut row: impl FnMut(usize, &mut [f64])) -> Plain {
+impl DoubleCholesky {
+    /// Factors a symmetric matrix that is provided as for [`Cholesky::new`].
+    pub(super) fn new(size: usize, mut row: impl FnMut(usize, &mut [f64])) -> DoubleCholesky {
         let mut values = vec![0.0; size * size];
         values.chunks_exact_mut(size.max(1)).enumerate().for_each(|(at, values)| row(at, values));
         let inner = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
@@ -196,10 +200,10 @@ impl Plain {
             let ridge = (RIDGE * diagonal).max(f64::MIN_POSITIVE);
             own[at] = (diagonal + ridge - before).max(0.1 * ridge).sqrt();
         }
-        Plain { size, values }
+        DoubleCholesky { size, values }
     }
 
-    /// As [`Cholesky::solve`].
+    /// Replaces `vector` with A⁻¹ `vector`.
     pub(super) fn solve(&self, vector: &mut [f64]) {
         let row = |at: usize| &self.values[at * self.size..][..=at];
         for at in 0..self.size {
@@ -220,7 +224,7 @@ mod tests {
     use dunlin::rng::stream;
 
     #[test]
-    fn solutions_solve_whatever_the_size_and_level() {
+    fn solves_systems_of_any_size_at_every_instruction_level() {
         for size in [0, 1, 2, 15, 16, 17, 70, 133] {
             let mut rng = stream(3, "cholesky", &[size as u64]);
             let root: Vec<f64> = (0..size * (size + 5)).map(|_| rng.normal()).collect();
@@ -248,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_column_given_twice_is_left_alone() {
+    fn duplicate_column_gets_a_zero_component() {
         let matrix = [[2.0f32, 2.0, 1.0], [2.0, 2.0, 1.0], [1.0, 1.0, 3.0]];
         let factor = Cholesky::new(Isa::Portable, 3, |i, row| row[..=i].copy_from_slice(&matrix[i][..=i]));
         let mut answer = vec![3.0, 3.0, 4.0];

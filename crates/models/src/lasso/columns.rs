@@ -1,75 +1,76 @@
-//! The rows of a block as columns, centred and scaled: dense ones explicitly, sparse ones by a correction, so that
-//! their zeros stay unstored.
+//! Column-major storage of a block, centered and scaled. Sparse columns are centered implicitly, so their
+//! zeros are not stored.
 
 use super::kernel::{Matrix, VECTOR, Vector, add, exact_pairs, pairs, products};
 use super::problem::Scale;
 use dunlin::data::{Block, Contents};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
-/// Columns x̃ = (x − centre) factor over the rows of one block.
+/// The columns x̃ = (x − center) · factor over the rows of one block.
 #[derive(Clone, Debug)]
 pub(super) struct Columns {
     rows: usize,
     pub(super) isa: Isa,
     layout: Layout,
-    /// What each row is multiplied by, centred and scaled; empty for 1.
+    /// The root weight that multiplies each centered and scaled row; empty if the rows are unweighted.
     pub(super) roots: Vec<f64>,
 }
 
 #[derive(Clone, Debug)]
 enum Layout {
-    /// The columns that are here, (columns, stride), zero beyond the rows.
+    /// The loaded columns, (columns, stride), padded with zeros.
     Dense {
         stride: usize,
         values: Vec<f32>,
-        /// Where each column of the data is among them, or [`ELSEWHERE`].
+        /// The position of each data column among the loaded ones, or [`NOT_LOADED`].
         places: Vec<u32>,
     },
-    /// Values are multiplied by the factor already; the centre is not taken off.
+    /// Compressed columns whose values are scaled but not centered.
     Sparse {
         offsets: Vec<usize>,
         places: Vec<u32>,
         values: Vec<f32>,
-        /// centre x factor of each column.
+        /// center · factor of each column.
         shifts: Vec<f64>,
-        /// Σ of each column's stored values, each by its row's root.
+        /// The sum of each column's stored values, each multiplied by its root weight.
         sums: Vec<f64>,
     },
 }
 
-/// The place of a column that is not here.
-const ELSEWHERE: u32 = u32::MAX;
+/// The position of a column that has not been loaded.
+const NOT_LOADED: u32 = u32::MAX;
 
-/// A vector over the rows, ready for products.
+/// A vector with one value per row, prepared for dot products with columns.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Residual {
-    /// In double precision.
+    /// The values in double precision.
     pub(super) exact: Vec<f64>,
-    /// The same in single precision, zero beyond the rows up to whole vectors.
-    short: Vec<f32>,
+    /// The values in single precision, padded with zeros to whole vectors.
+    single: Vec<f32>,
     sum: f64,
 }
 
 impl Residual {
     pub(super) fn new(exact: Vec<f64>) -> Residual {
-        let mut short: Vec<f32> = exact.iter().map(|value| *value as f32).collect();
-        short.resize(exact.len().next_multiple_of(VECTOR), 0.0);
+        let mut single: Vec<f32> = exact.iter().map(|value| *value as f32).collect();
+        single.resize(exact.len().next_multiple_of(VECTOR), 0.0);
         let sum = exact.iter().sum();
-        Residual { exact, short, sum }
+        Residual { exact, single, sum }
     }
 }
 
 /// One column x̃ over the rows of a block.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Column<'a> {
-    /// All its values.
+    /// A value for every row.
     Dense(&'a [f32]),
-    /// Rows and values that are stored; `shift` is to be taken off every row, `sum` is that of the stored values.
+    /// The stored rows and values. `shift` must be subtracted from every row, and `sum` is the sum of the
+    /// stored values.
     Sparse { places: &'a [u32], values: &'a [f32], shift: f64, sum: f64 },
 }
 
 impl Column<'_> {
-    /// What is to be taken off every row.
+    /// Returns the offset to subtract from every row.
     pub(super) fn shift(&self) -> f64 {
         match self {
             Column::Dense(_) => 0.0,
@@ -77,7 +78,7 @@ impl Column<'_> {
         }
     }
 
-    /// Σ x̃ over `rows` rows.
+    /// Returns Σ x̃ over `rows` rows.
     pub(super) fn total(&self, rows: usize) -> f64 {
         match self {
             Column::Dense(values) => values.iter().map(|value| f64::from(*value)).sum(),
@@ -87,7 +88,7 @@ impl Column<'_> {
 }
 
 impl Columns {
-    /// Column number `column`.
+    /// Returns the column with this index.
     pub(super) fn column(&self, column: u32) -> Column<'_> {
         let column = column as usize;
         match &self.layout {
@@ -102,7 +103,8 @@ impl Columns {
         }
     }
 
-    /// Of a block's rows and their `roots`; `scales` of all columns. None for a block without feature rows.
+    /// Builds all columns of a block from their `scales` and the root weights. Returns `None` if the block
+    /// has no feature rows.
     pub(super) fn new(block: &Block, scales: &[Scale], roots: Vec<f64>, isa: Isa) -> Option<Columns> {
         let mut layout = match &block.contents {
             Contents::Dense(rows) => dense(&rows.values, block.rows(), scales, isa),
@@ -115,26 +117,27 @@ impl Columns {
         Some(Columns { rows: block.rows(), isa, layout, roots })
     }
 
-    /// The same, but of dense rows no columns yet: all of them take the time and the memory of a second copy of the data, and a working
-    /// set needs few.
-    pub(super) fn none_yet(block: &Block, scales: &[Scale], roots: Vec<f64>, isa: Isa) -> Option<Columns> {
+    /// Works like [`Columns::new`], but defers dense columns until [`Columns::fetch`] loads them. Transposing
+    /// all columns would copy the whole dataset, and a working set needs only a few.
+    pub(super) fn lazy(block: &Block, scales: &[Scale], roots: Vec<f64>, isa: Isa) -> Option<Columns> {
         if !matches!(block.contents, Contents::Dense(_)) {
             return Columns::new(block, scales, roots, isa);
         }
-        let (stride, places) = (block.rows().next_multiple_of(VECTOR), vec![ELSEWHERE; scales.len()]);
+        let (stride, places) = (block.rows().next_multiple_of(VECTOR), vec![NOT_LOADED; scales.len()]);
         let layout = Layout::Dense { stride, values: Vec::new(), places };
         Some(Columns { rows: block.rows(), isa, layout, roots })
     }
 
-    /// True if all columns are here.
-    pub(super) fn are_whole(&self) -> bool {
+    /// Returns whether all columns are loaded.
+    pub(super) fn is_fully_loaded(&self) -> bool {
         match &self.layout {
             Layout::Dense { stride, values, places } => values.len() == stride * places.len(),
             Layout::Sparse { .. } => true,
         }
     }
 
-    /// Brings the columns `which` of `block`, whose columns these are, unless they are here.
+    /// Loads the columns `which` that are not loaded yet. `block` must be the block that `self` was built
+    /// from.
     pub(super) fn fetch(&mut self, block: &Block, scales: &[Scale], which: &[u32]) {
         let (Layout::Dense { stride, values, places }, Contents::Dense(rows)) =
             (&mut self.layout, &block.contents)
@@ -142,14 +145,14 @@ impl Columns {
             return;
         };
         let (stride, start) = (*stride, values.len());
-        let new: Vec<u32> = which.iter().copied().filter(|at| places[*at as usize] == ELSEWHERE).collect();
+        let new: Vec<u32> = which.iter().copied().filter(|at| places[*at as usize] == NOT_LOADED).collect();
         if new.is_empty() {
             return;
         }
         let first = (start / stride) as u32;
         new.iter().zip(first..).for_each(|(column, place)| places[*column as usize] = place);
         values.resize(start + new.len() * stride, 0.0);
-        // A vector of rows at a time, which stay near while all columns take their values.
+        // Process one vector of rows at a time, so that they stay in cache while all columns are copied.
         for (first, rows) in (0..).step_by(VECTOR).zip(rows.values.chunks(VECTOR * scales.len())) {
             for (column, values) in new.iter().zip(values[start..].chunks_exact_mut(stride)) {
                 let Scale { centre, factor } = scales[*column as usize];
@@ -161,7 +164,7 @@ impl Columns {
         }
     }
 
-    /// Σ root² over the rows.
+    /// Returns the sum of the squared root weights.
     pub(super) fn squares(&self) -> f64 {
         match self.roots.is_empty() {
             true => self.rows as f64,
@@ -169,23 +172,23 @@ impl Columns {
         }
     }
 
-    /// Σ root v over the rows.
-    pub(super) fn along(&self, vector: &[f64]) -> f64 {
+    /// Returns the dot product of `vector` with the root weights.
+    pub(super) fn weighted_sum(&self, vector: &[f64]) -> f64 {
         match self.roots.is_empty() {
             true => vector.iter().sum(),
             false => vector.iter().zip(&self.roots).map(|(value, root)| value * root).sum(),
         }
     }
 
-    /// out[k] = x̃ᵀ v for column `which[k]`.
+    /// Sets `out[k]` to x̃ᵀ v for column `which[k]`.
     pub(super) fn products(&self, which: &[u32], vector: &Residual, out: &mut [f64]) {
         match &self.layout {
             Layout::Dense { stride, values, places } => {
-                let which = placed(which, places);
-                products(self.isa, Matrix { values, stride: *stride }, &which, &vector.short, out);
+                let which = positions(which, places);
+                products(self.isa, Matrix { values, stride: *stride }, &which, &vector.single, out);
             }
             Layout::Sparse { offsets, places, values, shifts, .. } => {
-                let total = if self.roots.is_empty() { vector.sum } else { self.along(&vector.exact) };
+                let total = if self.roots.is_empty() { vector.sum } else { self.weighted_sum(&vector.exact) };
                 for (column, out) in which.iter().map(|column| *column as usize).zip(out) {
                     let range = offsets[column]..offsets[column + 1];
                     let entries = places[range.clone()].iter().zip(&values[range]);
@@ -197,36 +200,36 @@ impl Columns {
         }
     }
 
-    /// `target` − Σ w x̃ over the columns and weights given.
+    /// Returns `target` − Σ w x̃ over the given (column, coefficient) pairs.
     pub(super) fn residual(&self, target: &[f64], weights: impl Iterator<Item = (u32, f64)>) -> Residual {
-        let mut left = target.to_vec();
+        let mut residual = target.to_vec();
         let mut shift = 0.0;
         for (column, weight) in weights.filter(|(_, weight)| *weight != 0.0) {
             let column = column as usize;
             match &self.layout {
                 Layout::Dense { stride, values, places } => {
                     let start = places[column] as usize * stride;
-                    add(self.isa, &mut left, -weight, &values[start..][..self.rows]);
+                    add(self.isa, &mut residual, -weight, &values[start..][..self.rows]);
                 }
                 Layout::Sparse { offsets, places, values, shifts, .. } => {
                     let range = offsets[column]..offsets[column + 1];
                     for (row, value) in places[range.clone()].iter().zip(&values[range]) {
-                        left[*row as usize] -= weight * f64::from(*value);
+                        residual[*row as usize] -= weight * f64::from(*value);
                     }
                     shift += weight * shifts[column];
                 }
             }
         }
         if shift != 0.0 && self.roots.is_empty() {
-            left.iter_mut().for_each(|left| *left += shift);
+            residual.iter_mut().for_each(|residual| *residual += shift);
         } else if shift != 0.0 {
-            left.iter_mut().zip(&self.roots).for_each(|(left, root)| *left += root * shift);
+            residual.iter_mut().zip(&self.roots).for_each(|(residual, root)| *residual += root * shift);
         }
-        Residual::new(left)
+        Residual::new(residual)
     }
 
-    /// Gives `out(i, j, x̃_iᵀ x̃_j)` for all i of `which` and j from `first` on, where i ≤ j; sums are in double precision if
-    /// they are to be `exact`.
+    /// Calls `out(i, j, x̃_iᵀ x̃_j)` for all positions i ≤ j in `which` with j ≥ `first`. With `exact`, sums
+    /// are in double precision.
     pub(super) fn pairs(
         &self,
         which: &[u32],
@@ -236,7 +239,7 @@ impl Columns {
     ) {
         match &self.layout {
             Layout::Dense { stride, values, places } => {
-                let (matrix, which) = (Matrix { values, stride: *stride }, placed(which, places));
+                let (matrix, which) = (Matrix { values, stride: *stride }, positions(which, places));
                 match exact {
                     true => exact_pairs(self.isa, matrix, &which, first, out),
                     false => pairs(self.isa, matrix, &which, first, out),
@@ -267,7 +270,7 @@ impl Columns {
 }
 
 impl Layout {
-    /// Multiplies every row by its root.
+    /// Multiplies every row by its root weight.
     fn multiply(&mut self, roots: &[f64]) {
         let times = |value: &mut f32, root: f64| *value = (f64::from(*value) * root) as f32;
         match self {
@@ -287,8 +290,8 @@ impl Layout {
     }
 }
 
-/// Where the columns `which` are.
-fn placed(which: &[u32], places: &[u32]) -> Vec<u32> {
+/// Returns the storage positions of the columns `which`.
+fn positions(which: &[u32], places: &[u32]) -> Vec<u32> {
     which.iter().map(|column| places[*column as usize]).collect()
 }
 
@@ -299,11 +302,11 @@ fn dense(rows: &[f32], count: usize, scales: &[Scale], isa: Isa) -> Layout {
     Layout::Dense { stride, values, places: (0..width as u32).collect() }
 }
 
-/// Columns of which a piece of every row is read together: long enough for rows to be read ahead, and few enough that
-/// the pages which are written stay known.
-const TOGETHER: usize = 16 * VECTOR;
+/// The number of columns that are transposed together: enough for rows to be prefetched, and few enough for
+/// the written pages to stay in the TLB.
+const PANEL_COLUMNS: usize = 16 * VECTOR;
 
-/// Centres and scales rows, and lays them out as columns.
+/// A kernel that centers, scales and transposes dense rows.
 struct Transpose<'a> {
     rows: &'a [f32],
     count: usize,
@@ -318,9 +321,9 @@ impl Kernel for Transpose<'_> {
     #[inline(always)]
     fn run(self) {
         let Transpose { rows, count, scales, stride, values } = self;
-        for block in (0..scales.len()).step_by(TOGETHER) {
+        for block in (0..scales.len()).step_by(PANEL_COLUMNS) {
             for first in (0..count).step_by(VECTOR) {
-                for column in (block..scales.len().min(block + TOGETHER)).step_by(VECTOR) {
+                for column in (block..scales.len().min(block + PANEL_COLUMNS)).step_by(VECTOR) {
                     let rows = rows[first * scales.len()..].chunks_exact(scales.len());
                     let scales = &scales[column..scales.len().min(column + VECTOR)];
                     let square = square(rows.take(count - first).map(|row| &row[column..]), scales);
@@ -336,12 +339,12 @@ impl Kernel for Transpose<'_> {
     }
 }
 
-/// The first values of some rows, centred and scaled; zero for rows that are not there.
+/// Returns a tile of the leading values of `rows`, centered and scaled. Missing rows are zero.
 #[inline(always)]
 fn square<'a>(rows: impl Iterator<Item = &'a [f32]>, scales: &[Scale]) -> [Vector; VECTOR] {
-    let (mut centres, mut factors) = ([0.0f64; VECTOR], [0.0f64; VECTOR]);
+    let (mut centers, mut factors) = ([0.0f64; VECTOR], [0.0f64; VECTOR]);
     for (lane, scale) in scales.iter().enumerate() {
-        (centres[lane], factors[lane]) = (scale.centre, scale.factor);
+        (centers[lane], factors[lane]) = (scale.centre, scale.factor);
     }
     let mut square = [[0.0f32; VECTOR]; VECTOR];
     for (row, out) in rows.zip(&mut square) {
@@ -351,7 +354,7 @@ fn square<'a>(rows: impl Iterator<Item = &'a [f32]>, scales: &[Scale]) -> [Vecto
             given
         });
         for lane in 0..VECTOR {
-            out[lane] = ((f64::from(given[lane]) - centres[lane]) * factors[lane]) as f32;
+            out[lane] = ((f64::from(given[lane]) - centers[lane]) * factors[lane]) as f32;
         }
     }
     square

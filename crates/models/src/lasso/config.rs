@@ -7,64 +7,70 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Strength λ of the penalty, above 0; none for `lambda_fraction` of the smallest that zeroes everything.
+    /// The penalty strength λ, greater than 0. If `None`, `lambda_fraction` determines it.
     pub lambda: Option<f64>,
-    /// λ as a share of the smallest λ at which all coefficients are zero, above 0 to 1. Default 0.1.
+    /// λ as a fraction of the smallest λ at which all coefficients are zero, in (0, 1]. Default 0.1.
     pub lambda_fraction: f64,
-    /// Number of λs, in geometric steps from the smallest that zeroes everything down to λ, 1 to 10,000. Default 1.
+    /// The number of λs, 1 to 10,000. They decrease geometrically from the smallest λ at which all
+    /// coefficients are zero. Default 1.
     pub path: usize,
-    /// Share of the penalty that is on absolute values, above 0 to 1; the rest is on squares. Default 1.
+    /// The L1 fraction of the penalty, in (0, 1]; the rest is L2. Default 1.
     pub l1_ratio: f64,
-    /// Whether the penalty is on coefficients of columns scaled to unit deviation. Default false.
+    /// Whether the penalty applies to the coefficients of columns scaled to unit variance. Default false.
     pub standardise: bool,
-    /// Whether there is an intercept, which has no penalty. Default true.
+    /// Whether to fit an intercept, which is not penalized. Default true.
     pub intercept: bool,
     /// Relative duality gap (objective − lower bound) / objective to stop at, 1e-12 to 1. Default 1e-6.
     pub tolerance: f64,
     /// `auto`, `workingset` or `proximal`. Default `auto`.
     pub solver: Solver,
-    /// `gap-safe` leaves columns out of the working-set solver's sweeps over all columns once the duality gap proves that
-    /// they have no coefficient; `off` looks at all. The optimum is the same. Default `off`: a working set needs few such
-    /// sweeps, and most come before the gap is small (along a path it costs more than it saves).
+    /// `gap-safe` lets the working-set solver skip columns once the duality gap proves that their coefficient
+    /// is zero; `off` always checks all columns. The optimum is the same.
+    ///
+    /// Default `off`, because the solver makes few full passes, mostly before the gap is small. Along a path,
+    /// screening costs more than it saves.
     pub screening: Screening,
-    /// With several lanes: `rows` gives each some rows, `columns` some columns of all rows, for the working-set solver and
-    /// under `scheduled`. `auto` takes columns for the working-set solver where there are more of them than rows, and rows under
-    /// `scheduled`, where columns, 71 rows of 4,088 and two lanes, take 1.8 times the instructions and 22 times the bytes of
-    /// rows. Default `auto`.
+    /// How the data is partitioned among lanes: by `rows`, or by `columns` for the working-set solver and the
+    /// `scheduled` strategy. Default `auto`.
+    ///
+    /// `auto` uses columns for the working-set solver if there are more columns than rows. Under `scheduled`
+    /// it always uses rows: with 71 rows, 4,088 columns and two lanes, columns take 1.8 times the
+    /// instructions and 22 times the bytes.
     pub cut: Cut,
 }
 
-/// What of the data a lane has.
+/// The partitioning of the data among lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Cut {
-    /// Columns, if there are more of them than rows and the strategy is `allreduce` with the working-set solver; else rows.
+    /// By columns if they outnumber the rows and the working-set solver runs under `allreduce`; otherwise by
+    /// rows.
     Auto,
-    /// Some rows.
+    /// Each lane holds a subset of the rows.
     Rows,
-    /// Some columns of all rows.
+    /// Each lane holds a subset of the columns, over all rows.
     Columns,
 }
 
-/// Whether columns are left out that have no coefficient for sure.
+/// The rule for skipping columns whose optimal coefficient is provably zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Screening {
-    /// Those outside the gap-safe sphere; with one lane, or data cut by columns.
+    /// Uses the gap-safe sphere test. Applies with one lane, or with data partitioned by columns.
     GapSafe,
-    /// None.
+    /// Skips no columns.
     Off,
 }
 
-/// How the optimum is approached.
+/// The optimization algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Solver {
-    /// `workingset` under `allreduce`, `proximal` under the strategies of the parameter server.
+    /// `workingset` under `allreduce`, and `proximal` under the parameter server strategies.
     Auto,
     /// Coordinate descent and Newton steps on a growing working set.
     WorkingSet,
-    /// Proximal gradient: takes more passes, and stale reads.
+    /// Proximal gradient descent, which needs more passes but tolerates stale reads.
     Proximal,
 }
 
@@ -86,15 +92,15 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Refuses what no data can make good.
+    /// Rejects settings that are invalid for any data.
     pub(super) fn check(&self) -> Result<()> {
         let usage = |text: String| Err(Error::Usage(format!("lasso: {text}")));
         if let Some(lambda) = self.lambda
             && !(lambda > 0.0 && lambda <= 1e30)
         {
             return usage(format!(
-                "lambda = {lambda}; allowed: above 0 (without a penalty the optimum is least squares, which may have \
-                 many answers; a small lambda_fraction comes near one)"
+                "lambda = {lambda}; allowed: above 0 (without a penalty the problem is least squares, \
+                 whose solution may not be unique; a small lambda_fraction approximates it)"
             ));
         }
         if !(self.lambda_fraction > 0.0 && self.lambda_fraction <= 1.0) {

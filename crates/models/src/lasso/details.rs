@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
@@ -19,14 +19,14 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "lambda_fraction",
             "above 0 to 1, or null",
-            "λ as a share of the smallest that zeroes all coefficients",
+            "λ as a fraction of the smallest λ at which all coefficients are zero",
         ),
         setting(
             "path",
             "1 to 10000",
-            "number of λs, in geometric steps from where all coefficients are zero",
+            "number of λs, decreasing geometrically from the smallest at which all coefficients are zero",
         ),
-        setting("l1_ratio", "0 to 1", "share of the penalty on |w|, the rest being on ½ w²: 1 is lasso, 0 is ridge"),
+        setting("l1_ratio", "0 to 1", "fraction of the penalty on |w|, the rest being on ½ w²: 1 is lasso, 0 is ridge"),
         setting(
             "standardise",
             "auto, true, false or numeric",
@@ -47,58 +47,61 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "screening",
             "gap-safe or off",
-            "whether columns are looked at no more once the duality gap proves that they have no coefficient",
+            "whether to skip columns once the duality gap proves that their coefficient is zero",
         ),
         setting(
             "cut",
             "auto, rows or columns",
-            "what a lane has: some rows, or (strategy allreduce or scheduled, solver=workingset) some columns of all rows; auto \
-             takes columns under allreduce where there are more of them than rows, and rows under scheduled, where they take fewer \
-             instructions and bytes",
+            "how the data is partitioned among lanes; columns needs solver=workingset and the strategy \
+             allreduce or scheduled. auto uses columns under allreduce if they outnumber the rows, and \
+             otherwise rows, which are cheaper under scheduled",
         ),
     ],
     tables: &[
-        table("coefficients", "columns x 1", "for columns as they are in the data"),
+        table("coefficients", "columns x 1", "coefficients of the unscaled columns"),
         table("intercept", "1 x 1", "added to every prediction"),
         table("path", "λs x 4", "λ, non-zero coefficients, objective, relative gap"),
         table(
             "squares",
             "columns x 3",
-            "sums of values, of squares and of products with the targets (scheduled by columns: numbers of stored values too); \
-             working memory, not saved",
+            "per column: sum, sum of squares and dot product with the targets (scheduled by columns: \
+             also the number of stored values); working memory, not saved",
         ),
-        table("lasso_state", "1 x 7 or 8", "likewise"),
+        table("lasso_state", "1 x 7 or 8", "solver state; working memory"),
         table(
             "correlations",
             "columns x 1",
-            "with the residual, summed over lanes (cut by columns: numbers of new columns, and what each lane found); likewise",
+            "correlations with the residual, summed over lanes (by columns: indices of new columns and \
+             each lane's maximum); working memory",
         ),
         table(
             "products",
             "up to 64 x 2048",
-            "new rows of the Gram matrix (solver=proximal: columns x 4, its products with vectors; cut by columns: 128 x rows, new \
-             columns); likewise",
+            "new rows of the Gram matrix (solver=proximal: columns x 4, its products with vectors; by \
+             columns: 128 x rows, the new columns); working memory",
         ),
         table(
             "residual",
             "(rows + 2) x 1",
-            "scheduled by columns: of every row, its shift, its sum; likewise",
+            "scheduled by columns: the residual of each row, its shift and its sum; working memory",
         ),
-        table("grams", "fits (columns + 2) x (columns + 2)", "solver=cg with up to 512 columns: the Gram matrix of each fit; likewise"),
-        table("search", "1 x up to 25 columns", "solver=cg: the state of all fits; likewise"),
+        table("grams", "fits (columns + 2) x (columns + 2)", "solver=cg with up to 512 columns: the Gram matrix of each fit; working memory"),
+        table("search", "1 x up to 25 columns", "solver=cg: the state of all fits; working memory"),
     ],
     metrics: &[
         metric(
             "train_objective",
-            "mean of ½ error² + λ (l1_ratio Σ|w| + (1 − l1_ratio)/2 Σw²) at the last λ begun; falls",
+            "mean of ½ error² + λ (l1_ratio Σ|w| + (1 − l1_ratio)/2 Σw²) at the current λ; lower is \
+             better",
         ),
         metric(
             "relative_gap",
-            "(objective − a proven lower bound) / objective, the greatest of a path and 1 until its end; the run ends at \
-             tolerance. solver=cg reports the relative gradient if that is smaller or there is no L1 penalty",
+            "(objective − a proven lower bound) / objective; for a path, 1 until it is complete and \
+             then its maximum. The run stops at tolerance. solver=cg reports the relative gradient if \
+             that is smaller or there is no L1 penalty",
         ),
-        metric("nonzeros", "coefficients that are not zero"),
-        metric("train_rmse", "root of the mean squared error on training rows, in the target's unit"),
+        metric("nonzeros", "number of nonzero coefficients"),
+        metric("train_rmse", "root mean squared error on the training rows, in the unit of the target"),
         metric("lambda", "without an explicit penalty: the λ that cross-validation chose"),
         metric("cv_rmse", "without an explicit penalty: the RMSE on the held-out folds at that λ"),
         test_metric("test_rmse", "train_rmse on test rows"),

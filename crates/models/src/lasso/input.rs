@@ -1,24 +1,25 @@
-//! A block of rows with targets: what is in it, whether it will do, and its columns.
+//! Validation of input blocks, and residuals and correlations computed from them.
 
 use super::columns::{Columns, Residual};
 use super::moments;
 use super::problem::{Point, Scale};
-use super::small::Small;
+use super::working_set::WorkingSet;
 use dunlin::data::{Block, Contents};
 use dunlin::{Error, Result};
 
-/// Correlations above this share of the greatest may be the greatest but for rounding.
-const NEAR: f64 = 1.0 - 1e-3;
+/// Correlations above this fraction of the maximum are recomputed exactly, because rounding could change
+/// their order.
+const NEAR_MAX: f64 = 1.0 - 1e-3;
 
-/// A block's rows as columns.
+/// The centered and scaled columns and targets of a block.
 #[derive(Clone, Debug)]
-pub(super) struct Held {
+pub(super) struct PreparedBlock {
     pub(super) columns: Columns,
-    /// Targets, centred if there is an intercept, each by its row's root.
+    /// The targets, centered if there is an intercept and multiplied by the root weights.
     pub(super) target: Vec<f64>,
-    /// All columns' numbers.
+    /// The indices of all columns.
     pub(super) all: Vec<u32>,
-    /// Zero and unit of every column.
+    /// The center and scale factor of every column.
     pub(super) scales: Vec<Scale>,
     /// ‖x̃‖ / √n of every column, over the rows of all lanes.
     pub(super) lengths: Vec<f64>,
@@ -26,31 +27,38 @@ pub(super) struct Held {
     pub(super) start: Vec<f64>,
 }
 
-impl Held {
-    /// x̃ᵀ r of the columns `which` of `block`, whose columns these are, at the coefficients of `small`, and the sums of the
-    /// residual r. For other columns without a coefficient it is 0.
+impl PreparedBlock {
+    /// Returns x̃ᵀ r for the columns `which`, and the sums of the residual r, at the coefficients of `working_set`.
+    /// Other columns with a zero coefficient get 0. `block` must be the block that `self` was built from.
     ///
-    /// The residual, the correlations of columns with a coefficient and the greatest ones, on which the duality gap hangs, are of
-    /// the block's own values in double precision: the columns held are rounded once they are centred and scaled, and a gap
-    /// of their own would be that of another problem.
-    pub(super) fn correlations(&self, block: &Block, small: &Small, which: &[u32]) -> (Vec<f64>, Point) {
-        if !self.columns.are_whole() && small.nonzeros() == 0 {
-            return (self.start.clone(), self.point(&self.target)); // of one lane, which has all rows
+    /// The duality gap depends on the residual, the correlations of active columns and the largest
+    /// correlations. These are computed in double precision from the raw values, because the stored columns
+    /// were rounded after scaling and would give the gap of a slightly different problem.
+    pub(super) fn correlations(
+        &self,
+        block: &Block,
+        working_set: &WorkingSet,
+        which: &[u32],
+    ) -> (Vec<f64>, Point) {
+        if !self.columns.is_fully_loaded() && working_set.nonzeros() == 0 {
+            // Only a single lane defers loading, and it has all rows.
+            return (self.start.clone(), self.point(&self.target));
         }
-        let residual = Residual::new(self.residual(block, small));
-        let used = small.iter().filter(|(_, weight)| *weight != 0.0).map(|(column, _)| column);
+        let residual = Residual::new(self.residual(block, working_set));
+        let used = working_set.iter().filter(|(_, weight)| *weight != 0.0).map(|(column, _)| column);
         let correlations = self.correlations_with(block, &residual, which, used);
         (correlations, self.point(&residual.exact))
     }
 
-    /// ‖r‖² and yᵀ r of a residual r.
+    /// Returns ‖r‖² and yᵀ r for a residual r.
     pub(super) fn point(&self, residual: &[f64]) -> Point {
         let inner = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
         let (square, with_target) = (inner(residual, residual), inner(&self.target, residual));
         Point { rows: self.target.len() as f64, square, with_target, ..Point::default() }
     }
 
-    /// x̃ᵀ r of the columns `which`; exact for the greatest and those that are `used`, 0 for columns that are neither.
+    /// Returns x̃ᵀ r for the columns `which`. The largest values and those of the `used` columns are exact.
+    /// Columns in neither set get 0.
     pub(super) fn correlations_with(
         &self,
         block: &Block,
@@ -58,7 +66,7 @@ impl Held {
         which: &[u32],
         used: impl Iterator<Item = u32>,
     ) -> Vec<f64> {
-        if !self.columns.are_whole() {
+        if !self.columns.is_fully_loaded() {
             return self.correlations_by_rows(block, &residual.exact, which);
         }
         let mut correlations = vec![0.0; self.all.len()];
@@ -69,9 +77,9 @@ impl Held {
             self.columns.products(which, residual, &mut products);
             which.iter().zip(products).for_each(|(at, product)| correlations[*at as usize] = product);
         }
-        let most = correlations.iter().fold(0.0f64, |most, c| most.max(c.abs()));
+        let max = correlations.iter().fold(0.0f64, |max, c| max.max(c.abs()));
         let mut near: Vec<u32> =
-            which.iter().copied().filter(|at| correlations[*at as usize].abs() >= NEAR * most).collect();
+            which.iter().copied().filter(|at| correlations[*at as usize].abs() >= NEAR_MAX * max).collect();
         near.extend(used);
         near.sort_unstable();
         near.dedup();
@@ -80,7 +88,8 @@ impl Held {
         correlations
     }
 
-    /// x̃ᵀ r of the columns `which`, 0 for others: from the block's values, in double precision.
+    /// Returns x̃ᵀ r for the columns `which` and 0 for the others, computed in double precision from the raw
+    /// values.
     fn correlations_by_rows(&self, block: &Block, residual: &[f64], which: &[u32]) -> Vec<f64> {
         if which.len() < self.all.len() {
             let mut correlations = vec![0.0; self.all.len()];
@@ -89,50 +98,51 @@ impl Held {
             return correlations;
         }
         let roots = &self.columns.roots;
-        let own: Vec<f64> = residual.iter().zip(roots).map(|(value, root)| value * root).collect();
-        let vector = if roots.is_empty() { residual } else { &own };
+        let weighted: Vec<f64> = residual.iter().zip(roots).map(|(value, root)| value * root).collect();
+        let vector = if roots.is_empty() { residual } else { &weighted };
         let total: f64 = vector.iter().sum();
-        let sums = moments::along(block, vector, self.all.len(), self.columns.isa);
-        let centred = |(sum, scale): (f64, &Scale)| (sum - scale.centre * total) * scale.factor;
-        sums.into_iter().zip(&self.scales).map(centred).collect()
+        let sums = moments::column_dots(block, vector, self.all.len(), self.columns.isa);
+        let centered = |(sum, scale): (f64, &Scale)| (sum - scale.centre * total) * scale.factor;
+        sums.into_iter().zip(&self.scales).map(centered).collect()
     }
 
-    /// `target` − root Σ w (x − centre) factor, from the block's values.
-    fn residual(&self, block: &Block, small: &Small) -> Vec<f64> {
+    /// Returns `target` − root Σ w (x − center) factor, computed from the raw values.
+    fn residual(&self, block: &Block, working_set: &WorkingSet) -> Vec<f64> {
         let roots = &self.columns.roots;
-        // With roots, those of the predictions come last.
-        let mut left = if roots.is_empty() { self.target.clone() } else { vec![0.0; self.target.len()] };
-        let weights = small.iter().filter(|(_, weight)| *weight != 0.0);
+        // With sample weights, first compute the negated predictions, then multiply them by the root weights
+        // and add the targets.
+        let mut residual = if roots.is_empty() { self.target.clone() } else { vec![0.0; self.target.len()] };
+        let weights = working_set.iter().filter(|(_, weight)| *weight != 0.0);
         let weights: Vec<(u32, f64)> =
             weights.map(|(column, weight)| (column, weight * self.scales[column as usize].factor)).collect();
         let shift: f64 = weights.iter().map(|(column, a)| a * self.scales[*column as usize].centre).sum();
         match &block.contents {
             Contents::Dense(rows) => {
-                for (left, row) in left.iter_mut().zip(rows.values.chunks_exact(rows.width.max(1))) {
+                for (residual, row) in residual.iter_mut().zip(rows.values.chunks_exact(rows.width.max(1))) {
                     let sum: f64 =
                         weights.iter().map(|(column, a)| a * f64::from(row[*column as usize])).sum();
-                    *left -= sum - shift;
+                    *residual -= sum - shift;
                 }
             }
             Contents::Sparse(_) => {
-                let mut of_column = vec![0.0; self.scales.len()];
-                weights.iter().for_each(|(column, a)| of_column[*column as usize] = *a);
-                left.iter_mut().for_each(|left| *left += shift);
-                each_value(block, |row, column, value| left[row] -= of_column[column] * value);
+                let mut by_column = vec![0.0; self.scales.len()];
+                weights.iter().for_each(|(column, a)| by_column[*column as usize] = *a);
+                residual.iter_mut().for_each(|residual| *residual += shift);
+                each_value(block, |row, column, value| residual[row] -= by_column[column] * value);
             }
             _ => {}
         }
-        for ((left, target), root) in left.iter_mut().zip(&self.target).zip(roots) {
-            *left = root.mul_add(*left, *target);
+        for ((residual, target), root) in residual.iter_mut().zip(&self.target).zip(roots) {
+            *residual = root.mul_add(*residual, *target);
         }
-        left
+        residual
     }
 
-    /// Σ root (x − centre) factor v of the columns `which`, from the block's values.
+    /// Returns Σ root (x − center) factor v for the columns `which`, computed from the raw values.
     fn products(&self, block: &Block, which: &[u32], vector: &[f64]) -> Vec<f64> {
         let roots = &self.columns.roots;
-        let own: Vec<f64> = vector.iter().zip(roots).map(|(value, root)| value * root).collect();
-        let vector = if roots.is_empty() { vector } else { &own };
+        let weighted: Vec<f64> = vector.iter().zip(roots).map(|(value, root)| value * root).collect();
+        let vector = if roots.is_empty() { vector } else { &weighted };
         let mut sums = vec![0.0; which.len()];
         match &block.contents {
             Contents::Dense(rows) => {
@@ -143,10 +153,10 @@ impl Held {
                 }
             }
             Contents::Sparse(_) => {
-                let mut of_column = vec![usize::MAX; self.scales.len()];
-                which.iter().enumerate().for_each(|(place, column)| of_column[*column as usize] = place);
+                let mut by_column = vec![usize::MAX; self.scales.len()];
+                which.iter().enumerate().for_each(|(place, column)| by_column[*column as usize] = place);
                 each_value(block, |row, column, value| {
-                    if let Some(sum) = sums.get_mut(of_column[column]) {
+                    if let Some(sum) = sums.get_mut(by_column[column]) {
                         *sum += vector[row] * value;
                     }
                 });
@@ -159,7 +169,7 @@ impl Held {
     }
 }
 
-/// A block's targets; none if it has no rows with targets.
+/// Returns a block's targets, or `None` unless every row has one.
 pub(super) fn targets(block: &Block) -> Option<&[f32]> {
     let targets = match &block.contents {
         Contents::Dense(rows) => &rows.targets,
@@ -169,7 +179,7 @@ pub(super) fn targets(block: &Block) -> Option<&[f32]> {
     (targets.len() == block.rows()).then_some(targets)
 }
 
-/// Calls `each(row, column, value)` for the block's values that are stored and not zero.
+/// Calls `each(row, column, value)` for every nonzero dense value or stored sparse value of the block.
 pub(super) fn each_value(block: &Block, mut each: impl FnMut(usize, usize, f64)) {
     match &block.contents {
         Contents::Dense(rows) => {
@@ -190,7 +200,7 @@ pub(super) fn each_value(block: &Block, mut each: impl FnMut(usize, usize, f64))
     }
 }
 
-/// The values of the columns `which` over all rows of `block`, as in the data.
+/// Returns the raw values of the columns `which` over all rows of `block`.
 pub(super) fn gather(block: &Block, which: &[u32], width: usize) -> Vec<Vec<f32>> {
     let mut place = vec![usize::MAX; width];
     which.iter().enumerate().for_each(|(at, column)| place[*column as usize] = at);
@@ -203,8 +213,8 @@ pub(super) fn gather(block: &Block, which: &[u32], width: usize) -> Vec<Vec<f32>
     found
 }
 
-/// Refuses blocks without targets, targets and sparse rows that are no finite numbers, and columns that the shape does not know.
-/// Dense rows are looked at by [`check_values`], if their sums are no finite numbers.
+/// Rejects missing or non-finite targets, non-finite sparse values and out-of-range columns. The caller runs
+/// [`check_values`] on dense rows only if their sums are not finite.
 pub(super) fn check(block: &Block, width: usize) -> Result<()> {
     let Some(targets) = targets(block) else {
         let (first, end) = (block.first_row, block.end_row);
@@ -220,12 +230,12 @@ pub(super) fn check(block: &Block, width: usize) -> Result<()> {
         && rows.width != width
     {
         let (found, wanted) = (rows.width, width);
-        return Err(Error::Data(format!("lasso: rows of {found} columns; the data have {wanted}")));
+        return Err(Error::Data(format!("lasso: a block has {found} columns, but the dataset has {wanted}")));
     }
     if block.contents.is_dense() { Ok(()) } else { check_values(block, width) }
 }
 
-/// Refuses values that are no finite numbers, and columns that the shape does not know.
+/// Rejects non-finite values and out-of-range columns.
 pub(super) fn check_values(block: &Block, width: usize) -> Result<()> {
     let (first, mut bad) = (block.first_row, None);
     each_value(block, |row, column, value| {
@@ -236,8 +246,8 @@ pub(super) fn check_values(block: &Block, width: usize) -> Result<()> {
     match bad {
         None => Ok(()),
         Some((row, column, value)) => Err(Error::Data(format!(
-            "lasso: row {row}, column {column} of {} (from 0): value {value}; finite numbers in columns that \
-             are there are allowed",
+            "lasso: row {row}, column {column} of {} (from 0): value {value}; values must be finite and \
+             columns must be in range",
             width
         ))),
     }

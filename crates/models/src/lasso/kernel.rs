@@ -1,29 +1,29 @@
-//! The inner loops: products of columns, in vectors of sixteen.
+//! Vectorized dot products of columns.
 //!
-//! A product runs in sixteen single-precision accumulators over [`CHUNK`] rows, and the chunks are added in double
-//! precision: the error of a long column is that of a short one. Neither the tile nor the instruction level changes the
-//! order of additions, so all give the same bits.
+//! A product uses sixteen single-precision accumulators over [`CHUNK`] rows, and the chunks are summed in
+//! double precision, so the error does not grow with the column length. The order of additions depends on
+//! neither the tiling nor the instruction level, so results are bitwise identical.
 
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
-/// Numbers in a vector; columns are padded to whole ones.
+/// The number of values in a vector. Columns are padded to a multiple of it.
 pub(super) const VECTOR: usize = 16;
-/// Rows after which accumulators are emptied.
+/// The number of rows after which the accumulators are flushed.
 const CHUNK: usize = 1024;
-/// Tiles of four columns that stay in the near cache while others pass by them.
+/// The number of four-column tiles that stay in cache while the other columns are streamed.
 const TILES: usize = 8;
 
-/// Sixteen numbers.
+/// A SIMD vector.
 pub(super) type Vector = [f32; VECTOR];
 
-/// The vectors of four columns, place by place.
+/// Iterates over the vectors of four columns in step.
 #[inline(always)]
 fn four([a, b, c, d]: [&[f32]; 4]) -> impl Iterator<Item = [Vector; 4]> {
     let [a, b, c, d] = [a, b, c, d].map(|column| column.as_chunks::<VECTOR>().0.iter());
     a.zip(b).zip(c).zip(d).map(|(((a, b), c), d)| [*a, *b, *c, *d])
 }
 
-/// The products of four columns with four, over at most [`CHUNK`] rows.
+/// Returns the 4 x 4 dot products of two groups of columns, over at most [`CHUNK`] rows.
 #[allow(clippy::needless_range_loop, reason = "indices of tiles")]
 #[inline(always)]
 fn tile(left: [&[f32]; 4], right: [&[f32]; 4]) -> [[f32; 4]; 4] {
@@ -37,7 +37,7 @@ fn tile(left: [&[f32]; 4], right: [&[f32]; 4]) -> [[f32; 4]; 4] {
             }
         }
     }
-    // Not by `map`, which is a call where it is not inlined, without the instructions of the level.
+    // Avoid `map`: if it is not inlined, it is compiled without the target's SIMD instructions.
     let mut sums = [[0.0f32; 4]; 4];
     for i in 0..4 {
         for j in 0..4 {
@@ -47,10 +47,11 @@ fn tile(left: [&[f32]; 4], right: [&[f32]; 4]) -> [[f32; 4]; 4] {
     sums
 }
 
-/// The products of eight columns with a vector, all of one length, a multiple of [`VECTOR`].
+/// Returns the dot products of eight columns with a vector. All have the same length, a multiple of
+/// [`VECTOR`].
 #[allow(clippy::needless_range_loop, reason = "indices of tiles")]
 #[inline(always)]
-fn eight(columns: [&[f32]; 8], vector: &[f32]) -> [f64; 8] {
+fn dot8(columns: [&[f32]; 8], vector: &[f32]) -> [f64; 8] {
     let mut sums = [0.0f64; 8];
     for start in (0..vector.len()).step_by(CHUNK) {
         let range = start..vector.len().min(start + CHUNK);
@@ -70,7 +71,7 @@ fn eight(columns: [&[f32]; 8], vector: &[f32]) -> [f64; 8] {
     sums
 }
 
-/// The sum of a vector, halves first.
+/// Returns the sum of a vector's elements, by pairwise reduction.
 #[inline(always)]
 fn total(parts: &[f32; VECTOR]) -> f32 {
     let mut eight = [0.0f32; 8];
@@ -80,7 +81,7 @@ fn total(parts: &[f32; VECTOR]) -> f32 {
     (four[0] + four[2]) + (four[1] + four[3])
 }
 
-/// Columns that lie one after another, each `stride` long.
+/// A column-major matrix whose columns are `stride` long.
 #[derive(Clone, Copy)]
 pub(super) struct Matrix<'a> {
     pub(super) values: &'a [f32],
@@ -94,7 +95,7 @@ impl<'a> Matrix<'a> {
     }
 }
 
-/// out[k] = column `which[k]` · vector.
+/// Sets `out[k]` to the dot product of column `which[k]` with `vector`.
 pub(super) fn products(isa: Isa, matrix: Matrix, which: &[u32], vector: &[f32], out: &mut [f64]) {
     struct Products<'a>(Matrix<'a>, &'a [u32], &'a [f32], &'a mut [f64]);
     impl Kernel for Products<'_> {
@@ -103,18 +104,18 @@ pub(super) fn products(isa: Isa, matrix: Matrix, which: &[u32], vector: &[f32], 
         fn run(self) {
             let Products(matrix, which, vector, out) = self;
             for (which, out) in which.chunks(8).zip(out.chunks_mut(8)) {
-                // Beyond the end the last column is repeated.
+                // Pad an incomplete group by repeating the last column.
                 let column = |at: usize| matrix.column(which[at.min(which.len() - 1)]);
-                out.copy_from_slice(&eight(std::array::from_fn(column), vector)[..out.len()]);
+                out.copy_from_slice(&dot8(std::array::from_fn(column), vector)[..out.len()]);
             }
         }
     }
     run_at(isa, Products(matrix, which, vector, out));
 }
 
-/// Gives `out(i, j, product)` for all columns i of `which` and j from `first` on, where i ≤ j.
+/// Calls `out(i, j, product)` for all positions i ≤ j in `which` with j ≥ `first`.
 ///
-/// A block of the new columns stays in the near cache while all columns pass by it, [`CHUNK`] rows at a time.
+/// A block of new columns stays in cache while all columns are streamed, [`CHUNK`] rows at a time.
 pub(super) fn pairs(
     isa: Isa,
     matrix: Matrix,
@@ -139,15 +140,16 @@ pub(super) fn pairs(
     }
 }
 
-/// First columns of all tiles of a block of columns from `start` on that reach the diagonal or are above it, and their
-/// places among the sums.
+/// Iterates over the tiles on or above the diagonal in the column block at `start`. Yields each tile's first
+/// row, first column and index into the sums.
 #[inline(always)]
 fn places(count: usize, start: usize) -> impl Iterator<Item = (usize, usize, usize)> {
     let rights = move |i: usize| (start..count).step_by(4).enumerate().filter(move |(_, j)| i < j + 4);
     (0..count).step_by(4).flat_map(move |i| rights(i).map(move |(at, j)| (i, j, i / 4 * TILES + at)))
 }
 
-/// Products of all columns of `which` with those from `start` on, added to tiles of `sums`.
+/// A kernel that adds the products of all columns in `which` with those from `start` on to the tiles of
+/// `sums`.
 struct Tiles<'a> {
     matrix: Matrix<'a>,
     which: &'a [u32],
@@ -163,7 +165,7 @@ impl Kernel for Tiles<'_> {
         let Tiles { matrix, which, start, sums } = self;
         for first in (0..matrix.stride).step_by(CHUNK) {
             let range = first..matrix.stride.min(first + CHUNK);
-            // Beyond the end a tile repeats the last column.
+            // Pad an incomplete tile by repeating the last column.
             let last = which.len() - 1;
             let four = |at: usize| -> [&[f32]; 4] {
                 std::array::from_fn(|next| &matrix.column(which[(at + next).min(last)])[range.clone()])
@@ -177,26 +179,26 @@ impl Kernel for Tiles<'_> {
     }
 }
 
-/// to[k] += factor x by[k].
+/// Computes `to += factor · by` at the given instruction level.
 pub(super) fn add(isa: Isa, to: &mut [f64], factor: f64, by: &[f32]) {
     struct Add<'a>(&'a mut [f64], f64, &'a [f32]);
     impl Kernel for Add<'_> {
         type Out = ();
         #[inline(always)]
         fn run(self) {
-            plus(self.0, self.1, self.2);
+            axpy(self.0, self.1, self.2);
         }
     }
     run_at(isa, Add(to, factor, by));
 }
 
-/// to[k] += factor x by[k].
+/// Computes `to += factor · by` inside a kernel.
 #[inline(always)]
-pub(super) fn plus<T: Copy + Into<f64>>(to: &mut [f64], factor: f64, by: &[T]) {
+pub(super) fn axpy<T: Copy + Into<f64>>(to: &mut [f64], factor: f64, by: &[T]) {
     to.iter_mut().zip(by).for_each(|(to, by)| *to = factor.mul_add((*by).into(), *to));
 }
 
-/// As [`pairs`], each product in double precision throughout.
+/// Works like [`pairs`], but entirely in double precision.
 pub(super) fn exact_pairs(
     isa: Isa,
     matrix: Matrix,
@@ -213,7 +215,7 @@ pub(super) fn exact_pairs(
             let Some(last) = which.last() else { return };
             let wide: Vec<f64> = matrix.column(*last).iter().map(|value| f64::from(*value)).collect();
             for (column, out) in which.iter().zip(out) {
-                *out = mixed(&wide, matrix.column(*column));
+                *out = dot_f64(&wide, matrix.column(*column));
             }
         }
     }
@@ -224,9 +226,9 @@ pub(super) fn exact_pairs(
     }
 }
 
-/// Σ a[k] b[k], in eight accumulators.
+/// Returns the dot product in double precision, using eight accumulators.
 #[inline(always)]
-pub(super) fn mixed<T: Copy + Into<f64>>(a: &[f64], b: &[T]) -> f64 {
+pub(super) fn dot_f64<T: Copy + Into<f64>>(a: &[f64], b: &[T]) -> f64 {
     let (left, rest) = a.as_chunks::<8>();
     let (right, other) = b.as_chunks::<8>();
     let mut sums = [0.0f64; 8];
@@ -242,9 +244,9 @@ mod tests {
     use super::*;
     use dunlin::rng::stream;
 
-    /// Columns longer than a chunk and more than a block, against products in double precision.
+    /// Covers columns longer than a chunk, and more columns than a block.
     #[test]
-    fn products_are_those_of_double_precision_at_every_level() {
+    fn products_match_double_precision_at_every_instruction_level() {
         for (count, rows) in [(1, 16), (7, 48), (75, 32), (41, 2 * CHUNK + 48)] {
             let mut rng = stream(5, "lasso kernel", &[count as u64, rows as u64]);
             let values: Vec<f32> = (0..count * rows).map(|_| rng.normal() as f32).collect();

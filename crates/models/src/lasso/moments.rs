@@ -1,75 +1,76 @@
-//! What the columns of a block's rows sum up to, before they are centred and scaled.
+//! Column sums and sums of squares over the raw rows of a block.
 
 use super::input::each_value;
 use dunlin::data::{Block, Contents};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
-/// Rows whose numbers are added up before they are added to the sums, which then travel once for all of them.
-const TOGETHER: usize = 4;
+/// The number of rows that are summed in registers before the totals are loaded and stored.
+const GROUP_ROWS: usize = 4;
 
-/// Σ v x of each of `width` columns over a block's rows with these weights v; none for 1.
+/// Returns Σ v x for each of `width` columns, where v are the `weights`, or 1 if there are none.
 pub(super) fn sums(block: &Block, weights: &[f64], width: usize, isa: Isa) -> Vec<f64> {
     match weights.is_empty() {
-        true => along(block, &vec![1.0; block.rows()], width, isa),
-        false => along(block, weights, width, isa),
+        true => column_dots(block, &vec![1.0; block.rows()], width, isa),
+        false => column_dots(block, weights, width, isa),
     }
 }
 
-/// Σ v (x − centre)² of each column over a block's rows with these weights v, none for 1; and what [`along`] gives for `vector`.
+/// Returns Σ v (x − center)² for each column, where v are the `weights` or 1, and the result of [`column_dots`] for
+/// `vector`.
 pub(super) fn squares(
     block: &Block,
     weights: &[f64],
-    centres: &[f64],
+    centers: &[f64],
     vector: &[f64],
     isa: Isa,
 ) -> [Vec<f64>; 2] {
     if let (true, Contents::Dense(rows)) = (weights.is_empty(), &block.contents) {
-        let mut out = [(); 2].map(|()| vec![0.0; centres.len()]);
-        run_at(isa, Squares { values: &rows.values, centres, vector, out: &mut out });
+        let mut out = [(); 2].map(|()| vec![0.0; centers.len()]);
+        run_at(isa, Squares { values: &rows.values, centers, vector, out: &mut out });
         return out;
     }
     let squares = match weights.is_empty() {
-        true => plain_squares(block, centres),
-        false => weighted_squares(block, weights, centres),
+        true => plain_squares(block, centers),
+        false => weighted_squares(block, weights, centers),
     };
-    [squares, along(block, vector, centres.len(), isa)]
+    [squares, column_dots(block, vector, centers.len(), isa)]
 }
 
-fn plain_squares(block: &Block, centres: &[f64]) -> Vec<f64> {
-    let mut out = vec![0.0; centres.len()];
+fn plain_squares(block: &Block, centers: &[f64]) -> Vec<f64> {
+    let mut out = vec![0.0; centers.len()];
     if let Contents::Sparse(rows) = &block.contents {
-        let mut stored = vec![0usize; centres.len()];
+        let mut stored = vec![0usize; centers.len()];
         for (column, value) in rows.columns.iter().zip(&rows.values) {
             let column = *column as usize;
             stored[column] += 1;
-            out[column] += (f64::from(*value) - centres[column]).powi(2);
+            out[column] += (f64::from(*value) - centers[column]).powi(2);
         }
-        for ((out, stored), centre) in out.iter_mut().zip(stored).zip(centres) {
+        for ((out, stored), centre) in out.iter_mut().zip(stored).zip(centers) {
             *out += (block.rows() - stored) as f64 * centre * centre;
         }
     }
     out
 }
 
-/// In the order of the rows, so that the weights of a column without zeros add up to exactly those of all rows.
-fn weighted_squares(block: &Block, weights: &[f64], centres: &[f64]) -> Vec<f64> {
-    let (mut out, mut stored) = (vec![0.0; centres.len()], vec![0.0; centres.len()]);
+/// Sums in row order, so that the weights of a column without zeros add up to exactly the total weight.
+fn weighted_squares(block: &Block, weights: &[f64], centers: &[f64]) -> Vec<f64> {
+    let (mut out, mut stored) = (vec![0.0; centers.len()], vec![0.0; centers.len()]);
     each_value(block, |row, column, value| {
         stored[column] += weights[row];
-        out[column] += weights[row] * (value - centres[column]).powi(2);
+        out[column] += weights[row] * (value - centers[column]).powi(2);
     });
     let total = weights.iter().fold(0.0, |total, weight| total + weight);
-    for ((out, stored), centre) in out.iter_mut().zip(stored).zip(centres) {
+    for ((out, stored), centre) in out.iter_mut().zip(stored).zip(centers) {
         *out += (total - stored) * centre * centre;
     }
     out
 }
 
-/// Σ x v of each of `width` columns over a block's rows, each with its number v.
-pub(super) fn along(block: &Block, vector: &[f64], width: usize, isa: Isa) -> Vec<f64> {
+/// Returns the dot product of each of `width` columns with `vector`.
+pub(super) fn column_dots(block: &Block, vector: &[f64], width: usize, isa: Isa) -> Vec<f64> {
     let mut out = vec![0.0; width];
     match &block.contents {
-        Contents::Dense(rows) => run_at(isa, Along { values: &rows.values, vector, out: &mut out }),
+        Contents::Dense(rows) => run_at(isa, ColumnDots { values: &rows.values, vector, out: &mut out }),
         Contents::Sparse(rows) => {
             for (range, target) in rows.offsets.windows(2).zip(vector) {
                 for at in range[0] as usize..range[1] as usize {
@@ -84,7 +85,7 @@ pub(super) fn along(block: &Block, vector: &[f64], width: usize, isa: Isa) -> Ve
 
 struct Squares<'a> {
     values: &'a [f32],
-    centres: &'a [f64],
+    centers: &'a [f64],
     vector: &'a [f64],
     out: &'a mut [Vec<f64>; 2],
 }
@@ -94,13 +95,13 @@ impl Kernel for Squares<'_> {
 
     #[inline(always)]
     fn run(self) {
-        let (width, [squares, products]) = (self.centres.len(), self.out);
+        let (width, [squares, products]) = (self.centers.len(), self.out);
         let square = |value: f32, centre: f64| (f64::from(value) - centre) * (f64::from(value) - centre);
-        let mut groups = self.values.chunks_exact((TOGETHER * width).max(1));
-        let (numbers, rest) = self.vector.as_chunks::<TOGETHER>();
+        let mut groups = self.values.chunks_exact((GROUP_ROWS * width).max(1));
+        let (numbers, rest) = self.vector.as_chunks::<GROUP_ROWS>();
         for (rows, [s, t, u, v]) in (&mut groups).zip(numbers) {
             let [a, b, c, d] = four(rows, width);
-            let out = squares.iter_mut().zip(products.iter_mut()).zip(self.centres);
+            let out = squares.iter_mut().zip(products.iter_mut()).zip(self.centers);
             for (at, ((out, product), centre)) in out.enumerate() {
                 *out += (square(a[at], *centre) + square(b[at], *centre))
                     + (square(c[at], *centre) + square(d[at], *centre));
@@ -109,7 +110,7 @@ impl Kernel for Squares<'_> {
             }
         }
         for (row, number) in groups.remainder().chunks_exact(width.max(1)).zip(rest) {
-            let out = squares.iter_mut().zip(products.iter_mut()).zip(self.centres);
+            let out = squares.iter_mut().zip(products.iter_mut()).zip(self.centers);
             for (((out, product), centre), value) in out.zip(row) {
                 *out += square(*value, *centre);
                 *product += f64::from(*value) * number;
@@ -118,20 +119,20 @@ impl Kernel for Squares<'_> {
     }
 }
 
-struct Along<'a> {
+struct ColumnDots<'a> {
     values: &'a [f32],
     vector: &'a [f64],
     out: &'a mut [f64],
 }
 
-impl Kernel for Along<'_> {
+impl Kernel for ColumnDots<'_> {
     type Out = ();
 
     #[inline(always)]
     fn run(self) {
         let width = self.out.len();
-        let mut groups = self.values.chunks_exact((TOGETHER * width).max(1));
-        let (numbers, rest) = self.vector.as_chunks::<TOGETHER>();
+        let mut groups = self.values.chunks_exact((GROUP_ROWS * width).max(1));
+        let (numbers, rest) = self.vector.as_chunks::<GROUP_ROWS>();
         for (rows, [s, t, u, v]) in (&mut groups).zip(numbers) {
             let [a, b, c, d] = four(rows, width);
             for (at, out) in self.out.iter_mut().enumerate() {
@@ -145,9 +146,9 @@ impl Kernel for Along<'_> {
     }
 }
 
-/// The rows of a group, each of `width` values.
+/// Splits a group into its four rows of `width` values.
 #[inline(always)]
-fn four(rows: &[f32], width: usize) -> [&[f32]; TOGETHER] {
+fn four(rows: &[f32], width: usize) -> [&[f32]; GROUP_ROWS] {
     let (ab, cd) = rows.split_at(2 * width);
     let ((a, b), (c, d)) = (ab.split_at(width), cd.split_at(width));
     [&a[..width], &b[..width], &c[..width], &d[..width]]
@@ -174,11 +175,11 @@ mod tests {
             for isa in Isa::available() {
                 assert_eq!(sums(&block, &[], 3, isa), [1.0, 0.0, -1.0]);
                 assert_eq!(sums(&block, &[2.0, 0.5], 3, isa), [2.0, 0.0, 2.5]);
-                let [centres, vector] = [[0.5, 0.0, -0.5], [-1.0, 1.0, 0.0]];
-                let squares = |weights: &[f64]| squares(&block, weights, &centres, &vector[..2], isa);
+                let [centers, vector] = [[0.5, 0.0, -0.5], [-1.0, 1.0, 0.0]];
+                let squares = |weights: &[f64]| squares(&block, weights, &centers, &vector[..2], isa);
                 assert_eq!(squares(&[]), [[0.5, 0.0, 12.5], [-1.0, 0.0, -5.0]]);
                 assert_eq!(squares(&[2.0, 0.5]), [[0.625, 0.0, 15.625], [-1.0, 0.0, -5.0]]);
-                assert_eq!(along(&block, &[-1.0, 1.0], 3, isa), [-1.0, 0.0, -5.0]);
+                assert_eq!(column_dots(&block, &[-1.0, 1.0], 3, isa), [-1.0, 0.0, -5.0]);
             }
         }
     }

@@ -1,10 +1,10 @@
-//! What a run finds, on the tables, in numbers and in words.
+//! Publishing the solution to the tables, and the metrics and text files derived from it.
 
 use super::input::each_value;
 use super::problem::{self, Point, Scale};
 use super::single::Progress;
 use super::{
-    COEFFICIENTS, CORRELATIONS, INTERCEPT, JUDGED, LAMBDA, Lasso, Local, PATH, RESIDUAL, SOLVED, STATE,
+    COEFFICIENTS, CORRELATIONS, HAS_GAP, INTERCEPT, LAMBDA, Lasso, Local, PATH, RESIDUAL, SOLVED, STATE,
     Solver, cg, scheduled,
 };
 use crate::penalty::Penalty;
@@ -12,7 +12,7 @@ use dunlin::data::{Contents, Names};
 use dunlin::{Block, Params, Shape, Sums};
 use std::ops::Range;
 
-/// What was found for a λ at the current coefficients.
+/// The status of one λ at the current coefficients.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Solved {
     pub(super) lambda: f64,
@@ -22,12 +22,12 @@ pub(super) struct Solved {
 }
 
 impl Lasso {
-    /// Writes the coefficients, for columns as they are in the data.
+    /// Writes the coefficients, converted to the unscaled columns, with the intercept and the path.
     pub(super) fn write(&self, params: &mut Params, progress: &Progress, found: &[(usize, Solved)]) {
-        let used = progress.small.iter().filter(|(_, weight)| *weight != 0.0);
+        let used = progress.working_set.iter().filter(|(_, weight)| *weight != 0.0);
         let used: Vec<(u32, f64, Scale)> =
             used.map(|(column, weight)| (column, weight, self.scale(params, column as usize))).collect();
-        let mut intercept = self.target_centre(params);
+        let mut intercept = self.target_center(params);
         let mut table = params.table_mut::<f64>(COEFFICIENTS);
         let flat = table.flat_mut();
         flat.fill(0.0);
@@ -48,12 +48,12 @@ impl Lasso {
         let mut state = params.table_mut::<f64>(STATE);
         if let Some((_, last)) = found.last() {
             state.row_mut(0)[LAMBDA] = last.lambda;
-            state.row_mut(0)[JUDGED] = 1.0;
+            state.row_mut(0)[HAS_GAP] = 1.0;
         }
         state.row_mut(0)[SOLVED] = progress.solved as f64;
     }
 
-    /// ‖r‖² of some rows, where lanes have some columns of all and no row is whole in one place.
+    /// Returns ‖r‖² over `rows` for data partitioned by columns, where no lane has a complete row.
     pub(super) fn squares_by_columns(
         &self,
         rows: Range<usize>,
@@ -66,7 +66,7 @@ impl Lasso {
             return residual.stored[rows].iter().map(|r| (r + residual.shift).powi(2)).sum();
         }
         let intercept = params.table::<f64>(INTERCEPT).row(0)[0];
-        match local.columns.form.shown() {
+        match local.columns.partitioning.published_residual() {
             Some(residual) => residual[rows].iter().map(|r| r * r).sum(),
             None => targets[rows].iter().map(|target| (f64::from(*target) - intercept).powi(2)).sum(),
         }
@@ -81,7 +81,7 @@ impl Lasso {
         }
     }
 
-    /// Σ penalty of the coefficients.
+    /// Returns the total penalty of the coefficients.
     pub(super) fn penalty(&self, params: &Params) -> f64 {
         if self.cg.is_some() {
             return params.table::<f64>(STATE).row(0)[cg::PENALTY];
@@ -95,8 +95,8 @@ impl Lasso {
         scales.iter().enumerate().map(scaled).sum()
     }
 
-    /// What the duality gap under `penalty` is made of at the current coefficients, given ‖r‖², yᵀ r and x̃ᵀ r of every
-    /// column. For the lower bound any r will do.
+    /// Returns the terms of the duality gap at the current coefficients, given ‖r‖², yᵀ r and x̃ᵀ r for every
+    /// column. The lower bound is valid for any r.
     pub(super) fn point(
         &self,
         penalty: Penalty,
@@ -116,11 +116,11 @@ impl Lasso {
         point
     }
 
-    /// The greatest gap of the path; 1 until all of it is solved.
+    /// Returns the largest gap along the path, or 1 until the whole path is solved.
     pub(super) fn gap(&self, params: &Params) -> f64 {
         let state = params.table::<f64>(STATE).row(0);
         let is_known = if self.config.path == 1 {
-            state[JUDGED] > 0.0
+            state[HAS_GAP] > 0.0
         } else {
             state[SOLVED] >= self.config.path as f64
         };
@@ -129,7 +129,7 @@ impl Lasso {
         if is_known { gaps.fold(0.0, f64::max) } else { 1.0 }
     }
 
-    /// The predictions for a block's rows.
+    /// Returns the predictions for a block's rows.
     pub(super) fn predictions(&self, block: &Block, params: &Params) -> Vec<f64> {
         let coefficients = params.table::<f64>(COEFFICIENTS).flat();
         let mut out = vec![params.table::<f64>(INTERCEPT).row(0)[0]; block.rows()];
@@ -150,12 +150,13 @@ impl Lasso {
         out
     }
 
-    /// The gap of a run with the sums `train` over its data: what rounds of variables found, or what the tables say.
+    /// Returns the relative duality gap: from `train` if scheduled updates reported one, and otherwise from
+    /// the tables.
     pub(super) fn relative_gap(&self, objective: f64, train: &Sums, params: &Params) -> f64 {
         let state = params.table::<f64>(STATE).row(0);
         match self.solver {
             _ if train.get("gaps") > 0.0 => train.get("gap"),
-            Solver::Proximal if self.cg.is_none() && state[JUDGED] > 0.0 => {
+            Solver::Proximal if self.cg.is_none() && state[HAS_GAP] > 0.0 => {
                 let penalty = Penalty::new(state[LAMBDA], self.config.l1_ratio);
                 let squares = [state[RESIDUAL], state[RESIDUAL + 1]];
                 let products = params.table::<f64>(CORRELATIONS).flat();
@@ -165,10 +166,10 @@ impl Lasso {
         }
     }
 
-    /// The intercept and every coefficient that is not zero.
-    pub(super) fn coefficients_in_text(&self, shape: &Shape, names: &Names, params: &Params) -> String {
+    /// Formats the intercept and the nonzero coefficients as TSV.
+    pub(super) fn coefficients_tsv(&self, shape: &Shape, names: &Names, params: &Params) -> String {
         let coefficients = params.table::<f64>(COEFFICIENTS);
-        // For the numbers of the file, also where columns were read from an origin.
+        // Express the intercept in the file's coordinates, even if columns were read relative to an origin.
         let moved: f64 =
             names.origins.iter().zip(coefficients.flat()).map(|(origin, weight)| origin * weight).sum();
         let intercept = params.table::<f64>(INTERCEPT).row(0)[0] + names.target_origin(shape) - moved;
@@ -181,8 +182,8 @@ impl Lasso {
         text
     }
 
-    /// What was found of every λ.
-    pub(super) fn path_in_text(&self, params: &Params) -> String {
+    /// Formats the path as TSV, with one line per λ.
+    pub(super) fn path_tsv(&self, params: &Params) -> String {
         let path = params.table::<f64>(PATH);
         let mut text = String::from("lambda\tnonzeros\tobjective\trelative_gap\n");
         for row in 0..path.rows() {

@@ -1,15 +1,15 @@
-//! The problem itself, apart from any way to solve it: penalty, its proximal step, duality gap, scaling, λs.
+//! The solver-independent parts of the problem: the duality gap, column scaling and the sequence of λs.
 //!
 //! ```text
 //! P(w) = 1/(2n) ‖y − X̃ w‖² + Σ_j (l1 |w_j| + l2/2 w_j²),   l1 = λ ratio,  l2 = λ (1 − ratio)
 //! ```
 //!
-//! X̃ has the columns (x − centre) / deviation, y is centred likewise. The *correlation* of column j is
-//! c_j = x̃_jᵀ r / n at the residual r = y − X̃ w; λ has its unit.
+//! X̃ has the columns (x − center) / standard deviation, and y is centered too. The *correlation* of column j
+//! is c_j = x̃_jᵀ r / n at the residual r = y − X̃ w. It has the same unit as λ.
 
 use crate::penalty::Penalty;
 
-/// What the duality gap at a point is made of.
+/// The terms from which the duality gap at a point is computed.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Point {
     /// Number of rows n.
@@ -27,29 +27,31 @@ pub struct Point {
 }
 
 impl Point {
-    /// P(w).
+    /// Returns the primal objective P(w).
     pub fn primal(&self) -> f64 {
         self.square / (2.0 * self.rows) + self.penalty
     }
 
-    /// The dual objective at the residual scaled into the feasible set: a lower bound on all P.
+    /// Returns the dual objective at the residual scaled into the feasible set, which is a lower bound on P.
     ///
-    /// The elastic net is the Lasso of X̃ with √(n l2) I below it and y with zeros: its residual is (r, −√(n l2) w),
-    /// the scale s = l1 / max(l1, greatest), and D = (2 s yᵀr − s² (‖r‖² + n l2 ‖w‖²)) / 2n.
+    /// The elastic net is a lasso problem with √(n l2) I appended to X̃ and zeros appended to y. Its residual
+    /// is (r, −√(n l2) w), the scale is s = l1 / max(l1, greatest), and D = (2 s yᵀr − s² (‖r‖² + n l2 ‖w‖²))
+    /// / 2n.
     pub fn dual(&self, penalty: Penalty) -> f64 {
-        let most = penalty.l1.max(self.greatest);
-        let scale = if most > 0.0 { penalty.l1 / most } else { 1.0 };
+        let max = penalty.l1.max(self.greatest);
+        let scale = if max > 0.0 { penalty.l1 / max } else { 1.0 };
         let square = self.square + self.rows * penalty.l2 * self.weights_square;
         (2.0 * scale * self.with_target - scale * scale * square) / (2.0 * self.rows)
     }
 
-    /// (P − D) / P; 0 where P is 0.
+    /// Returns (P − D) / P, or 0 if P is 0.
     pub fn relative_gap(&self, penalty: Penalty) -> f64 {
         relative_gap(self.primal(), self.dual(penalty))
     }
 }
 
-/// (primal − dual) / primal, at least 0; 0 where the primal is 0, 1 where one of them is no number.
+/// Returns (primal − dual) / primal, clamped to at least 0. Returns 0 if `primal` is 0, and 1 if either value
+/// is NaN.
 pub fn relative_gap(primal: f64, dual: f64) -> f64 {
     if primal.is_nan() || dual.is_nan() {
         return 1.0;
@@ -57,20 +59,23 @@ pub fn relative_gap(primal: f64, dual: f64) -> f64 {
     if primal > 0.0 { ((primal - dual) / primal).max(0.0) } else { 0.0 }
 }
 
-/// Square sums below this share of Σ x² are rounding: the column is constant.
+/// A column is constant if its centered sum of squares is below this fraction of Σ x², which is rounding
+/// error.
 const CONSTANT: f64 = 1e-26;
 
-/// Where a column's zero and its unit are.
+/// The centering and scaling of a column.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Scale {
-    /// Taken off every value: the mean, or 0 without an intercept.
+    /// The offset subtracted from every value: the mean, or 0 without an intercept.
     pub centre: f64,
-    /// One over the deviation; 1 if columns are not standardised, 0 for a column that is constant after centring.
+    /// The inverse standard deviation. It is 1 without standardization, and 0 for a column that is zero after
+    /// centering.
     pub factor: f64,
 }
 
 impl Scale {
-    /// Of a column of `rows` values with the given sum of values and of squared distances from the centre.
+    /// Computes the scale of a column of `rows` values from their sum and their sum of squared distances from
+    /// the center.
     pub fn new(rows: usize, sum: f64, squares: f64, intercept: bool, standardise: bool) -> Scale {
         let rows = rows.max(1) as f64;
         let centre = if intercept { sum / rows } else { 0.0 };
@@ -84,17 +89,17 @@ impl Scale {
     }
 }
 
-/// The λs to solve for, greatest first: `count` in geometric steps from `most`, where all coefficients are zero, to
-/// `last`; `last` alone if one is wanted or it is not below `most`.
-pub fn lambdas(most: f64, last: f64, count: usize) -> Vec<f64> {
+/// Returns `count` λs that decrease geometrically from `max`, at which all coefficients are zero, to `last`.
+/// All are `last` if `count` is 1 or `last` is not below `max`.
+pub fn lambdas(max: f64, last: f64, count: usize) -> Vec<f64> {
     if count <= 1 {
         return vec![last];
     }
-    if last >= most || last <= 0.0 {
+    if last >= max || last <= 0.0 {
         return vec![last; count];
     }
-    let ratio = (last / most).ln();
-    let at = |step: usize| most * (ratio * step as f64 / (count - 1) as f64).exp();
+    let ratio = (last / max).ln();
+    let at = |step: usize| max * (ratio * step as f64 / (count - 1) as f64).exp();
     (0..count).map(|step| if step + 1 == count { last } else { at(step) }).collect()
 }
 
@@ -104,7 +109,7 @@ mod tests {
     use crate::penalty::soft;
 
     #[test]
-    fn the_best_coefficient_is_the_best_of_a_fine_grid() {
+    fn proximal_step_matches_grid_search() {
         let penalty = Penalty::new(0.7, 0.6);
         for pull in [-3.0, -0.4, 0.0, 0.3, 0.43, 2.0] {
             let value = |w: f64| 0.5 * 1.7 * w * w - pull * w + penalty.of(w);
@@ -116,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn constant_columns_have_no_unit() {
+    fn constant_columns_have_a_zero_factor() {
         let scale = |values: &[f64]| {
             let (rows, sum) = (values.len(), values.iter().sum::<f64>());
             let mean = sum / rows as f64;
@@ -129,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_path_is_geometric_and_ends_where_it_should() {
+    fn path_is_geometric_and_ends_at_the_last_lambda() {
         let path = lambdas(2.0, 0.02, 3);
         assert!((path[0] - 2.0).abs() < 1e-15 && (path[1] - 0.2).abs() < 1e-15 && path[2] == 0.02);
         assert_eq!(lambdas(0.0, 0.0, 2), [0.0, 0.0]);

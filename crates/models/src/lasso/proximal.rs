@@ -1,15 +1,18 @@
-//! Proximal gradient ([`proximal`](crate::proximal)) for the squared loss: the weights are those of the scaled columns, the
-//! loss of a row is half its squared residual, the sum is over n.
+//! Proximal gradient descent ([`proximal`](crate::proximal)) for the squared loss. The weights apply to the
+//! scaled columns, and the loss is half the mean squared residual.
 
 use super::columns::Columns;
-use super::input::Held;
-use super::{COEFFICIENTS, CORRELATIONS, INTERCEPT, JUDGED, LAMBDA, Lasso, Local, PRODUCTS, RESIDUAL, STATE};
+use super::input::PreparedBlock;
+use super::{
+    COEFFICIENTS, CORRELATIONS, HAS_GAP, INTERCEPT, LAMBDA, Lasso, Local, PRODUCTS, RESIDUAL, STATE,
+};
 use crate::lasso::columns::Residual;
 use crate::penalty::Penalty;
 use crate::proximal::{self, NUMBERS, Problem, Rows, Tables};
 use dunlin::{Params, Result, Unit};
 
-/// The clock of `begin` in which the power method begins: sums and squares have theirs before it.
+/// The round of `begin` in which the power iteration starts. The earlier rounds compute the column
+/// statistics.
 pub(super) const FIRST: usize = 2;
 
 impl Problem for Lasso {
@@ -48,16 +51,16 @@ impl Problem for Lasso {
     }
 }
 
-impl Rows for &Held {
+impl Rows for &PreparedBlock {
     const BEND: f64 = 1.0;
 
     fn scores(&mut self, weights: &[f64]) -> Vec<f64> {
-        let none = vec![0.0; self.target.len()];
-        let left = self.columns.residual(&none, (0..).zip(weights.iter().copied()));
-        left.exact.into_iter().map(|left| -left).collect()
+        let zeros = vec![0.0; self.target.len()];
+        let residual = self.columns.residual(&zeros, (0..).zip(weights.iter().copied()));
+        residual.exact.into_iter().map(|residual| -residual).collect()
     }
 
-    /// The residual r; ‖r‖² and yᵀ r.
+    /// Replaces `scores` with the residual r, and returns ‖r‖² and yᵀ r.
     fn pulls(&self, scores: &mut [f64]) -> [f64; NUMBERS] {
         let mut sums = [0.0; NUMBERS];
         for (score, target) in scores.iter_mut().zip(&self.target) {
@@ -72,28 +75,29 @@ impl Rows for &Held {
     }
 }
 
-/// A clock of `begin` after the sums over all rows: what a run starts from, and the power method.
+/// Runs a round of `begin` after the column statistics are known: sets the initial intercept and λ, and
+/// advances the power iteration.
 pub(super) fn begin(model: &Lasso, unit: &Unit, params: &mut Params, local: &mut Local) -> Result<()> {
     if unit.epoch == FIRST && unit.lane == 0 {
-        let (lambda, centre) = (model.lambda(params), model.target_centre(params));
+        let (lambda, centre) = (model.lambda(params), model.target_center(params));
         params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = centre;
         params.table_mut::<f64>(STATE).row_mut(0)[LAMBDA] = lambda;
     }
-    let held = match local.held.take() {
-        Some(held) => held,
-        None => model.hold(unit.block, params, model.own(unit.lane), Columns::new)?,
+    let prepared = match local.prepared.take() {
+        Some(prepared) => prepared,
+        None => model.prepare_block(unit.block, params, model.own(unit.lane), Columns::new)?,
     };
-    proximal::power(model, unit, params, &mut &held, FIRST);
-    local.held = Some(held);
+    proximal::power(model, unit, params, &mut &prepared, FIRST);
+    local.prepared = Some(prepared);
     Ok(())
 }
 
-/// One clock of one lane.
-pub(super) fn take(model: &Lasso, unit: &Unit, params: &mut Params, local: &mut Local) {
-    let Local { held: Some(held), published, .. } = local else { return };
-    published.take(model, unit, params, &mut &*held, FIRST);
+/// Runs one clock of one lane.
+pub(super) fn step(model: &Lasso, unit: &Unit, params: &mut Params, local: &mut Local) {
+    let Local { prepared: Some(prepared), published, .. } = local else { return };
+    published.take(model, unit, params, &mut &*prepared, FIRST);
     if unit.lane == 0 {
-        params.table_mut::<f64>(STATE).row_mut(0)[JUDGED] = 1.0;
+        params.table_mut::<f64>(STATE).row_mut(0)[HAS_GAP] = 1.0;
     }
 }
 

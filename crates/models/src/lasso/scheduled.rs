@@ -1,5 +1,7 @@
-//! Variable by variable, as a scheduler says: `--strategy scheduled`. The rows are cut; every lane has the residual of
-//! its rows, and a coefficient moves by the sum of x̃ᵀ r over the lanes. Or the columns are (`scheduled/by_columns.rs`).
+//! Coordinate descent for `--strategy scheduled`.
+//!
+//! With data partitioned by rows, every lane keeps the residual of its rows, and a coefficient is updated
+//! from x̃ᵀ r summed over the lanes. `scheduled/by_columns.rs` handles partitioning by columns.
 
 pub(super) mod by_columns;
 
@@ -11,30 +13,31 @@ use dunlin::schedule::{Change, Exchange, Pair, Scheduled};
 use dunlin::{Block, Params, Result, Sums};
 use serde::{Deserialize, Serialize};
 
-/// The residual of a block's rows, r = y − X̃ w, brought up to date in as many steps as a column has stored values.
+/// The residual r = y − X̃ w of a block's rows. Updating it for a column takes time proportional to the
+/// column's stored values.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Residual {
     /// r without `shift`; empty before the first round.
     stored: Vec<f64>,
-    /// What centring sparse columns adds to every row, times its root.
+    /// The offset that centering the sparse columns adds to every row, before multiplying by its root weight.
     shift: f64,
-    /// Σ r, each by its row's root.
+    /// The dot product of r with the root weights.
     sum: f64,
 }
 
-/// A residual, to be read.
+/// A borrowed residual.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct View<'a> {
     /// r without `shift`.
     pub(super) stored: &'a [f64],
-    /// What centring sparse columns adds to every row.
+    /// The offset that centering the sparse columns adds to every row.
     pub(super) shift: f64,
     /// Σ r.
     sum: f64,
 }
 
 impl View<'_> {
-    /// x̃ᵀ r.
+    /// Returns x̃ᵀ r.
     fn product(&self, column: &Column) -> f64 {
         match column {
             Column::Dense(values) => {
@@ -55,7 +58,7 @@ impl Residual {
         View { stored: &self.stored, shift: self.shift, sum: self.sum }
     }
 
-    /// r − delta x̃, for rows whose roots have these `squares`.
+    /// Subtracts `delta` · x̃ from r. `squares` is the sum of the squared root weights.
     fn subtract(&mut self, column: &Column, delta: f64, squares: f64) {
         match column {
             Column::Dense(values) => {
@@ -73,21 +76,21 @@ impl Residual {
     }
 }
 
-/// x̃_jᵀ x̃_k over rows whose roots have these `squares`.
+/// Returns x̃_jᵀ x̃_k. `squares` is the sum of the squared root weights.
 fn product(left: &Column, right: &Column, squares: f64) -> f64 {
     match (left, right) {
         (Column::Dense(left), Column::Dense(right)) => {
             left.iter().zip(*right).map(|(left, right)| f64::from(*left) * f64::from(*right)).sum()
         }
         (Column::Sparse { shift: a, sum: left_sum, .. }, Column::Sparse { shift: b, sum: right_sum, .. }) => {
-            common(left, right) - a * right_sum - b * left_sum + squares * a * b
+            sparse_dot(left, right) - a * right_sum - b * left_sum + squares * a * b
         }
-        _ => 0.0, // all columns of a block are of one kind
+        _ => 0.0, // The columns of a block are either all dense or all sparse.
     }
 }
 
-/// Σ of the products of stored values in rows that both columns have.
-fn common(left: &Column, right: &Column) -> f64 {
+/// Returns the dot product of the stored values of two sparse columns.
+fn sparse_dot(left: &Column, right: &Column) -> f64 {
     let (Column::Sparse { places, values, .. }, Column::Sparse { places: others, values: factors, .. }) =
         (left, right)
     else {
@@ -106,24 +109,26 @@ fn common(left: &Column, right: &Column) -> f64 {
 }
 
 impl Lasso {
-    /// λ of the settings, or the share of the least that zeroes everything.
+    /// Returns the configured λ, or else `lambda_fraction` times the smallest λ at which all coefficients are
+    /// zero.
     pub(super) fn lambda(&self, params: &Params) -> f64 {
         self.resolved_config().lambda.unwrap_or_else(|| {
             let squares = params.table::<f64>(SQUARES);
             let pull = |column: usize| (squares.row(column)[2] * self.scale(params, column).factor).abs();
-            let most = (0..self.width).map(pull).fold(0.0, f64::max) / self.rows.max(1) as f64;
-            self.config.lambda_fraction * most / self.config.l1_ratio
+            let max_correlation = (0..self.width).map(pull).fold(0.0, f64::max) / self.rows.max(1) as f64;
+            self.config.lambda_fraction * max_correlation / self.config.l1_ratio
         })
     }
 
-    /// The penalty that coefficients are set by, also before the first round has put its λ on the table.
+    /// Returns the penalty for coordinate updates, even before the first round has stored λ in the table.
     fn rule(&self, params: &Params) -> Penalty {
         let known = params.table::<f64>(STATE).row(0)[LAMBDA];
         Penalty::new(if known > 0.0 { known } else { self.lambda(params) }, self.config.l1_ratio)
     }
 }
 
-/// The coefficient of a scaled column, as it is and where it is best for the sum x̃ᵀ r over all rows.
+/// Returns the current and the optimal coefficient of a scaled column, given `product`, which is x̃ᵀ r over
+/// all rows.
 fn updated(model: &Lasso, rule: Penalty, params: &Params, column: usize, product: f64) -> [f64; 2] {
     let (rows, factor) = (model.rows.max(1) as f64, model.scale(params, column).factor);
     let square = params.table::<f64>(SQUARES).row(column)[1] * factor * factor / rows;
@@ -138,26 +143,26 @@ impl Scheduled<Local> for Lasso {
     }
 
     fn prepare(&self, block: &Block, params: &Params, local: &mut Local) -> Result<()> {
-        let held = self.hold(block, params, self.own(block.id as usize), Columns::new)?;
+        let prepared = self.prepare_block(block, params, self.own(block.id as usize), Columns::new)?;
         if local.residual.stored.is_empty() && self.by_columns.is_none() {
-            let sum = held.columns.along(&held.target);
-            local.residual = Residual { stored: held.target.clone(), shift: 0.0, sum };
+            let sum = prepared.columns.weighted_sum(&prepared.target);
+            local.residual = Residual { stored: prepared.target.clone(), shift: 0.0, sum };
         }
-        local.held = Some(held);
+        local.prepared = Some(prepared);
         Ok(())
     }
 
     fn exchange(&self) -> Option<Box<dyn Exchange>> {
-        self.by_columns.map(|_| Box::new(by_columns::Travel(self.clone())) as Box<dyn Exchange>)
+        self.by_columns.map(|_| Box::new(by_columns::ColumnExchange(self.clone())) as Box<dyn Exchange>)
     }
 
     fn push(&self, variables: &[u32], block: &Block, params: &Params, local: &Local, partial: &mut [f64]) {
-        let Some(held) = &local.held else { return };
+        let Some(prepared) = &local.prepared else { return };
         if self.by_columns.is_some() {
-            return self.push_columns(variables, block, params, held, partial);
+            return self.push_columns(variables, block, params, prepared, partial);
         }
         for (variable, partial) in variables.iter().zip(partial) {
-            *partial += local.residual.view().product(&held.columns.column(*variable));
+            *partial += local.residual.view().product(&prepared.columns.column(*variable));
         }
     }
 
@@ -165,7 +170,7 @@ impl Scheduled<Local> for Lasso {
         if params.table::<f64>(STATE).row(0)[LAMBDA] == 0.0 {
             let lambda = self.lambda(params);
             params.table_mut::<f64>(STATE).row_mut(0)[LAMBDA] = lambda;
-            let centre = self.target_centre(params);
+            let centre = self.target_center(params);
             params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = centre;
         }
         let rule = self.rule(params);
@@ -184,35 +189,35 @@ impl Scheduled<Local> for Lasso {
     }
 
     fn apply(&self, changes: &[Change], _: &Block, _: &Params, local: &mut Local) {
-        let Local { held: Some(held), residual, .. } = local else { return };
+        let Local { prepared: Some(prepared), residual, .. } = local else { return };
         if self.by_columns.is_some() {
-            return; // the table of residuals is up to date
+            return; // The residual table is already up to date.
         }
-        let squares = held.columns.squares();
+        let squares = prepared.columns.squares();
         for change in changes {
-            let column = held.columns.column(change.variable);
+            let column = prepared.columns.column(change.variable);
             residual.subtract(&column, change.new - change.old, squares);
         }
     }
 
     fn products(&self, pairs: &[Pair], block: &Block, params: &Params, local: &Local, out: &mut [f64]) {
-        let Some(held) = &local.held else { return };
+        let Some(prepared) = &local.prepared else { return };
         if self.by_columns.is_some() {
-            return self.give_columns(pairs, block, params, held, out);
+            return self.pack_columns(pairs, block, params, prepared, out);
         }
-        let squares = held.columns.squares();
+        let squares = prepared.columns.squares();
         for ((left, right), out) in pairs.iter().zip(out) {
-            *out += product(&held.columns.column(*left), &held.columns.column(*right), squares);
+            *out += product(&prepared.columns.column(*left), &prepared.columns.column(*right), squares);
         }
     }
 
-    /// x̃ᵀ r of every column, ‖r‖² and yᵀ r.
+    /// Counts x̃ᵀ r for every column, ‖r‖² and yᵀ r.
     fn survey_numbers(&self) -> usize {
         self.width + 2
     }
 
     fn survey(&self, block: &Block, params: &Params, local: &Local, out: &mut [f64]) {
-        let Some(held) = &local.held else { return };
+        let Some(prepared) = &local.prepared else { return };
         let (own, lane) = (self.own(block.id as usize), block.id as usize);
         let residual = match self.by_columns {
             Some(_) => by_columns::residual(params, self.rows),
@@ -220,11 +225,11 @@ impl Scheduled<Local> for Lasso {
         };
         let (products, squares) = out.split_at_mut(self.width);
         for (column, product) in products[own].iter_mut().enumerate() {
-            *product += residual.product(&held.columns.column(column as u32));
+            *product += residual.product(&prepared.columns.column(column as u32));
         }
         if self.counts(lane) {
-            for (row, (stored, target)) in residual.stored.iter().zip(&held.target).enumerate() {
-                let residual = stored + residual.shift * held.columns.roots.get(row).unwrap_or(&1.0);
+            for (row, (stored, target)) in residual.stored.iter().zip(&prepared.target).enumerate() {
+                let residual = stored + residual.shift * prepared.columns.roots.get(row).unwrap_or(&1.0);
                 squares[0] += residual * residual;
                 squares[1] += residual * target;
             }

@@ -1,9 +1,11 @@
-//! One lane: everything at hand. Rounds of: correlations of all columns, duality gap, more columns into the working
-//! set, the small problem on it; λ after λ.
+//! The outer loop of the working-set solver, and its driver for a single lane.
+//!
+//! For each λ in turn, a round computes the correlations of all columns and the duality gap, adds columns to
+//! the working set, and solves the subproblem.
 
-use super::input::Held;
+use super::input::PreparedBlock;
 use super::problem::{Point, lambdas};
-use super::small::Small;
+use super::working_set::WorkingSet;
 use super::{Config, Screening, Solved};
 use crate::penalty::Penalty;
 use dunlin::data::Block;
@@ -11,82 +13,85 @@ use dunlin::{Error, Result};
 use dunlin_math::isa::Isa;
 use serde::{Deserialize, Serialize};
 
-/// Multiplications and additions in a unit of work, about.
-const UNIT: f64 = 1.5e9;
-/// New columns that a round may add: so many, or this share of the number of coefficients. Among too many at once most
-/// take a coefficient that they lose again, at the price of their Gram matrix and of sweeps.
-const LEAST_NEW: usize = 20;
-const SHARE_NEW: f64 = 0.7;
-/// The small problem is solved at most this much finer than the tolerance asks.
-const FINEST: f64 = 1e-7;
-/// While columns are missing, the small problem is solved to this share of its worst violation.
+/// The approximate number of multiply-adds per clock.
+const WORK_PER_CLOCK: f64 = 1.5e9;
+/// A round may add `MIN_NEW_COLUMNS` columns, or `NEW_COLUMN_FRACTION` times the number of nonzero coefficients if that is
+/// more. With too many at once, most become nonzero only temporarily, which wastes Gram matrix entries and
+/// sweeps.
+const MIN_NEW_COLUMNS: usize = 20;
+const NEW_COLUMN_FRACTION: f64 = 0.7;
+/// The smallest subproblem tolerance, relative to the configured tolerance.
+const MIN_RELATIVE_TOLERANCE: f64 = 1e-7;
+/// While columns are still being added, the subproblem is solved to this fraction of its worst violation.
 const COARSE: f64 = 0.02;
-/// Rounds of sweeps and a Newton step on a small problem, while columns are missing and when none is.
+/// The maximum subproblem iterations, each of sweeps and a Newton step, for a coarse and for an accurate
+/// solve.
 const ROUNDS: [usize; 2] = [2, 100];
-/// A fine solution that leaves more than this share of the gap calls for double precision.
-const LEAST_GAIN: f64 = 0.3;
-/// Steps from the λ that zeroes everything to the first λ.
-const WARM: usize = 9;
-/// Columns whose Gram matrix fits in a GiB.
-const MOST_COLUMNS: usize = 16_384;
+/// If an accurate solve leaves more than this fraction of the gap, the solver switches to double precision.
+const STALL_RATIO: f64 = 0.3;
+/// The number of warm-start steps from the λ at which all coefficients are zero to the first λ.
+const WARM_START_STEPS: usize = 9;
+/// The largest working set whose Gram matrix fits in 1 GiB.
+const MAX_COLUMNS: usize = 16_384;
 
-/// Where the path is.
+/// The solver's progress along the regularization path.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Progress {
-    pub(super) small: Small,
-    /// All λs, greatest first; empty before the first round.
+    pub(super) working_set: WorkingSet,
+    /// All λs in decreasing order; empty before the first round.
     pub(super) lambdas: Vec<f64>,
-    /// λs that are solved.
+    /// The number of λs solved so far.
     pub(super) solved: usize,
-    /// λs on the way to the first one, one round each: from near its optimum a small λ takes few Newton steps.
+    /// Warm-start λs before the first one, which get one round each. A small λ needs few Newton steps when
+    /// started near its optimum.
     warm: Vec<f64>,
-    /// How fine the small problem must be solved, in units of l1.
-    fineness: f64,
-    /// The gap before the small problem was last solved finely; none if it was not since.
+    /// The tolerance of the subproblem, in units of l1.
+    inner_tolerance: f64,
+    /// The gap before the subproblem was solved accurately; `None` unless that happened in the last round.
     before: Option<f64>,
     /// The gap at the current coefficients.
     gap: f64,
-    /// Columns that may have a coefficient in the optimum of this λ; none for all.
-    pub(super) kept: Option<Vec<u32>>,
-    /// True if the λ before has just been solved.
+    /// The columns that survived screening for this λ; `None` means all.
+    pub(super) unscreened: Option<Vec<u32>>,
+    /// Whether the previous λ has just been solved.
     is_new: bool,
 }
 
-/// What a round at the current coefficients found.
+/// The correlations and residual sums at the current coefficients.
 pub(super) struct Round {
-    /// c of the columns from `first` on that are at hand.
+    /// The correlations of this lane's columns, which start at `first`.
     pub(super) correlations: Vec<f64>,
     pub(super) first: usize,
-    /// c of the working set.
+    /// The correlations of the working set.
     pub(super) set: Vec<f64>,
-    /// max |c| over all columns that are not in the working set.
-    pub(super) most: f64,
+    /// The largest absolute correlation among all columns outside the working set.
+    pub(super) max_outside: f64,
     pub(super) point: Point,
 }
 
 impl Round {
-    /// Of all columns at once.
-    pub(super) fn new(correlations: Vec<f64>, small: &Small, point: Point) -> Round {
-        let set = small.columns.iter().map(|column| correlations[*column as usize]).collect();
-        let most = greatest_beyond(&correlations, 0, small);
-        Round { correlations, first: 0, set, most, point }
+    /// Builds a round from the correlations of all columns.
+    pub(super) fn new(correlations: Vec<f64>, working_set: &WorkingSet, point: Point) -> Round {
+        let set = working_set.columns.iter().map(|column| correlations[*column as usize]).collect();
+        let max_outside = max_outside_set(&correlations, 0, working_set);
+        Round { correlations, first: 0, set, max_outside, point }
     }
 }
 
-/// max |c| of the columns from `first` on, of which these are the `correlations`, that are not in the working set.
-pub(super) fn greatest_beyond(correlations: &[f64], first: usize, small: &Small) -> f64 {
-    let mut is_beyond = vec![true; correlations.len()];
-    for column in &small.columns {
-        let own = (*column as usize).checked_sub(first).and_then(|at| is_beyond.get_mut(at));
-        own.into_iter().for_each(|is_beyond| *is_beyond = false);
+/// Returns the largest absolute correlation outside the working set. `correlations` starts at column `first`.
+pub(super) fn max_outside_set(correlations: &[f64], first: usize, working_set: &WorkingSet) -> f64 {
+    let mut is_outside = vec![true; correlations.len()];
+    for column in &working_set.columns {
+        let own = (*column as usize).checked_sub(first).and_then(|at| is_outside.get_mut(at));
+        own.into_iter().for_each(|is_outside| *is_outside = false);
     }
-    let beyond = correlations.iter().zip(is_beyond).filter(|(_, is_beyond)| *is_beyond);
-    beyond.fold(0.0f64, |most, (c, _)| most.max(c.abs()))
+    let outside = correlations.iter().zip(is_outside).filter(|(_, is_outside)| *is_outside);
+    outside.fold(0.0f64, |max, (c, _)| max.max(c.abs()))
 }
 
-/// max |c|.
+/// Returns the largest absolute correlation.
 pub(super) fn greatest(correlations: &[f64]) -> f64 {
-    correlations.iter().fold(0.0f64, |most, c| most.max(c.abs()))
+    correlations.iter().fold(0.0f64, |max, c| max.max(c.abs()))
 }
 
 impl Progress {
@@ -94,28 +99,30 @@ impl Progress {
         !self.lambdas.is_empty() && self.solved == self.lambdas.len()
     }
 
-    /// λs from the greatest correlation at zero coefficients, and the first fineness.
+    /// Initializes the λs from the largest correlation at zero coefficients, and the subproblem tolerance.
     pub(super) fn start(&mut self, config: &Config, greatest: f64) {
-        let most = greatest / config.l1_ratio;
-        let last = config.lambda.unwrap_or(config.lambda_fraction * most);
-        self.lambdas = lambdas(most, last, config.path);
-        self.warm = lambdas(most, self.lambdas[0], WARM);
-        self.warm.retain(|lambda| *lambda < most && *lambda > self.lambdas[0]);
-        self.fineness = 0.5 * config.tolerance;
+        let max_lambda = greatest / config.l1_ratio;
+        let last = config.lambda.unwrap_or(config.lambda_fraction * max_lambda);
+        self.lambdas = lambdas(max_lambda, last, config.path);
+        self.warm = lambdas(max_lambda, self.lambdas[0], WARM_START_STEPS);
+        self.warm.retain(|lambda| *lambda < max_lambda && *lambda > self.lambdas[0]);
+        self.inner_tolerance = 0.5 * config.tolerance;
     }
 
-    /// Goes on to the next λ.
+    /// Advances to the next λ.
     fn next(&mut self, config: &Config) {
         self.solved += 1;
-        self.fineness = 0.5 * config.tolerance;
+        self.inner_tolerance = 0.5 * config.tolerance;
         self.before = None;
         self.is_new = true;
     }
 
-    /// Judges the current coefficients; λs that they solve are handed to `solved`. Gives the penalty that is still to
-    /// be solved, and the columns that the working set lacks; none if all is done, or if the round lacks columns that
-    /// the next λ may want. With the `lengths` of all columns it may screen some out.
-    pub(super) fn judge(
+    /// Computes the duality gap, reports it to `solved` and advances past every λ that has converged.
+    ///
+    /// Returns the penalty to solve next and the columns to add to the working set. Returns `None` if the
+    /// path is complete, or if the next λ may need columns that were screened out of this round. Screening is
+    /// enabled by passing the `lengths` of the columns.
+    pub(super) fn check_convergence(
         &mut self,
         config: &Config,
         round: &mut Round,
@@ -127,17 +134,17 @@ impl Progress {
             let penalty = Penalty::new(lambda, config.l1_ratio);
             self.complete(penalty, round);
             let gap = round.point.relative_gap(penalty);
-            self.doubt(config, gap);
-            let stuck = self.fineness < FINEST * config.tolerance;
-            let found = Solved { lambda, nonzeros: self.small.nonzeros(), point: round.point, gap };
+            self.check_precision(config, gap);
+            let stuck = self.inner_tolerance < MIN_RELATIVE_TOLERANCE * config.tolerance;
+            let found = Solved { lambda, nonzeros: self.working_set.nonzeros(), point: round.point, gap };
             solved(self.solved, found);
             if gap > config.tolerance && !stuck {
                 self.screen(penalty, round, lengths);
-                // One that asks for no new column teaches nothing.
-                self.warm.retain(|lambda| lambda * config.l1_ratio < round.most);
+                // Skip warm-start λs that would add no column.
+                self.warm.retain(|lambda| lambda * config.l1_ratio < round.max_outside);
                 if !self.warm.is_empty() {
-                    let on_the_way = Penalty::new(self.warm.remove(0), config.l1_ratio);
-                    return Some((on_the_way, self.missing(on_the_way, None, round)));
+                    let warm_start = Penalty::new(self.warm.remove(0), config.l1_ratio);
+                    return Some((warm_start, self.missing(warm_start, None, round)));
                 }
                 let before = (self.is_new && self.solved > 0).then(|| self.lambdas[self.solved - 1]);
                 let before = before.map(|lambda| Penalty::new(lambda, config.l1_ratio));
@@ -145,75 +152,83 @@ impl Progress {
                 return Some((penalty, self.missing(penalty, before, round)));
             }
             self.next(config);
-            if self.solved < self.lambdas.len() && self.kept.take().is_some() {
+            if self.solved < self.lambdas.len() && self.unscreened.take().is_some() {
                 return None;
             }
         }
         None
     }
 
-    /// Leaves columns out that have no coefficient in the optimum, counted from the first at hand: the dual optimum u* lies within √(2 n gap) of the point u
-    /// that the gap was taken at, so |x̃ᵀ u*| / n < l1 wherever |x̃ᵀ u| / n + √(2 gap) ‖x̃‖ / √n is (the gap-safe sphere: Ndiaye,
-    /// Fercoq, Gramfort and Salmon 2017; of the elastic net with the columns of the Lasso that it is).
+    /// Screens out columns whose optimal coefficient is zero. Indices are relative to this lane's first
+    /// column.
+    ///
+    /// This is the gap-safe sphere test (Ndiaye, Fercoq, Gramfort and Salmon 2017). The dual optimum u* lies
+    /// within √(2 n gap) of the current dual point u, so |x̃ᵀ u| / n + √(2 gap) ‖x̃‖ / √n < l1 implies |x̃ᵀ
+    /// u*| / n < l1. The elastic net uses the columns of the equivalent lasso problem.
     fn screen(&mut self, penalty: Penalty, round: &Round, lengths: &[f64]) {
         let point = &round.point;
         let radius = (2.0 * (point.primal() - point.dual(penalty)).max(0.0)).sqrt();
         if lengths.is_empty() || radius >= penalty.l1 {
             return;
         }
-        // Correlations that are far from the greatest are rounded.
-        let (scale, most) = (penalty.l1 / penalty.l1.max(point.greatest), penalty.l1 * (1.0 - 1e-4));
+        // Leave a margin, because correlations far below the maximum are computed in single precision.
+        let (scale, threshold) = (penalty.l1 / penalty.l1.max(point.greatest), penalty.l1 * (1.0 - 1e-4));
         let reaches = |column: usize, length: f64| {
-            scale * round.correlations[column].abs() + radius * (length * length + penalty.l2).sqrt() >= most
+            scale * round.correlations[column].abs() + radius * (length * length + penalty.l2).sqrt()
+                >= threshold
         };
-        let mut may: Vec<bool> =
+        let mut may_be_active: Vec<bool> =
             lengths.iter().enumerate().map(|(column, length)| reaches(column, *length)).collect();
-        for (column, _) in self.small.iter().filter(|(_, weight)| *weight != 0.0) {
-            let own = (column as usize).checked_sub(round.first).and_then(|at| may.get_mut(at));
-            own.into_iter().for_each(|may| *may = true);
+        for (column, _) in self.working_set.iter().filter(|(_, weight)| *weight != 0.0) {
+            let own = (column as usize).checked_sub(round.first).and_then(|at| may_be_active.get_mut(at));
+            own.into_iter().for_each(|may_be_active| *may_be_active = true);
         }
         let all = 0..lengths.len() as u32;
-        self.kept = Some(match self.kept.take() {
-            Some(kept) => kept.into_iter().filter(|column| may[*column as usize]).collect(),
-            None => all.filter(|column| may[*column as usize]).collect(),
+        self.unscreened = Some(match self.unscreened.take() {
+            Some(unscreened) => {
+                unscreened.into_iter().filter(|column| may_be_active[*column as usize]).collect()
+            }
+            None => all.filter(|column| may_be_active[*column as usize]).collect(),
         });
     }
 
-    /// A gap that a fine solution of the small problem hardly made smaller: its matrix is not fine enough.
-    fn doubt(&mut self, config: &Config, gap: f64) {
-        let is_slow = self.before.is_some_and(|before| gap > LEAST_GAIN * before);
-        if is_slow && gap > config.tolerance && !self.small.is_exact() {
-            self.small.make_exact();
-            self.fineness = 0.5 * config.tolerance;
+    /// Records the gap, and switches the Gram matrix to double precision if an accurate solve barely reduced
+    /// it.
+    fn check_precision(&mut self, config: &Config, gap: f64) {
+        let is_slow = self.before.is_some_and(|before| gap > STALL_RATIO * before);
+        if is_slow && gap > config.tolerance && !self.working_set.is_exact() {
+            self.working_set.make_exact();
+            self.inner_tolerance = 0.5 * config.tolerance;
         }
         self.gap = gap;
         self.before = None;
     }
 
-    /// Fills in what depends on the penalty.
+    /// Fills in the terms of the duality gap that depend on the penalty.
     fn complete(&self, penalty: Penalty, round: &mut Round) {
-        let (square, cost) = self.small.norms(penalty);
+        let (square, cost) = self.working_set.norms(penalty);
         (round.point.weights_square, round.point.penalty) = (square, cost);
         let shifted = |(c, weight): (&f64, &f64)| (c - penalty.l2 * weight).abs();
-        let set = round.set.iter().zip(&self.small.weights).map(shifted);
-        round.point.greatest = set.fold(round.most, f64::max);
+        let set = round.set.iter().zip(&self.working_set.weights).map(shifted);
+        round.point.greatest = set.fold(round.max_outside, f64::max);
     }
 
-    /// Columns whose correlation is too great for a coefficient of zero, the greatest first; of a new λ also those that
-    /// the strong rule expects (Tibshirani et al. 2012: |c| ≥ 2 λ − the λ before).
+    /// Returns the columns outside the working set that violate the optimality conditions, worst first. For a
+    /// new λ, it includes those that the strong rule predicts: |c| ≥ 2 λ − the previous λ (Tibshirani et al.
+    /// 2012).
     fn missing(&self, penalty: Penalty, last: Option<Penalty>, round: &Round) -> Vec<u32> {
-        let least = last.map_or(penalty.l1, |last| (2.0 * penalty.l1 - last.l1).max(0.5 * penalty.l1));
+        let threshold = last.map_or(penalty.l1, |last| (2.0 * penalty.l1 - last.l1).max(0.5 * penalty.l1));
         let (correlations, first) = (&round.correlations, round.first as u32);
         let mut known = vec![false; correlations.len()];
-        for column in &self.small.columns {
+        for column in &self.working_set.columns {
             let own = column.checked_sub(first).and_then(|at| known.get_mut(at as usize));
             own.into_iter().for_each(|known| *known = true);
         }
         let size = |column: u32| correlations[(column - first) as usize].abs();
         let mut missing: Vec<u32> = (first..first + correlations.len() as u32)
-            .filter(|column| size(*column) > least && !known[(*column - first) as usize])
+            .filter(|column| size(*column) > threshold && !known[(*column - first) as usize])
             .collect();
-        let room = LEAST_NEW.max((SHARE_NEW * self.small.nonzeros() as f64) as usize);
+        let room = MIN_NEW_COLUMNS.max((NEW_COLUMN_FRACTION * self.working_set.nonzeros() as f64) as usize);
         let order = |a: &u32, b: &u32| size(*b).total_cmp(&size(*a)).then(a.cmp(b));
         if missing.len() > room {
             missing.select_nth_unstable_by(room, order);
@@ -223,42 +238,43 @@ impl Progress {
         missing
     }
 
-    /// Drops columns without a coefficient; there must be `most` at most.
+    /// Drops the columns with a zero coefficient from the working set.
     ///
     /// # Errors
-    /// [`Error::Usage`] if there are more coefficients.
-    pub(super) fn shrink_to(&mut self, most: usize) -> Result<()> {
-        self.small.shrink();
-        if self.small.len() <= most { Ok(()) } else { Err(self.too_many(most)) }
+    /// Returns [`Error::Usage`] if more than `max_columns` columns remain.
+    pub(super) fn shrink_to(&mut self, max_columns: usize) -> Result<()> {
+        self.working_set.shrink();
+        if self.working_set.len() <= max_columns { Ok(()) } else { Err(self.too_many(max_columns)) }
     }
 
-    fn too_many(&self, most: usize) -> Error {
+    fn too_many(&self, max_columns: usize) -> Error {
         let lambda = self.lambdas.get(self.solved).copied().unwrap_or_default();
         Error::Usage(format!(
-            "lasso: more than {most} coefficients at lambda = {lambda:e}; give a greater lambda or lambda_fraction"
+            "lasso: more than {max_columns} nonzero coefficients at lambda = {lambda:e}; increase lambda or \
+             lambda_fraction"
         ))
     }
 
-    /// Makes room for new columns in a working set of at most `most`; drops those without a coefficient if it must, and
-    /// some of the new ones if that is not enough.
+    /// Makes room for the `missing` columns in a working set of at most `max_columns`. If necessary, it drops
+    /// columns with a zero coefficient and then truncates `missing`.
     ///
     /// # Errors
-    /// [`Error::Usage`] if there are `most` coefficients.
-    pub(super) fn make_room(&mut self, missing: &mut Vec<u32>, most: usize) -> Result<()> {
-        if self.small.len() + missing.len() > most {
-            self.small.shrink();
-            missing.retain(|column| !self.small.columns.contains(column));
-            let room = most - self.small.len().min(most);
+    /// Returns [`Error::Usage`] if nonzero coefficients already fill the working set.
+    pub(super) fn make_room(&mut self, missing: &mut Vec<u32>, max_columns: usize) -> Result<()> {
+        if self.working_set.len() + missing.len() > max_columns {
+            self.working_set.shrink();
+            missing.retain(|column| !self.working_set.columns.contains(column));
+            let room = max_columns - self.working_set.len().min(max_columns);
             if room == 0 && !missing.is_empty() {
-                return Err(self.too_many(most));
+                return Err(self.too_many(max_columns));
             }
             missing.truncate(room);
         }
         Ok(())
     }
 
-    /// Solves the small problem from the correlations of the working set; finely only if no column was `missing`, or if that
-    /// `is_quick`. Gives the work that it took.
+    /// Solves the subproblem from the correlations of the working set, and returns the approximate number of
+    /// multiply-adds. The solve is accurate only if no column was `missing` or the subproblem `is_quick`.
     pub(super) fn improve(
         &mut self,
         isa: Isa,
@@ -266,22 +282,22 @@ impl Progress {
         mut own: Vec<f64>,
         [missing, is_quick]: [bool; 2],
     ) -> f64 {
-        let far = own.iter().zip(&self.small.weights).map(|(c, w)| violation(*c, *w, penalty));
-        let worst = far.fold(0.0, f64::max);
-        let mut tolerance = self.fineness * penalty.l1;
+        let violations = own.iter().zip(&self.working_set.weights).map(|(c, w)| violation(*c, *w, penalty));
+        let worst = violations.fold(0.0, f64::max);
+        let mut tolerance = self.inner_tolerance * penalty.l1;
         let rough = (missing && !is_quick) || !self.warm.is_empty();
         if rough {
             tolerance = tolerance.max(COARSE * worst);
         } else if !missing {
-            self.fineness *= 0.1;
+            self.inner_tolerance *= 0.1;
             self.before = Some(self.gap);
         }
         let rounds = ROUNDS[usize::from(!rough)];
-        self.small.solve(isa, penalty, &mut own, (tolerance, rounds))
+        self.working_set.solve(isa, penalty, &mut own, (tolerance, rounds))
     }
 }
 
-/// How far the correlation of a column is from where its coefficient would be best.
+/// Returns how much a column's correlation violates the optimality condition for its coefficient.
 fn violation(correlation: f64, weight: f64, penalty: Penalty) -> f64 {
     if weight == 0.0 {
         return (correlation.abs() - penalty.l1).max(0.0);
@@ -289,51 +305,56 @@ fn violation(correlation: f64, weight: f64, penalty: Penalty) -> f64 {
     (correlation - penalty.l1 * weight.signum() - penalty.l2 * weight).abs()
 }
 
-/// Rounds until all λs are solved, or a unit of work is done. Hands on what was found of each λ.
+/// Runs rounds until all λs are solved or the work budget of a clock is spent. Reports the status of each λ
+/// to `solved`.
 ///
 /// # Errors
-/// [`Error::Usage`] if there are too many coefficients.
+/// Returns [`Error::Usage`] if there are too many nonzero coefficients.
 pub(super) fn advance(
     config: &Config,
     isa: Isa,
     block: &Block,
-    held: &mut Held,
+    prepared: &mut PreparedBlock,
     progress: &mut Progress,
     mut solved: impl FnMut(usize, Solved),
 ) -> Result<()> {
-    let (rows, width) = (held.target.len(), held.all.len());
+    let (rows, width) = (prepared.target.len(), prepared.all.len());
     let (scale, mut work) = (1.0 / rows as f64, 0.0);
     let screens = config.screening == Screening::GapSafe;
     loop {
-        let lengths = if screens { &held.lengths[..] } else { &[] };
-        let which = progress.kept.as_ref().unwrap_or(&held.all);
-        let (mut correlations, point) = held.correlations(block, &progress.small, which);
+        let lengths = if screens { &prepared.lengths[..] } else { &[] };
+        let which = progress.unscreened.as_ref().unwrap_or(&prepared.all);
+        let (mut correlations, point) = prepared.correlations(block, &progress.working_set, which);
         correlations.iter_mut().for_each(|c| *c *= scale);
         if progress.lambdas.is_empty() {
             progress.start(config, greatest(&correlations));
         }
-        let mut round = Round::new(correlations, &progress.small, point);
-        let Some((penalty, mut missing)) = progress.judge(config, &mut round, lengths, &mut solved) else {
+        let mut round = Round::new(correlations, &progress.working_set, point);
+        let Some((penalty, mut missing)) =
+            progress.check_convergence(config, &mut round, lengths, &mut solved)
+        else {
             if progress.is_done() {
                 break;
             }
             continue;
         };
-        if work > UNIT {
+        if work > WORK_PER_CLOCK {
             break;
         }
-        progress.make_room(&mut missing, MOST_COLUMNS)?;
-        let (first, exact) = (progress.small.known, progress.small.is_exact());
-        progress.small.extend(&missing);
-        let columns = progress.small.columns.clone();
-        held.columns.fetch(block, &held.scales, &columns);
-        held.columns.pairs(&columns, first, exact, |i, j, product| progress.small.set(i, j, product * scale));
-        progress.small.known = columns.len();
+        progress.make_room(&mut missing, MAX_COLUMNS)?;
+        let (first, exact) = (progress.working_set.known, progress.working_set.is_exact());
+        progress.working_set.extend(&missing);
+        let columns = progress.working_set.columns.clone();
+        prepared.columns.fetch(block, &prepared.scales, &columns);
+        prepared
+            .columns
+            .pairs(&columns, first, exact, |i, j, product| progress.working_set.set(i, j, product * scale));
+        progress.working_set.known = columns.len();
         work += (rows * width) as f64;
         let new = (columns.len() - first) as f64;
         work += rows as f64 * new * (first as f64 + 0.5 * new);
         let own = columns.iter().map(|column| round.correlations[*column as usize]).collect();
-        // To look at all columns once more would take longer than to solve a small problem finely at once.
+        // An accurate solve is worthwhile if it costs less than another pass over all columns.
         let is_quick = (columns.len() as f64).powi(3) < (rows * width) as f64;
         work += progress.improve(isa, penalty, own, [!missing.is_empty(), is_quick]);
     }

@@ -1,4 +1,4 @@
-//! Tests of the Lasso against plain coordinate descent in double precision, known optima, and itself under other cuts.
+//! Tests against double-precision coordinate descent and known optima, for several partitionings.
 
 use super::*;
 use crate::penalty::Penalty;
@@ -12,7 +12,8 @@ use std::path::Path;
 
 const SEED: u64 = 11;
 
-/// `count` rows of `width` columns around means far from zero, most values zero if `filled` is low, and targets.
+/// Returns `count` rows of `width` columns with nonzero means, and their targets. `filled` is the fraction of
+/// nonzero values.
 fn rows(count: usize, width: usize, filled: f64) -> (Vec<Vec<f32>>, Vec<f32>) {
     let mut rng = stream(SEED, "lasso test", &[count as u64, width as u64]);
     let mut table = vec![vec![0.0f32; width]; count];
@@ -89,23 +90,23 @@ fn coefficients(run: &Serial<Lasso>) -> Vec<f64> {
     run.params.table::<f64>(COEFFICIENTS).flat().to_vec()
 }
 
-/// The problem in double precision, column after column, and the slow way to its optimum.
-struct Slow {
+/// A double-precision reference implementation that uses cyclic coordinate descent.
+struct Reference {
     columns: Vec<Vec<f64>>,
     factors: Vec<f64>,
     target: Vec<f64>,
 }
 
-impl Slow {
-    fn new(config: &Config, rows: &[Vec<f32>], targets: &[f32]) -> Slow {
+impl Reference {
+    fn new(config: &Config, rows: &[Vec<f32>], targets: &[f32]) -> Reference {
         let count = rows.len() as f64;
-        let centred = |values: Vec<f64>| -> Vec<f64> {
+        let centered = |values: Vec<f64>| -> Vec<f64> {
             let mean = if config.intercept { values.iter().sum::<f64>() / count } else { 0.0 };
             values.iter().map(|value| value - mean).collect()
         };
         let mut factors = Vec::new();
         let mut column = |at: usize| {
-            let values = centred(rows.iter().map(|row| f64::from(row[at])).collect());
+            let values = centered(rows.iter().map(|row| f64::from(row[at])).collect());
             let deviation = (values.iter().map(|v| v * v).sum::<f64>() / count).sqrt();
             let factor = if deviation < 1e-9 {
                 0.0
@@ -118,7 +119,11 @@ impl Slow {
             values.iter().map(|value| value * factor).collect()
         };
         let columns = (0..rows[0].len()).map(&mut column).collect();
-        Slow { columns, factors, target: centred(targets.iter().map(|target| f64::from(*target)).collect()) }
+        Reference {
+            columns,
+            factors,
+            target: centered(targets.iter().map(|target| f64::from(*target)).collect()),
+        }
     }
 
     fn correlation(&self, column: usize, residual: &[f64]) -> f64 {
@@ -126,7 +131,7 @@ impl Slow {
         product / self.target.len() as f64
     }
 
-    fn most(&self) -> f64 {
+    fn max_lambda(&self) -> f64 {
         (0..self.columns.len()).map(|at| self.correlation(at, &self.target).abs()).fold(0.0, f64::max)
     }
 
@@ -165,9 +170,9 @@ impl Slow {
     }
 }
 
-/// All kinds of penalties, layouts and cuts reach what the slow loop reaches.
+/// Covers several penalties, layouts and lane counts.
 #[test]
-fn the_optimum_is_that_of_plain_coordinate_descent() {
+fn optimum_matches_reference_coordinate_descent() {
     let settings = [
         Config { lambda_fraction: 0.05, ..Config::default() },
         Config { lambda_fraction: 0.01, standardise: true, ..Config::default() },
@@ -178,43 +183,47 @@ fn the_optimum_is_that_of_plain_coordinate_descent() {
     for (count, width, filled) in [(60, 25, 1.0), (40, 90, 1.0), (120, 70, 0.15)] {
         let (rows, targets) = rows(count, width, filled);
         for config in &settings {
-            let slow = Slow::new(config, &rows, &targets);
-            let lambda = config.lambda.unwrap_or(config.lambda_fraction * slow.most() / config.l1_ratio);
+            let reference = Reference::new(config, &rows, &targets);
+            let lambda =
+                config.lambda.unwrap_or(config.lambda_fraction * reference.max_lambda() / config.l1_ratio);
             let penalty = Penalty::new(lambda, config.l1_ratio);
-            let best = slow.optimum(penalty);
+            let best = reference.optimum(penalty);
             for (lanes, dense) in [(1, true), (1, false), (3, true), (3, false)] {
                 let what = format!("{count} x {width}, {lanes} lanes, dense {dense}, {config:?}");
                 let run = trained(config, data(&rows, &targets, lanes, dense), lanes, 100);
                 let scaled: Vec<f64> = coefficients(&run)
                     .iter()
-                    .zip(&slow.factors)
+                    .zip(&reference.factors)
                     .map(|(w, factor)| if *factor == 0.0 { 0.0 } else { w / factor })
                     .collect();
-                let reached = slow.objective(penalty, &scaled);
+                let reached = reference.objective(penalty, &scaled);
                 assert!(metric(&run, "relative_gap") <= 1e-6, "{what}: {}", metric(&run, "relative_gap"));
                 assert!(reached <= best * (1.0 + 2e-6), "{what}: {reached} for {best}");
-                let told = metric(&run, "train_objective");
-                assert!((told / reached - 1.0).abs() < 1e-6, "{what}: told {told}, is {reached}");
+                let reported = metric(&run, "train_objective");
+                assert!(
+                    (reported / reached - 1.0).abs() < 1e-6,
+                    "{what}: reported {reported}, expected {reached}"
+                );
             }
         }
     }
 }
 
 #[test]
-fn a_path_is_what_single_runs_give() {
+fn path_matches_separate_fits() {
     let (rows, targets) = rows(50, 80, 1.0);
     let config = Config { path: 12, lambda_fraction: 0.02, standardise: true, ..Config::default() };
-    let slow = Slow::new(&config, &rows, &targets);
+    let reference = Reference::new(&config, &rows, &targets);
     for lanes in [1, 3] {
         let run = trained(&config, data(&rows, &targets, lanes, true), lanes, 500);
         assert!(metric(&run, "relative_gap") <= 1e-6);
         let path = run.params.table::<f64>(PATH);
-        assert!((path.row(0)[0] / slow.most() - 1.0).abs() < 1e-6 && path.row(0)[1] == 0.0);
+        assert!((path.row(0)[0] / reference.max_lambda() - 1.0).abs() < 1e-6 && path.row(0)[1] == 0.0);
         for row in (0..12).map(|row| path.row(row)) {
-            let best = slow.optimum(Penalty::new(row[0], 1.0));
+            let best = reference.optimum(Penalty::new(row[0], 1.0));
             assert!(row[2] <= best * (1.0 + 2e-6) && row[2] >= best * (1.0 - 1e-6), "{row:?}: {best}");
         }
-        assert!((path.row(11)[0] / (0.02 * slow.most()) - 1.0).abs() < 1e-6);
+        assert!((path.row(11)[0] / (0.02 * reference.max_lambda()) - 1.0).abs() < 1e-6);
         let mut files = Vec::new();
         let names = Names { columns: (0..80).map(|at| format!("gene{at}")).collect(), ..Names::default() };
         let shape = data(&rows, &targets, 1, true).shape;
@@ -227,9 +236,9 @@ fn a_path_is_what_single_runs_give() {
     }
 }
 
-/// Constant and repeated columns, rows of zeros, targets all alike, a great λ, one row.
+/// Covers constant and duplicate columns, zero rows, constant targets, a large λ and a single row.
 #[test]
-fn degenerate_data_do_no_harm() {
+fn handles_degenerate_data() {
     let (mut table, targets) = rows(30, 12, 1.0);
     for row in &mut table {
         (row[4], row[5]) = (0.0, row[7]);
@@ -272,7 +281,7 @@ fn degenerate_data_do_no_harm() {
 }
 
 #[test]
-fn bad_settings_and_data_are_refused_in_words() {
+fn invalid_settings_and_data_are_rejected() {
     let (rows, targets) = rows(10, 3, 1.0);
     let default = Config::default;
     for (config, expected) in [
@@ -283,34 +292,34 @@ fn bad_settings_and_data_are_refused_in_words() {
         (Config { l1_ratio: 0.0, ..default() }, "l1_ratio = 0; allowed: above 0, at most 1"),
         (Config { tolerance: 0.0, ..default() }, "tolerance = 0; allowed: 1e-12 to 1"),
     ] {
-        let error = Lasso::new(&config, &at(&data(&rows, &targets, 1, true).shape)).expect_err("refused");
+        let error = Lasso::new(&config, &at(&data(&rows, &targets, 1, true).shape)).expect_err("rejected");
         assert!(error.to_string().contains(expected), "{error}");
     }
-    let refused = |data: Data, lanes: usize, expected: &str| {
-        let error = Serial::<Lasso>::new(&default(), data, lanes, 1, SEED).expect_err("refused").to_string();
+    let rejected = |data: Data, lanes: usize, expected: &str| {
+        let error = Serial::<Lasso>::new(&default(), data, lanes, 1, SEED).expect_err("rejected").to_string();
         assert!(error.contains(expected), "{error}");
     };
-    refused(data(&rows, &[], 1, true), 1, "rows 0..10 have no targets");
-    refused(data(&rows, &targets, 4, true), 2, "4 blocks for 2 lanes");
+    rejected(data(&rows, &[], 1, true), 1, "rows 0..10 have no targets");
+    rejected(data(&rows, &targets, 4, true), 2, "4 blocks for 2 lanes");
     let mut bad = targets.clone();
     bad[4] = f32::NAN;
-    refused(data(&rows, &bad, 2, true), 2, "row 4: target NaN");
+    rejected(data(&rows, &bad, 2, true), 2, "row 4: target NaN");
     let mut bad = rows.clone();
     bad[6][1] = f32::INFINITY;
-    refused(data(&bad, &targets, 1, true), 1, "row 6, column 1 of 3 (from 0): value inf");
+    rejected(data(&bad, &targets, 1, true), 1, "row 6, column 1 of 3 (from 0): value inf");
 }
 
-/// The reference values of the data's README.
+/// The reference values come from the README of the datasets.
 #[test]
 fn real_data_reach_their_known_optima() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/data");
-    let folder = folder.is_dir().then_some(folder);
-    let folder = folder.or_else(|| {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/data");
+    let dir = dir.is_dir().then_some(dir);
+    let dir = dir.or_else(|| {
         let above = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../../shared/data");
         above.is_dir().then_some(above)
     });
-    let Some(folder) = folder else {
-        eprintln!("SKIPPED real_data_reach_their_known_optima: ../shared/data is not there");
+    let Some(dir) = dir else {
+        eprintln!("SKIPPED real_data_reach_their_known_optima: ../shared/data does not exist");
         return;
     };
     let known = [
@@ -325,18 +334,18 @@ fn real_data_reach_their_known_optima() {
             [(0.5, 0.485687966, 17.0), (0.1, 0.325562240, 169.0), (0.05, 0.241080093, 274.0)],
         ),
     ];
-    for (file, most, optima) in known {
+    for (file, max_lambda, optima) in known {
         for (fraction, objective, nonzeros) in optima {
             for (lanes, layout) in [(1, Layout::Auto), (1, Layout::Sparse), (2, Layout::Auto)] {
                 let options = ReadOptions { targets: true, blocks: lanes, layout, ..ReadOptions::default() };
-                let data = read(&folder.join(file).to_string_lossy(), &options, None).expect("read");
+                let data = read(&dir.join(file).to_string_lossy(), &options, None).expect("read");
                 let config = Config { lambda_fraction: fraction, tolerance: 1e-8, ..Config::default() };
                 let run = trained(&config, data, lanes, 60);
                 let what = format!("{file}, {fraction}, {lanes} lanes, {layout:?}");
                 let lambda = run.params.table::<f64>(PATH).row(0)[0];
-                assert!((lambda / (fraction * most) - 1.0).abs() < 1e-6, "{what}: λ {lambda}");
-                let told = metric(&run, "train_objective");
-                assert!((told / objective - 1.0).abs() < 2e-7, "{what}: {told} for {objective}");
+                assert!((lambda / (fraction * max_lambda) - 1.0).abs() < 1e-6, "{what}: λ {lambda}");
+                let reported = metric(&run, "train_objective");
+                assert!((reported / objective - 1.0).abs() < 2e-7, "{what}: {reported} for {objective}");
                 assert_eq!(metric(&run, "nonzeros"), nonzeros, "{what}");
             }
         }

@@ -1,4 +1,4 @@
-//! Cut by columns it comes to the optimum of one lane, to the same bits on any number of workers, and sends little.
+//! Tests that partitioning by columns reaches the single-lane optimum with little communication.
 
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{Contents, Data, Kind, ReadOptions, Shape, read};
@@ -27,7 +27,7 @@ fn train_on(
     change: impl Fn(&mut Run),
 ) -> Outcome {
     let source = Source::new(data, None);
-    let mut run = Run { workers, lanes, ..crate::run("lasso", "made up").expect("known") };
+    let mut run = Run { workers, lanes, ..crate::run("lasso", "synthetic").expect("known") };
     run.settings["standardise"] = json!(true);
     run.settings["lambda_fraction"] = json!(0.02);
     run.stop.epochs = 500;
@@ -40,11 +40,11 @@ fn train(data: &str, shape: [usize; 2], change: impl Fn(&mut Run)) -> Outcome {
 }
 
 #[test]
-fn it_comes_to_the_optimum_of_one_lane() {
+fn reaches_the_single_lane_optimum() {
     let mut sets = vec![DENSE, SPARSE];
     match RIBOFLAVIN.into_iter().find(|path| Path::new(path).exists()) {
         Some(path) => sets.push(path),
-        None => eprintln!("SKIPPED riboflavin: ../shared/data is not there"),
+        None => eprintln!("SKIPPED riboflavin: ../shared/data does not exist"),
     }
     for data in sets {
         for (l1_ratio, path, fraction) in [(1.0, 1, 0.01), (0.8, 1, 0.05), (1.0, 6, 0.05)] {
@@ -71,7 +71,7 @@ fn it_comes_to_the_optimum_of_one_lane() {
     }
 }
 
-/// The sparse data with so many columns of zeros more.
+/// Returns the sparse dataset with `more` all-zero columns appended.
 fn widened(more: usize) -> Data {
     let mut data = read_blocks(SPARSE, 2);
     data.shape = Shape { kind: Kind::Labelled, columns: data.shape.columns + more, ..data.shape };
@@ -80,7 +80,7 @@ fn widened(more: usize) -> Data {
 }
 
 #[test]
-fn what_a_round_sends_does_not_grow_with_the_columns() {
+fn traffic_per_round_is_independent_of_column_count() {
     let per_clock = |more: usize| {
         let bytes = |epochs: usize| {
             let cluster = Cluster::Sim(SimConfig::new(2, 1));
@@ -94,25 +94,25 @@ fn what_a_round_sends_does_not_grow_with_the_columns() {
         (all - start) / (clocks - begun)
     };
     let (narrow, wide) = (per_clock(0), per_clock(40_000));
-    // A table of 40,000 numbers would be 320 kB.
-    // A column is 200 numbers, and goes to the other worker once: with head, number and two coefficients.
+    // A table of 40,000 values would take 320 kB. A column has 200 values and is sent once, with a header,
+    // its index and two coefficients.
     assert!(
         narrow < 100_000.0 && wide < 1.5 * narrow + 1000.0,
-        "{narrow} bytes a clock, {wide} with 40,000 columns more"
+        "{narrow} bytes per clock, {wide} with 40,000 more columns"
     );
 }
 
 #[test]
-fn what_does_not_go_together_is_refused_in_words() {
-    let refused = |strategy: &str, solver: &str| {
+fn incompatible_settings_are_rejected() {
+    let rejected = |strategy: &str, solver: &str| {
         let source = Source::new(read_blocks(DENSE, 2), None);
         let mut run = Run { lanes: 2, ..crate::run("lasso", DENSE).expect("known") };
         run.strategy = strategy.parse().expect("a strategy");
         (run.settings["cut"], run.settings["solver"]) = (json!("columns"), json!(solver));
-        crate::train(&Cluster::Threads(1), &run, &source).expect_err("refused").to_string()
+        crate::train(&Cluster::Threads(1), &run, &source).expect_err("rejected").to_string()
     };
     for (strategy, solver) in [("bsp", "auto"), ("allreduce", "proximal")] {
-        let error = refused(strategy, solver);
+        let error = rejected(strategy, solver);
         assert!(
             error.contains("cut = columns: needs --strategy allreduce or scheduled"),
             "{strategy}: {error}"

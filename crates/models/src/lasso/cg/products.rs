@@ -1,7 +1,7 @@
 //! Double-precision products with the matrix Z, whose rows are (features − shifts, 1, target − shift).
 
 use super::fit::Request;
-use crate::lasso::kernel::{mixed, plus};
+use crate::lasso::kernel::{axpy, dot_f64};
 use dunlin::data::Rows;
 use dunlin::{Block, Table};
 use dunlin_math::isa::{Isa, Kernel, run_at};
@@ -38,7 +38,11 @@ pub(super) fn multiply_grams(isa: Isa, grams: Table<f64>, requests: &[Option<Req
         let Some(Request { vector, is_scored }) = request else { return Vec::new() };
         let product_of = |fit| run_at(isa, MultiplyGram { grams: &grams, fit, vector });
         let mut product = product_of(fit);
-        product.push(if *is_scored { mixed(vector, &product_of(0)) - mixed(vector, &product) } else { 0.0 });
+        product.push(if *is_scored {
+            dot_f64(vector, &product_of(0)) - dot_f64(vector, &product)
+        } else {
+            0.0
+        });
         product
     };
     requests.iter().enumerate().map(multiply).collect()
@@ -90,7 +94,7 @@ impl Row {
     #[inline(always)]
     fn dot(&self, vector: &[f64]) -> f64 {
         if self.columns.is_empty() {
-            return mixed(vector, &self.values);
+            return dot_f64(vector, &self.values);
         }
         self.columns.iter().zip(&self.values).map(|(column, value)| vector[*column] * value).sum()
     }
@@ -99,7 +103,7 @@ impl Row {
     #[inline(always)]
     fn add_to(&self, sums: &mut [f64], factor: f64) {
         if self.columns.is_empty() {
-            return plus(sums, factor, &self.values);
+            return axpy(sums, factor, &self.values);
         }
         for (column, value) in self.columns.iter().zip(&self.values) {
             if let Some(sum) = sums.get_mut(*column) {
@@ -172,7 +176,7 @@ impl Kernel for MultiplyGram<'_> {
         let size = self.vector.len();
         let mut product = vec![0.0; size];
         for (column, factor) in self.vector.iter().enumerate().filter(|(_, factor)| **factor != 0.0) {
-            plus(&mut product, *factor, self.grams.row(self.fit * size + column));
+            axpy(&mut product, *factor, self.grams.row(self.fit * size + column));
         }
         product
     }

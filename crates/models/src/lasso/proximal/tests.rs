@@ -1,4 +1,5 @@
-//! Proximal gradient comes to the optimum of the working set's solver, in lock-step and with stale reads.
+//! Tests that proximal gradient descent reaches the working-set solver's optimum, synchronously and with
+//! stale reads.
 
 use crate::lasso::problem::lambdas;
 use crate::penalty::soft;
@@ -12,10 +13,10 @@ use serde_json::json;
 const SPARSE: &str = "synth:correlated?n=300&columns=200&nonzeros=20&keep=0.7&support=15";
 const DENSE: &str = "synth:lasso?n=150&columns=60&correlation=0.5&support=6";
 
-/// A run of `lanes` lanes that is not yet told its strategy, and its data.
+/// Returns a run with the default strategy, and its data.
 fn run(data: &str, [workers, lanes]: [usize; 2]) -> (Run, Source) {
     let options = ReadOptions { targets: true, blocks: lanes, ..ReadOptions::default() };
-    let source = Source::new(read(data, &options, None).expect("made up"), None);
+    let source = Source::new(read(data, &options, None).expect("synthetic data"), None);
     let mut run = Run { workers, lanes, eval_every: 20, ..crate::run("lasso", data).expect("known") };
     run.settings["standardise"] = json!(true);
     run.settings["lambda_fraction"] = json!(0.1);
@@ -40,13 +41,13 @@ fn proximal(
     let (mut run, source) = run(data, cut);
     run.strategy = strategy.parse().expect("a strategy");
     if strategy == "allreduce" {
-        run.settings["solver"] = json!("proximal"); // elsewhere it is the default
+        run.settings["solver"] = json!("proximal"); // It is the default under the other strategies.
     }
     change(&mut run);
     crate::train(cluster, &run, &source).expect("trained")
 }
 
-/// Ends on the duality gap, which bounds the distance from the optimum; at 1e-3 of it no more than 1e-4 are left.
+/// Checks that the run converged on the duality gap and that its objective is within 1e-4 of the optimum.
 fn check(outcome: &Outcome, optimum: f64, tolerance: f64, place: &str) {
     let excess = outcome.metrics["train_objective"] / optimum - 1.0;
     let gap = outcome.metrics["relative_gap"];
@@ -56,7 +57,7 @@ fn check(outcome: &Outcome, optimum: f64, tolerance: f64, place: &str) {
 }
 
 #[test]
-fn in_lock_step_it_comes_to_the_optimum_of_the_working_set() {
+fn synchronous_runs_reach_the_working_set_optimum() {
     for (data, l1_ratio) in [(SPARSE, 1.0), (DENSE, 0.7)] {
         let wanted = optimum(data, l1_ratio);
         for (strategy, lanes) in [("bsp", 1), ("bsp", 3), ("allreduce", 3)] {
@@ -69,9 +70,9 @@ fn in_lock_step_it_comes_to_the_optimum_of_the_working_set() {
     }
 }
 
-/// One of three simulated workers is five times slower, so that reads are as old as they may be.
+/// One of three simulated workers is five times slower, so that reads reach the staleness bound.
 #[test]
-fn with_stale_reads_it_comes_to_the_optimum() {
+fn stale_reads_reach_the_optimum() {
     let wanted = optimum(DENSE, 1.0);
     for (strategy, seed) in [("ssp:2", 1), ("essp:2", 2), ("asp", 3)] {
         let cluster = Cluster::Sim(SimConfig::new(3, seed));
@@ -84,16 +85,16 @@ fn with_stale_reads_it_comes_to_the_optimum() {
         check(&outcome, wanted, 1e-4, &format!("{strategy}, seed {seed}"));
         if strategy == "ssp:2" {
             let seen = outcome.report.staleness.values().flat_map(|table| table.keys()).max();
-            assert_eq!(seen, Some(&2), "reads are as old as they may be: {:?}", outcome.report.staleness);
+            assert_eq!(seen, Some(&2), "reads reach the staleness bound: {:?}", outcome.report.staleness);
         }
     }
 }
 
-/// Columns without centre, targets, and the greatest eigenvalue of their Gram matrix over n.
+/// Returns the uncentered columns, the targets and the largest eigenvalue of the Gram matrix divided by n.
 fn plain(data: &str) -> (Vec<Vec<f64>>, Vec<f64>, f64) {
     let (_, source) = run(data, [1, 1]);
     let options = ReadOptions { targets: true, blocks: 1, ..ReadOptions::default() };
-    let read = read(data, &options, None).expect("made up");
+    let read = read(data, &options, None).expect("synthetic data");
     let Contents::Dense(rows) = &read.blocks[0].contents else { panic!("dense rows") };
     assert_eq!(source.shape().rows, rows.targets.len());
     let columns: Vec<Vec<f64>> = (0..rows.width)
@@ -112,9 +113,9 @@ fn plain(data: &str) -> (Vec<Vec<f64>>, Vec<f64>, f64) {
     (columns, targets, value)
 }
 
-/// One lane takes the steps of the textbook, 1 / L each, and L is a bound that is near.
+/// One lane takes textbook steps of size 1 / L, where L is a tight upper bound on the largest eigenvalue.
 #[test]
-fn one_lane_is_a_plain_loop() {
+fn one_lane_matches_a_reference_loop() {
     let (columns, targets, eigenvalue) = plain(DENSE);
     let rows = targets.len();
     let (run, source) = run(DENSE, [1, 1]);
@@ -125,7 +126,7 @@ fn one_lane_is_a_plain_loop() {
         ..crate::lasso::Config::default()
     };
     let options = ReadOptions { targets: true, blocks: 1, ..ReadOptions::default() };
-    let data = read(DENSE, &options, None).expect("made up");
+    let data = read(DENSE, &options, None).expect("synthetic data");
     let mut serial =
         dunlin::algorithm::serial::Serial::<crate::lasso::Lasso>::new(&config, data, 1, 1, run.seed)
             .expect("valid settings");
@@ -136,8 +137,8 @@ fn one_lane_is_a_plain_loop() {
         "{greatest} for {eigenvalue}"
     );
     let pull = |x: &Vec<f64>, r: &[f64]| x.iter().zip(r).map(|(x, r)| x * r).sum::<f64>() / rows as f64;
-    let most = columns.iter().map(|x| pull(x, &targets).abs()).fold(0.0, f64::max);
-    let lambda = lambdas(most, 0.1 * most, 1)[0];
+    let max_lambda = columns.iter().map(|x| pull(x, &targets).abs()).fold(0.0, f64::max);
+    let lambda = lambdas(max_lambda, 0.1 * max_lambda, 1)[0];
     let mut weights = vec![0.0; columns.len()];
     for _ in 0..30 {
         serial.epoch().expect("no divergence");
@@ -155,20 +156,20 @@ fn one_lane_is_a_plain_loop() {
 }
 
 #[test]
-fn what_does_not_go_together_is_refused_in_words() {
-    let refused = |strategy: &str, solver: &str, path: usize| {
+fn incompatible_settings_are_rejected() {
+    let rejected = |strategy: &str, solver: &str, path: usize| {
         let (mut run, source) = run(DENSE, [1, 1]);
         run.strategy = strategy.parse().expect("a strategy");
         (run.settings["solver"], run.settings["path"]) = (json!(solver), json!(path));
-        crate::train(&Cluster::Threads(1), &run, &source).expect_err("refused").to_string()
+        crate::train(&Cluster::Threads(1), &run, &source).expect_err("rejected").to_string()
     };
-    assert!(refused("ssp:2", "workingset", 1).contains("solver = workingset needs what all lanes found"));
-    assert!(refused("scheduled", "proximal", 1).contains("leave solver = proximal away"));
-    assert!(refused("bsp", "proximal", 3).contains("path = 3 with solver = proximal; allowed: 1"));
+    assert!(rejected("ssp:2", "workingset", 1).contains("solver = workingset needs synchronous sums"));
+    assert!(rejected("scheduled", "proximal", 1).contains("remove solver = proximal"));
+    assert!(rejected("bsp", "proximal", 3).contains("path = 3 with solver = proximal; allowed: 1"));
 }
 
 #[test]
-fn a_great_lambda_leaves_nothing_to_do() {
+fn large_lambda_converges_with_zero_coefficients() {
     let outcome = proximal(&Cluster::Threads(1), SPARSE, "bsp", [1, 2], |run| {
         run.settings["lambda"] = json!(1e6);
     });

@@ -1,32 +1,33 @@
-//! The same with some columns of all rows a lane, STRADS' second form: for more columns than rows.
+//! Scheduled coordinate descent on data partitioned by columns, the second scheme of STRADS, for more columns
+//! than rows.
 //!
-//! The residual of all rows is a table, alike on every worker. Only the lane that has a picked column can tell x̃ᵀ r, and
-//! from that what becomes of the coefficient; so it also says at once how the residual changes, in the one reduction that a
-//! round is. No lane has both columns of every pair of candidates: where products are asked for, their columns travel, and
-//! every worker multiplies for itself.
+//! The residual of all rows is a table that every worker replicates. Only the lane that holds a selected
+//! column can compute x̃ᵀ r and the new coefficient, so it also contributes the change to the residual, and a
+//! round needs a single reduction. No lane holds both columns of every candidate pair. When their products
+//! are requested, the columns are sent and every worker multiplies them locally.
 //!
 //! ```text
-//! picks:  x̃ᵀ r of each │ change of the residual: shift, sum, vector
-//! pairs:  shift, vector │ shift, vector │ ...   of each column that is in one of them
+//! picks:  x̃ᵀ r of each │ change to the residual: shift, sum, vector
+//! pairs:  shift, vector │ shift, vector │ ...   for each column that occurs in a pair
 //! ```
-//! A vector travels as the rows and the values that are stored in its columns, or as all its numbers if these are fewer.
+//! A vector is sent as row indices and values, or densely if that is shorter.
 
 use super::{View, updated};
 use crate::lasso::columns::Column;
-use crate::lasso::input::Held;
-use crate::lasso::kernel::mixed;
+use crate::lasso::input::PreparedBlock;
+use crate::lasso::kernel::dot_f64;
 use crate::lasso::{Lasso, RESIDUALS, SQUARES};
 use dunlin::schedule::{Exchange, Pair, Round};
 use dunlin::{Block, Params};
 use dunlin_math::isa::{Kernel, run_at};
 
-/// Place of the number of stored values among what is known of a column.
+/// The position of the stored-value count among a column's statistics.
 const STORED: usize = 3;
 
-/// Numbers that are known of a column: those of the other forms, and how many values are stored.
-pub(in crate::lasso) const KNOWN: usize = 4;
+/// The number of statistics per column: the usual three and the count of stored values.
+pub(in crate::lasso) const COLUMN_STATS: usize = 4;
 
-/// How a vector over `rows` rows travels, made of columns with `stored` values.
+/// The wire format of a vector of `rows` values that combines columns with `stored` values in total.
 #[derive(Clone, Copy)]
 struct Packing {
     rows: usize,
@@ -34,38 +35,39 @@ struct Packing {
 }
 
 impl Packing {
-    fn is_whole(self) -> bool {
+    fn is_dense(self) -> bool {
         self.rows <= 2 * self.stored
     }
 
     fn numbers(self) -> usize {
-        if self.is_whole() { self.rows } else { 2 * self.stored }
+        if self.is_dense() { self.rows } else { 2 * self.stored }
     }
 
-    /// Adds factor x the stored values of `column`, before which are so many of other columns.
+    /// Adds `factor` times the stored values of `column` to `out`. `before` is the number of stored values in
+    /// the preceding columns.
     fn add(self, column: &Column, factor: f64, before: usize, out: &mut [f64]) {
         match column {
             Column::Dense(values) => {
                 out.iter_mut().zip(*values).for_each(|(out, value)| *out += factor * f64::from(*value));
             }
-            Column::Sparse { places, values, .. } if self.is_whole() => {
+            Column::Sparse { places, values, .. } if self.is_dense() => {
                 for (row, value) in places.iter().zip(*values) {
                     out[*row as usize] += factor * f64::from(*value);
                 }
             }
             Column::Sparse { places, values, .. } => {
                 let (rows, out) = out.split_at_mut(self.stored);
-                let there = rows.iter_mut().zip(out).skip(before);
-                for ((row, out), (place, value)) in there.zip(places.iter().zip(*values)) {
+                let entries = rows.iter_mut().zip(out).skip(before);
+                for ((row, out), (place, value)) in entries.zip(places.iter().zip(*values)) {
                     (*row, *out) = (f64::from(*place), factor * f64::from(*value));
                 }
             }
         }
     }
 
-    /// Every row and value of a vector that came.
+    /// Calls `each(row, value)` for the entries of a received vector.
     fn each(self, numbers: &[f64], mut each: impl FnMut(usize, f64)) {
-        if self.is_whole() {
+        if self.is_dense() {
             numbers.iter().enumerate().for_each(|(row, value)| each(row, *value));
             return;
         }
@@ -74,16 +76,17 @@ impl Packing {
     }
 }
 
-/// The variables of pairs of two, each once, in order: those whose columns travel.
+/// Returns the variables whose columns must be sent: those paired with a different variable, sorted and
+/// deduplicated.
 fn in_pairs(pairs: &[Pair]) -> Vec<u32> {
-    let two = pairs.iter().filter(|(left, right)| left != right);
-    let mut variables: Vec<u32> = two.flat_map(|(left, right)| [*left, *right]).collect();
+    let distinct_pairs = pairs.iter().filter(|(left, right)| left != right);
+    let mut variables: Vec<u32> = distinct_pairs.flat_map(|(left, right)| [*left, *right]).collect();
     variables.sort_unstable();
     variables.dedup();
     variables
 }
 
-/// Values that are stored of each of the `width` columns of a block.
+/// Returns the number of stored values in each of the `width` columns of a block.
 fn stored(block: &Block, width: usize) -> Vec<f64> {
     let dunlin::data::Contents::Sparse(rows) = &block.contents else {
         return vec![block.rows() as f64; width];
@@ -93,13 +96,13 @@ fn stored(block: &Block, width: usize) -> Vec<f64> {
     stored
 }
 
-/// The residual on its table, of `rows` rows.
+/// Returns a view of the residual table for data with `rows` rows.
 pub(in crate::lasso) fn residual(params: &Params, rows: usize) -> View<'_> {
     let (stored, ends) = params.table::<f64>(RESIDUALS).flat().split_at(rows);
     View { stored, shift: ends[0], sum: ends[1] }
 }
 
-/// In the first clock of `begin`: the numbers of stored values of a lane's columns, of which `first` is the first.
+/// Counts the stored values of a lane's columns, which start at `first`, in the first round of `begin`.
 pub(in crate::lasso) fn count(block: &Block, first: usize, width: usize, params: &mut Params) {
     let mut squares = params.table_mut::<f64>(SQUARES);
     for (column, stored) in (first..).zip(stored(block, width)) {
@@ -107,7 +110,7 @@ pub(in crate::lasso) fn count(block: &Block, first: usize, width: usize, params:
     }
 }
 
-/// In the second: the residual at zero coefficients, by one lane.
+/// Initializes the residual for zero coefficients. One lane calls this in the second round of `begin`.
 pub(in crate::lasso) fn start(target: &[f64], params: &mut Params) {
     let mut table = params.table_mut::<f64>(RESIDUALS);
     let flat = table.flat_mut();
@@ -122,13 +125,13 @@ impl Lasso {
         Packing { rows: self.rows, stored: variables.iter().map(stored).sum() }
     }
 
-    /// The lane's part of what the picks need: of those whose columns it has, x̃ᵀ r, and by how much they change r.
+    /// Adds x̃ᵀ r and the resulting change to the residual, for the selected columns that this lane holds.
     pub(super) fn push_columns(
         &self,
         variables: &[u32],
         block: &Block,
         params: &Params,
-        held: &Held,
+        prepared: &PreparedBlock,
         out: &mut [f64],
     ) {
         let (own, rule) = (self.own(block.id as usize), self.rule(params));
@@ -139,7 +142,7 @@ impl Lasso {
         for (variable, product) in variables.iter().zip(products) {
             let place = *variable as usize;
             if own.contains(&place) {
-                let column = held.columns.column((place - own.start) as u32);
+                let column = prepared.columns.column((place - own.start) as u32);
                 *product += residual.product(&column);
                 let [old, new] = updated(self, rule, params, place, *product);
                 if new != old {
@@ -152,13 +155,13 @@ impl Lasso {
         }
     }
 
-    /// The lane's part of the columns that `pairs` need.
-    pub(super) fn give_columns(
+    /// Packs the columns that `pairs` need and that this lane holds.
+    pub(super) fn pack_columns(
         &self,
         pairs: &[Pair],
         block: &Block,
         params: &Params,
-        held: &Held,
+        prepared: &PreparedBlock,
         mut out: &mut [f64],
     ) {
         let own = self.own(block.id as usize);
@@ -167,7 +170,7 @@ impl Lasso {
             let (record, rest) = out.split_at_mut((1 + packing.numbers()).min(out.len()));
             out = rest;
             if let (true, [shift, vector @ ..]) = (own.contains(&(variable as usize)), record) {
-                let column = held.columns.column((variable as usize - own.start) as u32);
+                let column = prepared.columns.column((variable as usize - own.start) as u32);
                 *shift += column.shift();
                 packing.add(&column, 1.0, 0, vector);
             }
@@ -175,20 +178,20 @@ impl Lasso {
     }
 }
 
-/// A column that came.
-struct Came<'a> {
+/// A column received from another lane.
+struct ReceivedColumn<'a> {
     packing: Packing,
     numbers: &'a [f64],
     shift: f64,
-    /// Σ of its stored values.
+    /// The sum of its stored values.
     sum: f64,
 }
 
-/// What travels between lanes, for the model that it is of.
-pub(super) struct Travel(pub(super) Lasso);
+/// The encoding of the data that lanes exchange in a round.
+pub(super) struct ColumnExchange(pub(super) Lasso);
 
-impl Travel {
-    /// Brings the residual up to date with the change that the lanes made of it together.
+impl ColumnExchange {
+    /// Applies the change to the residual, summed over all lanes.
     fn change(&self, picks: &[u32], change: &[f64], params: &mut Params) {
         let [shift, sum, vector @ ..] = change else { return };
         let packing = self.0.packing(picks, params);
@@ -202,7 +205,7 @@ impl Travel {
         (ends[0], ends[1]) = (ends[0] + shift, ends[1] + sum);
     }
 
-    /// The products of `pairs`, from the columns that came.
+    /// Returns the dot products of `pairs`, computed from the received columns.
     fn products(&self, pairs: &[Pair], mut numbers: &[f64], params: &Params) -> Vec<f64> {
         let variables = in_pairs(pairs);
         let mut columns = Vec::with_capacity(variables.len());
@@ -213,7 +216,7 @@ impl Travel {
             let (shift, vector) = record.split_first().unwrap_or((&0.0, &[]));
             let mut sum = 0.0;
             packing.each(vector, |_, value| sum += value);
-            columns.push(Came { packing, numbers: vector, shift: *shift, sum });
+            columns.push(ReceivedColumn { packing, numbers: vector, shift: *shift, sum });
         }
         let mut out = vec![0.0; pairs.len()];
         let place = |variable| variables.partition_point(|other| *other < variable);
@@ -221,19 +224,22 @@ impl Travel {
             let factor = self.0.scale(params, variable as usize).factor;
             params.table::<f64>(SQUARES).row(variable as usize)[1] * factor * factor
         };
-        let mut two = Vec::with_capacity(pairs.len());
+        let mut distinct_pairs = Vec::with_capacity(pairs.len());
         for (at, (left, right)) in pairs.iter().enumerate() {
             match left == right {
                 true => out[at] = square(*left),
-                false => two.push((place(*left), place(*right), at)),
+                false => distinct_pairs.push((place(*left), place(*right), at)),
             }
         }
-        run_at(self.0.isa, Products { columns: &columns, pairs: &two, rows: self.0.rows, out: &mut out });
+        run_at(
+            self.0.isa,
+            Products { columns: &columns, pairs: &distinct_pairs, rows: self.0.rows, out: &mut out },
+        );
         out
     }
 }
 
-impl Exchange for Travel {
+impl Exchange for ColumnExchange {
     fn numbers(&self, round: &Round, params: &Params) -> [usize; 2] {
         let picks = match round.picks.len() {
             0 => 0,
@@ -254,9 +260,10 @@ impl Exchange for Travel {
     }
 }
 
-/// x̃_iᵀ x̃_j of pairs (i, j, place in `out`), those with one i together.
+/// A kernel that computes x̃_iᵀ x̃_j for each (i, j, position in `out`). Pairs with the same i should be
+/// adjacent.
 struct Products<'a> {
-    columns: &'a [Came<'a>],
+    columns: &'a [ReceivedColumn<'a>],
     pairs: &'a [(usize, usize, usize)],
     rows: usize,
     out: &'a mut [f64],
@@ -277,8 +284,8 @@ impl Kernel for Products<'_> {
             });
             for (_, right, at) in pairs {
                 let right = &self.columns[*right];
-                let plain = match right.packing.is_whole() {
-                    true => mixed(&spread, right.numbers),
+                let plain = match right.packing.is_dense() {
+                    true => dot_f64(&spread, right.numbers),
                     false => {
                         let mut sum = 0.0;
                         let spread = &spread;

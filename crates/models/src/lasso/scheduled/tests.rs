@@ -1,4 +1,4 @@
-//! Variable by variable comes to the optimum of the working set's solver, on any number of workers to the same bits.
+//! Tests of scheduled coordinate descent against the working-set solver.
 
 use dunlin::comm::Cluster;
 use dunlin::data::{ReadOptions, read};
@@ -13,7 +13,7 @@ const DENSE: &str = "synth:lasso?n=150&columns=60&correlation=0.8&support=6";
 
 fn train(data: &str, strategy: &str, [workers, lanes]: [usize; 2], change: impl Fn(&mut Run)) -> Outcome {
     let options = ReadOptions { targets: true, blocks: lanes, ..ReadOptions::default() };
-    let source = Source::new(read(data, &options, None).expect("made up"), None);
+    let source = Source::new(read(data, &options, None).expect("synthetic data"), None);
     let mut run = Run { workers, lanes, ..crate::run("lasso", data).expect("known") };
     run.strategy = strategy.parse().expect("a strategy");
     run.settings["standardise"] = json!(true);
@@ -25,7 +25,7 @@ fn train(data: &str, strategy: &str, [workers, lanes]: [usize; 2], change: impl 
 }
 
 #[test]
-fn it_comes_to_the_optimum_of_the_working_set() {
+fn reaches_the_working_set_optimum() {
     for data in [DENSE, SPARSE].into_iter().take(cases(1, 2)) {
         for l1_ratio in [1.0, 0.7].into_iter().take(cases(1, 2)) {
             let set = |run: &mut Run| {
@@ -59,7 +59,7 @@ fn it_comes_to_the_optimum_of_the_working_set() {
     }
 }
 
-/// The gap that is printed under every policy is a bound on the distance from the optimum, and ends the run.
+/// The reported gap bounds the distance from the optimum and stops the run.
 #[test]
 fn a_run_ends_on_the_duality_gap() {
     for (data, l1_ratio, [workers, lanes]) in
@@ -79,27 +79,26 @@ fn a_run_ends_on_the_duality_gap() {
             let gap = outcome.metrics["relative_gap"];
             let place = format!("{data}, {l1_ratio}, {lanes} lanes, {tolerance:e}: {excess:e}, gap {gap:e}");
             assert_eq!(outcome.reason, "converged", "{place}");
-            // Columns are scaled in single precision: what is solved is that near to the problem of the data.
+            // The slack allows for columns being scaled in single precision.
             assert!(gap <= tolerance && gap > 0.0 && excess <= gap + 2e-8 && excess > -2e-8, "{place}");
         }
     }
 }
 
-/// With all targets alike there is nothing to explain, and a λ that zeroes everything leaves nothing to do.
+/// A sufficiently large λ makes zero coefficients optimal.
 #[test]
-fn where_zero_is_best_the_gap_is_none() {
+fn gap_is_zero_when_zero_coefficients_are_optimal() {
     let outcome = train(SPARSE, "scheduled", [1, 2], |run| run.settings["lambda"] = json!(1e6));
     assert_eq!((outcome.metrics["nonzeros"], outcome.reason.as_str()), (0.0, "converged"));
     assert!(outcome.metrics["relative_gap"] < 1e-12, "{:?}", outcome.metrics);
 }
 
-/// The reason for all of it: on correlated columns many updates at once overshoot, unless they hardly depend on each
-/// other.
+/// This is why dependencies are checked: simultaneous updates of correlated columns overshoot.
 #[test]
 fn on_correlated_columns_unchecked_updates_diverge_where_checked_ones_descend() {
     let data = "synth:correlated?n=300&columns=600&nonzeros=25&keep=0.9&jitter=0.1&support=30";
     let options = ReadOptions { targets: true, blocks: 2, ..ReadOptions::default() };
-    let source = Source::new(read(data, &options, None).expect("made up"), None);
+    let source = Source::new(read(data, &options, None).expect("synthetic data"), None);
     let mut run = Run { lanes: 2, ..crate::run("lasso", data).expect("known") };
     run.settings["lambda_fraction"] = json!(0.1);
     run.stop.epochs = 60;

@@ -1,4 +1,4 @@
-//! Gaps told against gaps worked out in double precision, screening, small penalties.
+//! Tests of the reported duality gap, screening and small penalties.
 
 use super::*;
 use crate::lasso::columns::Columns;
@@ -7,8 +7,8 @@ use dunlin::data::{Contents, DenseRows};
 use dunlin::rng::stream;
 use dunlin_math::isa;
 
-/// Standardised columns whose neighbours are alike, some given twice and one constant, and targets.
-fn held(seed: u64, rows: usize, width: usize) -> (Block, Held, Vec<Vec<f64>>) {
+/// Returns a problem with standardized, correlated columns, including duplicates and a constant column.
+fn prepared(seed: u64, rows: usize, width: usize) -> (Block, PreparedBlock, Vec<Vec<f64>>) {
     let mut rng = stream(seed, "lasso single", &[rows as u64, width as u64]);
     let mut table = vec![vec![0.0f32; width]; rows];
     for row in &mut table {
@@ -40,16 +40,17 @@ fn held(seed: u64, rows: usize, width: usize) -> (Block, Held, Vec<Vec<f64>>) {
         ..DenseRows::default()
     });
     let block = Block { id: 0, first_row: 0, end_row: rows, contents };
-    let columns = Columns::none_yet(&block, &scales, Vec::new(), isa::level()).expect("rows of features");
+    let columns = Columns::lazy(&block, &scales, Vec::new(), isa::level()).expect("rows of features");
     let target: Vec<f64> = target.iter().map(|target| target - mean).collect();
     let product = |column: &Vec<f64>| column.iter().zip(&target).map(|(x, y)| x * y).sum();
     let start = exact.iter().map(product).collect();
     let lengths = exact_lengths(&exact);
-    let held = Held { columns, target, all: (0..width as u32).collect(), scales, lengths, start };
-    (block, held, exact)
+    let prepared =
+        PreparedBlock { columns, target, all: (0..width as u32).collect(), scales, lengths, start };
+    (block, prepared, exact)
 }
 
-/// ‖x̃‖ / √n.
+/// Returns ‖x̃‖ / √n for each column.
 fn exact_lengths(columns: &[Vec<f64>]) -> Vec<f64> {
     let length = |column: &Vec<f64>| {
         (column.iter().map(|value| value * value).sum::<f64>() / column.len() as f64).sqrt()
@@ -57,12 +58,17 @@ fn exact_lengths(columns: &[Vec<f64>]) -> Vec<f64> {
     columns.iter().map(length).collect()
 }
 
-/// (P − D) / P in double precision from the columns themselves, and the greatest violation in units of l1.
-fn judged(held: &Held, columns: &[Vec<f64>], small: &Small, penalty: Penalty) -> (f64, f64) {
+/// Returns (P − D) / P and the largest violation in units of l1, computed in double precision.
+fn reference_gap(
+    prepared: &PreparedBlock,
+    columns: &[Vec<f64>],
+    working_set: &WorkingSet,
+    penalty: Penalty,
+) -> (f64, f64) {
     let inner = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
-    let (rows, mut residual) = (held.target.len() as f64, held.target.clone());
+    let (rows, mut residual) = (prepared.target.len() as f64, prepared.target.clone());
     let mut weights = vec![0.0; columns.len()];
-    for (column, weight) in small.iter() {
+    for (column, weight) in working_set.iter() {
         weights[column as usize] = weight;
         residual.iter_mut().zip(&columns[column as usize]).for_each(|(r, x)| *r -= weight * x);
     }
@@ -72,14 +78,14 @@ fn judged(held: &Held, columns: &[Vec<f64>], small: &Small, penalty: Penalty) ->
     let square = inner(&residual, &residual);
     let primal = square / (2.0 * rows) + weights.iter().map(|w| penalty.of(*w)).sum::<f64>();
     let long = square + rows * penalty.l2 * inner(&weights, &weights);
-    let dual = (2.0 * scale * inner(&held.target, &residual) - scale * scale * long) / (2.0 * rows);
-    let far = correlations.iter().zip(&weights).map(|(c, w)| violation(*c, *w, penalty));
-    (relative_gap(primal, dual), far.fold(0.0, f64::max) / penalty.l1)
+    let dual = (2.0 * scale * inner(&prepared.target, &residual) - scale * scale * long) / (2.0 * rows);
+    let violations = correlations.iter().zip(&weights).map(|(c, w)| violation(*c, *w, penalty));
+    (relative_gap(primal, dual), violations.fold(0.0, f64::max) / penalty.l1)
 }
 
-/// Many more columns than rows, some given twice.
+/// The data has many more columns than rows, including duplicates.
 #[test]
-fn the_gap_told_is_that_of_double_precision() {
+fn reported_gap_matches_double_precision() {
     for (rows, width, fraction, l1_ratio, path) in [
         (40, 600, 0.1, 1.0, 1),
         (150, 400, 0.03, 1.0, 1),
@@ -88,80 +94,80 @@ fn the_gap_told_is_that_of_double_precision() {
         (150, 400, 0.01, 1.0, 1),
     ] {
         for seed in 0..4 {
-            let (block, mut held, columns) = held(seed, rows, width);
+            let (block, mut prepared, columns) = prepared(seed, rows, width);
             let config =
                 Config { lambda_fraction: fraction, l1_ratio, path, standardise: true, ..Config::default() };
             let (mut progress, mut last, mut units) = (Progress::default(), None, 0);
             while !progress.is_done() {
                 let keep = |_: usize, solved: Solved| last = Some(solved);
-                advance(&config, isa::level(), &block, &mut held, &mut progress, keep).expect("solved");
+                advance(&config, isa::level(), &block, &mut prepared, &mut progress, keep).expect("solved");
                 units += 1;
                 assert!(units < 50);
             }
             let last = last.expect("a solution");
             let penalty = Penalty::new(last.lambda, l1_ratio);
-            let (gap, violation) = judged(&held, &columns, &progress.small, penalty);
+            let (gap, violation) = reference_gap(&prepared, &columns, &progress.working_set, penalty);
             let what = format!("{rows} x {width}, {fraction}, {l1_ratio}, {path}, seed {seed}");
             assert!(last.gap <= 1e-6, "{what}: gap {:e}", last.gap);
-            assert!((gap - last.gap).abs() <= 1e-10, "{what}: told {:e}, is {gap:e}", last.gap);
+            assert!((gap - last.gap).abs() <= 1e-10, "{what}: reported {:e}, expected {gap:e}", last.gap);
             assert!(violation < 0.02, "{what}: violation {violation:e}");
         }
     }
 }
 
-/// What was found of the last λ.
-fn solved(config: &Config, block: &Block, held: &mut Held) -> (Progress, Solved) {
+/// Solves the whole path and returns the status of its last λ.
+fn solved(config: &Config, block: &Block, prepared: &mut PreparedBlock) -> (Progress, Solved) {
     let (mut progress, mut last) = (Progress::default(), None);
     while !progress.is_done() {
         let keep = |_: usize, solved: Solved| last = Some(solved);
-        advance(config, isa::level(), block, held, &mut progress, keep).expect("solved");
+        advance(config, isa::level(), block, prepared, &mut progress, keep).expect("solved");
     }
     (progress, last.expect("a solution"))
 }
 
-/// What is left out by screening has no coefficient in the optimum, and some are left out.
+/// Also checks that screening removes some columns.
 #[test]
-fn no_column_that_is_screened_out_has_a_coefficient_in_the_optimum() {
-    let mut left_out = 0;
+fn screening_keeps_every_active_column() {
+    let mut screened_out = 0;
     for (rows, width, fraction, l1_ratio, path) in
         [(40, 600, 0.2, 1.0, 1), (150, 400, 0.1, 1.0, 1), (60, 500, 0.2, 0.7, 1), (70, 300, 0.2, 1.0, 7)]
     {
         for seed in 10..13 {
-            let (block, mut held, _) = held(seed, rows, width);
+            let (block, mut prepared, _) = prepared(seed, rows, width);
             let screening = Screening::GapSafe;
             let base = Config { lambda_fraction: fraction, l1_ratio, path, screening, ..Config::default() };
             let off = Config { screening: Screening::Off, tolerance: 1e-10, ..base.clone() };
-            let (wanted, best) = solved(&off, &block, &mut held);
-            let (found, last) = solved(&base, &block, &mut held);
+            let (wanted, best) = solved(&off, &block, &mut prepared);
+            let (found, last) = solved(&base, &block, &mut prepared);
             let what = format!("{rows} x {width}, {path}, seed {seed}");
-            let kept = found.kept.unwrap_or_else(|| held.all.clone());
-            assert!(wanted.kept.is_none(), "{what}");
-            left_out += width - kept.len();
-            for (column, weight) in wanted.small.iter() {
-                let is_kept = kept.binary_search(&column).is_ok();
+            let unscreened = found.unscreened.unwrap_or_else(|| prepared.all.clone());
+            assert!(wanted.unscreened.is_none(), "{what}");
+            screened_out += width - unscreened.len();
+            for (column, weight) in wanted.working_set.iter() {
+                let is_kept = unscreened.binary_search(&column).is_ok();
                 assert!(is_kept || weight.abs() < 1e-9, "{what}: column {column} has {weight}");
             }
             let excess = last.point.primal() / best.point.primal() - 1.0;
             assert!((-1e-9..=1e-6).contains(&excess), "{what}: {excess:e}");
         }
     }
-    assert!(left_out > 300, "{left_out} columns");
+    assert!(screened_out > 300, "{screened_out} columns");
 }
 
-/// With more coefficients than a Gram matrix in single precision can tell apart, double precision closes the gap.
+/// The solver must switch to double precision when the Gram matrix is too ill-conditioned.
 #[test]
 fn the_gap_closes_at_small_penalties() {
     for (rows, width, fraction, l1_ratio) in
         [(30, 200, 1e-3, 1.0), (60, 150, 1e-4, 1.0), (40, 300, 3e-4, 1.0), (40, 150, 1e-3, 0.9)]
     {
         for seed in 20..22 {
-            let (block, mut held, columns) = held(seed, rows, width);
+            let (block, mut prepared, columns) = prepared(seed, rows, width);
             let config = Config { lambda_fraction: fraction, l1_ratio, ..Config::default() };
-            let (progress, last) = solved(&config, &block, &mut held);
+            let (progress, last) = solved(&config, &block, &mut prepared);
             let penalty = Penalty::new(last.lambda, l1_ratio);
-            let (gap, _) = judged(&held, &columns, &progress.small, penalty);
+            let (gap, _) = reference_gap(&prepared, &columns, &progress.working_set, penalty);
             let what = format!("{rows} x {width}, {fraction}, {l1_ratio}, seed {seed}");
-            assert!(last.gap <= 1e-6 && gap <= 1.1e-6, "{what}: told {:e}, is {gap:e}", last.gap);
+            assert!(last.gap <= 1e-6 && gap <= 1.1e-6, "{what}: reported {:e}, expected {gap:e}", last.gap);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Lanes with some columns each come to the optimum under every policy, on any number of workers to the same bits.
+//! Tests of scheduled coordinate descent on data partitioned by columns.
 
 use super::{Packing, in_pairs};
 use crate::lasso::columns::Column;
@@ -17,7 +17,7 @@ const SPARSE: &str = "synth:correlated?n=200&columns=500&nonzeros=8&support=12";
 
 fn source(data: &str, lanes: usize) -> Source {
     let options = ReadOptions { targets: true, blocks: lanes, ..ReadOptions::default() };
-    Source::new(read(data, &options, None).expect("made up"), None)
+    Source::new(read(data, &options, None).expect("synthetic data"), None)
 }
 
 fn run(data: &str, strategy: &str, [workers, lanes]: [usize; 2], change: impl Fn(&mut Run)) -> Run {
@@ -36,7 +36,7 @@ fn train(data: &str, strategy: &str, shape: [usize; 2], change: impl Fn(&mut Run
 }
 
 #[test]
-fn every_policy_comes_to_the_optimum_and_the_gap_ends_it() {
+fn every_policy_converges_to_the_optimum() {
     for (data, l1_ratio, standardise) in
         [(DENSE, 1.0, true), (SPARSE, 0.7, false), (SPARSE, 1.0, true)].into_iter().take(cases(1, 3))
     {
@@ -64,21 +64,21 @@ fn every_policy_comes_to_the_optimum_and_the_gap_ends_it() {
             let excess = value / wanted - 1.0;
             let place = format!("{data}, {l1_ratio}, {strategy}, {lanes} lanes: {excess:e}, gap {gap:e}");
             assert_eq!(outcome.reason, "converged", "{place} after {}", outcome.epochs);
-            // As with rows cut, columns are scaled in single precision.
+            // The slack allows for columns being scaled in single precision.
             assert!(gap <= 1e-6 && excess <= gap + 5e-8 && excess > -5e-8, "{place}");
         }
     }
 }
 
-/// What is said is what the model does: its predictions for the same rows have the objective's error.
+/// The reported training error equals the error of the model's predictions on the same rows.
 #[test]
-fn the_objective_is_that_of_the_coefficients() {
+fn training_error_matches_predictions() {
     for data in [DENSE, SPARSE] {
         let shape = [2, 2];
         let mut run = run(data, "scheduled", shape, |run| run.stop.epochs = 40);
         run.test = Some(data.into());
         let options = ReadOptions { targets: true, blocks: 2, ..ReadOptions::default() };
-        let [own, again] = [(); 2].map(|()| read(data, &options, None).expect("made up"));
+        let [own, again] = [(); 2].map(|()| read(data, &options, None).expect("synthetic data"));
         let outcome = crate::train(&Cluster::Threads(2), &run, &Source::new(own, Some(again)));
         let metrics = outcome.expect("trained").metrics;
         let (train, test) = (metrics["train_rmse"], metrics["test_rmse"]);
@@ -86,9 +86,10 @@ fn the_objective_is_that_of_the_coefficients() {
     }
 }
 
-/// A round by columns takes more instructions and bytes than one by rows, also where there are more columns than rows.
+/// A round by columns takes more instructions and bytes than one by rows, even if there are more columns than
+/// rows.
 #[test]
-fn columns_are_cut_only_when_they_are_asked_for() {
+fn partitions_by_columns_only_on_request() {
     let narrow = "synth:lasso?n=90&columns=40&correlation=0.6&support=7";
     for data in [DENSE, narrow] {
         let metrics = |cut: &str| {
@@ -101,14 +102,15 @@ fn columns_are_cut_only_when_they_are_asked_for() {
             let set = |run: &mut Run| (run.stop.epochs, run.settings["cut"]) = (3, json!(cut));
             train(data, "scheduled", [1, 1], set).metrics
         };
-        assert_eq!(alone("columns"), alone("rows"), "one lane has all");
+        assert_eq!(alone("columns"), alone("rows"), "a single lane holds all the data");
     }
 }
 
-/// Where nothing is looked at, a round is what the picks need: few numbers of sparse columns, n of dense ones.
+/// Without dependency checks, a round sends only the residual change: a few values for sparse columns, and n
+/// for dense ones.
 #[test]
-fn what_a_round_sends_is_the_change_of_the_residual() {
-    for (data, most) in [
+fn round_sends_only_the_residual_change() {
+    for (data, max_values) in [
         ("synth:correlated?n=4000&columns=4200&nonzeros=5&support=12", 8 + 2 + 2 * 5 * 8),
         ("synth:lasso?n=60&columns=640&correlation=0.6&support=7", 8 + 2 + 60),
     ] {
@@ -121,28 +123,31 @@ fn what_a_round_sends_is_the_change_of_the_residual() {
             outcome.bytes_sent as f64
         };
         let columns = if data.contains("4200") { 4200.0 } else { 640.0 };
-        let a_round = (bytes(3) - bytes(2)) / (columns / 8.0);
-        // Two workers exchange their sums, with the heads of their messages.
-        assert!(a_round < 2.0 * (8.0 * f64::from(most) + 150.0), "{data}: {a_round} bytes, {most} numbers");
+        let per_round = (bytes(3) - bytes(2)) / (columns / 8.0);
+        // Two workers exchange their sums, plus message headers.
+        assert!(
+            per_round < 2.0 * (8.0 * f64::from(max_values) + 150.0),
+            "{data}: {per_round} bytes, {max_values} numbers"
+        );
     }
 }
 
 #[test]
-fn what_cannot_be_is_refused_in_words() {
+fn unsupported_column_partitioning_is_rejected() {
     let few = "synth:lasso?n=90&columns=3&correlation=0.6&support=2";
     let run = run(few, "scheduled", [1, 4], |_| {});
-    let error = crate::train(&Cluster::Threads(1), &run, &source(few, 4)).expect_err("refused").to_string();
-    assert!(error.contains("cut = columns: 3 columns for 4 lanes; give fewer --lanes"), "{error}");
+    let error = crate::train(&Cluster::Threads(1), &run, &source(few, 4)).expect_err("rejected").to_string();
+    assert!(error.contains("cut = columns: 3 columns for 4 lanes; use fewer --lanes"), "{error}");
     let config = Config { cut: Cut::Columns, ..Config::default() };
     let source = source(DENSE, 2);
     let alone = TrainingContext::alone(StrategyKind::Scheduled, source.shape());
     let on_disk = TrainingContext { lanes: 2, at_hand: false, ..alone };
-    let error = Lasso::new(&config, &on_disk).expect_err("refused").to_string();
-    assert!(error.contains("needs all rows in memory; leave --memory away"), "{error}");
+    let error = Lasso::new(&config, &on_disk).expect_err("rejected").to_string();
+    assert!(error.contains("needs all rows in memory; remove --memory"), "{error}");
 }
 
 #[test]
-fn vectors_arrive_as_they_were_packed() {
+fn packed_vectors_round_trip() {
     let (places, values) = ([1, 4, 7], [0.5f32, -2.0, 3.0]);
     let sparse = Column::Sparse { places: &places, values: &values, shift: 0.25, sum: 1.5 };
     for (rows, numbers) in [(8, 8), (20, 10)] {

@@ -1,4 +1,4 @@
-//! Small penalties, with the rows cut: many coefficients of columns that are much alike.
+//! Tests of partitioning by rows with small penalties, which activate many highly correlated columns.
 
 use dunlin::comm::Cluster;
 use dunlin::data::{ReadOptions, read};
@@ -9,7 +9,7 @@ use serde_json::json;
 
 fn train(data: &str, fraction: f64, l1_ratio: f64, lanes: usize) -> Outcome {
     let options = ReadOptions { targets: true, blocks: lanes, ..ReadOptions::default() };
-    let source = Source::new(read(data, &options, None).expect("made up"), None);
+    let source = Source::new(read(data, &options, None).expect("synthetic data"), None);
     let mut run = crate::run("lasso", data).expect("known");
     (run.workers, run.lanes, run.stop.epochs) = (lanes, lanes, 500);
     run.settings["lambda_fraction"] = json!(fraction);
@@ -19,7 +19,7 @@ fn train(data: &str, fraction: f64, l1_ratio: f64, lanes: usize) -> Outcome {
     crate::train(&Cluster::Threads(lanes), &run, &source).expect("trained")
 }
 
-/// More rows than columns, fewer, and sparse ones, at 0.001 and 0.0003 of the λ that zeroes everything.
+/// Covers tall, wide and sparse data at 0.001 and 0.0003 times the λ at which all coefficients are zero.
 #[test]
 fn the_gap_closes_at_small_penalties() {
     for data in [

@@ -1,25 +1,26 @@
-//! Sweeps of coordinate descent, and Newton steps between them.
+//! Coordinate descent sweeps that alternate with Newton steps.
 
-use crate::lasso::cholesky::{Cholesky, Plain};
-use crate::lasso::kernel::plus;
+use crate::lasso::cholesky::{Cholesky, DoubleCholesky};
+use crate::lasso::kernel::axpy;
 use crate::penalty::Penalty;
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
 /// Sweeps of coordinate descent before a Newton step.
 const SWEEPS: usize = 4;
-/// Solutions of one factorisation that refine each other.
+/// The maximum number of iterative refinement steps per factorization.
 const REFINEMENTS: usize = 4;
 
-/// Solves a matrix that is factored, in place.
+/// A function that solves a factored system in place.
 pub(super) type Solve = Box<dyn Fn(&mut [f64])>;
 
-/// A number of the Gram matrix.
+/// The element type of the Gram matrix.
 pub(super) trait Real: Copy + Into<f64> {
-    /// Factors the symmetric matrix whose lower half `row(i, values)` fills in; gives what solves it.
+    /// Factors the symmetric matrix whose lower triangle `row(i, values)` fills in, and returns a solver for
+    /// it.
     fn factor(isa: Isa, size: usize, row: impl FnMut(usize, &mut [Self])) -> Solve;
 
-    /// The nearest one.
-    fn near(value: f64) -> Self;
+    /// Rounds `value` to this type.
+    fn from_f64(value: f64) -> Self;
 }
 
 impl Real for f32 {
@@ -28,23 +29,23 @@ impl Real for f32 {
         Box::new(move |vector| factor.solve(vector))
     }
 
-    fn near(value: f64) -> f32 {
+    fn from_f64(value: f64) -> f32 {
         value as f32
     }
 }
 
 impl Real for f64 {
     fn factor(_: Isa, size: usize, row: impl FnMut(usize, &mut [f64])) -> Solve {
-        let factor = Plain::new(size, row);
+        let factor = DoubleCholesky::new(size, row);
         Box::new(move |vector| factor.solve(vector))
     }
 
-    fn near(value: f64) -> f64 {
+    fn from_f64(value: f64) -> f64 {
         value
     }
 }
 
-/// The small problem while it is solved.
+/// The subproblem being solved.
 pub(super) struct Solver<'a, T> {
     pub(super) isa: Isa,
     pub(super) gram: &'a [T],
@@ -70,7 +71,8 @@ impl<T: Real> Solver<'_, T> {
         work
     }
 
-    /// Moves all non-zero coefficients to where they would be best if none changed its sign, as far as that helps.
+    /// Takes a Newton step on the nonzero coefficients, assuming fixed signs, with a line search. Returns the
+    /// work done.
     fn newton(&mut self, correlations: &mut [f64], tolerance: f64) -> f64 {
         let penalty = self.penalty;
         let active: Vec<usize> = (0..self.weights.len()).filter(|at| self.weights[*at] != 0.0).collect();
@@ -78,7 +80,7 @@ impl<T: Real> Solver<'_, T> {
         let solve = T::factor(self.isa, count, |i, row| {
             let from = &self.gram[active[i] * self.stride..][..self.stride];
             active[..=i].iter().zip(row.iter_mut()).for_each(|(column, value)| *value = from[*column]);
-            row[i] = T::near(row[i].into() + penalty.l2);
+            row[i] = T::from_f64(row[i].into() + penalty.l2);
         });
         let mut work = (count * count * count) as f64 / 6.0;
         for _ in 0..REFINEMENTS {
@@ -100,8 +102,8 @@ impl<T: Real> Solver<'_, T> {
         work
     }
 
-    /// Goes along `direction` to where the objective is least on the way; a coefficient that comes to zero stays there.
-    /// True if none did.
+    /// Minimizes the objective along `direction`, clamping coefficients that reach zero. Returns whether none
+    /// did.
     fn search(
         &mut self,
         correlations: &mut [f64],
@@ -144,7 +146,7 @@ impl<T: Real> Solver<'_, T> {
         correlations.iter_mut().zip(moved).for_each(|(correlation, moved)| *correlation -= moved);
     }
 
-    /// G x for the vector x that has `steps` at `active`.
+    /// Returns G x, where x has the values `steps` at the positions `active`.
     fn image(&self, active: &[usize], steps: &[f64]) -> Vec<f64> {
         let mut out = vec![0.0; self.weights.len()];
         run_at(self.isa, Image { gram: self.gram, stride: self.stride, active, steps, out: &mut out });
@@ -152,19 +154,20 @@ impl<T: Real> Solver<'_, T> {
     }
 }
 
-/// The way along a direction that loses the coordinates which come to zero: how long it is to the least objective, and
-/// how many `stops` it passes.
+/// A line search along a direction in which coordinates that reach zero stay there. It returns the optimal
+/// step length and the number of `stops` passed.
 struct Search<'a, T> {
     gram: &'a [T],
     stride: usize,
     l2: f64,
     active: &'a [usize],
-    /// Length and place among the active at which a coefficient is zero, nearest first.
+    /// The breakpoints, nearest first: the step length at which a coefficient reaches zero, and its position
+    /// in `active`.
     stops: &'a [(f64, usize)],
-    /// Minus the gradient where the way has come to.
+    /// The negative gradient at the current point.
     slopes: Vec<f64>,
     direction: Vec<f64>,
-    /// G x direction.
+    /// G · direction.
     image: &'a mut [f64],
 }
 
@@ -175,14 +178,14 @@ impl<T: Real> Kernel for Search<'_, T> {
     fn run(self) -> (f64, usize) {
         let Search { gram, stride, l2, active, stops, mut slopes, mut direction, image } = self;
         let (mut length, mut stopped) = (0.0, 0);
-        let mut bends: Vec<f64> = active.iter().map(|at| image[*at]).collect();
+        let mut gram_direction: Vec<f64> = active.iter().map(|at| image[*at]).collect();
         loop {
-            let (mut gain, mut bend) = (0.0, 0.0);
-            for ((slope, step), own) in slopes.iter().zip(&direction).zip(&bends) {
+            let (mut gain, mut curvature) = (0.0, 0.0);
+            for ((slope, step), own) in slopes.iter().zip(&direction).zip(&gram_direction) {
                 gain += slope * step;
-                bend += step * (own + l2 * step);
+                curvature += step * (own + l2 * step);
             }
-            let best = if bend > 0.0 { length + gain / bend } else { f64::INFINITY };
+            let best = if curvature > 0.0 { length + gain / curvature } else { f64::INFINITY };
             let next = stops.get(stopped).map_or(f64::INFINITY, |stop| stop.0);
             let to = best.min(next);
             if gain <= 0.0 || to == f64::INFINITY {
@@ -191,12 +194,12 @@ impl<T: Real> Kernel for Search<'_, T> {
             if best <= next {
                 return (best, stopped);
             }
-            for ((slope, step), own) in slopes.iter_mut().zip(&direction).zip(&bends) {
+            for ((slope, step), own) in slopes.iter_mut().zip(&direction).zip(&gram_direction) {
                 *slope -= (to - length) * (own + l2 * step);
             }
             let place = stops[stopped].1;
-            plus(image, -direction[place], &gram[active[place] * stride..][..image.len()]);
-            bends.iter_mut().zip(active).for_each(|(bend, at)| *bend = image[*at]);
+            axpy(image, -direction[place], &gram[active[place] * stride..][..image.len()]);
+            gram_direction.iter_mut().zip(active).for_each(|(curvature, at)| *curvature = image[*at]);
             direction[place] = 0.0;
             (length, stopped) = (to, stopped + 1);
         }
@@ -217,12 +220,13 @@ impl<T: Real> Kernel for Image<'_, T> {
     #[inline(always)]
     fn run(self) {
         for (at, step) in self.active.iter().zip(self.steps) {
-            plus(self.out, *step, &self.gram[at * self.stride..][..self.out.len()]);
+            axpy(self.out, *step, &self.gram[at * self.stride..][..self.out.len()]);
         }
     }
 }
 
-/// A few sweeps over all coordinates; gives the number of moves, and whether the last sweep moved none far.
+/// A kernel that runs a few sweeps over all coordinates. It returns the number of updates and whether the
+/// last sweep met the tolerance.
 struct Sweeps<'a, T> {
     gram: &'a [T],
     stride: usize,
@@ -249,7 +253,7 @@ impl<T: Real> Kernel for Sweeps<'_, T> {
                 let new = self.penalty.best(self.correlations[at] + square * old, square);
                 if new != old {
                     worst = worst.max((square + self.penalty.l2) * (new - old).abs());
-                    plus(self.correlations, old - new, row);
+                    axpy(self.correlations, old - new, row);
                     self.weights[at] = new;
                     moves += 1;
                 }

@@ -1,14 +1,13 @@
-//! The small problem: the Lasso on a working set of columns, by their Gram matrix alone.
+//! The subproblem: the lasso on a working set of columns, solved from their Gram matrix alone.
 //!
-//! Coordinate descent on the Gram matrix looks at a coefficient that stays zero in a few instructions, and moves one in
-//! one pass over a row of the matrix; between sweeps a Newton step solves for all non-zero coefficients at once, and the
-//! way to its end is searched for the least objective, with those that come to zero left there. The matrix is in single
-//! precision: the caller sees to exactness by giving the true correlations at the start, so that errors are relative to
-//! what moves.
+//! Coordinate descent skips a coefficient that stays zero in a few instructions, and updates one in a single
+//! pass over a matrix row. Between sweeps, a Newton step solves for all nonzero coefficients at once, with an
+//! exact line search that clamps coefficients at zero. The matrix is in single precision. The caller supplies
+//! exact initial correlations, so errors are relative to the size of the update.
 //!
-//! At a small λ that is not enough: with nearly as many coefficients as rows the matrix has eigenvalues below its own
-//! rounding, a step along such a direction is as wrong as it is long, and what one round mends the next one spoils.
-//! Then the caller asks for double precision ([`Small::make_exact`]) and gives all products again.
+//! This is insufficient for small λ. With nearly as many nonzero coefficients as rows, the matrix has
+//! eigenvalues below its rounding error, and steps along those directions stop converging. The caller then
+//! switches to double precision ([`WorkingSet::make_exact`]) and supplies all products again.
 
 mod solver;
 
@@ -18,7 +17,7 @@ use dunlin_math::isa::Isa;
 use serde::{Deserialize, Serialize};
 use solver::{Real, Solver};
 
-/// x̃_iᵀ x̃_j / n, rows `stride` apart.
+/// The matrix x̃_iᵀ x̃_j / n, with rows `stride` apart.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Gram {
     Single(Vec<f32>),
@@ -31,8 +30,8 @@ impl Default for Gram {
     }
 }
 
-/// Calls `$body` with `$values` the numbers of a matrix, whatever they are.
-macro_rules! with_numbers {
+/// Evaluates `$body` with `$values` bound to the entries of the matrix, in either precision.
+macro_rules! with_entries {
     ($gram:expr, $values:ident => $body:expr) => {
         match $gram {
             Gram::Single($values) => $body,
@@ -41,61 +40,63 @@ macro_rules! with_numbers {
     };
 }
 
-/// `gram` of `old` columns, its rows `from` apart, with room for `size` and rows `to` apart.
+/// Copies a matrix of `old` columns from row stride `from` to row stride `to`, reserving capacity for `size`
+/// rows.
 fn widened<T: Real>(gram: &[T], old: usize, from: usize, to: usize, size: usize) -> Vec<T> {
     let mut wide = Vec::with_capacity(to * size);
     for row in 0..old {
         wide.extend_from_slice(&gram[row * from..][..old]);
-        wide.resize((row + 1) * to, T::near(0.0));
+        wide.resize((row + 1) * to, T::from_f64(0.0));
     }
     wide
 }
 
-/// Leaves the rows and columns `kept`, at the front.
+/// Compacts the matrix in place to the rows and columns in `kept`.
 fn narrow<T: Real>(gram: &mut Vec<T>, stride: usize, kept: &[usize]) {
     for (to, from) in kept.iter().enumerate() {
         for (place, column) in kept.iter().enumerate() {
             gram[to * stride + place] = gram[from * stride + column];
         }
-        gram[to * stride + kept.len()..(to + 1) * stride].fill(T::near(0.0));
+        gram[to * stride + kept.len()..(to + 1) * stride].fill(T::from_f64(0.0));
     }
     gram.truncate(kept.len() * stride);
 }
 
 /// A working set with its Gram matrix.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct Small {
-    /// Columns of the data, in the order in which they came.
+pub(super) struct WorkingSet {
+    /// The column indices, in order of insertion.
     pub(super) columns: Vec<u32>,
     /// Their coefficients, for scaled columns.
     pub(super) weights: Vec<f64>,
     gram: Gram,
     stride: usize,
-    /// So many columns, the first ones, have their products in the matrix.
+    /// The number of leading columns whose products are in the matrix.
     pub(super) known: usize,
 }
 
-impl Small {
+impl WorkingSet {
     pub(super) fn len(&self) -> usize {
         self.columns.len()
     }
 
-    /// Number of coefficients that are not zero.
+    /// Returns the number of nonzero coefficients.
     pub(super) fn nonzeros(&self) -> usize {
         self.weights.iter().filter(|weight| **weight != 0.0).count()
     }
 
-    /// Columns with their coefficients.
+    /// Iterates over the columns and their coefficients.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, f64)> {
         self.columns.iter().copied().zip(self.weights.iter().copied())
     }
 
-    /// Σ w², Σ penalty(w).
+    /// Returns Σ w² and Σ penalty(w).
     pub(super) fn norms(&self, penalty: Penalty) -> (f64, f64) {
         self.weights.iter().fold((0.0, 0.0), |(square, cost), w| (square + w * w, cost + penalty.of(*w)))
     }
 
-    /// Adds columns with coefficient 0; their part of the matrix is zero until [`Small::set`].
+    /// Adds columns with a zero coefficient. Their matrix entries are zero until [`WorkingSet::set`] fills them
+    /// in.
     pub(super) fn extend(&mut self, columns: &[u32]) {
         let old = self.len();
         self.columns.extend_from_slice(columns);
@@ -104,18 +105,18 @@ impl Small {
         if size > self.stride {
             let (from, to) = (self.stride, size.max(2 * self.stride).next_multiple_of(VECTOR));
             self.stride = to;
-            with_numbers!(&mut self.gram, gram => *gram = widened(gram, old, from, to, size));
+            with_entries!(&mut self.gram, gram => *gram = widened(gram, old, from, to, size));
         }
         let stride = self.stride;
-        with_numbers!(&mut self.gram, gram => gram.resize(size * stride, Real::near(0.0)));
+        with_entries!(&mut self.gram, gram => gram.resize(size * stride, Real::from_f64(0.0)));
     }
 
-    /// True if the matrix is in double precision.
+    /// Returns whether the matrix is in double precision.
     pub(super) fn is_exact(&self) -> bool {
         matches!(self.gram, Gram::Double(_))
     }
 
-    /// From now on the matrix is in double precision; all products are to be given again.
+    /// Switches the matrix to double precision. The caller must set all products again.
     pub(super) fn make_exact(&mut self) {
         self.known = 0;
         self.gram = Gram::Double(vec![0.0; self.len() * self.stride]);
@@ -125,22 +126,23 @@ impl Small {
     #[inline(always)]
     pub(super) fn set(&mut self, i: usize, j: usize, value: f64) {
         let (above, below) = (i * self.stride + j, j * self.stride + i);
-        with_numbers!(&mut self.gram, gram => (gram[above], gram[below]) = (Real::near(value), Real::near(value)));
+        with_entries!(&mut self.gram, gram => (gram[above], gram[below]) = (Real::from_f64(value), Real::from_f64(value)));
     }
 
-    /// Keeps only columns with a coefficient.
+    /// Drops the columns with a zero coefficient.
     pub(super) fn shrink(&mut self) {
         let kept: Vec<usize> = (0..self.len()).filter(|at| self.weights[*at] != 0.0).collect();
-        with_numbers!(&mut self.gram, gram => narrow(gram, self.stride, &kept));
+        with_entries!(&mut self.gram, gram => narrow(gram, self.stride, &kept));
         self.known = kept.iter().filter(|at| **at < self.known).count();
         self.columns = kept.iter().map(|at| self.columns[*at]).collect();
         self.weights = kept.iter().map(|at| self.weights[*at]).collect();
     }
 
-    /// Improves the coefficients until no coordinate is further than `tolerance` (in units of correlation) from its
-    /// best, or for so many `rounds` of sweeps and a Newton step. `correlations` are x̃ᵀ r / n of the working set at
-    /// the start, and follow. Returns the additions and
-    /// multiplications it took, about.
+    /// Optimizes the coefficients until no violation exceeds `tolerance`, in units of correlation, or for
+    /// `rounds` iterations of sweeps and a Newton step.
+    ///
+    /// `correlations` holds x̃ᵀ r / n for the working set and is kept up to date. Returns the approximate
+    /// number of multiply-adds.
     pub(super) fn solve(
         &mut self,
         isa: Isa,
@@ -149,7 +151,7 @@ impl Small {
         (tolerance, rounds): (f64, usize),
     ) -> f64 {
         let (stride, weights) = (self.stride, &mut self.weights[..]);
-        with_numbers!(&self.gram, gram => {
+        with_entries!(&self.gram, gram => {
             Solver { isa, gram: &gram[..], stride, weights, penalty }.solve(correlations, (tolerance, rounds))
         })
     }

@@ -1,0 +1,121 @@
+//! The working-set solver on data partitioned by rows. Every lane holds the same working set.
+//!
+//! A round takes two clocks. In the first, every lane adds x̃ᵀ r over its rows, for all columns, to a shared
+//! table. In the second, all lanes compute the same duality gap from the sums and add their part of the Gram
+//! matrix entries of the new columns. Every lane then solves the same subproblem with bitwise identical
+//! results, and only lane 0 writes the solution. Each lane keeps the full Gram matrix; the table holds only
+//! its new rows.
+
+use super::problem::Point;
+use super::protocol::{Clock, Partitioning};
+use super::single::Round;
+use super::{CORRELATIONS, PRODUCTS, RESIDUAL, STATE};
+use crate::penalty::Penalty;
+use dunlin::Result;
+use serde::{Deserialize, Serialize};
+
+/// The maximum number of new columns per round.
+const MAX_NEW_COLUMNS: usize = 64;
+/// The maximum size of the working set.
+const MAX_COLUMNS: usize = 2048;
+
+/// Returns the maximum number of new columns per round and the maximum working set size, for data with
+/// `width` columns.
+pub(super) fn sizes(width: usize) -> (usize, usize) {
+    (width.clamp(1, MAX_NEW_COLUMNS), width.clamp(1, MAX_COLUMNS))
+}
+
+/// The state that a lane keeps between clocks.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct ByRows {
+    /// The correlations of all columns at the current coefficients.
+    correlations: Vec<f64>,
+    /// The number of columns whose products are in the table.
+    new: usize,
+}
+
+impl ByRows {
+    /// Reads the products of the new columns and solves the subproblem.
+    fn improve(&mut self, clock: &mut Clock, lambda: f64) {
+        let Clock { model, unit, params, progress, .. } = clock;
+        let new = std::mem::take(&mut self.new);
+        let first = progress.working_set.known;
+        let table = params.table::<f64>(PRODUCTS);
+        for row in 0..new {
+            for i in 0..=first + row {
+                progress.working_set.set(i, first + row, table.row(row)[i] / model.rows as f64);
+            }
+        }
+        if unit.lane == 0 {
+            let mut table = params.table_mut::<f64>(PRODUCTS);
+            (0..new).for_each(|row| table.row_mut(row).fill(0.0));
+        }
+        progress.working_set.known += new;
+        if progress.working_set.known < progress.working_set.len() {
+            return; // Recomputing the Gram matrix takes several rounds.
+        }
+        let penalty = Penalty::new(lambda, model.config.l1_ratio);
+        let columns = progress.working_set.columns.iter();
+        let own = columns.map(|column| self.correlations[*column as usize]).collect();
+        progress.improve(model.isa, penalty, own, [new > 0, false]);
+    }
+}
+
+impl Partitioning for ByRows {
+    const SUPPORTS_SCREENING: bool = false;
+
+    fn solve(&mut self, clock: &mut Clock, pending_lambda: Option<f64>) {
+        if let Some(lambda) = pending_lambda {
+            self.improve(clock, lambda);
+        }
+        let Clock { unit, params, progress, prepared, .. } = clock;
+        let (correlations, point) = prepared.correlations(unit.block, &progress.working_set, &prepared.all);
+        let mut table = params.table_mut::<f64>(CORRELATIONS);
+        table.flat_mut().iter_mut().zip(&correlations).for_each(|(sum, own)| *sum += own);
+        let mut state = params.table_mut::<f64>(STATE);
+        state.row_mut(0)[RESIDUAL] += point.square;
+        state.row_mut(0)[RESIDUAL + 1] += point.with_target;
+    }
+
+    fn round(&mut self, Clock { model, params, progress, .. }: &mut Clock) -> Round {
+        let rows = model.rows as f64;
+        let sums = params.table::<f64>(CORRELATIONS).flat();
+        let correlations: Vec<f64> = sums.iter().map(|sum| sum / rows).collect();
+        let state = params.table::<f64>(STATE).row(0);
+        let (square, with_target) = (state[RESIDUAL], state[RESIDUAL + 1]);
+        let point = Point { rows, square, with_target, ..Point::default() };
+        Round::new(correlations, &progress.working_set, point)
+    }
+
+    fn finish_round(&mut self, Clock { unit, params, .. }: &mut Clock, round: Round) {
+        self.correlations = round.correlations;
+        if unit.lane == 0 {
+            params.table_mut::<f64>(CORRELATIONS).flat_mut().fill(0.0);
+            params.table_mut::<f64>(STATE).row_mut(0)[RESIDUAL..RESIDUAL + 2].fill(0.0);
+        }
+    }
+
+    fn add_columns(&mut self, clock: &mut Clock, mut missing: Vec<u32>) -> Result<()> {
+        let Clock { model, params, progress, prepared, .. } = clock;
+        let (max_new, max_columns) = sizes(model.width);
+        if progress.working_set.known < progress.working_set.len() {
+            missing.clear();
+        }
+        missing.truncate(max_new);
+        progress.make_room(&mut missing, max_columns)?;
+        let first = progress.working_set.known;
+        progress.working_set.extend(&missing);
+        let end = progress.working_set.len().min(first + max_new);
+        let columns = progress.working_set.columns[..end].to_vec();
+        let mut table = params.table_mut::<f64>(PRODUCTS);
+        let exact = progress.working_set.is_exact();
+        prepared
+            .columns
+            .pairs(&columns, first, exact, |i, j, product| table.row_mut(j - first)[i] += product);
+        self.new = end - first;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

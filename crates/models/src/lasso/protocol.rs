@@ -1,0 +1,89 @@
+//! The two-clock round of the working-set solver on several lanes.
+//!
+//! In the first clock, lanes solve the subproblem and publish the inputs of the duality gap. In the second,
+//! every lane computes the same gap and requests the columns that are needed next. The [`Partitioning`] determines
+//! what is exchanged through the tables.
+
+use super::input::PreparedBlock;
+use super::single::{Progress, Round};
+use super::{Lasso, Screening, Solved};
+use dunlin::{Params, Result, Sums, Unit};
+use serde::{Deserialize, Serialize};
+
+/// The context of one lane in one clock.
+pub(super) struct Clock<'a> {
+    pub(super) model: &'a Lasso,
+    pub(super) unit: &'a Unit<'a>,
+    pub(super) params: &'a mut Params,
+    pub(super) progress: &'a mut Progress,
+    pub(super) prepared: &'a PreparedBlock,
+    pub(super) sums: &'a mut Sums,
+}
+
+/// A partitioning of the data, with the exchanges that give every lane the values that a single lane would
+/// compute.
+pub(super) trait Partitioning {
+    /// Whether this partitioning supports screening.
+    const SUPPORTS_SCREENING: bool;
+
+    /// Solves the subproblem if a λ is pending, and publishes this lane's inputs to the duality gap.
+    fn solve(&mut self, clock: &mut Clock, pending_lambda: Option<f64>);
+
+    /// Reads the combined results of all lanes from the tables.
+    fn round(&mut self, clock: &mut Clock) -> Round;
+
+    /// Keeps the parts of `round` that are still needed after the convergence check, and clears the tables.
+    fn finish_round(&mut self, clock: &mut Clock, round: Round);
+
+    /// Publishes this lane's part of the `missing` columns.
+    ///
+    /// # Errors
+    /// Returns an error if there are too many nonzero coefficients.
+    fn add_columns(&mut self, clock: &mut Clock, missing: Vec<u32>) -> Result<()>;
+}
+
+/// The phase of the current round, and the state that the next phase needs.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct RoundState<F> {
+    /// Whether the inputs of the duality gap have been published.
+    is_solved: bool,
+    /// The λ of the next subproblem.
+    pending_lambda: Option<f64>,
+    pub(super) partitioning: F,
+}
+
+impl<F: Partitioning> RoundState<F> {
+    /// Runs one clock of one lane.
+    ///
+    /// # Errors
+    /// Returns an error if there are too many nonzero coefficients.
+    pub(super) fn step(&mut self, mut clock: Clock) -> Result<()> {
+        self.is_solved = !self.is_solved;
+        if self.is_solved {
+            self.partitioning.solve(&mut clock, self.pending_lambda.take());
+            return Ok(());
+        }
+        self.check_convergence(clock)
+    }
+
+    fn check_convergence(&mut self, mut clock: Clock) -> Result<()> {
+        let mut round = self.partitioning.round(&mut clock);
+        let Clock { model, unit, prepared, .. } = clock;
+        if clock.progress.lambdas.is_empty() {
+            clock.progress.start(&model.resolved_config(), round.max_outside);
+        }
+        let screens = F::SUPPORTS_SCREENING && model.config.screening == Screening::GapSafe;
+        let lengths = if screens { &prepared.lengths[..] } else { &[] };
+        let mut found: Vec<(usize, Solved)> = Vec::new();
+        let next = clock
+            .progress
+            .check_convergence(&model.config, &mut round, lengths, |at, solved| found.push((at, solved)));
+        if unit.lane == 0 {
+            model.write(clock.params, clock.progress, &found);
+        }
+        self.partitioning.finish_round(&mut clock, round);
+        let Some((penalty, missing)) = next else { return Ok(()) };
+        self.pending_lambda = Some(penalty.l1 / model.config.l1_ratio);
+        self.partitioning.add_columns(&mut clock, missing)
+    }
+}
