@@ -1,36 +1,39 @@
-//! Distance metric learning: a linear map L under which rows of one class are near and others far.
+//! Distance metric learning: a linear map L under which rows of the same class are close and other rows are
+//! far apart.
 //!
-//! From pairs of rows with scaled difference δ, similar (S) or dissimilar (D), P in all, it minimises
+//! Given P pairs of rows with scaled difference δ, each similar (S) or dissimilar (D), the `descent` solver
+//! minimizes
 //!
 //! ```text
 //! J(L) = 1/P [ Σ_S |L δ|² + λ Σ_D max(0, margin − |L δ|²) ] + μ/(2d) [ tr(LᵀL) − log det(LᵀL) − d ]
 //! ```
 //!
-//! The first part is the hinge form of Xing et al. (2002), per pair. The second, on by default, is the LogDet
-//! divergence of the metric LᵀL from the identity, the regulariser of information-theoretic metric learning
-//! (Davis et al. 2007): with few pairs it decides the quality. Two kinds of step:
+//! The first term is the per-pair hinge loss of Xing et al. (2002). The second, enabled by default, is the
+//! LogDet divergence of the metric LᵀL from the identity, the regularizer of information-theoretic metric
+//! learning (Davis et al. 2007). It matters most when there are few pairs. There are two update rules:
 //!
 //! - `prior` μ > 0: L is square, and steps follow the relative gradient ∇J LᵀL = G L with G = 2/P Σ w z zᵀ +
-//!   μ/d (L Lᵀ − I), z = L δ (Amari 1998). It needs no inverse and converges in a few epochs.
-//! - μ = 0: plain stochastic gradient descent on the pairs' part, for any rank; cost follows the entries.
+//!   μ/d (L Lᵀ − I) and z = L δ (Amari 1998). This needs no inverse and converges in a few epochs.
+//! - μ = 0: plain stochastic gradient descent on the pair loss, for any rank. The cost is proportional to the
+//!   stored entries.
 //!
-//! δ is scaled per feature to unit variance and by 1/√(2d), so that the squared distance of two random rows is
-//! 1 on average; centring is not needed, as it cancels. Lanes take whole steps on their own pairs, so their
-//! updates are averaged: a sum would multiply the step by the number of lanes.
+//! δ is scaled to unit variance per feature and by 1/√(2d), so that the mean squared distance of two random
+//! rows is 1. Centering is unnecessary because it cancels. Each lane takes full steps on its own pairs, so
+//! updates are averaged; summing them would multiply the step size by the number of lanes.
 //!
-//! That is the solver `descent`. `closed` computes the metric from covariances (`dml/closed.rs`). `nca`, the default of the
+//! The `closed` solver computes the metric from covariances (`dml/closed_form.rs`). `nca`, the default of the
 //! registry entry for labeled rows, optimizes nearest-neighbor classification directly (`dml/nca.rs`).
 
-mod closed;
+mod closed_form;
 mod details;
 mod divergence;
 mod kernel;
 mod nca;
 mod pairs;
 mod settings;
-mod supply;
 #[cfg(test)]
 mod tests;
+mod validate;
 
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, StrategyKind, TrainingContext};
@@ -51,14 +54,14 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Dml, 
 
 const MAP: usize = 0;
 const MOMENTS: usize = 1;
-/// For `closed`: XᵀX, and of each class the sum of its rows and their number.
+/// Tables of the closed-form solver: XᵀX, and the row sum and row count of each class.
 const SQUARES: usize = 2;
 const CLASSES: usize = 3;
 
 /// Up to this many features, `nca` pads L with zeros to the square that `rank = 0` stands for.
 const MAX_PADDED_FEATURES: usize = 4096;
 
-/// Distance metric learning; see the module.
+/// The distance metric learning model; see the module documentation.
 #[derive(Clone, Debug)]
 pub struct Dml {
     config: Config,
@@ -91,14 +94,14 @@ impl Build<Dml> for Options {
 }
 
 impl Dml {
-    /// `L`, transposed: row j, `rank` wide, is what feature j adds, so that sparse rows read and write only the
-    /// rows of their features. And `moments`: sum and sum of squares of each feature.
+    /// Returns the plan. L is stored transposed, one row of `rank` values per feature, so that a sparse
+    /// example touches only the rows of its features. `moments` holds each feature's sum and sum of squares.
     fn plan(&self) -> Plan {
         let features = self.shape.columns;
         let deviation = (self.rank as f64).sqrt().recip();
         let start =
             if self.rank == features || self.nca.is_some() { Init::Zero } else { Init::Normal { deviation } };
-        // The closed form is written by one lane.
+        // A single lane writes the closed-form solution.
         let merge = if self.trains_on_pairs() { Merge::Mean } else { Merge::Sum };
         let mut tables = vec![
             TableSpec::new("L", features, self.rank).merge(merge).init(start),
@@ -119,13 +122,14 @@ impl Dml {
         !self.is_closed && self.nca.is_none()
     }
 
-    /// The same model worked at another instruction level, which gives the same bits.
+    /// Returns the model set to run at another instruction level. Results are bitwise identical.
     pub fn at_level(self, level: Isa) -> Dml {
         Dml { level, ..self }
     }
 
-    /// Factor of each feature before L is applied: 1 / (deviation · √(2d)), d the features that vary; without
-    /// `standardise` one factor for all, 1 / √(2 · total variance).
+    /// Returns the factor that multiplies each feature before L is applied: 1 / (standard deviation · √(2d)),
+    /// where d counts the non-constant features. Without `standardise`, every factor is 1 / √(2 · total
+    /// variance).
     pub fn scales(&self, params: &Params) -> Vec<f32> {
         let (moments, count) = (params.table::<f64>(MOMENTS), self.shape.rows.max(1) as f64);
         let variance = |feature: usize| {
@@ -145,7 +149,8 @@ impl Dml {
         variances.iter().map(scale).collect()
     }
 
-    /// L with the scales worked in, (rank, features) row after row: |L (x − y)|² is the learned distance.
+    /// Returns L with the feature scales folded in, as a row-major (rank, features) matrix. The learned
+    /// squared distance is |L (x − y)|².
     pub fn map(&self, params: &Params) -> Vec<f64> {
         let (table, scales) = (params.table::<f32>(MAP), self.scales(params));
         let element = |at: usize| {
@@ -155,7 +160,7 @@ impl Dml {
         (0..self.rank * scales.len()).map(element).collect()
     }
 
-    /// LᵀL of [`Dml::map`], (features, features): the learned metric.
+    /// Returns the learned metric LᵀL, (features, features), where L is [`Dml::map`].
     pub fn metric(&self, params: &Params) -> Vec<f64> {
         let (map, features) = (self.map(params), self.shape.columns);
         let mut metric = vec![0.0; features * features];
@@ -167,31 +172,33 @@ impl Dml {
         metric
     }
 
-    /// Share of the rows of `test` whose class is not the one most frequent among the `neighbours` nearest rows
-    /// of `train` under the learned distance; ties go to the lower class.
+    /// Returns the error rate on `test` of a majority vote among the `neighbors` nearest rows of `train`
+    /// under the learned distance. Ties go to the lower class.
     ///
     /// # Errors
-    /// [`Error::Usage`] if the blocks hold no labelled rows or `neighbours` is 0.
+    /// Returns [`Error::Usage`] if the blocks contain no labeled rows or `neighbors` is 0.
     pub fn knn_error(
         &self,
         params: &Params,
         train: &[Block],
         test: &[Block],
-        neighbours: usize,
+        neighbors: usize,
     ) -> Result<f64> {
-        let (train, test) = (self.images(params, train)?, self.images(params, test)?);
-        if train.is_empty() || test.is_empty() || neighbours == 0 {
-            return Err(Error::Usage("dml: no rows or no neighbours to compare".into()));
+        let (train, test) = (self.embeddings(params, train)?, self.embeddings(params, test)?);
+        if train.is_empty() || test.is_empty() || neighbors == 0 {
+            return Err(Error::Usage(
+                "dml: the k-NN error needs labeled training and test rows, and at least one neighbor".into(),
+            ));
         }
         let mut wrong = 0;
-        for (image, class) in &test {
+        for (embedding, class) in &test {
             let mut nearest: Vec<(f32, u32)> = train
                 .iter()
                 .map(|(other, class)| {
-                    (image.iter().zip(other).map(|(a, b)| (a - b) * (a - b)).sum::<f32>(), *class)
+                    (embedding.iter().zip(other).map(|(a, b)| (a - b) * (a - b)).sum::<f32>(), *class)
                 })
                 .collect();
-            let last = neighbours.min(nearest.len()) - 1;
+            let last = neighbors.min(nearest.len()) - 1;
             nearest.select_nth_unstable_by(last, |a, b| a.0.total_cmp(&b.0));
             let mut votes: Vec<u32> = nearest[..=last].iter().map(|near| near.1).collect();
             votes.sort_unstable();
@@ -202,16 +209,16 @@ impl Dml {
         Ok(wrong as f64 / test.len() as f64)
     }
 
-    /// Image and class of every row.
-    fn images(&self, params: &Params, blocks: &[Block]) -> Result<Vec<(Vec<f32>, u32)>> {
-        let mut images = Vec::new();
+    /// Returns the embedding and class of every row.
+    fn embeddings(&self, params: &Params, blocks: &[Block]) -> Result<Vec<(Vec<f32>, u32)>> {
+        let mut embeddings = Vec::new();
         for block in blocks {
             let Some(rows) = Rows::of(block) else { continue };
-            self.predict(block, params, &mut |row, image| {
-                images.push((image.to_vec(), rows.classes()[row]));
+            self.predict(block, params, &mut |row, embedding| {
+                embeddings.push((embedding.to_vec(), rows.classes()[row]));
             })?;
         }
-        Ok(images)
+        Ok(embeddings)
     }
 
     fn pass<'a>(&self, rows: Rows<'a>, pairs: &'a Pairs, order: &'a [u32], scales: &'a [f32]) -> Pass<'a> {
@@ -220,7 +227,7 @@ impl Dml {
         Pass { rows, pairs, order, scales, rank: self.rank, batch, rate, lambda, margin, prior }
     }
 
-    /// The training pairs of a block: those it carries, or pairs of its rows by label.
+    /// Returns the training pairs of a block: its explicit pairs, or pairs sampled by label.
     fn draw(&self, block: &Block, rows: &Rows, seed: u64) -> Pairs {
         if let Contents::Pairs(list) = &block.contents {
             let (first, total) = (block.first_row / 2, self.shape.rows / 2);
@@ -229,7 +236,7 @@ impl Dml {
         let mut rng = stream(seed, "dml-pairs", &[u64::from(block.id)]);
         let total = if self.config.pairs == 0 { 2 * self.shape.rows } else { self.config.pairs };
         let pairs = Pairs::drawn(rows, pairs::portion(total, block, &self.shape), &mut rng);
-        // The closed form has seen all rows.
+        // The closed form uses all rows, so no pair can be held out.
         pairs.shuffled(if self.is_closed { 0.0 } else { self.config.held_out }, &mut rng)
     }
 }
@@ -239,20 +246,23 @@ impl Algorithm for Dml {
     type Config = Config;
     type Local = Pairs;
 
-    /// The closed form wants the sums of all rows.
+    /// Builds the model. The closed form needs sums over all rows, and therefore a synchronous strategy.
     fn new(
         config: &Config,
         &TrainingContext { shape, strategy, .. }: &TrainingContext,
     ) -> Result<(Dml, Plan)> {
         if shape.kind != Kind::Labelled {
-            return Err(Error::Usage(format!("dml takes labelled rows, not {:?}", shape.kind)));
+            return Err(Error::Usage(format!(
+                "dml: expected labeled rows, but the data is of kind {:?}",
+                shape.kind
+            )));
         }
         config.check(shape.columns)?;
-        let is_whole = is_synchronous(strategy);
-        if config.solver == Solver::Closed && !is_whole {
-            let word = strategy.word();
+        let is_sync = is_synchronous(strategy);
+        if config.solver == Solver::Closed && !is_sync {
+            let strategy_name = strategy.strategy_name();
             return Err(Error::Usage(format!(
-                "dml: solver=closed goes with bsp and allreduce, not with {word}"
+                "dml: solver=closed requires the strategy bsp or allreduce, not {strategy_name}"
             )));
         }
         let model = Dml {
@@ -260,7 +270,7 @@ impl Algorithm for Dml {
             level: dunlin_math::isa::level(),
             rank: config.rank_for(shape.columns),
             shape: shape.clone(),
-            is_closed: is_whole && config.is_closed(shape),
+            is_closed: is_sync && config.is_closed(shape),
             nca: None,
         };
         let plan = model.plan();
@@ -268,11 +278,11 @@ impl Algorithm for Dml {
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
-        self.find_pairs(lanes, seed, blocks).map(|()| 1)
+        self.check_pairs(lanes, seed, blocks).map(|()| 1)
     }
 
-    /// Adds the block to the moments (the rows of each pair, where it carries pairs), draws its pairs, and starts a square L as the identity.
-    /// The closed form follows in a second round.
+    /// Adds the block to the moments, samples its pairs and initializes a square L to the identity. With
+    /// explicit pairs, a row counts once per pair. The closed form is solved in a second round.
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Pairs>) -> Result<Pairs> {
         if let Some(pairs) = local {
             if unit.block.id == 0 {
@@ -281,44 +291,45 @@ impl Algorithm for Dml {
             return Ok(pairs);
         }
         let bad = |what: &str| Error::Data(format!("dml: block {}: {what}", unit.block.id));
-        let rows = Rows::of(unit.block).ok_or_else(|| bad("no labelled rows"))?;
+        let rows = Rows::of(unit.block).ok_or_else(|| bad("no labeled rows"))?;
         if let Rows::Dense(rows) = rows
             && rows.width != self.shape.columns
         {
-            return Err(bad("rows are not as wide as the data"));
+            return Err(bad("the number of columns differs from that of the dataset"));
         }
         let counted: Vec<u32> = match &unit.block.contents {
             Contents::Pairs(list) => list.pairs.iter().flatten().copied().collect(),
             _ => (0..rows.classes().len() as u32).collect(),
         };
         let mut moments = params.table_mut::<f64>(MOMENTS);
-        let mut sound = true;
+        let mut is_valid = true;
         for row in counted {
             rows.each(row as usize, |column, value| {
-                sound &= value.is_finite() && column < self.shape.columns;
-                if sound && value != 0.0 {
+                is_valid &= value.is_finite() && column < self.shape.columns;
+                if is_valid && value != 0.0 {
                     let moments = moments.row_mut(column);
                     moments[0] += f64::from(value);
                     moments[1] += f64::from(value) * f64::from(value);
                 }
             });
         }
-        if !sound {
-            return Err(bad("a value is not finite or its column is beyond the data's"));
+        if !is_valid {
+            return Err(bad("a value is not finite or its column is out of range"));
         }
         if let Some(nca) = &self.nca {
             nca.gather(unit.block, &rows, params);
         } else if self.is_closed {
             self.gather(&rows, params);
         } else if self.rank == self.shape.columns {
-            // every block writes the same, so that the mean over lanes is the identity too
+            // Every block writes the same values, so the mean over lanes is the identity too.
             let mut map = params.table_mut::<f32>(MAP);
             (0..self.rank).for_each(|i| map.row_mut(i)[i] = 1.0);
         }
         Ok(self.draw(unit.block, &rows, unit.seed))
     }
 
-    /// Adds `pair_loss` (each before its batch's step) and `pairs`.
+    /// Trains on the block's pairs. Adds the sums `pair_loss`, measured before each batch's update, and
+    /// `pairs`.
     fn step(&self, unit: &Unit, params: &mut Params, pairs: &mut Pairs, sums: &mut Sums) -> Result<()> {
         let Some(rows) = Rows::of(unit.block).filter(|_| !self.is_closed) else { return Ok(()) };
         if let Some(nca) = &self.nca {
@@ -332,7 +343,7 @@ impl Algorithm for Dml {
         let count = pairs.trained() as f64;
         if !loss.is_finite() || loss > 1e6 * count.max(1.0) * (1.0 + self.config.margin) {
             return Err(Error::Diverged(format!(
-                "dml: loss {:.3e} a pair in epoch {} with rate = {rate}; lower rate",
+                "dml: the loss per pair is {:.3e} in epoch {} with rate = {rate}; reduce rate",
                 loss / count,
                 unit.epoch
             )));
@@ -360,15 +371,16 @@ impl Algorithm for Dml {
         for (at, (distance, similar)) in distances.into_iter().zip(&pairs.similar).enumerate() {
             let loss = f64::from(pass.loss(distance, *similar).0);
             let right = f64::from(u8::from((distance < pass.margin) == *similar));
-            let kept = local.is_some() && at >= pairs.trained();
-            let names = if kept { ["held_loss", "held_right", "held"] } else { ["loss", "right", "pairs"] };
+            let is_held_out = local.is_some() && at >= pairs.trained();
+            let names =
+                if is_held_out { ["held_loss", "held_right", "held"] } else { ["loss", "right", "pairs"] };
             names.into_iter().zip([loss, right, 1.0]).for_each(|(name, value)| sums.add(name, value));
         }
     }
 
-    /// `train_objective` (J over the trained pairs), `train_pair_loss` (its first part alone),
-    /// `train_pair_accuracy` (pairs on their side of the margin); the last two as `heldout_…` over the pairs
-    /// held out, and as `test_…` over the pairs of the test rows.
+    /// Reports `train_objective` (J over the training pairs), `train_pair_loss` (its first term) and
+    /// `train_pair_accuracy` (the fraction of pairs on the correct side of the margin). The last two are also
+    /// reported as `heldout_…` for held-out pairs and `test_…` for test pairs.
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
         let mean = |sums: &Sums, name, count| sums.get(name) / sums.get(count).max(1.0);
         let loss = mean(train, "loss", "pairs");
@@ -404,18 +416,22 @@ impl Algorithm for Dml {
         Measured { metrics, converged: self.is_closed.then_some(true) }
     }
 
-    /// L x of each row, the scales worked in.
+    /// Outputs L x for each row, including the feature scales.
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         let Some(rows) = Rows::of(block).filter(|_| !matches!(block.contents, Contents::Pairs(_))) else {
-            return Err(Error::Usage("dml maps labelled rows; the file holds other data".into()));
+            return Err(Error::Usage(
+                "dml: predictions need labeled rows, but the file contains other data".into(),
+            ));
         };
         let (scales, table) = (self.scales(params), params.table::<f32>(MAP));
-        kernel::images(self.level, &rows, &scales, table, &mut |row, image| out(row, &image[..self.rank]));
+        kernel::embeddings(self.level, &rows, &scales, table, &mut |row, embedding| {
+            out(row, &embedding[..self.rank])
+        });
         Ok(())
     }
 
-    /// `map.tsv` and `metric.tsv`: L with the scales worked in, and LᵀL, a row a line, unless they are beyond
-    /// reading (more than a million numbers).
+    /// Writes `map.tsv` (L, including the feature scales) and `metric.tsv` (LᵀL), one row per line, unless
+    /// they would exceed a million values.
     fn readable(&self, shape: &Shape, _: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let features = shape.columns;
         let text = |numbers: Vec<f64>| {

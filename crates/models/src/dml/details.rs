@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::ANY_TABLE_STRATEGY;
@@ -14,14 +14,14 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
              steps or pairs are given or the strategy is not bsp or allreduce",
         )
         .before("descent"),
-        setting("rank", "0 to the number of features", "rows of the map L; 0 for as many as features, of which nca learns at most 128"),
-        setting("rate", "above 0", "step of the gradient"),
-        setting("decay", "at least 0, per epoch", "the step in epoch t (from 0) is rate / (1 + decay t)"),
+        setting("rank", "0 to the number of features", "number of rows of the map L; 0 means one per feature, of which nca learns at most 128"),
+        setting("rate", "above 0", "learning rate"),
+        setting("decay", "at least 0, per epoch", "the learning rate in epoch t (from 0) is rate / (1 + decay t)"),
         setting("lambda", "at least 0", "weight of dissimilar pairs"),
         setting(
             "margin",
             "above 0",
-            "squared distance that dissimilar pairs should have; two random rows start at 1",
+            "target squared distance of dissimilar pairs; two random rows start at 1 on average",
         ),
         setting(
             "prior",
@@ -32,15 +32,17 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "source",
             "labels or adjacent",
-            "pairs are drawn from labels, or are the rows 2r and 2r + 1, similar if their labels are equal",
+            "labels samples pairs by label; adjacent pairs rows 2r and 2r + 1, which are similar if \
+             their labels are equal",
         ),
         setting(
             "pairs_file",
-            "the name of a file, or nothing",
-            "pairs are listed in it: row row 1 (similar) or -1 (dissimilar), rows numbered from 0",
+            "a file name, or null",
+            "explicit pairs, one per line: row row 1 (similar) or row row -1 (dissimilar), with rows \
+             numbered from 0",
         ),
-        setting("pairs", "at least 0", "for source=labels: pairs to draw in all; 0 for two a row"),
-        setting("held_out", "0 to 0.5", "share of the pairs that is not trained on but measured"),
+        setting("pairs", "at least 0", "for source=labels: total number of pairs to sample; 0 means two per row"),
+        setting("held_out", "0 to 0.5", "fraction of the pairs that is held out for evaluation"),
         setting("standardise", "true or false", "whether features are scaled to unit variance; nca also tries unit range and the original units"),
         setting(
             "references",
@@ -50,10 +52,10 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         .before("0"),
     ],
     tables: &[
-        table("L", "features x rank", "the map, transposed; shared, lanes' updates are averaged"),
+        table("L", "features x rank", "the map, transposed; shared, with updates averaged over lanes"),
         table("moments", "features x 2", "sum and sum of squares of each feature; shared"),
         table("dml_squares", "features x features", "for solver=closed: XᵀX; working memory, not saved"),
-        table("dml_classes", "classes x (features + 1)", "for solver=closed: sum and number of each class's rows; likewise"),
+        table("dml_classes", "classes x (features + 1)", "for solver=closed: row sum and row count of each class; working memory"),
         table("nca_weights", "features x rank", "for solver=nca: the map being trained; working memory, like all nca tables"),
         table("nca_gradient", "features x rank", "its gradient"),
         table("nca_velocity", "features x rank", "its momentum"),
@@ -68,24 +70,26 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
     metrics: &[
         metric(
             "train_objective",
-            "nca: log loss of picking a neighbor of the same class, plus weight decay; otherwise train_pair_loss plus, with \
-             solver=descent, the prior's divergence; falls",
+            "nca: log loss of picking a neighbor of the same class, plus weight decay; otherwise \
+             train_pair_loss plus, with solver=descent, the prior's divergence; lower is better",
         ),
-        metric("train_scatter_ratio", "nca and closed: within-class variance of L x over its total variance, 0 to 1; falls"),
+        metric("train_scatter_ratio", "nca and closed: within-class variance of L x over its total variance, 0 to 1; lower is better"),
         metric(
             "train_pair_loss",
-            "mean over pairs of squared distance (similar) or λ max(0, margin - it) (dissimilar); falls",
+            "mean over pairs of the squared distance d² (similar) or λ max(0, margin - d²) \
+             (dissimilar); lower is better",
         ),
         metric(
             "train_pair_accuracy",
-            "share of pairs nearer (similar) or farther (dissimilar) than margin, 0 to 1; rises",
+            "fraction of pairs closer (similar) or farther (dissimilar) than margin, 0 to 1; higher is \
+             better",
         ),
-        metric("heldout_pair_loss", "train_pair_loss of the held_out pairs; falls"),
-        metric("heldout_pair_accuracy", "train_pair_accuracy of the held_out pairs; rises"),
-        test_metric("test_pair_loss", "train_pair_loss of pairs of test rows; falls"),
-        test_metric("test_pair_accuracy", "train_pair_accuracy of pairs of test rows; rises"),
+        metric("heldout_pair_loss", "train_pair_loss on the held-out pairs; lower is better"),
+        metric("heldout_pair_accuracy", "train_pair_accuracy on the held-out pairs; higher is better"),
+        test_metric("test_pair_loss", "train_pair_loss on pairs of test rows; lower is better"),
+        test_metric("test_pair_accuracy", "train_pair_accuracy on pairs of test rows; higher is better"),
     ],
-    predicts: "rank numbers: L x, the row's place in the space where distances are learned",
+    predicts: "rank numbers: the embedding L x of the row",
     predicted: Predicted::Each("coordinate"),
     example: "dunlin train dml --train sample:digits --test sample:digits-test --epochs 5",
     ..ModelInfo::new(

@@ -1,10 +1,10 @@
-//! How far the metric is from the identity: the regulariser of a square map.
+//! The LogDet divergence of the metric from the identity, which regularizes a square map.
 
 use super::{Dml, MAP};
 use dunlin::Params;
 
 impl Dml {
-    /// tr(LᵀL) − log det(LᵀL) − d of the table; infinite if L is singular.
+    /// Returns tr(LᵀL) − log det(LᵀL) − d, which is infinite if L is singular.
     pub(super) fn divergence(&self, params: &Params) -> f64 {
         let (table, rank) = (params.table::<f32>(MAP), self.rank);
         let mut gram = vec![0.0f64; rank * rank];
@@ -20,7 +20,8 @@ impl Dml {
     }
 }
 
-/// log det of a symmetric positive definite matrix; −∞ if it is singular. Leaves Cholesky's factor in its lower half.
+/// Returns the log determinant of a symmetric positive definite matrix, or −∞ if it is singular. Overwrites
+/// the lower triangle with the Cholesky factor.
 pub(super) fn log_determinant(matrix: &mut [f64], size: usize) -> f64 {
     let mut sum = 0.0;
     for i in 0..size {

@@ -1,24 +1,24 @@
-//! The arithmetic of a minibatch of pairs, compiled once per instruction level.
+//! Mini-batch kernels for pairs, compiled once per instruction level.
 //!
-//! Everything is "row += number · row" with a fused multiply-add per element, in a fixed order, so that all
-//! levels give the same bits. Lᵀ is what the table holds: row j is column j of L, `stride` long with zeros
-//! behind the `rank` elements.
+//! Every operation adds a multiple of one row to another with fused multiply-adds in a fixed order, so all
+//! levels give bitwise identical results. The table holds Lᵀ: row j is column j of L, padded with zeros from
+//! `rank` to `stride`.
 
 use super::pairs::{Pairs, Rows};
 use dunlin::{Table, TableMut};
 use dunlin_math::isa::{Isa, Kernel, run_at, run_narrow};
 
-/// Largest norm of a relative step: below 1, the step keeps L invertible whatever the rate.
-const LARGEST: f32 = 0.7;
+/// The maximum norm of a relative step. A norm below 1 keeps L invertible at any learning rate.
+const MAX_STEP_NORM: f32 = 0.7;
 
-/// What a pass over pairs needs to know.
+/// The inputs and hyperparameters of a pass over pairs.
 #[derive(Clone, Copy)]
 pub(super) struct Pass<'a> {
     pub(super) rows: Rows<'a>,
     pub(super) pairs: &'a Pairs,
-    /// The order in which pairs are taken.
+    /// The order in which pairs are visited.
     pub(super) order: &'a [u32],
-    /// Factor of each feature; 0 for one that is left out.
+    /// The scale factor of each feature; 0 excludes the feature.
     pub(super) scales: &'a [f32],
     pub(super) rank: usize,
     pub(super) batch: usize,
@@ -28,20 +28,20 @@ pub(super) struct Pass<'a> {
     pub(super) prior: f32,
 }
 
-/// Scaled differences of a batch in compressed rows, and their images z = L δ.
+/// The scaled differences δ of a batch in CSR format, and their embeddings z = L δ.
 #[derive(Default)]
 pub(super) struct Differences {
     offsets: Vec<usize>,
     columns: Vec<u32>,
     values: Vec<f32>,
-    /// (pairs, stride).
-    images: Vec<f32>,
-    /// Per pair: derivative of the loss by |z|², that is 1, −λ or 0.
+    /// The embeddings, (pairs, stride).
+    embeddings: Vec<f32>,
+    /// The derivative of each pair's loss with respect to |z|²: 1, −λ or 0.
     weights: Vec<f32>,
 }
 
-/// Steps through all batches; returns the sum of the pairs' losses, each before its batch's step. Stops early,
-/// with a sum that is no number, if the table ceases to be finite.
+/// Trains on all batches and returns the summed loss, measured before each batch's update. Stops early and
+/// returns NaN if the loss or gradient is not finite.
 pub(super) fn run(level: Isa, pass: &Pass, table: &mut TableMut<f32>) -> f64 {
     run_at(level, Batches(pass, table))
 }
@@ -57,7 +57,7 @@ impl Kernel for Batches<'_, '_> {
     }
 }
 
-/// Squared distance |L δ|² of each pair, in order.
+/// Returns the squared distance |L δ|² of each pair, in order.
 pub(super) fn distances(level: Isa, pass: &Pass, table: Table<f32>) -> Vec<f32> {
     run_narrow(level, Distances(pass, table)).unwrap_or_else(Kernel::run)
 }
@@ -74,42 +74,42 @@ impl Kernel for Distances<'_, '_> {
         for pairs in pass.pairs.rows.chunks(pass.batch) {
             batch.fill(pass, pairs.iter().copied());
             batch.project(table.stride(), |row| table.padded(row));
-            out.extend(batch.images.chunks_exact(table.stride()).map(squares));
+            out.extend(batch.embeddings.chunks_exact(table.stride()).map(squares));
         }
         out
     }
 }
 
-/// L x of each row, in order, `stride` long.
-pub(super) fn images(level: Isa, rows: &Rows, scales: &[f32], table: Table<f32>, out: Image) {
-    run_narrow(level, Images { rows, scales, table, out }).unwrap_or_else(Kernel::run);
+/// Passes L x for each row to `out`, in order and padded to the table's stride.
+pub(super) fn embeddings(level: Isa, rows: &Rows, scales: &[f32], table: Table<f32>, out: EmbeddingSink) {
+    run_narrow(level, Embeddings { rows, scales, table, out }).unwrap_or_else(Kernel::run);
 }
 
-/// Receives (row, L x).
-pub(super) type Image<'a> = &'a mut dyn FnMut(usize, &[f32]);
+/// A callback that receives a row index and L x.
+pub(super) type EmbeddingSink<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
-struct Images<'a, 't> {
+struct Embeddings<'a, 't> {
     rows: &'a Rows<'a>,
     scales: &'a [f32],
     table: Table<'t, f32>,
-    out: Image<'a>,
+    out: EmbeddingSink<'a>,
 }
 
-impl Kernel for Images<'_, '_> {
+impl Kernel for Embeddings<'_, '_> {
     type Out = ();
 
     #[inline(always)]
     fn run(self) {
-        let Images { rows, scales, table, out } = self;
-        let mut image = vec![0.0; table.stride()];
+        let Embeddings { rows, scales, table, out } = self;
+        let mut embedding = vec![0.0; table.stride()];
         for row in 0..rows.classes().len() {
-            image.fill(0.0);
+            embedding.fill(0.0);
             rows.each(row, |column, value| {
                 if let Some(scale) = scales.get(column) {
-                    add(&mut image, value * scale, table.padded(column));
+                    add(&mut embedding, value * scale, table.padded(column));
                 }
             });
-            out(row, &image);
+            out(row, &embedding);
         }
     }
 }
@@ -121,14 +121,14 @@ fn batches(pass: &Pass, table: &mut TableMut<f32>) -> f64 {
     for order in pass.order.chunks(pass.batch) {
         batch.fill(pass, order.iter().map(|at| pass.pairs.rows[*at as usize]));
         batch.project(table.stride(), |row| table.padded(row));
-        let batch_loss = batch.weigh(pass, order, table.stride());
-        let sound = if pass.prior > 0.0 {
+        let batch_loss = batch.compute_loss(pass, order, table.stride());
+        let is_finite = if pass.prior > 0.0 {
             relative_step(pass, &batch, table, &mut gram)
         } else {
             plain_step(pass, &batch, table);
             true
         };
-        if !sound || !batch_loss.is_finite() {
+        if !is_finite || !batch_loss.is_finite() {
             return f64::NAN;
         }
         loss += batch_loss;
@@ -137,7 +137,7 @@ fn batches(pass: &Pass, table: &mut TableMut<f32>) -> f64 {
 }
 
 impl Differences {
-    /// Sets the differences of `pairs`; columns that have no scale are left out.
+    /// Computes the scaled differences of `pairs`, skipping features without a scale.
     #[inline(always)]
     fn fill(&mut self, pass: &Pass, pairs: impl Iterator<Item = [u32; 2]>) {
         self.columns.clear();
@@ -156,32 +156,32 @@ impl Differences {
         }
     }
 
-    /// z = L δ for every pair.
+    /// Computes z = L δ for every pair.
     #[inline(always)]
     fn project<'t>(&mut self, stride: usize, row: impl Fn(usize) -> &'t [f32]) {
-        self.images.clear();
-        self.images.resize((self.offsets.len() - 1) * stride, 0.0);
-        for (image, ends) in self.images.chunks_exact_mut(stride).zip(self.offsets.windows(2)) {
+        self.embeddings.clear();
+        self.embeddings.resize((self.offsets.len() - 1) * stride, 0.0);
+        for (embedding, ends) in self.embeddings.chunks_exact_mut(stride).zip(self.offsets.windows(2)) {
             let columns = self.columns[ends[0]..ends[1]].chunks(4);
             for (columns, values) in columns.zip(self.values[ends[0]..ends[1]].chunks(4)) {
                 if let (&[a, b, c, d], &[v, w, x, y]) = (columns, values) {
                     let rows = [a, b, c, d].map(|column| row(column as usize));
-                    add_four(image, [v, w, x, y], rows);
+                    add_four(embedding, [v, w, x, y], rows);
                 } else {
                     let pairs = columns.iter().zip(values);
-                    pairs.for_each(|(column, value)| add(image, *value, row(*column as usize)));
+                    pairs.for_each(|(column, value)| add(embedding, *value, row(*column as usize)));
                 }
             }
         }
     }
 
-    /// Sets the weights; returns the sum of losses.
+    /// Computes the derivatives in `weights` and returns the summed loss.
     #[inline(always)]
-    fn weigh(&mut self, pass: &Pass, order: &[u32], stride: usize) -> f64 {
+    fn compute_loss(&mut self, pass: &Pass, order: &[u32], stride: usize) -> f64 {
         let mut loss = 0.0;
         self.weights.clear();
-        for (image, at) in self.images.chunks_exact(stride).zip(order) {
-            let (pair_loss, weight) = pass.loss(squares(image), pass.pairs.similar[*at as usize]);
+        for (embedding, at) in self.embeddings.chunks_exact(stride).zip(order) {
+            let (pair_loss, weight) = pass.loss(squares(embedding), pass.pairs.similar[*at as usize]);
             loss += f64::from(pair_loss);
             self.weights.push(weight);
         }
@@ -190,50 +190,50 @@ impl Differences {
 }
 
 impl Pass<'_> {
-    /// A pair's loss from its squared distance, and the derivative of the loss by it.
+    /// Returns a pair's loss and its derivative with respect to the squared distance.
     #[inline(always)]
     pub(super) fn loss(&self, distance: f32, similar: bool) -> (f32, f32) {
         match (similar, distance < self.margin) {
             (true, _) => (distance, 1.0),
             (false, true) => (self.lambda * (self.margin - distance), -self.lambda),
-            // NaN comes here and must stay one
+            // A NaN distance reaches this arm and must propagate.
             (false, false) => (distance * 0.0, 0.0),
         }
     }
 }
 
-/// L ← L − η · 2/b Σ w z δᵀ, η = rate · features.
+/// Applies L ← L − η · 2/b Σ w z δᵀ, with η = rate · features.
 #[inline(always)]
 fn plain_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>) {
     let stride = table.stride();
     let step = -pass.rate * table.rows() as f32 * 2.0 / batch.weights.len() as f32;
-    for (at, (image, weight)) in batch.images.chunks_exact(stride).zip(&batch.weights).enumerate() {
+    for (at, (embedding, weight)) in batch.embeddings.chunks_exact(stride).zip(&batch.weights).enumerate() {
         if *weight != 0.0 {
             for entry in batch.offsets[at]..batch.offsets[at + 1] {
                 let row = table.padded_mut(batch.columns[entry] as usize);
-                add(row, step * weight * batch.values[entry], image);
+                add(row, step * weight * batch.values[entry], embedding);
             }
         }
     }
 }
 
-/// L ← L − η G L with G = 2/b Σ w z zᵀ + μ/d (L Lᵀ − I) and η = rate · d / (1 + μ), shortened so that the norm of
-/// η G stays below [`LARGEST`]. False if G is not finite.
+/// Applies L ← L − η G L, with G = 2/b Σ w z zᵀ + μ/d (L Lᵀ − I) and η = rate · d / (1 + μ). The step is
+/// clipped so that the norm of η G is at most [`MAX_STEP_NORM`]. Returns false if G is not finite.
 #[inline(always)]
 fn relative_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>, gram: &mut [f32]) -> bool {
     let (stride, features) = (table.stride(), table.rows());
     let (rank, pull) = (pass.rank, pass.prior / (1.0 + pass.prior));
     let push = 2.0 * features as f32 / (batch.weights.len() as f32 * (1.0 + pass.prior));
     gram.fill(0.0);
-    let images = batch.images.chunks_exact(stride);
-    add_outer(gram, rank, images.zip(batch.weights.iter().map(|weight| weight * push)));
+    let embeddings = batch.embeddings.chunks_exact(stride);
+    add_outer(gram, rank, embeddings.zip(batch.weights.iter().map(|weight| weight * push)));
     add_outer(gram, rank, (0..features).map(|row| (table.padded(row), pull)));
     (0..rank).for_each(|i| gram[i * stride + i] -= pull);
     let norm = squares(gram).sqrt();
     if !norm.is_finite() {
         return false;
     }
-    let step = if pass.rate * norm > LARGEST { LARGEST / norm } else { pass.rate };
+    let step = if pass.rate * norm > MAX_STEP_NORM { MAX_STEP_NORM / norm } else { pass.rate };
     let mut old = vec![0.0; stride];
     for feature in 0..features {
         let row = table.padded_mut(feature);
@@ -251,49 +251,49 @@ fn relative_step(pass: &Pass, batch: &Differences, table: &mut TableMut<f32>, gr
     true
 }
 
-/// gram += Σ weight · row rowᵀ, four rows at a time; rows of weight 0 are left out.
+/// Adds Σ weight · row rowᵀ to `gram`, four rows at a time, skipping rows of weight 0.
 #[inline(always)]
 fn add_outer<'a>(gram: &mut [f32], rank: usize, rows: impl Iterator<Item = (&'a [f32], f32)>) {
     let stride = gram.len() / rank;
-    let mut waiting: [(&[f32], f32); 4] = [(&[], 0.0); 4];
+    let mut pending: [(&[f32], f32); 4] = [(&[], 0.0); 4];
     let mut count = 0;
     for row in rows.filter(|row| row.1 != 0.0) {
-        waiting[count] = row;
+        pending[count] = row;
         count += 1;
         if count == 4 {
             count = 0;
             for (i, sums) in gram.chunks_exact_mut(stride).enumerate() {
-                add_four(sums, waiting.map(|(row, weight)| weight * row[i]), waiting.map(|row| row.0));
+                add_four(sums, pending.map(|(row, weight)| weight * row[i]), pending.map(|row| row.0));
             }
         }
     }
-    for (row, weight) in &waiting[..count] {
+    for (row, weight) in &pending[..count] {
         for (i, sums) in gram.chunks_exact_mut(stride).enumerate() {
             add(sums, weight * row[i], row);
         }
     }
 }
 
-/// out += number · row.
+/// Computes `out += factor · row`.
 #[inline(always)]
-fn add(out: &mut [f32], number: f32, row: &[f32]) {
+fn add(out: &mut [f32], factor: f32, row: &[f32]) {
     for (out, value) in out.iter_mut().zip(row) {
-        *out = number.mul_add(*value, *out);
+        *out = factor.mul_add(*value, *out);
     }
 }
 
-/// out += Σ number · row over four rows, in turn.
+/// Computes `out += factor · row` for four rows in sequence.
 #[inline(always)]
-fn add_four(out: &mut [f32], numbers: [f32; 4], rows: [&[f32]; 4]) {
+fn add_four(out: &mut [f32], factors: [f32; 4], rows: [&[f32]; 4]) {
     let count = out.len();
     let [a, b, c, d] = rows.map(|row| &row[..count]);
     for at in 0..count {
-        let first = numbers[1].mul_add(b[at], numbers[0].mul_add(a[at], out[at]));
-        out[at] = numbers[3].mul_add(d[at], numbers[2].mul_add(c[at], first));
+        let first = factors[1].mul_add(b[at], factors[0].mul_add(a[at], out[at]));
+        out[at] = factors[3].mul_add(d[at], factors[2].mul_add(c[at], first));
     }
 }
 
-/// Σ value² in sixteen accumulators, folded in halves.
+/// Returns the sum of squares, using sixteen accumulators and a pairwise reduction.
 #[inline(always)]
 fn squares(values: &[f32]) -> f32 {
     let mut sums = [0.0f32; 16];

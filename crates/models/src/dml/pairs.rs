@@ -6,30 +6,29 @@ use dunlin::rng::{Stream, stream};
 use dunlin::{Block, Shape};
 use serde::{Deserialize, Serialize};
 
-/// Where pairs come from.
+/// The source of the training pairs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Source {
-    /// Drawn at random within each block, half of one class and half of two.
+    /// Sampled at random within each block, half similar and half dissimilar.
     Labels,
-    /// Rows 2r and 2r + 1 of the data are a pair, similar if their labels are equal: a list of pairs, written
-    /// out as rows.
+    /// Rows 2r and 2r + 1 form a pair, which is similar if their labels are equal.
     Adjacent,
 }
 
-/// The pairs of a block, in random order; the last `held_out` are not trained on.
+/// The pairs of a block, in random order. The last `held_out` pairs are not used for training.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Pairs {
-    /// The two rows of each pair, counted within the block's rows.
+    /// The two row indices of each pair, relative to the block.
     pub rows: Vec<[u32; 2]>,
-    /// Whether they are of one class.
+    /// Whether each pair is similar.
     pub similar: Vec<bool>,
-    /// Pairs at the end that are kept for choosing when to stop.
+    /// The number of trailing pairs that are held out for early stopping.
     pub held_out: usize,
 }
 
 impl Pairs {
-    /// Pairs to train on.
+    /// Returns the number of training pairs.
     pub fn trained(&self) -> usize {
         self.rows.len() - self.held_out
     }
@@ -39,13 +38,16 @@ impl Pairs {
         self.similar.push(similar);
     }
 
-    /// Those of a block that carries its pairs, the first of which is number `first` of `total` in the data. Held
-    /// out are `share` of all, spread evenly, whatever the blocks: the data layer has mixed them.
-    pub(super) fn listed(list: &RowPairs, first: usize, total: usize, share: f64, seed: u64) -> Pairs {
+    /// Builds the pairs of a block with explicit pairs, the first of which has index `first` among the
+    /// dataset's `total`.
+    ///
+    /// The given `fraction` of all pairs is held out at even intervals, independently of block boundaries.
+    /// The reader has already shuffled them.
+    pub(super) fn listed(list: &RowPairs, first: usize, total: usize, fraction: f64, seed: u64) -> Pairs {
         let offset = stream(seed, "dml-held-out", &[]).below(total.max(1));
         let is_held = |at: usize| {
             let number = (first + at + offset) % total.max(1);
-            (share * (number + 1) as f64).floor() > (share * number as f64).floor()
+            (fraction * (number + 1) as f64).floor() > (fraction * number as f64).floor()
         };
         let (held, mut order): (Vec<usize>, Vec<usize>) = (0..list.pairs.len()).partition(|at| is_held(*at));
         order.extend(&held);
@@ -56,7 +58,8 @@ impl Pairs {
         }
     }
 
-    /// Pairs to measure a test block by: its own or, where it was read without, those of its rows among themselves.
+    /// Returns the evaluation pairs of a test block: its explicit pairs, or else pairs formed among its own
+    /// rows.
     pub(super) fn to_test(block: &Block) -> Pairs {
         if let Contents::Pairs(list) = &block.contents {
             return Pairs { rows: list.pairs.clone(), similar: list.similar.clone(), held_out: 0 };
@@ -66,8 +69,8 @@ impl Pairs {
         Pairs { rows, similar: list.similar, held_out: 0 }
     }
 
-    /// `count` random pairs of rows whose class is known, every other one similar; those that cannot be had
-    /// (one class alone, no class twice) are left out.
+    /// Samples `count` pairs of labeled rows, alternating between similar and dissimilar. Skips impossible
+    /// draws, which occur if there is only one class or no class has two rows.
     pub(super) fn drawn(rows: &Rows, count: usize, rng: &mut Stream) -> Pairs {
         let by_class = ByClass::new(rows.classes());
         let paired: Vec<usize> = (0..by_class.len()).filter(|at| by_class.has_alike(*at)).collect();
@@ -87,31 +90,31 @@ impl Pairs {
         pairs
     }
 
-    /// Shuffled, with the last `share` held out.
-    pub(super) fn shuffled(self, share: f64, rng: &mut Stream) -> Pairs {
+    /// Shuffles the pairs and holds out the last `fraction` of them.
+    pub(super) fn shuffled(self, fraction: f64, rng: &mut Stream) -> Pairs {
         let mut order: Vec<usize> = (0..self.rows.len()).collect();
         rng.shuffle(&mut order);
         Pairs {
             rows: order.iter().map(|at| self.rows[*at]).collect(),
             similar: order.iter().map(|at| self.similar[*at]).collect(),
-            held_out: (share * order.len() as f64) as usize,
+            held_out: (fraction * order.len() as f64) as usize,
         }
     }
 }
 
-/// Pairs that a block should have when all blocks together have `total`.
+/// Returns a block's proportional share of `total` pairs.
 pub(super) fn portion(total: usize, block: &Block, shape: &Shape) -> usize {
     (total as f64 * block.rows() as f64 / shape.rows.max(1) as f64).round() as usize
 }
 
-/// The order of `count` pairs in this epoch.
+/// Returns the order in which this epoch visits `count` pairs.
 pub(super) fn order(unit: &Unit, count: usize) -> Vec<u32> {
     let mut order: Vec<u32> = (0..count as u32).collect();
     unit.rng("dml-order").shuffle(&mut order);
     order
 }
 
-/// The labelled rows of a block.
+/// The labeled rows of a block.
 #[derive(Clone, Copy)]
 pub(super) enum Rows<'a> {
     Sparse(&'a SparseRows),
@@ -138,7 +141,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Columns and values stored for a row; dense rows have no columns.
+    /// Returns the stored columns and values of a row. The column list of a dense row is empty.
     fn stored(&self, row: usize) -> (&'a [u32], &'a [f32]) {
         match self {
             Rows::Sparse(rows) => {
@@ -149,7 +152,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Calls `each(column, value)` for the stored values of a row, columns ascending.
+    /// Calls `each(column, value)` for the stored values of a row, in column order.
     pub(super) fn each(&self, row: usize, mut each: impl FnMut(usize, f32)) {
         let (columns, values) = self.stored(row);
         match self {
@@ -158,7 +161,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Calls `each(column, a − b)` for the columns where row a or row b has a value, ascending.
+    /// Calls `each(column, a − b)` for the columns that row a or row b stores, in column order.
     pub(super) fn difference(&self, [a, b]: [u32; 2], mut each: impl FnMut(usize, f32)) {
         let ((columns, a), (others, b)) = (self.stored(a as usize), self.stored(b as usize));
         if let Rows::Dense(_) = self {

@@ -1,4 +1,4 @@
-//! Settings, and what they mean for data of a shape.
+//! Settings, their validation and the choice of solver.
 
 use super::Source;
 use dunlin::algorithm::Settings;
@@ -7,22 +7,22 @@ use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
-/// Elements of L that are refused: 1 GiB.
-const MOST_ELEMENTS: usize = 1 << 28;
+/// The maximum number of elements of L, which take 1 GiB.
+const MAX_ELEMENTS: usize = 1 << 28;
 
-/// `auto` is `closed` for fewer rows, for fewer rows to a feature, and from so many features on; beyond the last it would
-/// take gigabytes.
+/// `auto` selects `closed` below this many rows or rows per feature, or in this range of feature counts.
+/// Above the range, the closed form would need gigabytes.
 const FEW_ROWS: usize = 1000;
-const FEW_TO_A_FEATURE: usize = 10;
+const FEW_ROWS_PER_FEATURE: usize = 10;
 const MANY_FEATURES: std::ops::RangeInclusive<usize> = 200..=4096;
 
-/// How L is found.
+/// The algorithm that computes L.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Solver {
-    /// `closed` for few rows or many features, unless other settings speak of steps and pairs; else `descent`.
+    /// `closed` for few rows or many features, unless step or pair settings are given; otherwise `descent`.
     Auto,
-    /// Steps on pairs of rows.
+    /// Stochastic gradient descent on pairs of rows.
     Descent,
     /// The geometric mean of covariances.
     Closed,
@@ -34,28 +34,29 @@ pub enum Solver {
 pub struct Config {
     /// `auto`, `descent` or `closed`. Default `auto`.
     pub solver: Solver,
-    /// Rows of L, 1 to the number of features; 0 for as many as features. Default 0.
+    /// The number of rows of L, 1 to the number of features; 0 means one per feature. Default 0.
     pub rank: usize,
-    /// Step of the gradient, above 0. Default 0.1.
+    /// The learning rate, greater than 0. Default 0.1.
     pub rate: f64,
-    /// The step in epoch t is `rate` / (1 + `decay` · t); at least 0. Default 0.3.
+    /// The learning rate in epoch t is `rate` / (1 + `decay` · t); at least 0. Default 0.3.
     pub decay: f64,
     /// Weight λ of dissimilar pairs, at least 0. Default 1.
     pub lambda: f64,
-    /// Squared distance that dissimilar pairs should have, above 0; two random rows start at 1. Default 1.
+    /// The target squared distance of dissimilar pairs, greater than 0. Two random rows start at 1 on
+    /// average. Default 1.
     pub margin: f64,
     /// Weight μ of the divergence from the identity, at least 0; above 0 needs a square L. Default 1.
     pub prior: f64,
     /// Pairs per step, at least 1. Default 100.
     pub batch: usize,
-    /// Where pairs come from, unless `pairs_file` says: `labels` or `adjacent`. Default `labels`.
+    /// The source of the pairs if `pairs_file` is not set: `labels` or `adjacent`. Default `labels`.
     pub source: Source,
-    /// A file that lists the training pairs, `row row 1` (similar) or `row row -1` (dissimilar) a line, rows
-    /// counted from 0. Default none.
+    /// A file with one training pair per line: `row row 1` (similar) or `row row -1` (dissimilar), with rows
+    /// numbered from 0. Default none.
     pub pairs_file: Option<PathBuf>,
-    /// Pairs drawn with `labels`, in all; 0 for two a row. Default 0.
+    /// The total number of pairs to sample with `labels`; 0 means two per row. Default 0.
     pub pairs: usize,
-    /// Share of the pairs that is not trained on but measured, 0 to 0.5. Default 0.1.
+    /// The fraction of the pairs that is held out for evaluation, 0 to 0.5. Default 0.1.
     pub held_out: f64,
     /// Whether features are scaled to unit variance (constant ones to 0). Default true.
     pub standardise: bool,
@@ -102,12 +103,12 @@ impl Config {
             self.pairs_file.as_ref().filter(|_| self.source != Source::Labels || self.pairs > 0)
         {
             let file = file.display();
-            return usage(format!("pairs_file = {file}; it goes with neither source=adjacent nor pairs"));
+            return usage(format!("pairs_file = {file} cannot be combined with source=adjacent or pairs"));
         }
         let is_listed = self.source != Source::Labels || self.pairs_file.is_some();
         if self.solver == Solver::Closed && (is_listed || ![0, features].contains(&self.rank)) {
             return usage(
-                "solver = closed; it takes labels, not lists of pairs, and a square L (rank = 0)".into(),
+                "solver = closed requires labels instead of explicit pairs, and a square L (rank = 0)".into(),
             );
         }
         let rank = self.rank_for(features);
@@ -118,15 +119,13 @@ impl Config {
             let prior = self.prior;
             return usage(format!("prior = {prior} needs a square L; leave rank at 0, or set prior to 0"));
         }
-        if rank.saturating_mul(features) > MOST_ELEMENTS {
-            return usage(format!(
-                "L of {rank} x {features} is too large; give a smaller rank and prior = 0"
-            ));
+        if rank.saturating_mul(features) > MAX_ELEMENTS {
+            return usage(format!("L of {rank} x {features} is too large; use a smaller rank and prior = 0"));
         }
         Ok(())
     }
 
-    /// True if the metric is found in closed form.
+    /// Returns whether the closed-form solver is selected.
     pub(super) fn is_closed(&self, shape: &Shape) -> bool {
         let Config { solver, margin, standardise, .. } = *self;
         let (rows, features) = (shape.rows, shape.columns);
@@ -134,7 +133,7 @@ impl Config {
             Solver::Closed => true,
             Solver::Descent => false,
             Solver::Auto => {
-                let is_few = rows < FEW_ROWS || rows < FEW_TO_A_FEATURE * features;
+                let is_few = rows < FEW_ROWS || rows < FEW_ROWS_PER_FEATURE * features;
                 *self == Config { margin, standardise, ..Config::default() }
                     && (is_few || MANY_FEATURES.contains(&features))
                     && features <= *MANY_FEATURES.end()
@@ -156,12 +155,12 @@ impl Settings for Config {
         };
     }
 
-    /// A pair costs as much as the square of the features, and two lanes need more passes than one. Of the closed form only
-    /// the sums over rows are shared out.
+    /// Returns whether the problem is large enough for several workers. A pair costs O(features²), and two
+    /// lanes need more epochs than one. The closed form parallelizes only its sums over rows.
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| {
-            let is_long = shape.rows * shape.columns.pow(2) >= 20_000_000;
-            is_long && (!self.is_closed(shape) || shape.rows >= 50 * shape.columns)
+            let is_large = shape.rows * shape.columns.pow(2) >= 20_000_000;
+            is_large && (!self.is_closed(shape) || shape.rows >= 50 * shape.columns)
         })
     }
 }

@@ -1,4 +1,4 @@
-mod plain;
+mod reference;
 mod sources;
 
 use super::*;
@@ -7,19 +7,20 @@ use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::data::{DenseRows, Names, Pairing, SparseRows, UNKNOWN, pair};
 use dunlin::placement::share;
-use plain::differences;
+use reference::differences;
 
-/// The defaults, for tests of steps on pairs.
+/// Returns the default settings with the `descent` solver.
 fn descent() -> Config {
     Config { solver: Solver::Descent, ..Config::default() }
 }
 
-/// The levels that this machine has.
+/// Returns the instruction levels that this machine supports.
 fn levels() -> Vec<Isa> {
     [Isa::Portable, Isa::Avx2, Isa::Avx512].into_iter().filter(|level| *level <= Isa::detected()).collect()
 }
 
-/// Rows of three classes that differ in features 0 and 1 only; the others are louder noise on many scales.
+/// Returns rows of three classes that differ only in features 0 and 1. The other features are stronger noise
+/// at various scales.
 fn synthetic(rows: usize, features: usize, blocks: usize, seed: u64) -> Data {
     let mut rng = stream(seed, "test-classes", &[]);
     let (mut values, mut classes) = (Vec::new(), Vec::new());
@@ -27,13 +28,13 @@ fn synthetic(rows: usize, features: usize, blocks: usize, seed: u64) -> Data {
         let class = rng.below(3);
         classes.push(class as u32);
         for feature in 0..features {
-            let centre = match feature {
+            let center = match feature {
                 0 => [-1.0, 0.0, 1.0][class],
                 1 => [1.0, -1.0, 1.0][class],
                 _ => 0.0,
             };
             let (scale, noise) = (1.0 + feature as f64, if feature < 2 { 0.25 } else { 1.0 });
-            values.push((5.0 + scale * (centre + noise * rng.normal())) as f32);
+            values.push((5.0 + scale * (center + noise * rng.normal())) as f32);
         }
     }
     data(&values, &classes, blocks)
@@ -67,7 +68,7 @@ fn data(values: &[f32], classes: &[u32], blocks: usize) -> Data {
     Data { shape, names: Names::default(), blocks: (0..blocks).map(block).collect() }
 }
 
-/// The same data with sparse rows; zeros are not stored.
+/// Converts the data to sparse rows, dropping zeros.
 fn sparse(mut data: Data) -> Data {
     for block in &mut data.blocks {
         let Contents::Dense(dense) = &block.contents else { continue };
@@ -117,7 +118,7 @@ const SQUARE: Config = Config {
 };
 
 #[test]
-fn learning_lowers_the_objective_and_the_neighbours_error() {
+fn training_lowers_the_objective_and_knn_error() {
     for lanes in [1, 2, 4] {
         let (train, test) = (synthetic(600, 12, 4, 1), synthetic(200, 12, 1, 2));
         let mut model = start(&descent(), train.clone(), lanes);
@@ -153,7 +154,7 @@ fn low_rank_without_the_prior_learns_too() {
 }
 
 #[test]
-fn sparse_rows_learn_as_dense_ones() {
+fn sparse_and_dense_rows_train_identically() {
     for (rank, prior) in [(0, 1.0), (3, 0.0)] {
         let config = Config { rank, prior, ..SQUARE };
         let mut zeros = synthetic(90, 7, 2, 5);
@@ -166,19 +167,19 @@ fn sparse_rows_learn_as_dense_ones() {
         (0..2).for_each(|_| [&mut dense, &mut sparse].map(|model| model.epoch().unwrap()).fill(()));
         assert_eq!(bits(&table(&dense)), bits(&table(&sparse)));
         let block = &sparse.blocks()[0];
-        let mut images = Vec::new();
+        let mut embeddings = Vec::new();
         let (algorithm, params) = (&sparse.algorithm, &sparse.params);
-        algorithm.predict(block, params, &mut |_, image| images.push(image.to_vec())).unwrap();
-        let (map, rows) = (algorithm.map(params), Rows::of(block).unwrap());
-        for (row, image) in images.iter().enumerate() {
-            let mut expected = vec![0.0; image.len()];
+        algorithm.predict(block, params, &mut |_, embedding| embeddings.push(embedding.to_vec())).unwrap();
+        let (map, rows) = (algorithm.map(params), Rows::distances(block).unwrap());
+        for (row, embedding) in embeddings.iter().enumerate() {
+            let mut expected = vec![0.0; embedding.len()];
             rows.each(row, |column, value| {
                 expected
                     .iter_mut()
                     .enumerate()
                     .for_each(|(i, z)| *z += map[i * 7 + column] * f64::from(value));
             });
-            assert!(image.iter().zip(&expected).all(|(a, b)| (f64::from(*a) - b).abs() < 1e-4));
+            assert!(embedding.iter().zip(&expected).all(|(a, b)| (f64::from(*a) - b).abs() < 1e-4));
         }
     }
 }
@@ -192,25 +193,25 @@ fn the_metric_is_the_square_of_the_map_and_distances_start_at_one() {
     assert!((0..36).all(|at| (metric[at] - direct(at / 6, at % 6)).abs() < 1e-12));
     let pairs = differences(&model);
     let mean = |similar: bool| {
-        let of: Vec<f64> = pairs
+        let distances: Vec<f64> = pairs
             .iter()
             .filter(|pair| pair.1 == similar)
             .map(|pair| pair.0.iter().map(|v| f64::from(*v) * f64::from(*v)).sum())
             .collect();
-        of.iter().sum::<f64>() / of.len() as f64
+        distances.iter().sum::<f64>() / distances.len() as f64
     };
     let random = mean(true) / 3.0 + mean(false) * 2.0 / 3.0;
     assert!((random - 1.0).abs() < 0.05, "{random}");
 }
 
 #[test]
-fn an_exploding_rate_is_an_error_that_names_it() {
+fn divergence_error_reports_the_rate() {
     let config = Config { rate: 500.0, decay: 0.0, prior: 0.0, lambda: 0.0, ..descent() };
     let mut model = start(&config, synthetic(100, 4, 1, 2), 1);
     let error = (0..20).find_map(|_| model.epoch().err()).unwrap();
     assert!(matches!(&error, Error::Diverged(text) if text.contains("rate = 500")), "{error}");
     let mut model = start(&Config { rate: 500.0, ..descent() }, synthetic(100, 4, 1, 2), 1);
-    (0..20).for_each(|_| model.epoch().unwrap()); // the relative step is bounded
+    (0..20).for_each(|_| model.epoch().unwrap()); // The relative step is bounded.
     assert!(table(&model).iter().all(|value| value.is_finite()));
 }
 
@@ -257,7 +258,7 @@ fn a_constant_feature_is_left_out() {
 }
 
 #[test]
-fn the_closed_form_is_the_same_on_any_lanes_and_of_sparse_rows() {
+fn closed_form_is_independent_of_lanes_and_layout() {
     let train = synthetic(300, 12, 60, 4);
     let one = start(&Config::default(), train.clone(), 1);
     assert!(one.algorithm.is_closed);
@@ -273,36 +274,40 @@ fn the_closed_form_is_the_same_on_any_lanes_and_of_sparse_rows() {
         let test = synthetic(200, 12, 1, 5).blocks;
         model.algorithm.knn_error(&model.params, model.blocks(), &test, 5).unwrap()
     };
-    let mut plain = start(&descent(), train, 1);
-    let (before, closed) = (error(&plain), error(&one));
-    (0..20).for_each(|_| plain.epoch().unwrap());
-    assert!(closed < 0.5 * before && closed <= error(&plain) + 0.01, "{before} {closed} {}", error(&plain));
-    assert!(metric(&one, "train_pair_accuracy") > 0.6); // ten of the twelve features are noise
+    let mut reference = start(&descent(), train, 1);
+    let (before, closed) = (error(&reference), error(&one));
+    (0..20).for_each(|_| reference.epoch().unwrap());
+    assert!(
+        closed < 0.5 * before && closed <= error(&reference) + 0.01,
+        "{before} {closed} {}",
+        error(&reference)
+    );
+    assert!(metric(&one, "train_pair_accuracy") > 0.6); // Ten of the twelve features are noise.
 }
 
 #[test]
-fn the_closed_form_is_for_few_rows_or_many_features_and_plain_settings() {
+fn auto_selects_closed_form_for_few_rows_or_many_features() {
     let shape = |rows, columns| Shape { rows, columns, ..synthetic(9, 2, 1, 1).shape };
     let is_closed = |config: &Config, shape| Dml::new(config, &at(&shape)).unwrap().0.is_closed;
-    let plain = Config::default();
+    let reference = Config::default();
     for (rows, columns, expected) in
         [(90, 2, true), (1500, 200, true), (1500, 64, false), (900_000, 500, true)]
     {
-        assert_eq!(is_closed(&plain, shape(rows, columns)), expected, "{rows} x {columns}");
+        assert_eq!(is_closed(&reference, shape(rows, columns)), expected, "{rows} x {columns}");
     }
-    assert!(!is_closed(&Config { rate: 0.2, ..plain.clone() }, shape(90, 2)));
-    let listed = Config { solver: Solver::Closed, source: Source::Adjacent, ..plain.clone() };
-    assert!(Dml::new(&listed, &at(&shape(90, 2))).unwrap_err().to_string().contains("takes labels"));
+    assert!(!is_closed(&Config { rate: 0.2, ..reference.clone() }, shape(90, 2)));
+    let listed = Config { solver: Solver::Closed, source: Source::Adjacent, ..reference.clone() };
+    assert!(Dml::new(&listed, &at(&shape(90, 2))).unwrap_err().to_string().contains("requires labels"));
     let under =
         |config: &Config, strategy| Dml::new(config, &TrainingContext::alone(strategy, &shape(90, 2)));
-    assert!(!under(&plain, StrategyKind::Ssp).unwrap().0.is_closed);
-    let asked = Config { solver: Solver::Closed, ..plain };
-    assert!(under(&asked, StrategyKind::Asp).unwrap_err().to_string().contains("bsp and allreduce"));
+    assert!(!under(&reference, StrategyKind::Ssp).unwrap().0.is_closed);
+    let asked = Config { solver: Solver::Closed, ..reference };
+    assert!(under(&asked, StrategyKind::Asp).unwrap_err().to_string().contains("bsp or allreduce"));
 }
 
-/// Eleven rows to a lane, one to a block.
+/// Each lane has about eleven rows, in blocks of one row.
 #[test]
-fn ninety_rows_train_on_eight_workers_as_on_one() {
+fn eight_workers_match_one_on_a_tiny_dataset() {
     let metrics = |workers: usize| {
         let run = crate::run("dml", "rows").expect("known");
         let run = dunlin::run::Run { workers, lanes: workers, ..run };

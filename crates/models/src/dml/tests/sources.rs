@@ -1,4 +1,4 @@
-//! Where pairs come from.
+//! Tests of pair sampling and explicit pair lists.
 
 use super::*;
 
@@ -24,13 +24,13 @@ fn pairs_follow_the_labels() {
     assert!(pairs.similar.iter().all(|similar| *similar));
 }
 
-/// `data` with every two rows a pair, cut into `blocks`.
+/// Pairs adjacent rows of `data` and partitions the pairs into `blocks` blocks.
 fn adjacent(data: Data, blocks: usize) -> Data {
     pair(data, "test", &Pairing::Adjacent, blocks, false).unwrap()
 }
 
 #[test]
-fn pairs_held_out_are_the_same_wherever_blocks_are_cut() {
+fn held_out_pairs_are_independent_of_block_boundaries() {
     let config = Config { source: Source::Adjacent, held_out: 0.15, ..descent() };
     let held = |rows_in: usize, blocks: usize| {
         let model = start(&config, adjacent(synthetic(200, 3, rows_in, 8), blocks), 1);
@@ -55,7 +55,7 @@ fn pairs_held_out_are_the_same_wherever_blocks_are_cut() {
 }
 
 #[test]
-fn lists_of_pairs_are_learned_from_on_any_lanes() {
+fn explicit_pairs_train_on_one_or_several_lanes() {
     let config = Config { source: Source::Adjacent, ..descent() };
     for lanes in [1, 3] {
         let (train, rows) = (adjacent(synthetic(800, 8, 1, 1), 6), synthetic(300, 8, 1, 2));
@@ -72,10 +72,10 @@ fn lists_of_pairs_are_learned_from_on_any_lanes() {
 }
 
 #[test]
-fn test_metrics_do_not_depend_on_how_test_rows_are_cut() {
+fn test_metrics_are_independent_of_block_boundaries() {
     let mut model = start(&descent(), synthetic(300, 6, 3, 1), 1);
     (0..3).for_each(|_| model.epoch().unwrap());
-    // sorted by class, so that no block on its own could tell
+    // Sort by class, so that a single block cannot form dissimilar pairs.
     let mut order: Vec<(u32, Vec<f32>)> = Vec::new();
     if let Contents::Dense(rows) = &synthetic(120, 6, 1, 7).blocks[0].contents {
         order = rows.classes.iter().copied().zip(rows.values.chunks(6).map(<[f32]>::to_vec)).collect();
@@ -98,24 +98,24 @@ fn test_metrics_do_not_depend_on_how_test_rows_are_cut() {
 }
 
 #[test]
-fn without_pairs_of_both_kinds_there_is_nothing_to_learn() {
-    let refused = |config: &Config, train: Data, parts: &[&str]| {
+fn missing_similar_or_dissimilar_pairs_are_rejected() {
+    let assert_rejected = |config: &Config, train: Data, parts: &[&str]| {
         let error = Serial::<Dml>::new(config, train, 1, 1, 1).err().unwrap();
         assert_eq!(error.status(), 2);
         assert!(parts.iter().all(|part| error.to_string().contains(part)), "{error}");
     };
     let values: Vec<f32> = (0..16).map(|at| at as f32).collect();
     let one_class = data(&values, &[1; 8], 1);
-    refused(&descent(), one_class.clone(), &["no dissimilar pair", "1 blocks", "pairs_file"]);
+    assert_rejected(&descent(), one_class.clone(), &["no dissimilar pair", "1 blocks", "pairs_file"]);
     let all = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 8);
-    refused(&descent(), all, &["no pair to train on", "8 blocks", "--blocks"]);
+    assert_rejected(&descent(), all, &["no pair to train on", "8 blocks", "--blocks"]);
     let different = data(&values, &[0, 1, 2, 0, 1, 2, 0, 1], 4);
-    refused(&descent(), different, &["no similar pair", "4 blocks"]);
+    assert_rejected(&descent(), different, &["no similar pair", "4 blocks"]);
     let listed = Config { source: Source::Adjacent, ..descent() };
-    refused(
+    assert_rejected(
         &listed,
         adjacent(one_class.clone(), 2),
         &["no dissimilar pair", "source=adjacent", "held out (0.1"],
     );
-    refused(&listed, one_class, &["read without", "Model::reading"]);
+    assert_rejected(&listed, one_class, &["read without pairs", "Model::reading"]);
 }

@@ -1,8 +1,8 @@
-//! The metric in closed form, from the covariances of all rows: no pairs are drawn and no steps are taken.
+//! The closed-form solver, which computes the metric from covariances without pairs or gradient steps.
 //!
-//! With S the covariance of rows about the mean of their class and T that about the mean of all, the metric M = LᵀL that
-//! minimises tr(M S) + tr(M⁻¹ T) is their geometric mean S⁻¹ # T, the M with M S M = T (Zadeh, Hosseini and Sra 2016).
-//! It is where the arithmetic and the harmonic mean of S⁻¹ and T, and of these again, meet; about ten times will do.
+//! Let S be the within-class covariance and T the total covariance. The metric M = LᵀL that minimizes tr(M
+//! S) + tr(M⁻¹ T) is the geometric mean S⁻¹ # T, the solution of M S M = T (Zadeh, Hosseini and Sra 2016). It
+//! is computed by the arithmetic-harmonic mean iteration on S⁻¹ and T, which converges in about ten steps.
 
 use super::divergence::log_determinant;
 use super::pairs::Rows;
@@ -13,23 +13,25 @@ use dunlin::{Error, Params, Result};
 use dunlin_math::isa;
 use dunlin_math::isa::{Kernel, run_at};
 
-/// Share of its mean variance that is added to each variance: few rows say little of small ones.
+/// The fraction of the mean variance that is added to each variance, because few rows estimate small
+/// variances poorly.
 const RIDGE: f64 = 0.1;
-/// The same of S as a share of T's, for rows that are all as the mean of their class.
-const LEAST: f64 = 1e-4;
-/// Pairs of means at most: each divides the largest ratio of their eigenvalues by four.
-const MOST_MEANS: usize = 60;
-/// Rows that are eliminated together.
+/// A lower bound on the mean variance of S, relative to that of T, for data in which every row equals its
+/// class mean.
+const MIN_WITHIN_VARIANCE: f64 = 1e-4;
+/// The maximum number of iterations. Each divides the largest eigenvalue ratio of the two matrices by four.
+const MAX_ITERATIONS: usize = 60;
+/// The number of rows that are eliminated together.
 const PIVOTS: usize = 8;
 
 impl Dml {
-    /// Adds the rows of known class to the sums of the closed form.
+    /// Adds the labeled rows to the sums that the closed form needs.
     pub(super) fn gather(&self, rows: &Rows, params: &mut Params) {
         let (features, mut values) = (self.shape.columns, Vec::new());
         let mut classes = params.table_mut::<f64>(CLASSES);
         for (row, class) in rows.classes().iter().enumerate() {
             if *class as usize >= self.shape.classes.len() {
-                continue; // unknown
+                continue; // The class is unknown.
             }
             let (start, sums) = (values.len(), classes.row_mut(*class as usize));
             values.resize(start + features, 0.0f32);
@@ -44,23 +46,23 @@ impl Dml {
         add_products(rows, &values, &mut params.table_mut(SQUARES));
     }
 
-    /// Covariances of the scaled features: about the means of classes, and about the mean of all.
+    /// Returns the within-class and total covariances of the scaled features.
     fn covariances(&self, params: &Params) -> [Vec<f64>; 2] {
         let (size, table) = (self.shape.columns, params.table::<f64>(CLASSES));
         let mut within = flat(params.table(SQUARES));
         let mut total = within.clone();
         let mut all = vec![0.0; size + 1];
-        let take = |from: &mut [f64], sums: &[f64]| {
+        let subtract_mean = |from: &mut [f64], sums: &[f64]| {
             for (row, left) in from.chunks_exact_mut(size).zip(sums) {
                 let factor = left / sums[size];
                 row.iter_mut().zip(sums).for_each(|(value, right)| *value -= factor * right);
             }
         };
         for class in (0..table.rows()).map(|class| table.row(class)).filter(|class| class[size] > 0.0) {
-            take(&mut within, class);
+            subtract_mean(&mut within, class);
             all.iter_mut().zip(class).for_each(|(sum, value)| *sum += value);
         }
-        take(&mut total, &all);
+        subtract_mean(&mut total, &all);
         let scales = self.scales(params);
         for matrix in [&mut within, &mut total] {
             for (row, left) in matrix.chunks_exact_mut(size).zip(&scales) {
@@ -77,29 +79,30 @@ impl Dml {
         let (map, moments) = (params.table::<f32>(MAP), params.table::<f64>(MOMENTS));
         let (scales, classes, mut between) = (self.scales(params), params.table::<f64>(CLASSES), 0.0);
         for sums in classes.range().map(|class| classes.row(class)).filter(|sums| sums[size] > 0.0) {
-            let mut image = vec![0.0; size];
+            let mut embedding = vec![0.0; size];
             for (feature, scale) in scales.iter().enumerate() {
                 let offset =
                     (sums[feature] / sums[size] - moments.row(feature)[0] / rows) * f64::from(*scale);
-                image
+                embedding
                     .iter_mut()
                     .zip(map.row(feature))
                     .for_each(|(sum, value)| *sum += offset * f64::from(*value));
             }
-            between += sums[size] / rows * image.iter().map(|value| value * value).sum::<f64>();
+            between += sums[size] / rows * embedding.iter().map(|value| value * value).sum::<f64>();
         }
         // `solve` makes the two variances sum to the margin, and their difference is the between-class variance.
         (self.config.margin - between).max(0.0) / (self.config.margin + between)
     }
 
-    /// Sets L to the closed form, as long as puts the margin half-way between the mean squared distances of similar and
-    /// of any pairs.
+    /// Sets L to the closed-form solution, scaled so that the margin is halfway between the mean squared
+    /// distances of similar and of random pairs.
     pub(super) fn solve(&self, params: &mut Params) -> Result<()> {
         let (size, [within, total]) = (self.shape.columns, self.covariances(params));
         let found = metric(within.clone(), total.clone(), size);
         let mut metric = found.ok_or_else(|| {
             Error::Data(
-                "dml: the features' covariances are not finite or all 0; is there a feature that varies?"
+                "dml: the feature covariances are all 0 or not finite; check that at least one feature \
+                 varies"
                     .into(),
             )
         })?;
@@ -108,7 +111,7 @@ impl Dml {
         let scale = 2.0 * self.config.margin / (distance(&within) + distance(&total));
         metric.iter_mut().for_each(|value| *value *= scale);
         if !log_determinant(&mut metric, size).is_finite() {
-            return Err(Error::Data("dml: the metric in closed form is singular; use solver=descent".into()));
+            return Err(Error::Data("dml: the closed-form metric is singular; use solver=descent".into()));
         }
         let mut map = params.table_mut::<f32>(MAP);
         for (feature, factor) in metric.chunks_exact(size).enumerate() {
@@ -119,16 +122,20 @@ impl Dml {
     }
 }
 
-/// S⁻¹ # T of two (`size`, `size`) covariances, each with its ridge; `None` if there is no finite one.
+/// Returns S⁻¹ # T for two (`size`, `size`) covariances after adding their ridges, or `None` if there is no
+/// finite solution.
 pub(super) fn metric(mut within: Vec<f64>, mut total: Vec<f64>, size: usize) -> Option<Vec<f64>> {
     let mean = |matrix: &[f64]| matrix.iter().step_by(size + 1).sum::<f64>() / size as f64;
     let (own, all) = (mean(&within), mean(&total));
-    within.iter_mut().step_by(size + 1).for_each(|value| *value += RIDGE * own.max(LEAST * all));
+    within
+        .iter_mut()
+        .step_by(size + 1)
+        .for_each(|value| *value += RIDGE * own.max(MIN_WITHIN_VARIANCE * all));
     total.iter_mut().step_by(size + 1).for_each(|value| *value += RIDGE * all);
-    // Both matrices, and the inverses of both.
+    // The iteration tracks both matrices and their inverses.
     let (mut left, mut right) = (inverse(&within, size)?, total);
     let (mut left_inverse, mut right_inverse) = (within, inverse(&right, size)?);
-    // c · S⁻¹ and T / c have the same mean, and are nearer.
+    // c · S⁻¹ and T / c have the same geometric mean and are closer together.
     let balance = (mean(&right) / mean(&left)).sqrt();
     for (matrix, factor) in [
         (&mut left, balance),
@@ -138,12 +145,12 @@ pub(super) fn metric(mut within: Vec<f64>, mut total: Vec<f64>, size: usize) -> 
     ] {
         matrix.iter_mut().for_each(|value| *value *= factor);
     }
-    for _ in 0..MOST_MEANS {
-        let apart: f64 = left.iter().zip(&right).map(|(a, b)| (a - b) * (a - b)).sum();
-        let whole: f64 = left.iter().map(|a| a * a).sum();
+    for _ in 0..MAX_ITERATIONS {
+        let squared_difference: f64 = left.iter().zip(&right).map(|(a, b)| (a - b) * (a - b)).sum();
+        let squared_norm: f64 = left.iter().map(|a| a * a).sum();
         left.iter_mut().zip(&right).for_each(|(a, b)| *a = 0.5 * (*a + b));
-        // What is left of the distance is squared by the next mean, and beyond single precision.
-        if apart <= 1e-9 * whole {
+        // Convergence is quadratic, so the error of this mean is below single precision.
+        if squared_difference <= 1e-9 * squared_norm {
             return Some(left);
         }
         right_inverse.iter_mut().zip(&left_inverse).for_each(|(a, b)| *a = 0.5 * (*a + b));
@@ -152,13 +159,13 @@ pub(super) fn metric(mut within: Vec<f64>, mut total: Vec<f64>, size: usize) -> 
     None
 }
 
-/// The inverse of a symmetric positive definite matrix; `None` if it is none.
+/// Returns the inverse of a symmetric matrix, or `None` if it is not positive definite.
 fn inverse(matrix: &[f64], size: usize) -> Option<Vec<f64>> {
     let mut inverse = matrix.to_vec();
     run_at(isa::level(), Invert { matrix: &mut inverse, size }).then_some(inverse)
 }
 
-/// Gauss and Jordan's elimination in place, [`PIVOTS`] rows at a time.
+/// In-place Gauss-Jordan elimination, [`PIVOTS`] rows at a time.
 struct Invert<'a> {
     matrix: &'a mut [f64],
     size: usize,
@@ -179,7 +186,7 @@ impl Kernel for Invert<'_> {
             if !invert_corner(&mut corner, count) {
                 return false;
             }
-            // The pivots' rows: the inverse of the corner times what they were.
+            // Multiply the pivot rows by the inverse of the pivot block.
             for (out, corner) in panel.chunks_exact_mut(size).zip(&corner[..count]) {
                 out.fill(0.0);
                 for (factor, row) in corner.iter().zip(matrix[first * size..].chunks_exact(size)).take(count)
@@ -206,7 +213,7 @@ impl Kernel for Invert<'_> {
     }
 }
 
-/// row += Σ factor · row of the panel.
+/// Adds the rows of `panel`, weighted by `factors`, to `row`.
 #[inline(always)]
 fn add_panel(row: &mut [f64], factors: &[f64; PIVOTS], panel: &[f64]) {
     let size = row.len();
@@ -220,7 +227,7 @@ fn add_panel(row: &mut [f64], factors: &[f64; PIVOTS], panel: &[f64]) {
     }
 }
 
-/// Inverts the first `count` rows and columns; false if a pivot is not positive.
+/// Inverts the leading `count` x `count` block in place. Returns false if a pivot is not positive.
 #[inline(always)]
 fn invert_corner(corner: &mut [[f64; PIVOTS]; PIVOTS], count: usize) -> bool {
     for k in 0..count {
@@ -248,7 +255,7 @@ mod tests {
         (0..size * size).map(element).collect()
     }
 
-    /// Covariance of random rows whose features differ in size by 1 to 1,000.
+    /// Returns the covariance of random rows whose feature scales range from 1 to 1,000.
     fn covariance(size: usize, seed: u64) -> Vec<f64> {
         let mut rng = stream(seed, "closed-test", &[]);
         let rows: Vec<f64> =
@@ -270,12 +277,12 @@ mod tests {
         assert_eq!(inverse(&[1.0, 2.0, 2.0, 1.0], 2), None);
     }
 
-    /// M S M = T, of the matrices with their ridges.
+    /// Checks M S M = T for the matrices with their ridges.
     #[test]
-    fn the_mean_takes_one_covariance_to_the_other() {
+    fn geometric_mean_maps_one_covariance_to_the_other() {
         for size in [1, 5, 20] {
             let (within, total) = (covariance(size, 1), covariance(size, 2));
-            let found = metric(within.clone(), total.clone(), size).expect("there is one");
+            let found = metric(within.clone(), total.clone(), size).expect("the geometric mean exists");
             let ridged = |mut matrix: Vec<f64>| {
                 let mean = matrix.iter().step_by(size + 1).sum::<f64>() / size as f64;
                 matrix.iter_mut().step_by(size + 1).for_each(|value| *value += RIDGE * mean);

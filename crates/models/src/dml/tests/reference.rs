@@ -1,8 +1,8 @@
-//! Steps on pairs against a plain loop and against finite differences.
+//! Tests of the pair updates against a scalar loop and finite differences.
 
 use super::*;
 
-/// The scaled differences of the pairs of block 0 in the order of epoch 0.
+/// Returns the scaled differences of the pairs of block 0, in the order of epoch 0.
 pub(super) fn differences(model: &Serial<Dml>) -> Vec<(Vec<f32>, bool)> {
     let block = &model.blocks()[0];
     let unit = Unit { seed: 4, ..Unit::alone(block) };
@@ -19,19 +19,19 @@ pub(super) fn differences(model: &Serial<Dml>) -> Vec<(Vec<f32>, bool)> {
     order.iter().map(one).collect()
 }
 
-/// One epoch of the module's text, one number at a time. `map[j]` is column j of L.
+/// Runs one epoch of the documented algorithm in scalar arithmetic. `map[j]` is column j of L.
 fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Config) {
     let (features, rank) = (map.len(), map[0].len());
     let [rate, lambda, margin, prior] =
         [config.rate, config.lambda, config.margin, config.prior].map(|value| value as f32);
     for batch in pairs.chunks(config.batch) {
-        let mut images = Vec::new();
+        let mut embeddings = Vec::new();
         for (difference, similar) in batch {
-            let mut image = vec![0.0f32; rank];
+            let mut embedding = vec![0.0f32; rank];
             for (value, column) in difference.iter().zip(&*map).filter(|(value, _)| **value != 0.0) {
-                image.iter_mut().zip(column).for_each(|(z, l)| *z = value.mul_add(*l, *z));
+                embedding.iter_mut().zip(column).for_each(|(z, l)| *z = value.mul_add(*l, *z));
             }
-            let distance = fold_squares(&image);
+            let distance = fold_squares(&embedding);
             let weight = if *similar {
                 1.0
             } else if distance < margin {
@@ -39,16 +39,16 @@ fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Confi
             } else {
                 0.0
             };
-            images.push((image, weight));
+            embeddings.push((embedding, weight));
         }
         let size = batch.len() as f32;
         if prior == 0.0 {
             let step = -rate * features as f32 * 2.0 / size;
-            for ((image, weight), (difference, _)) in images.iter().zip(batch) {
+            for ((embedding, weight), (difference, _)) in embeddings.iter().zip(batch) {
                 for (value, column) in difference.iter().zip(&mut *map) {
                     let by = step * weight * value;
                     if by != 0.0 {
-                        column.iter_mut().zip(image).for_each(|(l, z)| *l = by.mul_add(*z, *l));
+                        column.iter_mut().zip(embedding).for_each(|(l, z)| *l = by.mul_add(*z, *l));
                     }
                 }
             }
@@ -56,7 +56,10 @@ fn scalar_epoch(map: &mut [Vec<f32>], pairs: &[(Vec<f32>, bool)], config: &Confi
         }
         let (pull, push) = (prior / (1.0 + prior), 2.0 * features as f32 / (size * (1.0 + prior)));
         let mut gram = vec![vec![0.0f32; rank]; rank];
-        let rows = images.iter().map(|(image, weight)| (image, weight * push)).filter(|row| row.1 != 0.0);
+        let rows = embeddings
+            .iter()
+            .map(|(embedding, weight)| (embedding, weight * push))
+            .filter(|row| row.1 != 0.0);
         for (row, weight) in rows.chain(map.iter().map(|column| (column, pull))) {
             for (i, sums) in gram.iter_mut().enumerate() {
                 sums.iter_mut()
@@ -89,7 +92,7 @@ fn fold_squares(values: &[f32]) -> f32 {
 }
 
 #[test]
-fn one_lane_is_the_plain_loop_and_all_levels_agree() {
+fn one_lane_matches_a_scalar_loop_at_every_instruction_level() {
     for (features, rank, prior) in [(5, 0, 1.5), (12, 0, 0.3), (19, 0, 1.0), (12, 5, 0.0), (9, 0, 0.0)] {
         let config = Config { rank, prior, ..SQUARE };
         let mut model = start(&config, synthetic(60, features, 1, 8), 1);
@@ -111,14 +114,14 @@ fn one_lane_is_the_plain_loop_and_all_levels_agree() {
     }
 }
 
-/// J of the module's text in f64; `map` is L row after row, (rank, features).
+/// Returns the objective J in double precision. `map` is L in row-major order, (rank, features).
 fn objective(map: &[f64], pairs: &[(Vec<f32>, bool)], config: &Config, features: usize) -> f64 {
     let mut sum = 0.0;
     for (difference, similar) in pairs {
-        let image = map
+        let embedding = map
             .chunks(features)
             .map(|row| -> f64 { row.iter().zip(difference).map(|(l, v)| l * f64::from(*v)).sum() });
-        let distance: f64 = image.map(|z| z * z).sum();
+        let distance: f64 = embedding.map(|z| z * z).sum();
         sum += if *similar { distance } else { config.lambda * (config.margin - distance).max(0.0) };
     }
     let mut objective = sum / pairs.len() as f64;
@@ -136,14 +139,14 @@ fn objective(map: &[f64], pairs: &[(Vec<f32>, bool)], config: &Config, features:
     objective
 }
 
-/// A step of one batch with all pairs follows the numerical gradient: times LᵀL with the prior.
+/// A full-batch step follows the numerical gradient, multiplied by LᵀL if the prior is enabled.
 #[test]
-fn the_step_is_the_gradient() {
+fn step_matches_the_numerical_gradient() {
     for prior in [0.0, 1.5] {
         let (features, rate) = (4, 1e-3);
         let config = Config { prior, rate, batch: 10_000, ..SQUARE };
         let mut model = start(&config, synthetic(40, features, 1, 3), 1);
-        model.epoch().unwrap(); // away from the identity
+        model.epoch().unwrap(); // Move away from the identity.
         let config = Config { rate: 0.1, ..config };
         model.algorithm.config = config.clone();
         (0..3).for_each(|_| model.epoch().unwrap());

@@ -1,4 +1,4 @@
-//! Are there pairs to learn from?
+//! Checks that the data provides training pairs.
 
 use super::{Dml, Rows, Source};
 use dunlin::algorithm::LaneBlocks;
@@ -10,32 +10,34 @@ use std::ops::ControlFlow;
 const MAX_UNPAIRED: f64 = 0.05;
 
 impl Dml {
-    /// Both kinds of pairs must be there: similar ones alone shrink L to nothing, dissimilar ones alone are content
-    /// with any large L, and neither says what tells rows apart.
+    /// Checks that there are both similar and dissimilar pairs. Similar pairs alone shrink L to zero, and
+    /// dissimilar pairs alone are satisfied by any large L.
     ///
     /// # Errors
-    /// [`Error::Data`] with the kind that is missing, and what to do.
-    pub(super) fn find_pairs(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<()> {
+    /// Returns [`Error::Data`] if a kind of pair is missing or too many rows cannot be paired, and
+    /// [`Error::Usage`] if explicit pairs were requested but not read.
+    pub(super) fn check_pairs(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<()> {
         let listed = self.config.pairs_file.is_some() || self.config.source == Source::Adjacent;
         let [mut similar, mut dissimilar] = [false; 2];
         let mut seen = vec![false; self.shape.classes.len()];
-        let (mut count, mut alone, mut wrong) = (0, 0, Ok(()));
-        let mut take = |block: &Block| {
+        let (mut count, mut alone, mut result) = (0, 0, Ok(()));
+        let mut visit = |block: &Block| {
             count += 1;
             alone += usize::from(block.rows() == 1);
-            if wrong.is_err() || (similar && dissimilar && !self.trains_on_pairs()) {
+            if result.is_err() || (similar && dissimilar && !self.trains_on_pairs()) {
                 return ControlFlow::Break(());
             }
             if similar && dissimilar {
                 return ControlFlow::Continue(());
             }
             let Some(rows) = Rows::of(block) else {
-                wrong = Err(Error::Data("dml: a block has no labelled rows".into()));
+                result = Err(Error::Data("dml: a block has no labeled rows".into()));
                 return ControlFlow::Break(());
             };
             if listed && !matches!(block.contents, Contents::Pairs(_)) {
-                let text = "dml: pairs_file or source=adjacent, and data read without; read them with the options of Model::reading";
-                wrong = Err(Error::Usage(text.into()));
+                let text = "dml: pairs_file or source=adjacent is set, but the data was read without pairs; read \
+                 it with the options from Model::reading";
+                result = Err(Error::Usage(text.into()));
                 return ControlFlow::Break(());
             }
             if !self.trains_on_pairs() {
@@ -53,9 +55,9 @@ impl Dml {
             ControlFlow::Continue(())
         };
         for lane in 0..lanes {
-            blocks(lane, &mut take)?;
+            blocks(lane, &mut visit)?;
         }
-        wrong?;
+        result?;
         let kind = match (similar, dissimilar) {
             (true, true)
                 if self.trains_on_pairs() && alone as f64 > MAX_UNPAIRED * self.shape.rows as f64 =>
@@ -71,33 +73,35 @@ impl Dml {
             (false, true) => "similar pair",
             (true, false) => "dissimilar pair",
         };
-        Err(self.lacking(kind, count))
+        Err(self.missing_pairs_error(kind, count))
     }
 
-    /// Why there is no pair of a kind to train on, and what to do.
-    fn lacking(&self, kind: &str, blocks: usize) -> Error {
-        let aside = match self.config.held_out {
-            share if share > 0.0 && self.trains_on_pairs() => {
-                format!(" beside those held out ({share} of all)")
+    /// Returns the error for a missing `kind` of pair, with advice that fits the pair source.
+    fn missing_pairs_error(&self, kind: &str, blocks: usize) -> Error {
+        let held_out_note = match self.config.held_out {
+            fraction if fraction > 0.0 && self.trains_on_pairs() => {
+                format!(" after excluding those held out ({fraction} of all pairs)")
             }
             _ => String::new(),
         };
-        let why = match (&self.config.pairs_file, self.config.source) {
+        let advice = match (&self.config.pairs_file, self.config.source) {
             (Some(file), _) => format!(
-                "{}: it must list both, similar (row row 1) and dissimilar (row row -1) ones",
+                "{} must list both similar pairs (row row 1) and dissimilar pairs (row row -1)",
                 file.display()
             ),
             (None, Source::Adjacent) => {
-                "source=adjacent: some rows 2r and 2r + 1 must have equal labels, and some different ones"
+                "source=adjacent: rows 2r and 2r + 1 must have equal labels for some r and different \
+                 labels for others"
                     .into()
             }
             (None, Source::Labels) if !self.trains_on_pairs() => {
-                "the labels must name two classes or more, and one of them twice".into()
+                "the data needs at least two classes, one of them with at least two rows".into()
             }
             (None, Source::Labels) => format!(
-                "pairs are drawn by label within each of {blocks} blocks; give more rows or a larger pairs, fewer --blocks or --lanes, solver=nca, or list them with pairs_file"
+                "pairs are sampled by label within each of {blocks} blocks; add rows, increase pairs, \
+                 use fewer --blocks or --lanes, use solver=nca, or list pairs with pairs_file"
             ),
         };
-        Error::Data(format!("dml: no {kind} to train on{aside}; {why}"))
+        Error::Data(format!("dml: no {kind} to train on{held_out_note}; {advice}"))
     }
 }
