@@ -1,32 +1,36 @@
-//! k-means: centres that minimise the mean squared distance of rows to their nearest centre.
+//! k-means: finds centers that minimize the mean squared distance from each row to its nearest center.
 //!
 //! ```text
 //! F(C) = 1/n Σ_i min_k ‖x_i − c_k‖²
 //! ```
 //!
-//! A row of weight v counts like v rows, in means, sizes, draws and in n.
+//! A row of weight v counts as v rows in means, cluster sizes, sampling and n. Labels are ignored.
 //!
-//! `batch` = 0: Lloyd's algorithm, exact. Rows that cannot have another nearest centre than before are left alone
-//! (`kmeans/bounds.rs`), which changes no bit. During a clock every lane assigns its rows to their nearest centres, and adds them to
-//! totals in double precision, or carries over those that have changed their cluster; `end_clock` sees the sums of all lanes and
-//! divides. `batch` > 0: web-scale k-means (Sculley 2010): a clock is a mini-batch, and a centre is the running mean of all rows
-//! that it was ever given, c ← c + (Σ x − m c) / N for m rows of a batch; its start counts as one row. Labels are not looked at.
+//! `batch` = 0 selects Lloyd's algorithm. During a clock, every lane assigns its rows to their nearest
+//! centers and adds them to double-precision totals, or moves only the rows that changed cluster. `end_clock`
+//! divides the totals of all lanes. Rows whose nearest center cannot have changed are skipped
+//! (`kmeans/bounds.rs`), with bitwise identical results.
 //!
-//! The start is greedy k-means++ (Arthur and Vassilvitskii 2007) or random rows (`kmeans/start.rs`). A cluster that loses all its
-//! rows (exact only) takes no more; in the next clock every lane names its row that is farthest from its centre, and
-//! in the clock after that the farthest of these become the empty clusters, one row each.
+//! `batch` > 0 selects mini-batch k-means (Sculley 2010), with one mini-batch per clock. A center is the
+//! running mean of all rows ever assigned to it, c ← c + (Σ x − m c) / N for m rows of a batch. The initial
+//! center counts as one row.
 //!
-//! Reading order: this file (the model), `kmeans/kernel.rs` and `kmeans/centres.rs` (the nearest centres in single
-//! precision), `kmeans/exact.rs` (what that cannot tell, so that data may lie anywhere), `kmeans/bounds.rs`, `kmeans/start.rs`.
+//! Centers are initialized by greedy k-means++ (Arthur and Vassilvitskii 2007) or from random rows
+//! (`kmeans/init.rs`). With Lloyd's algorithm, a cluster that becomes empty is excluded from assignment. In
+//! the next clock every lane proposes its row that is farthest from its center, and in the clock after that
+//! the farthest proposals seed the empty clusters, one row each.
+//!
+//! `kmeans/kernel.rs` and `kmeans/centers.rs` find the nearest centers in single precision. `kmeans/exact.rs`
+//! resolves near ties in double precision, so the data need not be centered.
 
 mod bounds;
-mod centres;
+mod centers;
 mod details;
 mod exact;
 mod greedy;
+mod init;
 mod kernel;
 mod settings;
-mod start;
 #[cfg(test)]
 mod tests;
 
@@ -34,7 +38,7 @@ use crate::factors::{check_rows, without_zeros};
 use crate::linear::per_row;
 use crate::seen::Seen;
 use bounds::{Bounds, Drifts};
-use centres::Centres;
+use centers::Centers;
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, LaneBlocks, Measured, Plan, TrainingContext};
 use dunlin::data::{Kind, Names, Rows};
@@ -42,7 +46,7 @@ use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use exact::distances;
-use kernel::{Nearest, add_up, carry, nearest, nearest_of};
+use kernel::{Nearest, accumulate, move_rows, nearest, nearest_of};
 use serde::{Deserialize, Serialize};
 use settings::Options;
 pub use settings::{Config, Start};
@@ -51,44 +55,47 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Kmeans, Options>();
 
-/// Number of the table of centres: (features, clusters).
+/// The index of the table of centers, (features, clusters).
 pub const CENTRES: usize = 0;
-/// Number of the table of sizes: (1, clusters); rows a cluster has, or has ever been given.
+/// The index of the table of cluster sizes, (1, clusters). With mini-batches, a size counts all rows ever
+/// assigned.
 pub const SIZES: usize = 1;
-/// Sums of rows, then their count: (clusters, features + 1). They stay for the next clock where that has few rows to carry over.
+/// The row sum and row count of each cluster, (clusters, features + 1). They are kept for the next clock if
+/// few rows changed cluster.
 const TOTALS: usize = 2;
-/// A lane's proposals: (lanes, weight and row of each trial); weight 0 for none.
+/// Each lane's proposals, as a priority and a row index per trial. A priority of 0 means no proposal.
 const PROPOSALS: usize = 3;
-/// Rows that become clusters in this clock: (1, clusters), row + 1, or 0.
+/// The rows that seed empty clusters in this clock, (1, clusters): the row index + 1, or 0 for none.
 const RESEEDS: usize = 4;
-/// [`ROUND`], [`CHOSEN`] and later [`SINCE`], [`MOVED`].
+/// Scalar state, indexed by [`ROUND`], [`CHOSEN`] or [`TOTALS_AGE`], [`MOVED`] and [`SETTLED`].
 const STATE: usize = 5;
 /// With several trials: the candidates for the next center, (features, trials).
 const CANDIDATES: usize = 6;
 /// With several trials: statistics of the candidates, (3, trials); see `kmeans/greedy.rs`.
 const TRIALS: usize = 7;
 
-/// Rounds of `begin` that are over.
+/// The number of completed rounds of `begin`.
 const ROUND: usize = 0;
-/// During the start: the row that was drawn last.
+/// During initialization: the most recently sampled row.
 const CHOSEN: usize = 1;
-/// Later, in its place: clocks for which the totals have stood; 0 if the next one begins them anew.
-const SINCE: usize = 1;
-/// Share of rows that changed their cluster in the last clock.
+/// After initialization, in the same slot: the age of the totals in clocks, or 0 if the next clock recomputes
+/// them.
+const TOTALS_AGE: usize = 1;
+/// The fraction of rows that changed cluster in the last clock.
 const MOVED: usize = 2;
 /// With a tolerance: 1 if the centers moved by at most that in the last clock.
 const SETTLED: usize = 3;
 
-/// Totals are begun anew after a clock in which more than this share of the rows has moved, and after so many clocks: rounding has then
-/// gathered from no more than a few times as many sums as there are rows.
-const MANY: f64 = 0.125;
-const LONGEST: f64 = 16.0;
+/// Totals are recomputed after a clock in which more than this fraction of the rows moved, and after this
+/// many clocks. Their rounding error thus comes from at most a few additions per row.
+const MAX_MOVED_FRACTION: f64 = 0.125;
+const MAX_TOTALS_AGE: f64 = 16.0;
 
-/// Lanes that can propose.
-const MOST_LANES: usize = 4096;
-/// Elements of the centres that are refused: 1 GiB, and 2 GiB of totals.
-const MOST_ELEMENTS: usize = 1 << 28;
-/// k-means.
+/// The maximum number of lanes that can make proposals.
+const MAX_LANES: usize = 4096;
+/// The maximum number of elements in the centers, which take 1 GiB, plus 2 GiB for the totals.
+const MAX_ELEMENTS: usize = 1 << 28;
+/// The k-means model.
 #[derive(Debug)]
 pub struct Kmeans {
     config: Config,
@@ -99,85 +106,93 @@ pub struct Kmeans {
     features: usize,
     isa: Isa,
     is_weighted: bool,
-    /// Where rows have weights: those that were drawn by them to start from.
+    /// For weighted rows: the initial rows, sampled in proportion to their weights.
     drawn: OnceLock<Vec<usize>>,
     drifts: Mutex<Drifts>,
 }
 
-/// What is kept for a block's rows.
+/// The per-row state of a block.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Assigned {
     /// ‖x‖² of every row.
     squares: Vec<f64>,
-    /// Its cluster; K before the first pass.
+    /// The cluster of every row; K before the first pass.
     clusters: Vec<u32>,
-    /// During the start: squared distance from the nearest centre so far.
-    gaps: Vec<f64>,
-    /// Made again after a checkpoint, and where a lane moves to.
+    /// During initialization: the squared distance from the nearest center chosen so far.
+    min_distances: Vec<f64>,
+    /// Rebuilt after restoring a checkpoint or migrating the lane.
     #[serde(skip)]
     bounds: Bounds,
-    /// What an evaluation has found: the step after it need not look again.
+    /// The nearest centers from the last evaluation, which the next step reuses.
     #[serde(skip)]
     seen: Seen<Vec<Nearest>>,
 }
 
 impl Kmeans {
-    /// Of local state a square, a cluster and, during the start, a gap for every row; later two bounds, and what an evaluation has
-    /// found.
+    /// Returns the plan. The local state per row is a squared norm, a cluster and, during initialization, a
+    /// distance. Later it includes two bounds and the cached evaluation.
     fn plan(&self, lanes: usize) -> Plan {
         let (clusters, features) = (self.config.clusters, self.features);
-        let whole =
+        let shared_table =
             |name: &str, rows, width| TableSpec::new(name, rows, width).axis(Axis::Whole).element(Type::F64);
         // Checkpoints of runs with one trial have a row for every possible lane.
-        let proposers = if self.trials > 1 { lanes } else { MOST_LANES };
+        let proposers = if self.trials > 1 { lanes } else { MAX_LANES };
         let mut tables = vec![
             TableSpec::new("centres", features, clusters),
-            whole("sizes", 1, clusters),
-            whole("totals", clusters, features + 1).axis(Axis::Output).working(),
-            whole("proposals", proposers, 2 * self.trials).working(),
-            whole("reseeds", 1, clusters).working(),
-            whole("kmeans_state", 1, if self.tolerance > 0.0 { 4 } else { 3 }).working(),
+            shared_table("sizes", 1, clusters),
+            shared_table("totals", clusters, features + 1).axis(Axis::Output).working(),
+            shared_table("proposals", proposers, 2 * self.trials).working(),
+            shared_table("reseeds", 1, clusters).working(),
+            shared_table("kmeans_state", 1, if self.tolerance > 0.0 { 4 } else { 3 }).working(),
         ];
         if self.trials > 1 {
             tables.push(TableSpec::new("candidates", features, self.trials).working());
-            tables.push(whole("trials", 3, self.trials).working());
+            tables.push(shared_table("trials", 3, self.trials).working());
         }
-        Plan { rounds: start::rounds(self), local_bytes: 44.0 * self.rows as f64, ..Plan::new(tables) }
+        Plan { rounds: init::rounds(self), local_bytes: 44.0 * self.rows as f64, ..Plan::new(tables) }
     }
 
-    /// How far centres have moved while this model was here.
+    /// Returns how far the centers have moved since this model instance was created.
     fn drifts(&self) -> MutexGuard<'_, Drifts> {
         self.drifts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn too_large(&self, block: &Block) -> Error {
-        Error::Diverged(format!("kmeans: distances of block {} are no finite numbers", block.id))
+    fn overflow_error(&self, block: &Block) -> Error {
+        Error::Diverged(format!("kmeans: the distances in block {} are not finite", block.id))
     }
 
-    /// The centres, ready to be compared with rows.
-    fn ready(params: &Params) -> Centres<'_> {
-        Centres::new(params.table(CENTRES), params.table::<f64>(SIZES).row(0))
+    /// Returns the centers, prepared for the nearest-center search.
+    fn prepare_centers(params: &Params) -> Centers<'_> {
+        Centers::new(params.table(CENTRES), params.table::<f64>(SIZES).row(0))
     }
 
-    /// Column `cluster` of the table of centres.
-    fn centre(params: &Params, cluster: usize) -> Vec<f32> {
+    /// Returns the center of `cluster`.
+    fn center(params: &Params, cluster: usize) -> Vec<f32> {
         let table = params.table::<f32>(CENTRES);
         (0..table.rows()).map(|feature| table.row(feature)[cluster]).collect()
     }
 
-    /// Names the block's row that is farthest from its centre, if it is the farthest of the lane's so far; `far` has the
-    /// squared distances.
-    fn name_farthest(&self, unit: &Unit, rows: Rows, params: &mut Params, local: &Assigned, far: &[f64]) {
-        let row = (0..far.len()).reduce(|best, row| if far[row] > far[best] { row } else { best });
+    /// Proposes the block's row that is farthest from its center, if it is the lane's farthest so far. `row_distances`
+    /// holds the squared distances.
+    fn propose_farthest(
+        &self,
+        unit: &Unit,
+        rows: Rows,
+        params: &mut Params,
+        local: &Assigned,
+        row_distances: &[f64],
+    ) {
+        let row = (0..row_distances.len())
+            .reduce(|best, row| if row_distances[row] > row_distances[best] { row } else { best });
         let Some(row) = row else { return };
-        let centre = Kmeans::centre(params, local.clusters[row] as usize);
-        distances(rows, row..row + 1, &centre, |_, distance| {
+        let center = Kmeans::center(params, local.clusters[row] as usize);
+        distances(rows, row..row + 1, &center, |_, distance| {
             propose(params, unit.lane, 0, distance, unit.block.first_row + row);
         });
     }
 
-    /// Exact: every cluster's centre becomes the mean of its rows. Gives how many rows clusters have by the totals.
-    fn divide(&self, params: &mut Params) -> Vec<f64> {
+    /// Updates the centers and sizes from the totals, and returns each cluster's row count in the totals.
+    fn update_centers(&self, params: &mut Params) -> Vec<f64> {
         let clusters = self.config.clusters;
         let is_batch = self.config.batch > 0;
         let totals = params.table::<f64>(TOTALS);
@@ -187,29 +202,30 @@ impl Kmeans {
             *size = if is_batch { *size + count } else { *count };
         }
         let sizes = sizes.row(0).to_vec();
-        // The two tables have different elements, so the new centres pass through a row.
-        let (mut new, mut ways) = (vec![0.0f32; clusters], vec![0.0; clusters]);
+        // The two tables have different element types and cannot be borrowed together, so the new centers go
+        // through a buffer.
+        let (mut new, mut squared_shifts) = (vec![0.0f32; clusters], vec![0.0; clusters]);
         for feature in 0..self.features {
-            let (totals, centres) = (params.table::<f64>(TOTALS), params.table::<f32>(CENTRES));
-            new.copy_from_slice(centres.row(feature));
-            for (k, centre) in new.iter_mut().enumerate().filter(|(k, _)| counts[*k] > 0.0) {
-                let (old, total) = (f64::from(*centre), totals.row(k)[feature]);
+            let (totals, centers) = (params.table::<f64>(TOTALS), params.table::<f32>(CENTRES));
+            new.copy_from_slice(centers.row(feature));
+            for (k, center) in new.iter_mut().enumerate().filter(|(k, _)| counts[*k] > 0.0) {
+                let (old, total) = (f64::from(*center), totals.row(k)[feature]);
                 let mean =
                     if is_batch { old + (total - counts[k] * old) / sizes[k] } else { total / counts[k] };
-                *centre = mean as f32;
-                ways[k] += (f64::from(*centre) - old).powi(2);
+                *center = mean as f32;
+                squared_shifts[k] += (f64::from(*center) - old).powi(2);
             }
             params.table_mut::<f32>(CENTRES).row_mut(feature).copy_from_slice(&new);
         }
-        self.drifts().add(&ways);
+        self.drifts().add(&squared_shifts);
         if self.tolerance > 0.0 {
-            let is_settled = ways.iter().sum::<f64>() <= self.tolerance && !counts.contains(&0.0);
+            let is_settled = squared_shifts.iter().sum::<f64>() <= self.tolerance && !counts.contains(&0.0);
             params.table_mut::<f64>(STATE).row_mut(0)[SETTLED] = f64::from(is_settled);
         }
         counts
     }
 
-    /// Gives empty clusters the farthest rows that were named; returns how many.
+    /// Assigns the farthest proposed rows to the empty clusters, and returns how many were assigned.
     fn reseed(&self, params: &mut Params) -> usize {
         let sizes = params.table::<f64>(SIZES).row(0);
         let empty: Vec<usize> = (0..sizes.len()).filter(|k| sizes[*k] == 0.0).collect();
@@ -218,16 +234,16 @@ impl Kmeans {
         if reseeds.row(0).iter().any(|row| *row != 0.0) {
             reseeds.row_mut(0).fill(0.0);
         }
-        let mut given = 0;
+        let mut reseeded = 0;
         for (cluster, (_, row)) in empty.iter().zip(rows) {
             reseeds.row_mut(0)[*cluster] = row as f64 + 1.0;
-            given += 1;
+            reseeded += 1;
         }
-        given
+        reseeded
     }
 }
 
-/// Notes a proposal of `lane`, if it is the weightiest of its own so far.
+/// Records a proposal of `lane` if its weight is the lane's highest so far.
 fn propose(params: &mut Params, lane: usize, trial: usize, weight: f64, row: usize) {
     let mut table = params.table_mut::<f64>(PROPOSALS);
     if weight > table.row(lane)[2 * trial] {
@@ -235,7 +251,7 @@ fn propose(params: &mut Params, lane: usize, trial: usize, weight: f64, row: usi
     }
 }
 
-/// All lanes' proposals, the weightiest first, the lower row of equals; none is left.
+/// Removes and returns the proposals of all lanes, by descending weight and then by ascending row.
 fn take_proposals(params: &mut Params, trial: usize) -> Vec<(f64, usize)> {
     let mut table = params.table_mut::<f64>(PROPOSALS);
     let mut all = Vec::new();
@@ -256,14 +272,17 @@ impl Build<Kmeans> for Options {
         let usage = |text: String| Err(Error::Usage(format!("kmeans: {text}")));
         let (clusters, rows, features) = (self.config.clusters, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
-            return usage(format!("data of kind {:?}; needed: rows of features (Labelled)", shape.kind));
+            return usage(format!(
+                "expected rows of features (Labelled), but the data is of kind {:?}",
+                shape.kind
+            ));
         }
         if clusters == 0 || clusters > rows {
             return usage(format!("clusters = {clusters}; allowed: 1 to the number of rows, {rows}"));
         }
-        if clusters.saturating_mul(features) > MOST_ELEMENTS {
+        if clusters.saturating_mul(features) > MAX_ELEMENTS {
             return usage(format!(
-                "{clusters} clusters of {features} features are too much; give fewer clusters"
+                "{clusters} clusters of {features} features need too much memory; use fewer clusters"
             ));
         }
         if let Err(text) = self.check(features) {
@@ -301,18 +320,19 @@ impl Algorithm for Kmeans {
         without_zeros(block);
     }
 
-    /// Exact: one. Otherwise as many as there are mini-batches in the rows.
+    /// Returns the number of clocks per epoch: 1 for Lloyd's algorithm, and otherwise the number of
+    /// mini-batches.
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
         if self.is_weighted {
-            let _ = self.drawn.set(start::draw(self, lanes, seed, blocks)?); // of another look at the same data
+            let _ = self.drawn.set(init::draw(self, lanes, seed, blocks)?); // An earlier survey gave the same rows.
         }
         Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Assigned>) -> Result<Assigned> {
-        if unit.lanes > MOST_LANES {
+        if unit.lanes > MAX_LANES {
             let lanes = unit.lanes;
-            return Err(Error::Usage(format!("kmeans: --lanes {lanes}; at most {MOST_LANES} are allowed")));
+            return Err(Error::Usage(format!("kmeans: --lanes {lanes}; at most {MAX_LANES} are allowed")));
         }
         let mut local = match local {
             Some(local) => local,
@@ -323,37 +343,38 @@ impl Algorithm for Kmeans {
                 Assigned { squares, clusters, ..Assigned::default() }
             }
         };
-        start::round(self, unit, params, &mut local);
+        init::round(self, unit, params, &mut local);
         Ok(local)
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Assigned, sums: &mut Sums) -> Result<()> {
         if self.config.batch == 0 && unit.clock != unit.epoch {
             return Err(Error::Usage(
-                "kmeans: batch = 0 takes all rows in a clock; leave --clocks-per-epoch at 1, or give the rows of \
-                 a mini-batch (batch)"
+                "kmeans: batch = 0 processes all rows in one clock; leave --clocks-per-epoch at 1, or \
+                 set batch to a mini-batch size"
                     .into(),
             ));
         }
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
-        let centres = Kmeans::ready(params);
+        let centers = Kmeans::prepare_centers(params);
         let has_empty = self.config.batch == 0 && params.table::<f64>(SIZES).row(0).contains(&0.0);
         if has_empty {
-            // It takes the farthest row, so that all distances are wanted; and nothing is known of how far it is from rows.
+            // Reseeding needs every row's distance, and the bounds do not cover the center that will be
+            // reseeded.
             local.bounds.clear();
         }
         let (which, found) = match local.seen.take(params, &[CENTRES, SIZES]) {
             Some(found) => ((0..found.len() as u32).collect(), found),
             None => {
-                let which = local.bounds.doubtful(&local.clusters, &self.drifts());
-                let found = nearest_of(self.isa, rows, &which, &local.squares, &centres);
+                let which = local.bounds.rows_to_check(&local.clusters, &self.drifts());
+                let found = nearest_of(self.isa, rows, &which, &local.squares, &centers);
                 (which, found)
             }
         };
-        let distance = |(row, nearest)| centres.distance(rows, row, local.squares[row], nearest);
-        let far: Vec<f64> = found.iter().enumerate().filter(|_| has_empty).map(distance).collect();
+        let distance = |(row, nearest)| centers.distance(rows, row, local.squares[row], nearest);
+        let row_distances: Vec<f64> = found.iter().enumerate().filter(|_| has_empty).map(distance).collect();
         if found.iter().any(|nearest| !nearest.score.is_finite()) {
-            return Err(self.too_large(unit.block));
+            return Err(self.overflow_error(unit.block));
         }
         let first = unit.block.first_row;
         let reseeds: Vec<(u32, usize)> = params
@@ -365,7 +386,7 @@ impl Algorithm for Kmeans {
             .filter(|(_, row)| *row < rows.count())
             .collect();
         if !has_empty {
-            local.bounds.keep((rows, &local.squares), (&which, &found), &centres, &self.drifts());
+            local.bounds.update((rows, &local.squares), (&which, &found), &centers, &self.drifts());
         }
         let mut new = local.clusters.clone();
         which.iter().zip(&found).for_each(|(row, nearest)| new[*row as usize] = nearest.cluster);
@@ -374,15 +395,15 @@ impl Algorithm for Kmeans {
         let pairs = old.into_iter().zip(&local.clusters).enumerate();
         let changed: Vec<(usize, u32, u32)> =
             pairs.filter(|(_, (old, new))| old != *new).map(|(row, (old, new))| (row, old, *new)).collect();
-        local.gaps = Vec::new();
+        local.min_distances = Vec::new();
         if has_empty {
-            self.name_farthest(unit, rows, params, local, &far);
+            self.propose_farthest(unit, rows, params, local, &row_distances);
         }
-        let is_anew = params.table::<f64>(STATE).row(0)[SINCE] == 0.0;
+        let recomputes = params.table::<f64>(STATE).row(0)[TOTALS_AGE] == 0.0;
         let mut totals = params.table_mut(TOTALS);
-        match is_anew {
-            true => add_up(rows, unit.block.weights(), &local.clusters, self.features, &mut totals),
-            false => carry(rows, &changed, self.features, &mut totals),
+        match recomputes {
+            true => accumulate(rows, unit.block.weights(), &local.clusters, self.features, &mut totals),
+            false => move_rows(rows, &changed, self.features, &mut totals),
         }
         sums.add("rows", rows.count() as f64);
         sums.add("moved", changed.len() as f64);
@@ -392,23 +413,24 @@ impl Algorithm for Kmeans {
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let rows = sums.get("rows");
         if rows == 0.0 {
-            return start::end_of_round(self, params);
+            return init::end_of_round(self, params);
         }
-        let counts = self.divide(params);
-        let given = if self.config.batch == 0 { self.reseed(params) } else { 0 };
-        let moved = (sums.get("moved") + given as f64) / rows;
-        let since = params.table::<f64>(STATE).row(0)[SINCE] + 1.0;
-        // Sums of weights would leave a rest of a cluster that has lost its rows.
-        let can_stay = self.config.batch == 0 && !self.is_weighted && !counts.contains(&0.0);
-        let stays = can_stay && moved <= MANY && since < LONGEST;
-        if !stays {
+        let counts = self.update_centers(params);
+        let reseeded = if self.config.batch == 0 { self.reseed(params) } else { 0 };
+        let moved = (sums.get("moved") + reseeded as f64) / rows;
+        let age = params.table::<f64>(STATE).row(0)[TOTALS_AGE] + 1.0;
+        // Subtracting sample weights would leave a rounding residue in a cluster that has lost all its rows.
+        let can_keep = self.config.batch == 0 && !self.is_weighted && !counts.contains(&0.0);
+        let keeps_totals = can_keep && moved <= MAX_MOVED_FRACTION && age < MAX_TOTALS_AGE;
+        if !keeps_totals {
             let mut totals = params.table_mut::<f64>(TOTALS);
-            for k in (0..counts.len()).filter(|k| counts[*k] > 0.0 || since > 1.0) {
+            for k in (0..counts.len()).filter(|k| counts[*k] > 0.0 || age > 1.0) {
                 totals.row_mut(k).fill(0.0);
             }
         }
         let mut state = params.table_mut::<f64>(STATE);
-        (state.row_mut(0)[MOVED], state.row_mut(0)[SINCE]) = (moved, if stays { since } else { 0.0 });
+        (state.row_mut(0)[MOVED], state.row_mut(0)[TOTALS_AGE]) =
+            (moved, if keeps_totals { age } else { 0.0 });
         Ok(())
     }
 
@@ -416,12 +438,12 @@ impl Algorithm for Kmeans {
         let Some(rows) = Rows::of(unit.block) else { return };
         let own = if local.is_none() { rows.squares() } else { Vec::new() };
         let squares = local.map_or(&own[..], |local| &local.squares);
-        let centres = Kmeans::ready(params);
-        let found = nearest(self.isa, rows, squares, &centres);
+        let centers = Kmeans::prepare_centers(params);
+        let found = nearest(self.isa, rows, squares, &centers);
         let distances = found
             .iter()
             .enumerate()
-            .map(|(row, near)| unit.block.weight(row) * centres.distance(rows, row, squares[row], near));
+            .map(|(row, near)| unit.block.weight(row) * centers.distance(rows, row, squares[row], near));
         sums.add("distance", distances.sum());
         sums.add("rows", (0..found.len()).map(|row| unit.block.weight(row)).sum());
         if let Some(local) = local {
@@ -440,16 +462,17 @@ impl Algorithm for Kmeans {
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         let Some(rows) = Rows::of(block) else {
-            return Err(Error::Data(format!("kmeans: block {} holds no labelled rows", block.id)));
+            return Err(Error::Data(format!("kmeans: block {} contains no feature rows", block.id)));
         };
-        let (squares, centres) = (rows.squares(), Kmeans::ready(params));
-        for (row, near) in nearest(self.isa, rows, &squares, &centres).iter().enumerate() {
-            out(row, &[near.cluster as f32, centres.distance(rows, row, squares[row], near) as f32]);
+        let (squares, centers) = (rows.squares(), Kmeans::prepare_centers(params));
+        for (row, near) in nearest(self.isa, rows, &squares, &centers).iter().enumerate() {
+            out(row, &[near.cluster as f32, centers.distance(rows, row, squares[row], near) as f32]);
         }
         Ok(())
     }
 
-    /// `centres.tsv`: a cluster a line, its size and its centre; unless beyond a million numbers.
+    /// Writes `centres.tsv`, with the size and center of one cluster per line, unless it would exceed a
+    /// million values.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         if self.config.clusters * self.features > 1_000_000 {
             return;
@@ -458,7 +481,7 @@ impl Algorithm for Kmeans {
         (0..self.features).for_each(|feature| text += &format!("\t{}", names.column(feature)));
         for cluster in 0..self.config.clusters {
             text += &format!("\n{cluster}\t{}", params.table::<f64>(SIZES).row(0)[cluster]);
-            for (feature, value) in Kmeans::centre(params, cluster).into_iter().enumerate() {
+            for (feature, value) in Kmeans::center(params, cluster).into_iter().enumerate() {
                 text += &format!("\t{}", names.in_file(feature, value));
             }
         }

@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
@@ -13,12 +13,14 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "batch",
             "at least 0, rows",
-            "rows of a mini-batch over all lanes, made of whole blocks; 0 for exact Lloyd, all rows in a clock",
+            "mini-batch size over all lanes, in whole blocks; 0 runs Lloyd's algorithm on all rows in \
+             each clock",
         ),
         setting(
             "start",
             "plusplus or random",
-            "centres start at rows drawn by squared distance from those before (k-means++), or at random",
+            "initial centers are rows sampled by squared distance from the previous centers \
+             (k-means++), or uniformly",
         ),
         setting(
             "trials",
@@ -38,37 +40,37 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         ),
     ],
     tables: &[
-        table("centres", "features x clusters", "one centre a cluster; shared"),
+        table("centres", "features x clusters", "one center per cluster; shared"),
         table(
             "sizes",
             "1 x clusters",
-            "rows of each cluster; with batch > 0 all rows that it was ever given",
+            "number of rows in each cluster; with batch > 0, all rows ever assigned to it",
         ),
         table(
             "totals",
             "clusters x (features + 1)",
             "sum and count of the rows of each cluster; working memory, not saved",
         ),
-        table("proposals", "lanes x (2 trials)", "rows that each lane proposes; likewise"),
-        table("reseeds", "1 x clusters", "rows that become empty clusters; likewise"),
-        table("kmeans_state", "1 x 3 or 4", "likewise"),
-        table("candidates", "features x trials", "candidates for the next initial center; likewise"),
-        table("trials", "3 x trials", "their row numbers, squared norms and gains; likewise"),
+        table("proposals", "lanes x (2 trials)", "rows that each lane proposes as centers; working memory"),
+        table("reseeds", "1 x clusters", "rows that seed empty clusters; working memory"),
+        table("kmeans_state", "1 x 3 or 4", "solver state; working memory"),
+        table("candidates", "features x trials", "candidates for the next initial center; working memory"),
+        table("trials", "3 x trials", "their row numbers, squared norms and gains; working memory"),
     ],
     metrics: &[
-        metric("train_objective", "mean squared distance of training rows from their nearest centre; falls"),
         metric(
-            "moved",
-            "share of the last clock's rows that changed their cluster, 0 to 1; falls, and batch=0 ends at 0",
+            "train_objective",
+            "mean squared distance of training rows from their nearest center; lower is better",
         ),
-        test_metric("test_objective", "train_objective of test rows; falls"),
+        metric("moved", "fraction of the last clock's rows that changed cluster, 0 to 1; batch=0 stops at 0"),
+        test_metric("test_objective", "train_objective on the test rows; lower is better"),
     ],
-    predicts: "two numbers: the nearest cluster, from 0, and the squared distance from its centre",
+    predicts: "two numbers: the nearest cluster, from 0, and the squared distance from its center",
     predicted: Predicted::Named(&["cluster", "squared_distance"]),
     example: "dunlin train kmeans --train sample:digits --test sample:digits-test --set clusters=10 --epochs 20",
     ..ModelInfo::new(
         "kmeans",
-        "k-means clustering, exact or by mini-batches, with a k-means++ start",
+        "k-means clustering, full-batch or mini-batch, with k-means++ initialization",
         Kind::Labelled,
         &[StrategyKind::AllReduce, StrategyKind::Bsp],
     )

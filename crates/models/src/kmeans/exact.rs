@@ -1,48 +1,49 @@
-//! What single precision cannot tell, in double precision: which of nearly equal centres is the nearest, and how far it
-//! is where nearly all digits cancel. So it is wherever rows lie far from the origin, compared with the distances between
-//! them: coordinates in degrees or metres, times in seconds.
+//! Double-precision fallbacks for near ties between centers, and for distances that suffer from cancellation.
+//!
+//! Both occur when rows are far from the origin compared with the distances between them, as with coordinates
+//! in degrees or meters and times in seconds.
 
-use super::centres::Centres;
+use super::centers::Centers;
 use super::kernel::Nearest;
 use dunlin::data::Rows;
 use dunlin_math::isa;
 use std::ops::Range;
 
-/// Of a squared distance below this share of ‖x‖², single precision has lost too much.
-const CANCELLED: f64 = 1.0 / 32.0;
+/// A squared distance below this fraction of ‖x‖² is too inaccurate in single precision.
+const CANCELLATION_THRESHOLD: f64 = 1.0 / 32.0;
 
-/// What single precision found for a row.
+/// The single-precision search result for a row.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Found {
-    /// The lowest of the centres with the least score.
+    /// The center with the minimum score; ties go to the lowest index.
     pub(super) cluster: u32,
     /// ½‖c‖² − x·c.
     pub(super) score: f32,
-    /// The least score of the others.
+    /// The minimum score of the other centers.
     pub(super) next: f32,
 }
 
-/// Decides between centres where rounding may have made the one that was `found` the least; for the rows `which`, where `squares` are
-/// the ‖x‖² of all rows.
-pub(super) fn settle(
+/// Returns the nearest center of each row in `which`, repeating the search in double precision where rounding
+/// may have decided the result in `found`. `squares` holds ‖x‖² for all rows.
+pub(super) fn resolve_ties(
     rows: Rows,
     which: &[u32],
     squares: &[f64],
-    centres: &Centres,
+    centers: &Centers,
     found: &[Found],
 ) -> Vec<Nearest> {
-    isa::run(Settle { rows, which, squares, centres, found })
+    isa::run(ResolveTies { rows, which, squares, centers, found })
 }
 
-struct Settle<'a> {
+struct ResolveTies<'a> {
     rows: Rows<'a>,
     which: &'a [u32],
     squares: &'a [f64],
-    centres: &'a Centres<'a>,
+    centers: &'a Centers<'a>,
     found: &'a [Found],
 }
 
-impl isa::Kernel for Settle<'_> {
+impl isa::Kernel for ResolveTies<'_> {
     type Out = Vec<Nearest>;
 
     #[inline(always)]
@@ -50,19 +51,19 @@ impl isa::Kernel for Settle<'_> {
         let (mut scores, mut nearest) = (Vec::new(), Vec::with_capacity(self.found.len()));
         for (row, found) in self.which.iter().map(|row| *row as usize).zip(self.found) {
             let Found { cluster, score, next } = *found;
-            let margin = self.centres.margin(self.squares[row] as f32, score, self.rows.stored(row));
+            let margin = self.centers.margin(self.squares[row] as f32, score, self.rows.stored(row));
             if next > score + margin || !score.is_finite() {
                 nearest.push(Nearest { cluster, score: f64::from(score), next });
                 continue;
             }
             scores.clear();
-            scores.extend_from_slice(self.centres.exact_halves());
+            scores.extend_from_slice(self.centers.exact_halves());
             self.rows.each(row, |column, value| {
-                for (score, centre) in scores.iter_mut().zip(self.centres.line(column)) {
-                    *score -= f64::from(value) * f64::from(*centre);
+                for (score, center) in scores.iter_mut().zip(self.centers.line(column)) {
+                    *score -= f64::from(value) * f64::from(*center);
                 }
             });
-            // The one that single precision found may be among the others now.
+            // The single-precision winner may now be one of the other centers.
             let mut best = Nearest { cluster: 0, score: f64::INFINITY, next: score };
             for (cluster, score) in scores.iter().enumerate() {
                 if *score < best.score {
@@ -75,45 +76,46 @@ impl isa::Kernel for Settle<'_> {
     }
 }
 
-impl Centres<'_> {
-    /// ‖x − c‖² of row `row`, where `square` is ‖x‖², and its nearest centre.
+impl Centers<'_> {
+    /// Returns ‖x − c‖² between row `row` and its nearest center. `square` is ‖x‖².
     pub(super) fn distance(&self, rows: Rows, row: usize, square: f64, nearest: &Nearest) -> f64 {
         let distance = square + 2.0 * nearest.score;
-        if distance > CANCELLED * square || !distance.is_finite() {
+        if distance > CANCELLATION_THRESHOLD * square || !distance.is_finite() {
             return distance.max(0.0);
         }
         let cluster = nearest.cluster as usize;
         let mut score = self.exact_halves()[cluster];
         rows.each(row, |column, value| {
-            let centre = self.line(column).get(cluster).copied().unwrap_or(0.0);
-            score -= f64::from(value) * f64::from(centre);
+            let center = self.line(column).get(cluster).copied().unwrap_or(0.0);
+            score -= f64::from(value) * f64::from(center);
         });
         (square + 2.0 * score).max(0.0)
     }
 }
 
-/// ‖x − c‖² of the rows `wanted`, to `each(row, square)`: 0 for rows equal to the centre, and for no others.
-pub(super) fn distances(rows: Rows, wanted: Range<usize>, centre: &[f32], each: impl FnMut(usize, f64)) {
+/// Calls `each(row, ‖x − c‖²)` for the rows in `wanted`. The distance is 0 if and only if the row equals the
+/// center.
+pub(super) fn distances(rows: Rows, wanted: Range<usize>, center: &[f32], each: impl FnMut(usize, f64)) {
     struct Work<'a, F>(Rows<'a>, Range<usize>, &'a [f32], F);
     impl<F: FnMut(usize, f64)> isa::Kernel for Work<'_, F> {
         type Out = ();
         #[inline(always)]
         fn run(self) {
-            let Work(rows, wanted, centre, mut each) = self;
-            let centre: Vec<f64> = centre.iter().map(|c| f64::from(*c)).collect();
+            let Work(rows, wanted, center, mut each) = self;
+            let center: Vec<f64> = center.iter().map(|c| f64::from(*c)).collect();
             match rows {
                 Rows::Dense { width, values, .. } => {
                     for row in wanted {
-                        each(row, dense_distance(&values[row * width..][..width], &centre));
+                        each(row, dense_distance(&values[row * width..][..width], &center));
                     }
                 }
                 Rows::Sparse { offsets, columns, values } => {
-                    let own: f64 = centre.iter().map(|c| c * c).sum();
-                    let filled = centre.iter().filter(|c| **c != 0.0).count();
+                    let own: f64 = center.iter().map(|c| c * c).sum();
+                    let filled = center.iter().filter(|c| **c != 0.0).count();
                     for row in wanted {
                         let range = offsets[row] as usize..offsets[row + 1] as usize;
-                        let (sum, seen, both) = overlap(&columns[range.clone()], &values[range], &centre);
-                        // What the centre has and the row has not.
+                        let (sum, seen, both) = overlap(&columns[range.clone()], &values[range], &center);
+                        // Add the features in which only the center is nonzero.
                         let rest = if both == filled { 0.0 } else { (own - seen).max(f64::EPSILON * own) };
                         each(row, sum + rest);
                     }
@@ -121,34 +123,34 @@ pub(super) fn distances(rows: Rows, wanted: Range<usize>, centre: &[f32], each: 
             }
         }
     }
-    isa::run(Work(rows, wanted, centre, each));
+    isa::run(Work(rows, wanted, center, each));
 }
 
-/// Σ (x − c)² in eight sums.
+/// Returns Σ (x − c)², using eight accumulators.
 #[inline(always)]
-fn dense_distance(row: &[f32], centre: &[f64]) -> f64 {
-    let ((values, values_rest), (centres, rest)) = (row.as_chunks::<8>(), centre.as_chunks::<8>());
+fn dense_distance(row: &[f32], center: &[f64]) -> f64 {
+    let ((values, values_rest), (centers, rest)) = (row.as_chunks::<8>(), center.as_chunks::<8>());
     let mut sums = [0.0; 8];
-    for (values, centres) in values.iter().zip(centres) {
+    for (values, centers) in values.iter().zip(centers) {
         for lane in 0..8 {
-            let gap = f64::from(values[lane]) - centres[lane];
+            let gap = f64::from(values[lane]) - centers[lane];
             sums[lane] += gap * gap;
         }
     }
-    for (lane, (value, centre)) in values_rest.iter().zip(rest).enumerate() {
-        let gap = f64::from(*value) - centre;
+    for (lane, (value, center)) in values_rest.iter().zip(rest).enumerate() {
+        let gap = f64::from(*value) - center;
         sums[lane] += gap * gap;
     }
     sums.iter().sum()
 }
 
-/// Over the entries of a sparse row: Σ (x − c)², Σ c², and in how many the centre is not 0.
+/// Returns Σ (x − c)², Σ c² and the number of nonzero center values, over the entries of a sparse row.
 #[inline(always)]
-fn overlap(columns: &[u32], values: &[f32], centre: &[f64]) -> (f64, f64, usize) {
+fn overlap(columns: &[u32], values: &[f32], center: &[f64]) -> (f64, f64, usize) {
     let (mut sums, mut seen, mut both) = ([0.0; 4], [0.0; 4], 0);
     for (columns, values) in columns.chunks(4).zip(values.chunks(4)) {
         for (lane, (column, value)) in columns.iter().zip(values).enumerate() {
-            let c = centre.get(*column as usize).copied().unwrap_or(0.0);
+            let c = center.get(*column as usize).copied().unwrap_or(0.0);
             let gap = f64::from(*value) - c;
             sums[lane] += gap * gap;
             seen[lane] += c * c;

@@ -1,6 +1,6 @@
 //! The greedy step of k-means++: of several candidate rows, keep the one that lowers the objective most.
 
-use super::centres::rounding;
+use super::centers::rounding;
 use super::{Assigned, CANDIDATES, CENTRES, SIZES, TRIALS};
 use crate::nmf::product::products;
 use dunlin::data::Rows;
@@ -40,7 +40,7 @@ pub(super) fn score(block: &Block, rows: Rows, params: &mut Params, local: &Assi
     let (dots, mut gains) = (products(rows, candidates, squares.len()), vec![0.0; squares.len()]);
     let precision = f64::from(rounding(candidates.rows()));
     for (row, dots) in dots.chunks_exact(candidates.stride()).enumerate().take(rows.count()) {
-        let (gap, own, weight) = (local.gaps[row], local.squares[row], block.weight(row));
+        let (gap, own, weight) = (local.min_distances[row], local.squares[row], block.weight(row));
         for (trial, ((gain, square), dot)) in gains.iter_mut().zip(squares).zip(dots).enumerate() {
             let mut distance = own + square - 2.0 * f64::from(*dot);
             let error = precision * (own + square);
@@ -62,10 +62,10 @@ pub(super) fn choose(params: &mut Params, cluster: usize) {
     let gains = params.table::<f64>(TRIALS).row(GAIN);
     let largest = gains.iter().copied().fold(0.0, f64::max);
     let best = gains.iter().position(|gain| *gain >= (1.0 - TIE) * largest).unwrap_or(0);
-    let [mut centres, mut candidates] = params.tables_mut::<f32, 2>([CENTRES, CANDIDATES]);
+    let [mut centers, mut candidates] = params.tables_mut::<f32, 2>([CENTRES, CANDIDATES]);
     for feature in 0..candidates.rows() {
         if candidates.row(feature).iter().any(|value| *value != 0.0) {
-            centres.row_mut(feature)[cluster] = candidates.row(feature)[best];
+            centers.row_mut(feature)[cluster] = candidates.row(feature)[best];
             candidates.row_mut(feature).fill(0.0);
         }
     }

@@ -1,22 +1,22 @@
-//! Nearest centres: ‖x − c‖² = ‖x‖² + 2 (½‖c‖² − x·c), the least of the brackets over all centres.
+//! The nearest-center search, which minimizes the score ½‖c‖² − x·c, since ‖x − c‖² = ‖x‖² + 2 (½‖c‖² − x·c).
 //!
-//! Centres lie feature by feature, sixteen of them in a vector, so that every product x·c is one chain of fused
-//! multiply-adds over ascending features. A zero in x changes nothing in it, so that dense and sparse rows, and
-//! tiles of any shape, give the same bits. Dense rows are multiplied as blocks of a matrix product: some rows by
-//! up to eight vectors in registers, over a panel of features that stays in the nearest cache.
+//! Centers are stored feature-major, sixteen per vector, so every x·c is one chain of fused multiply-adds
+//! over ascending features. Zeros in x do not affect the chain, so dense and sparse rows and all tile shapes
+//! give bitwise identical results. Dense rows use a blocked matrix product: several rows by up to eight
+//! vectors in registers, over a panel of features that fits in the L1 cache.
 //!
-//! That is in single precision. Where another centre is as near within its rounding, `exact.rs` decides.
+//! The search is in single precision; `exact.rs` resolves ties within its rounding error.
 
-use super::centres::Centres;
-use super::exact::{Found, settle};
+use super::centers::Centers;
+use super::exact::{Found, resolve_ties};
 use dunlin::TableMut;
 use dunlin::data::Rows;
 use dunlin::table::prefetch;
 use dunlin_math::isa::{self, Isa};
 use dunlin_math::simd::{self, Kernel, Simd};
 
-/// Adds every row to the totals of its cluster, and 1 to the count behind them; with weights, each row so many times.
-pub(super) fn add_up(
+/// Adds every row to the sum and count of its cluster, multiplied by its weight if there are weights.
+pub(super) fn accumulate(
     rows: Rows,
     weights: &[f32],
     clusters: &[u32],
@@ -51,8 +51,13 @@ pub(super) fn add_up(
     isa::run(Work(rows, clusters, features, totals));
 }
 
-/// Takes each of the `changed` rows, which count alike, from the totals of one cluster to those of another: (row, from, to).
-pub(super) fn carry(rows: Rows, changed: &[(usize, u32, u32)], features: usize, totals: &mut TableMut<f64>) {
+/// Moves unweighted rows between cluster totals. Each entry of `changed` is (row, old cluster, new cluster).
+pub(super) fn move_rows(
+    rows: Rows,
+    changed: &[(usize, u32, u32)],
+    features: usize,
+    totals: &mut TableMut<f64>,
+) {
     for (row, from, to) in changed {
         for (cluster, sign) in [(from, -1.0), (to, 1.0)] {
             let (totals, count) = totals.row_mut(*cluster as usize).split_at_mut(features);
@@ -66,41 +71,41 @@ pub(super) fn carry(rows: Rows, changed: &[(usize, u32, u32)], features: usize, 
     }
 }
 
-/// The nearest centre of a row.
+/// The nearest center of a row.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Nearest {
-    /// Its number: the lowest of equally near ones.
+    /// The index of the center; ties go to the lowest.
     pub(super) cluster: u32,
-    /// ½‖c‖² − x·c; not finite if numbers are too large.
+    /// ½‖c‖² − x·c; not finite after an overflow.
     pub(super) score: f64,
-    /// The least score of the other centres, in single precision; infinite if there is none.
+    /// The minimum single-precision score of the other centers; infinite if there are none.
     pub(super) next: f32,
 }
 
-/// The nearest centre of every row; `squares` are their ‖x‖².
-pub(super) fn nearest(level: Isa, rows: Rows, squares: &[f64], centres: &Centres) -> Vec<Nearest> {
+/// Returns the nearest center of every row. `squares` holds their ‖x‖².
+pub(super) fn nearest(level: Isa, rows: Rows, squares: &[f64], centers: &Centers) -> Vec<Nearest> {
     let all: Vec<u32> = (0..rows.count() as u32).collect();
-    nearest_of(level, rows, &all, squares, centres)
+    nearest_of(level, rows, &all, squares, centers)
 }
 
-/// The nearest centre of each of the rows `which`; `squares` are the ‖x‖² of all rows.
+/// Returns the nearest center of each row in `which`. `squares` holds ‖x‖² for all rows.
 pub(super) fn nearest_of(
     level: Isa,
     rows: Rows,
     which: &[u32],
     squares: &[f64],
-    centres: &Centres,
+    centers: &Centers,
 ) -> Vec<Nearest> {
     let none = Found { cluster: 0, score: f32::INFINITY, next: f32::INFINITY };
     let mut found = vec![none; which.len()];
-    simd::run(level, Search { rows, which, centres, found: &mut found });
-    settle(rows, which, squares, centres, &found)
+    simd::run(level, Search { rows, which, centers, found: &mut found });
+    resolve_ties(rows, which, squares, centers, &found)
 }
 
 struct Search<'a> {
     rows: Rows<'a>,
     which: &'a [u32],
-    centres: &'a Centres<'a>,
+    centers: &'a Centers<'a>,
     found: &'a mut [Found],
 }
 
@@ -109,18 +114,18 @@ impl Kernel for Search<'_> {
 
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
-        let most = match (S::WIDE, self.rows) {
+        let max_vectors = match (S::WIDE, self.rows) {
             (true, _) => 8,
             (false, Rows::Sparse { .. }) if !S::IS_RARE => 4,
             (false, _) => 1,
         };
-        let vectors = self.centres.halves.len();
-        let tiles = vectors.div_ceil(most);
+        let vectors = self.centers.halves.len();
+        let tiles = vectors.div_ceil(max_vectors);
         for tile in 0..tiles {
             let (first, end) = (vectors * tile / tiles, vectors * (tile + 1) / tiles);
-            let Search { rows, which, centres, .. } = self;
-            let job = Tile { rows, which, centres, first, found: self.found };
-            // The conditions are constants: nothing is compiled for what does not occur.
+            let Search { rows, which, centers, .. } = self;
+            let job = Tile { rows, which, centers, first, found: self.found };
+            // The guards are constants, so unreachable tile sizes are not compiled.
             match end - first {
                 8 if S::WIDE => job.run::<S, 8>(simd),
                 7 if S::WIDE => job.run::<S, 7>(simd),
@@ -135,43 +140,43 @@ impl Kernel for Search<'_> {
     }
 }
 
-/// The rows `which` by some vectors of centres, from vector `first` on.
+/// A tile of the search: the rows `which` against the center vectors that start at `first`.
 struct Tile<'a, 'b> {
     rows: Rows<'a>,
     which: &'a [u32],
-    centres: &'a Centres<'a>,
+    centers: &'a Centers<'a>,
     first: usize,
     found: &'b mut [Found],
 }
 
-/// Rows whose products wait in memory between two panels.
+/// The number of rows whose partial products are buffered between panels.
 const ROWS: usize = 96;
-/// Bytes of a panel of centres.
-const PANEL: usize = 20 << 10;
+/// The size of a panel of centers, in bytes.
+const PANEL_BYTES: usize = 20 << 10;
 
 impl Tile<'_, '_> {
     #[inline(always)]
     fn run<S: Simd, const V: usize>(self, simd: S) {
         match self.rows {
-            // Where a row has few sums, several rows keep the multipliers busy.
+            // With few accumulators per row, interleave several rows to keep the multipliers busy.
             Rows::Sparse { offsets, columns, values } => match V {
                 1 => self.sparse::<S, V, 4>(simd, offsets, columns, values),
                 2 => self.sparse::<S, V, 2>(simd, offsets, columns, values),
                 _ => self.sparse::<S, V, 1>(simd, offsets, columns, values),
             },
-            // As many rows as leave registers for a vector of centres and the rows' values.
+            // Use as many rows as still leaves registers for a center vector and the row values.
             Rows::Dense { width, values, .. } if const { S::WIDE && V > 4 } => {
                 self.dense::<S, V, 3>(simd, width, values)
             }
             Rows::Dense { width, values, .. } if const { S::WIDE || V == 1 } => {
                 self.dense::<S, V, 6>(simd, width, values)
             }
-            // Without registers for more, tiles of dense rows have one vector.
+            // This is unreachable: without wide registers, dense tiles have one vector.
             Rows::Dense { .. } => {}
         }
     }
 
-    /// Sparse rows, `R` at once.
+    /// Processes sparse rows, `R` at a time.
     #[inline(always)]
     fn sparse<S: Simd, const V: usize, const R: usize>(
         mut self,
@@ -180,16 +185,17 @@ impl Tile<'_, '_> {
         columns: &[u32],
         values: &[f32],
     ) {
-        let whole = self.which.len() / R * R;
-        for at in (0..whole).step_by(R) {
+        let grouped = self.which.len() / R * R;
+        for at in (0..grouped).step_by(R) {
             self.sparse_rows::<S, V, R>(simd, at, offsets, columns, values);
         }
-        for at in whole..self.which.len() {
+        for at in grouped..self.which.len() {
             self.sparse_rows::<S, V, 1>(simd, at, offsets, columns, values);
         }
     }
 
-    /// `R` sparse rows, number `first` of `which` and those after it: side by side as far as the shortest goes, then one after the other.
+    /// Processes the `R` sparse rows at position `first` of `which`: interleaved up to the length of the
+    /// shortest, and then one by one.
     #[inline(always)]
     fn sparse_rows<S: Simd, const V: usize, const R: usize>(
         &mut self,
@@ -217,11 +223,11 @@ impl Tile<'_, '_> {
             for (column, value) in columns[common..].iter().zip(&values[common..]) {
                 self.add_entry(simd, *column, *value, &mut sums[r]);
             }
-            self.take(simd, &sums[r], first + r);
+            self.merge_scores(simd, &sums[r], first + r);
         }
     }
 
-    /// sums += `value` times the centres' values in `column`.
+    /// Adds `value` times the centers' values for `column` to `sums`.
     #[inline(always)]
     fn add_entry<S: Simd, const V: usize>(
         &self,
@@ -230,27 +236,27 @@ impl Tile<'_, '_> {
         value: f32,
         sums: &mut [S::Floats; V],
     ) {
-        let Some(centres) = self.centres.vectors::<V>(column as usize, self.first) else { return };
+        let Some(centers) = self.centers.vectors::<V>(column as usize, self.first) else { return };
         let value = simd.splat(value);
         for v in 0..V {
-            sums[v] = simd.fma(value, simd.floats(&centres[v]), sums[v]);
+            sums[v] = simd.fma(value, simd.floats(&centers[v]), sums[v]);
         }
     }
 
-    /// Dense rows, `R` at once.
+    /// Processes dense rows, `R` at a time.
     #[inline(always)]
     fn dense<S: Simd, const V: usize, const R: usize>(mut self, simd: S, width: usize, values: &[f32]) {
-        let panel = PANEL / (64 * V);
-        let mut waiting = [[[0.0f32; 16]; V]; ROWS];
+        let panel = PANEL_BYTES / (64 * V);
+        let mut partial = [[[0.0f32; 16]; V]; ROWS];
         for start in (0..self.which.len()).step_by(ROWS) {
             let which = &self.which[start..self.which.len().min(start + ROWS)];
-            waiting.as_flattened_mut().fill([0.0; 16]);
+            partial.as_flattened_mut().fill([0.0; 16]);
             for feature in (0..width).step_by(panel) {
                 let features = feature..(feature + panel).min(width);
                 let part = |row: u32| &values[row as usize * width..][features.clone()];
-                let (mut at, mut groups) = (0, waiting[..which.len()].chunks_exact_mut(R));
+                let (mut at, mut groups) = (0, partial[..which.len()].chunks_exact_mut(R));
                 for sums in &mut groups {
-                    // The rows after these, whose places in memory are too far apart to be foreseen.
+                    // Prefetch the next rows, which are too far apart for the hardware prefetcher.
                     for next in &which[at + R..which.len().min(at + 2 * R)] {
                         part(*next).chunks(16).for_each(prefetch);
                     }
@@ -265,17 +271,17 @@ impl Tile<'_, '_> {
                     self.multiply(simd, values, width, &[*row], features.clone(), std::array::from_mut(sums));
                 }
             }
-            for (at, sums) in (start..start + which.len()).zip(&waiting) {
+            for (at, sums) in (start..start + which.len()).zip(&partial) {
                 let mut products = [simd.splat(0.0); V];
                 for (product, sum) in products.iter_mut().zip(sums) {
                     *product = simd.floats(sum);
                 }
-                self.take(simd, &products, at);
+                self.merge_scores(simd, &products, at);
             }
         }
     }
 
-    /// sums += the products of the rows `which` of `values` with the tile's centres, over `features`.
+    /// Adds the products of the rows `which` with the tile's centers, over `features`, to `partial`.
     #[inline(always)]
     fn multiply<S: Simd, const V: usize, const R: usize>(
         &self,
@@ -284,20 +290,20 @@ impl Tile<'_, '_> {
         width: usize,
         which: &[u32; R],
         features: std::ops::Range<usize>,
-        waiting: &mut [[[f32; 16]; V]; R],
+        partial: &mut [[[f32; 16]; V]; R],
     ) {
         let mut sums = [[simd.splat(0.0); V]; R];
         for r in 0..R {
             for v in 0..V {
-                sums[r][v] = simd.floats(&waiting[r][v]);
+                sums[r][v] = simd.floats(&partial[r][v]);
             }
         }
         let count = features.len();
         let rows: [&[f32]; R] =
             std::array::from_fn(|r| &values[which[r] as usize * width..][features.clone()][..count]);
         let fours: [&[[f32; 4]]; R] = rows.map(|row| row.as_chunks().0);
-        let (lines, stride) = self.centres.lines(features);
-        // Four features at once, so that more of the instructions are products.
+        let (lines, stride) = self.centers.lines(features);
+        // Unroll four features, so that more of the instructions are multiplications.
         for (at, lines) in lines.chunks_exact(4 * stride).enumerate() {
             for feature in 0..4 {
                 let mut values = [0.0; R];
@@ -314,14 +320,14 @@ impl Tile<'_, '_> {
             }
             self.add_feature(simd, line, values, &mut sums);
         }
-        for (sums, waiting) in sums.iter().zip(waiting) {
-            for (sum, place) in sums.iter().zip(waiting) {
+        for (sums, partial) in sums.iter().zip(partial) {
+            for (sum, place) in sums.iter().zip(partial) {
                 simd.store(*sum, place);
             }
         }
     }
 
-    /// sums += the rows' `values` of a feature times the tile's centres in its `line`.
+    /// Adds the rows' `values` for one feature times the tile's centers in `line` to `sums`.
     #[inline(always)]
     fn add_feature<S: Simd, const V: usize, const R: usize>(
         &self,
@@ -330,27 +336,27 @@ impl Tile<'_, '_> {
         values: [f32; R],
         sums: &mut [[S::Floats; V]; R],
     ) {
-        let Some(centres) = line.as_chunks::<16>().0[self.first..].first_chunk::<V>() else { return };
+        let Some(centers) = line.as_chunks::<16>().0[self.first..].first_chunk::<V>() else { return };
         for v in 0..V {
-            let centre = simd.floats(&centres[v]);
+            let center = simd.floats(&centers[v]);
             for r in 0..R {
-                sums[r][v] = simd.fma(simd.splat(values[r]), centre, sums[r][v]);
+                sums[r][v] = simd.fma(simd.splat(values[r]), center, sums[r][v]);
             }
         }
     }
 
-    /// Compares the tile's centres with what was found for number `at` of `which`.
+    /// Merges the tile's scores into the best result for position `at` of `which`.
     #[inline(always)]
-    fn take<S: Simd, const V: usize>(&mut self, simd: S, products: &[S::Floats; V], at: usize) {
-        let halves = &self.centres.halves[self.first..][..V];
+    fn merge_scores<S: Simd, const V: usize>(&mut self, simd: S, products: &[S::Floats; V], at: usize) {
+        let halves = &self.centers.halves[self.first..][..V];
         let mut scores = [simd.splat(0.0); V];
         for (v, score) in scores.iter_mut().enumerate() {
             *score = simd.sub(simd.floats(&halves[v]), products[v]);
         }
-        let (score, known) = (least(simd, &scores), &mut self.found[at]);
-        // Of equally near ones the first was met first.
-        if score >= known.score {
-            known.next = known.next.min(score);
+        let (score, best) = (min_element(simd, &scores), &mut self.found[at]);
+        // On a tie, keep the earlier center, which has the lower index.
+        if score >= best.score {
+            best.next = best.next.min(score);
             return;
         }
         let mut place = 0;
@@ -361,17 +367,17 @@ impl Tile<'_, '_> {
             }
         }
         simd.put(&mut scores, place, f32::INFINITY);
-        let next = least(simd, &scores).min(known.score);
-        *known = Found { cluster: (self.first * 16 + place) as u32, score, next };
+        let next = min_element(simd, &scores).min(best.score);
+        *best = Found { cluster: (self.first * 16 + place) as u32, score, next };
     }
 }
 
-/// The least number of all lanes.
+/// Returns the minimum over all elements of `vectors`.
 #[inline(always)]
-fn least<S: Simd, const V: usize>(simd: S, vectors: &[S::Floats; V]) -> f32 {
-    let mut least = simd.splat(f32::INFINITY);
+fn min_element<S: Simd, const V: usize>(simd: S, vectors: &[S::Floats; V]) -> f32 {
+    let mut min = simd.splat(f32::INFINITY);
     for vector in vectors {
-        least = simd.min(*vector, least);
+        min = simd.min(*vector, min);
     }
-    simd.least(least)
+    simd.least(min)
 }

@@ -1,4 +1,4 @@
-//! What can be set of [`Kmeans`](super::Kmeans)(super::Kmeans).
+//! The settings of [`Kmeans`](super::Kmeans).
 
 use crate::factors::check_initial;
 use dunlin::algorithm::Settings;
@@ -11,20 +11,20 @@ use serde::{Deserialize, Serialize};
 pub struct Config {
     /// Number of clusters K, 1 to the number of rows. Default 8.
     pub clusters: usize,
-    /// Rows in a mini-batch over all lanes, made of whole blocks; 0 for exact Lloyd, which takes all rows in one
-    /// clock. Default 0.
+    /// The mini-batch size over all lanes, in whole blocks. 0 selects Lloyd's algorithm, which processes all
+    /// rows in each clock. Default 0.
     pub batch: usize,
     /// `plusplus` or `random`. Default `plusplus`.
     pub start: Start,
 }
 
-/// The centres to start from.
+/// The initialization method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Start {
     /// Greedy k-means++: each center is the best of several rows drawn by squared distance. Takes 3 K − 2 clocks.
     Plusplus,
-    /// Rows drawn at random: one clock.
+    /// Rows sampled at random, which takes one clock.
     Random,
 }
 

@@ -1,6 +1,6 @@
-//! Tests of k-means against slow and independent ways to the same answers.
+//! Tests of k-means against independent reference implementations.
 
-mod plain;
+mod reference;
 
 use super::*;
 use crate::testing::at;
@@ -8,17 +8,17 @@ use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::placement::{block_order, share};
 use dunlin::rng::stream;
-use plain::{slow_nearest, slow_objective};
+use reference::{reference_nearest, reference_objective};
 
 const SEED: u64 = 5;
 
-/// `count` rows in `width` columns around `groups` points, a third of the values 0.
+/// Returns `count` rows of `width` columns around `groups` points, with a third of the values set to 0.
 fn cloud(count: usize, width: usize, groups: usize) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
     let points: Vec<Vec<f64>> =
         (0..groups).map(|_| (0..width).map(|_| 4.0 * rng.normal()).collect()).collect();
     let mut row = |at: usize| -> Vec<f32> {
-        let values = points[at % groups].iter().map(|centre| (centre + rng.normal()) as f32);
+        let values = points[at % groups].iter().map(|center| (center + rng.normal()) as f32);
         values.collect::<Vec<_>>().into_iter().map(|v| if rng.below(3) == 0 { 0.0 } else { v }).collect()
     };
     (0..count).map(&mut row).collect()
@@ -44,8 +44,8 @@ fn train(run: &mut Serial<Kmeans>, epochs: usize) {
     (0..epochs).for_each(|_| run.epoch().expect("finite"));
 }
 
-fn centres(run: &Serial<Kmeans>) -> Vec<Vec<f32>> {
-    (0..run.algorithm.config.clusters).map(|k| Kmeans::centre(&run.params, k)).collect()
+fn centers(run: &Serial<Kmeans>) -> Vec<Vec<f32>> {
+    (0..run.algorithm.config.clusters).map(|k| Kmeans::center(&run.params, k)).collect()
 }
 
 fn sizes(run: &Serial<Kmeans>) -> Vec<f64> {
@@ -56,13 +56,13 @@ fn square(a: &[f32], b: &[f32]) -> f64 {
     a.iter().zip(b).map(|(a, b)| (f64::from(*a) - f64::from(*b)).powi(2)).sum()
 }
 
-/// Points on a line whose best three clusters a person can find.
+/// Uses points on a line whose three optimal clusters are obvious.
 #[test]
-fn a_line_has_its_known_optimum() {
+fn finds_the_known_optimum_on_a_line() {
     let rows: Vec<Vec<f32>> = [0.0, 1.0, 2.0, 10.0, 11.0, 12.0, 50.0, 54.0].map(|x| vec![x]).to_vec();
     let mut run = serial(config(3), data(&rows, 2, true), 1);
     train(&mut run, 10);
-    let mut found: Vec<f32> = centres(&run).concat();
+    let mut found: Vec<f32> = centers(&run).concat();
     found.sort_by(f32::total_cmp);
     assert_eq!(found, [1.0, 11.0, 52.0]);
     // (1 + 0 + 1 + 1 + 0 + 1 + 4 + 4) / 8
@@ -72,8 +72,8 @@ fn a_line_has_its_known_optimum() {
 }
 
 #[test]
-fn instruction_levels_and_layouts_give_the_same_bits() {
-    // Widths and numbers of centres on either side of tiles, panels and groups of rows.
+fn instruction_levels_and_layouts_are_bitwise_identical() {
+    // The sizes straddle the boundaries of tiles, panels and row groups.
     for (clusters, width, count) in [(1, 3, 9), (5, 16, 50), (17, 90, 101), (100, 130, 220), (140, 20, 199)] {
         let rows = cloud(count, width, 6);
         let table = data(&vec![vec![0.0; width]; 200], 1, true).shape;
@@ -84,24 +84,24 @@ fn instruction_levels_and_layouts_give_the_same_bits() {
         };
         let mut rng = stream(SEED, "centres", &[]);
         for feature in 0..width {
-            let mut centres = params.table_mut::<f32>(CENTRES);
-            centres.row_mut(feature).iter_mut().for_each(|c| *c = (3.0 * rng.normal()) as f32);
+            let mut centers = params.table_mut::<f32>(CENTRES);
+            centers.row_mut(feature).iter_mut().for_each(|c| *c = (3.0 * rng.normal()) as f32);
         }
         let sizes: Vec<f64> = (0..clusters).map(|k| if k % 7 == 3 { 0.0 } else { 1.0 }).collect();
         let [dense, sparse] = [true, false].map(|dense| data(&rows, 1, dense));
-        let ready = Centres::new(params.table(CENTRES), &sizes);
+        let ready = Centers::new(params.table(CENTRES), &sizes);
         let find = |level: Isa, data: &Data| {
             let rows = Rows::of(&data.blocks[0]).expect("rows");
             nearest(level, rows, &rows.squares(), &ready)
         };
         let first = find(Isa::Portable, &dense);
-        let all: Vec<Vec<f32>> = (0..clusters).map(|k| Kmeans::centre(&params, k)).collect();
+        let all: Vec<Vec<f32>> = (0..clusters).map(|k| Kmeans::center(&params, k)).collect();
         for (row, found) in rows.iter().zip(&first) {
-            let far = square(row, &all[found.cluster as usize]);
+            let distance = square(row, &all[found.cluster as usize]);
             let open = (0..clusters).filter(|k| sizes[*k] > 0.0);
             let best = open.map(|k| square(row, &all[k])).fold(f64::INFINITY, f64::min);
             assert!(sizes[found.cluster as usize] > 0.0, "an empty cluster takes no rows");
-            assert!(far <= best * (1.0 + 1e-5) + 1e-4, "{clusters} x {width}: {far} for {best}");
+            assert!(distance <= best * (1.0 + 1e-5) + 1e-4, "{clusters} x {width}: {distance} for {best}");
         }
         for level in [Isa::Portable, Isa::Avx2, Isa::Avx512] {
             assert_eq!(first, find(level, &dense), "{level:?}, {clusters} x {width}, dense");
@@ -117,26 +117,26 @@ fn initialization_keeps_the_best_candidate() {
     let (mut zeros, mut threes) = (0, 0);
     for seed in 0..2000 {
         let run = Serial::<Kmeans>::new(&config(2), data(&rows, 2, true), 1, 1, seed).expect("valid");
-        let found = centres(&run).concat();
+        let found = centers(&run).concat();
         assert_ne!(found[0], found[1], "seed {seed}");
         if found[0] == 0.0 {
             zeros += 1;
             threes += usize::from(found[1] == 3.0);
         }
         let lanes = Serial::<Kmeans>::new(&config(2), data(&rows, 2, true), 2, 1, seed).expect("valid");
-        assert_eq!(found, centres(&lanes).concat(), "lanes do not change the draw");
+        assert_eq!(found, centers(&lanes).concat(), "lanes do not change the draw");
     }
     assert!((900..1100).contains(&zeros), "{zeros} of 2000 start at 0");
     assert_eq!(threes, zeros);
 }
 
 #[test]
-fn an_empty_cluster_becomes_the_farthest_row() {
+fn empty_cluster_is_reseeded_with_the_farthest_row() {
     let mut rows: Vec<Vec<f32>> = (0..20).map(|at| vec![(at % 4) as f32 * 0.1, 1.0]).collect();
     rows[13] = vec![50.0, 1.0];
     for (lanes, dense) in [(1, true), (1, false), (4, true)] {
         let mut run = serial(config(2), data(&rows, 4, dense), lanes);
-        // Two centres in one place: the first takes all rows.
+        // With two identical centers, the first gets all rows.
         for feature in 0..2 {
             run.params.table_mut::<f32>(CENTRES).row_mut(feature).fill(1.0);
         }
@@ -144,10 +144,10 @@ fn an_empty_cluster_becomes_the_farthest_row() {
         assert_eq!(sizes(&run), [20.0, 0.0]);
         assert_eq!(run.measure(None).converged, Some(false));
         train(&mut run, 1);
-        assert_eq!(run.measure(None).converged, Some(false), "a row is on its way");
+        assert_eq!(run.measure(None).converged, Some(false), "reseeding is pending");
         train(&mut run, 1);
         assert_eq!(
-            (sizes(&run), centres(&run)[1].clone()),
+            (sizes(&run), centers(&run)[1].clone()),
             (vec![19.0, 1.0], rows[13].clone()),
             "{lanes} lanes"
         );
@@ -157,12 +157,12 @@ fn an_empty_cluster_becomes_the_farthest_row() {
 }
 
 #[test]
-fn more_clusters_than_different_rows_are_refused_or_left_empty() {
+fn more_clusters_than_distinct_rows_are_rejected_or_left_empty() {
     let rows: Vec<Vec<f32>> = (0..12).map(|at| vec![(at % 3) as f32, 0.0, 2.0]).collect();
     for lanes in [1, 2] {
         let error =
-            Serial::<Kmeans>::new(&config(5), data(&rows, 4, true), lanes, 1, SEED).expect_err("refused");
-        assert!(error.to_string().contains("clusters = 5, but the training data have only 3"), "{error}");
+            Serial::<Kmeans>::new(&config(5), data(&rows, 4, true), lanes, 1, SEED).expect_err("rejected");
+        assert!(error.to_string().contains("clusters = 5, but the training data has only 3"), "{error}");
         let mut run = serial(config(3), data(&rows, 4, true), lanes);
         train(&mut run, 3);
         assert_eq!(sizes(&run), [4.0; 3]);
@@ -174,49 +174,49 @@ fn more_clusters_than_different_rows_are_refused_or_left_empty() {
     }
 }
 
-/// A step uses what an evaluation found, if the centres are still those.
+/// A step reuses the results of an evaluation only if the centers are unchanged.
 #[test]
-fn evaluations_change_nothing() {
+fn evaluation_does_not_affect_training() {
     let rows = cloud(120, 6, 4);
-    let [mut seen, mut plain] = [(); 2].map(|()| serial(config(5), data(&rows, 4, true), 2));
+    let [mut seen, mut reference] = [(); 2].map(|()| serial(config(5), data(&rows, 4, true), 2));
     for epoch in 0..6 {
         metric(&seen, "train_objective");
         if epoch == 3 {
-            for run in [&mut seen, &mut plain] {
+            for run in [&mut seen, &mut reference] {
                 run.params.table_mut::<f32>(CENTRES).row_mut(2).fill(0.5);
                 run.locals.iter_mut().for_each(|local| local.bounds.clear());
             }
         }
         train(&mut seen, 1);
-        train(&mut plain, 1);
-        assert_eq!(centres(&seen), centres(&plain), "epoch {epoch}");
+        train(&mut reference, 1);
+        assert_eq!(centers(&seen), centers(&reference), "epoch {epoch}");
     }
 }
 
-/// Rows are left alone, and the centres are those of runs that compare all of them every time.
+/// Checks that rows are skipped, and that the centers match a run that skips none.
 #[test]
-fn rows_that_are_left_alone_have_not_changed_their_cluster() {
+fn skipping_rows_by_bounds_does_not_change_the_result() {
     for (clusters, width, dense) in [(2, 3, true), (7, 5, false), (20, 12, true), (20, 12, false)] {
         let rows = cloud(400, width, 5);
-        let [mut quick, mut plain] = [(); 2].map(|()| serial(config(clusters), data(&rows, 3, dense), 2));
-        let mut left_alone = 0;
+        let [mut quick, mut reference] = [(); 2].map(|()| serial(config(clusters), data(&rows, 3, dense), 2));
+        let mut skipped = 0;
         for epoch in 0..25 {
             for local in &quick.locals {
-                let doubtful = local.bounds.doubtful(&local.clusters, &quick.algorithm.drifts());
-                left_alone += local.clusters.len() - doubtful.len();
+                let rows_to_check = local.bounds.rows_to_check(&local.clusters, &quick.algorithm.drifts());
+                skipped += local.clusters.len() - rows_to_check.len();
             }
-            plain.locals.iter_mut().for_each(|local| local.bounds.clear());
+            reference.locals.iter_mut().for_each(|local| local.bounds.clear());
             train(&mut quick, 1);
-            train(&mut plain, 1);
-            assert_eq!(centres(&quick), centres(&plain), "epoch {epoch}, {clusters} clusters");
+            train(&mut reference, 1);
+            assert_eq!(centers(&quick), centers(&reference), "epoch {epoch}, {clusters} clusters");
         }
-        assert!(left_alone > 2000, "{left_alone} of 10,000");
+        assert!(skipped > 2000, "{skipped} of 10,000");
     }
 }
 
-/// Two places in degrees, in metres and in seconds: far from the origin, compared with the distance between them.
+/// Uses two clusters that are far from the origin relative to their distance, in degrees, meters and seconds.
 #[test]
-fn rows_may_lie_anywhere() {
+fn clusters_data_far_from_the_origin() {
     for (origin, size) in [([52.52, 13.405], 3e-3), ([4.1e6, 5.8e6], 700.0), ([1.7e9, 1.2e9], 259_200.0)] {
         let mut rng = stream(SEED, "places", &[]);
         let mut row = |at: usize| -> Vec<f32> {
@@ -227,31 +227,31 @@ fn rows_may_lie_anywhere() {
             let mut run = serial(config(2), data(&rows, 3, dense), 2);
             train(&mut run, 6);
             assert_eq!((sizes(&run), metric(&run, "moved")), (vec![30.0; 2], 0.0), "{origin:?}");
-            let (got, exact) = (metric(&run, "train_objective"), slow_objective(&rows, &centres(&run)));
+            let (got, exact) = (metric(&run, "train_objective"), reference_objective(&rows, &centers(&run)));
             assert!((got / exact - 1.0).abs() < 1e-3, "{origin:?}, dense {dense}: {got} for {exact}");
         }
     }
 }
 
-/// Points of a grid, a metre apart in coordinates of millions: every one of them can be a cluster.
+/// Grid points one meter apart, at coordinates in the millions, can each form a cluster.
 #[test]
-fn neighbours_far_from_the_origin_are_told_apart() {
+fn separates_neighbors_far_from_the_origin() {
     let rows: Vec<Vec<f32>> =
         (0..12).map(|at| vec![5.8e6 + (at % 4) as f32, 4e6 + (at / 4) as f32]).collect();
     for dense in [true, false] {
         let mut run = serial(config(12), data(&rows, 2, dense), 1);
         train(&mut run, 2);
         assert_eq!((sizes(&run), metric(&run, "train_objective")), (vec![1.0; 12], 0.0));
-        let refused =
+        let rejected =
             Serial::<Kmeans>::new(&config(13), data(&[&rows[..], &rows[..]].concat(), 2, dense), 1, 1, 1);
-        let error = refused.expect_err("12 different rows").to_string();
-        assert!(error.contains("have only 12 different rows; give clusters = 12 or fewer"), "{error}");
+        let error = rejected.expect_err("12 different rows").to_string();
+        assert!(error.contains("has only 12 distinct rows; use clusters = 12 or fewer"), "{error}");
     }
 }
 
 #[test]
-fn degenerate_rows_do_no_harm() {
-    // A column of ones, a column of zeros, rows of zeros alone.
+fn handles_degenerate_rows() {
+    // Include a column of ones, a column of zeros and all-zero rows.
     let mut rows = cloud(40, 6, 2);
     rows.iter_mut().for_each(|row| (row[1], row[4]) = (1.0, 0.0));
     rows[3].fill(0.0);
@@ -259,9 +259,9 @@ fn degenerate_rows_do_no_harm() {
     for dense in [true, false] {
         let mut run = serial(config(1), data(&rows, 4, dense), 2);
         train(&mut run, 2);
-        for (feature, centre) in centres(&run)[0].iter().enumerate() {
+        for (feature, center) in centers(&run)[0].iter().enumerate() {
             let mean = rows.iter().map(|row| f64::from(row[feature])).sum::<f64>() / 40.0;
-            assert!((f64::from(*centre) - mean).abs() < 1e-6, "one cluster is the mean");
+            assert!((f64::from(*center) - mean).abs() < 1e-6, "one cluster is the mean");
         }
         let zeros = vec![vec![0.0; 3]; 10];
         let mut run = serial(config(1), data(&zeros, 2, dense), 1);
@@ -275,8 +275,8 @@ fn mini_batches_are_running_means() {
     let rows = cloud(64, 5, 2);
     let mut run = Serial::<Kmeans>::new(&Config { batch: 16, ..config(2) }, data(&rows, 8, true), 1, 4, SEED)
         .expect("valid");
-    assert_eq!(run.algorithm.survey(1, 0, &mut |_, _| Ok(())).expect("no blocks are asked for"), 4);
-    let mut plain = centres(&run);
+    assert_eq!(run.algorithm.survey(1, 0, &mut |_, _| Ok(())).expect("no blocks are read"), 4);
+    let mut reference = centers(&run);
     let mut counts = [1.0f64; 2];
     train(&mut run, 2);
     for epoch in 0..2 {
@@ -284,51 +284,51 @@ fn mini_batches_are_running_means() {
         for part in 0..4 {
             let batch = order[share(8, 4, part)].iter().flat_map(|block| &rows[share(64, 8, *block)]);
             let taken: Vec<(usize, &Vec<f32>)> =
-                batch.map(|row| (slow_nearest(row, &plain).0, row)).collect();
+                batch.map(|row| (reference_nearest(row, &reference).0, row)).collect();
             for (k, row) in taken {
                 counts[k] += 1.0;
                 let rate = 1.0 / counts[k];
                 let step = |c: f32, x: f32| (f64::from(c) + rate * (f64::from(x) - f64::from(c))) as f32;
-                plain[k] = plain[k].iter().zip(row).map(|(c, x)| step(*c, *x)).collect();
+                reference[k] = reference[k].iter().zip(row).map(|(c, x)| step(*c, *x)).collect();
             }
         }
     }
     assert_eq!(sizes(&run), counts);
-    for (centre, plain) in centres(&run).iter().zip(&plain) {
-        assert!(square(centre, plain) < 1e-9);
+    for (center, reference) in centers(&run).iter().zip(&reference) {
+        assert!(square(center, reference) < 1e-9);
     }
-    assert_eq!(run.measure(None).converged, None, "batches never say that they are done");
+    assert_eq!(run.measure(None).converged, None, "mini-batch runs never report convergence");
 }
 
 #[test]
-fn mostly_zero_dense_rows_are_kept_as_sparse_ones() {
+fn mostly_zero_dense_rows_are_stored_sparsely() {
     let mut rows = cloud(30, 8, 2);
     rows.iter_mut().for_each(|row| row[2..].fill(0.0));
     let results = [true, false].map(|dense| {
         let mut run = serial(config(3), data(&rows, 3, dense), 1);
         assert!(run.blocks().iter().all(|block| !block.contents.is_dense()));
         train(&mut run, 3);
-        (centres(&run), metric(&run, "train_objective"))
+        (centers(&run), metric(&run, "train_objective"))
     });
     assert_eq!(results[0], results[1]);
 }
 
 #[test]
-fn bad_settings_and_data_are_named() {
+fn invalid_settings_and_data_are_rejected() {
     let rows = cloud(20, 4, 2);
-    let refuse = |clusters: usize, rows: &[Vec<f32>], what: &str| {
+    let assert_rejected = |clusters: usize, rows: &[Vec<f32>], what: &str| {
         for dense in [true, false] {
             let error = Serial::<Kmeans>::new(&config(clusters), data(rows, 2, dense), 1, 1, SEED);
-            let error = error.expect_err("refused").to_string();
+            let error = error.expect_err("rejected").to_string();
             assert!(error.contains(what), "{error}");
         }
     };
-    refuse(0, &rows, "clusters = 0; allowed: 1 to the number of rows, 20");
-    refuse(21, &rows, "clusters = 21;");
-    for (bad, word) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf")] {
+    assert_rejected(0, &rows, "clusters = 0; allowed: 1 to the number of rows, 20");
+    assert_rejected(21, &rows, "clusters = 21;");
+    for (bad, text) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf")] {
         let mut rows = rows.clone();
         rows[17][2] = bad;
-        refuse(2, &rows, &format!("row 17, column 2 of 4 (from 0): value {word}"));
+        assert_rejected(2, &rows, &format!("row 17, column 2 of 4 (from 0): value {text}"));
     }
     let mut wrong = data(&rows, 1, false);
     wrong.shape.columns = 3;
@@ -339,7 +339,7 @@ fn bad_settings_and_data_are_named() {
     assert!(error.contains("--clocks-per-epoch"), "{error}");
     let huge: Vec<Vec<f32>> = rows.iter().map(|row| row.iter().map(|value| value * 1e30).collect()).collect();
     let error = serial(config(2), data(&huge, 2, true), 1).epoch().expect_err("too large").to_string();
-    assert!(error.contains("no finite numbers"), "{error}");
+    assert!(error.contains("not finite"), "{error}");
 }
 
 #[test]
@@ -347,12 +347,12 @@ fn predictions_are_the_nearest_cluster_and_its_distance() {
     let rows = cloud(60, 6, 3);
     let mut run = serial(config(3), data(&rows, 2, true), 1);
     train(&mut run, 5);
-    let (test, all) = (cloud(25, 6, 3), centres(&run));
+    let (test, all) = (cloud(25, 6, 3), centers(&run));
     for dense in [true, false] {
         let data = data(&test, 1, dense);
         let mut seen = 0;
         let mut out = |row: usize, values: &[f32]| {
-            let (cluster, distance) = slow_nearest(&test[row], &all);
+            let (cluster, distance) = reference_nearest(&test[row], &all);
             assert_eq!(values.len(), 2);
             assert_eq!(values[0], cluster as f32);
             assert!((f64::from(values[1]) - distance).abs() < 1e-3, "{} for {distance}", values[1]);
@@ -362,6 +362,6 @@ fn predictions_are_the_nearest_cluster_and_its_distance() {
         assert_eq!(seen, 25);
         let metrics = run.metrics(Some(&data));
         let (_, got) = metrics.iter().find(|(name, _)| *name == "test_objective").expect("known");
-        assert!((got / slow_objective(&test, &all) - 1.0).abs() < 1e-5);
+        assert!((got / reference_objective(&test, &all) - 1.0).abs() < 1e-5);
     }
 }

@@ -1,4 +1,5 @@
-//! Centres as the search for the nearest of them wants them, and how far its single precision can be trusted.
+//! The layout of the centers for the nearest-center search, and bounds on its single-precision rounding
+//! error.
 
 use dunlin::Table;
 use dunlin_math::isa;
@@ -6,28 +7,30 @@ use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::ops::Range;
 
-/// Rounding of a sum of `terms` numbers in single precision, as a share of the sum of their sizes. Roundings differ in
-/// sign, so that they grow as the root of the number; four times that is as good as never passed.
+/// Returns the rounding error of a single-precision sum of `terms` values, relative to the sum of their
+/// magnitudes. Errors vary in sign, so they grow with the square root of `terms`; four times that is
+/// practically never exceeded.
 pub(super) fn rounding(terms: usize) -> f32 {
     (4.0 * (terms as f32).sqrt() + 4.0) * (f32::EPSILON / 2.0)
 }
 
-/// Centres made ready: (features, stride), stride a multiple of 16, and half their squared norms.
+/// The centers as a (features, stride) matrix whose stride is a multiple of 16, and half their squared norms.
 #[derive(Debug)]
-pub(super) struct Centres<'a> {
+pub(super) struct Centers<'a> {
     flat: Cow<'a, [f32]>,
     stride: usize,
-    /// ½‖c‖²; infinite for those that take no rows, and behind the last.
+    /// ½‖c‖² of each center; infinite for empty clusters and for padding.
     pub(super) halves: Vec<[f32; 16]>,
-    /// The same in double precision, once it is needed.
+    /// `halves` in double precision, computed on first use.
     exact_halves: OnceCell<Vec<f64>>,
-    /// Twice the largest rounding of `halves`, and that as a share of ½‖c‖².
+    /// Twice the largest rounding error of `halves`, in absolute terms and relative to ½‖c‖².
     halves_rounding: [f32; 2],
 }
 
-impl<'a> Centres<'a> {
-    /// From the table (features, clusters); centre k takes rows if `sizes[k]` is above 0.
-    pub(super) fn new(table: Table<'a, f32>, sizes: &[f64]) -> Centres<'a> {
+impl<'a> Centers<'a> {
+    /// Prepares the centers in a (features, clusters) table. Center k can be assigned rows only if `sizes[k]`
+    /// is positive.
+    pub(super) fn new(table: Table<'a, f32>, sizes: &[f64]) -> Centers<'a> {
         let stride = table.stride().next_multiple_of(16);
         let flat = if stride == table.stride() {
             Cow::Borrowed(table.flat())
@@ -45,39 +48,40 @@ impl<'a> Centres<'a> {
                 *half = f32::INFINITY;
             }
         }
-        let share = 2.0 * rounding(table.rows() / 4);
+        let relative_error = 2.0 * rounding(table.rows() / 4);
         let largest = halves.iter().flatten().filter(|half| half.is_finite()).fold(0.0f32, |a, b| a.max(*b));
-        let halves_rounding = [share * largest, share];
-        Centres { flat, stride, halves, exact_halves: OnceCell::new(), halves_rounding }
+        let halves_rounding = [relative_error * largest, relative_error];
+        Centers { flat, stride, halves, exact_halves: OnceCell::new(), halves_rounding }
     }
 
-    /// The values of some features of every centre, a line each, and the length of a line.
+    /// Returns the matrix rows for a range of features, and their stride.
     #[inline(always)]
     pub(super) fn lines(&self, features: Range<usize>) -> (&[f32], usize) {
         (&self.flat[features.start * self.stride..features.end * self.stride], self.stride)
     }
 
-    /// Value `feature` of every centre, then zeros.
+    /// Returns every center's value for `feature`, padded with zeros.
     #[inline(always)]
     pub(super) fn line(&self, feature: usize) -> &[f32] {
         self.flat.get(feature * self.stride..(feature + 1) * self.stride).unwrap_or(&[])
     }
 
-    /// ½‖c‖² in double precision; infinite where `halves` is.
+    /// Returns ½‖c‖² in double precision, infinite wherever `halves` is.
     pub(super) fn exact_halves(&self) -> &[f64] {
         self.exact_halves.get_or_init(|| {
-            let open = |half: &f32| if half.is_finite() { 0.0 } else { f64::INFINITY };
-            let mut halves: Vec<f64> = self.halves.as_flattened().iter().map(open).collect();
+            let initial = |half: &f32| if half.is_finite() { 0.0 } else { f64::INFINITY };
+            let mut halves: Vec<f64> = self.halves.as_flattened().iter().map(initial).collect();
             for line in self.flat.chunks_exact(self.stride) {
-                for (half, centre) in halves.iter_mut().zip(line) {
-                    *half += 0.5 * f64::from(*centre) * f64::from(*centre);
+                for (half, center) in halves.iter_mut().zip(line) {
+                    *half += 0.5 * f64::from(*center) * f64::from(*center);
                 }
             }
             halves
         })
     }
 
-    /// `V` vectors from vector `first` on of row `feature`; `None` beyond the last row.
+    /// Returns `V` vectors of row `feature`, starting at vector `first`, or `None` if the feature is out of
+    /// range.
     #[inline(always)]
     pub(super) fn vectors<const V: usize>(&self, feature: usize, first: usize) -> Option<&[[f32; 16]; V]> {
         let start = feature * self.stride + first * 16;
@@ -85,14 +89,16 @@ impl<'a> Centres<'a> {
         vectors.first_chunk()
     }
 
-    /// How far the scores of two centres may be apart by rounding alone, for a row of this ‖x‖² with `entries`, of which
-    /// one scores `score`. The other is of interest if it is nearer to x than that one: then ‖c‖ is at most ‖x‖ + d with
-    /// d² = ‖x‖² + 2 `score`, so that ‖c‖² ≤ 4 (‖x‖² + `score`) and ‖x‖ ‖c‖ ≤ 5/2 ‖x‖² + 2 `score`.
+    /// Returns how much the scores of two centers may differ through rounding alone, for a row with ‖x‖² =
+    /// `square` and `entries` stored values, if one center has this `score`.
+    ///
+    /// The other center matters only if it is closer to x. Then ‖c‖ ≤ ‖x‖ + d with d² = ‖x‖² + 2 `score`, so
+    /// ‖c‖² ≤ 4 (‖x‖² + `score`) and ‖x‖ ‖c‖ ≤ 5/2 ‖x‖² + 2 `score`.
     #[inline(always)]
     pub(super) fn margin(&self, square: f32, score: f32, entries: usize) -> f32 {
         let score = if score > 0.0 { score } else { 0.0 };
-        let [largest, share] = self.halves_rounding;
-        let halves = share * 2.0 * (square + score);
+        let [largest, relative_error] = self.halves_rounding;
+        let halves = relative_error * 2.0 * (square + score);
         rounding(entries) * (5.0 * square + 4.0 * score) + if halves < largest { halves } else { largest }
     }
 }
@@ -106,7 +112,7 @@ struct Halves<'a> {
 impl isa::Kernel for Halves<'_> {
     type Out = ();
 
-    /// Four sums a centre, by feature modulo four.
+    /// Uses four accumulators per center, indexed by feature modulo four.
     #[inline(always)]
     fn run(self) {
         for (vector, half) in self.halves.iter_mut().enumerate() {

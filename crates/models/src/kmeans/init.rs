@@ -1,13 +1,15 @@
-//! Where centres start, in rounds of `begin`.
+//! Initialization of the centers, in rounds of `begin`.
 //!
-//! k-means++ draws centre k + 1 with probability D² / Σ D², D² the squared distance of a row from the nearest of the
-//! centres 0..=k. In one round every block brings its D² up to date and enters a race: its time is an exponential
-//! of rate W = Σ D² over its rows, drawn from the stream of (block, round), and it names a row drawn by D² among its
-//! own. The first over all wins, which is a draw by D² among all rows that depends on the cut into blocks alone. In
-//! the next round the block that holds the winner shares it. With several trials there is one race per trial, and a third round
-//! compares the winners (`kmeans/greedy.rs`).
+//! k-means++ samples center k + 1 with probability D² / Σ D², where D² is a row's squared distance from the
+//! nearest of the centers 0..=k. The sampling is distributed as an exponential race. In one round, every
+//! block updates its D², draws an exponential time with rate Σ D² from the random stream of (block, round),
+//! and proposes one of its rows, sampled by D². The earliest time wins. This is equivalent to sampling by D²
+//! among all rows, and depends only on the block boundaries. In the next round, the block that holds the
+//! winner publishes it. With several trials there is one race per trial, and a third round compares the
+//! winners (`kmeans/greedy.rs`).
 //!
-//! Where rows have weights v, D² is v D², and the first row, or all of a random start, are drawn by v before the first round.
+//! With sample weights v, D² becomes v D². The first center, or all centers of a random initialization, are
+//! sampled by v before the first round.
 
 use super::exact::distances;
 use super::{
@@ -51,12 +53,12 @@ fn phase(model: &Kmeans, round: usize) -> Phase {
     }
 }
 
-/// A block's part of a round.
+/// Runs one initialization round for a block.
 pub(super) fn round(model: &Kmeans, unit: &Unit, params: &mut Params, local: &mut Assigned) {
     let Some(rows) = Rows::of(unit.block) else { return };
     let write = |params: &mut Params, cluster: usize, row: usize| {
         if (unit.block.first_row..unit.block.end_row).contains(&row) {
-            write_centre(params, cluster, rows, row - unit.block.first_row);
+            write_center(params, cluster, rows, row - unit.block.first_row);
         }
     };
     match phase(model, unit.epoch) {
@@ -81,26 +83,26 @@ pub(super) fn round(model: &Kmeans, unit: &Unit, params: &mut Params, local: &mu
     }
 }
 
-/// Brings D² up to date with centre `newest`, and enters the race.
+/// Updates D² for the center `newest`, and enters the block in each trial's race.
 fn race(unit: &Unit, rows: Rows, params: &mut Params, local: &mut Assigned, newest: usize, trials: usize) {
-    let centre = Kmeans::centre(params, newest);
-    let Assigned { squares, gaps, .. } = local;
-    gaps.resize(squares.len(), f64::INFINITY);
-    distances(rows, 0..squares.len(), &centre, |row, distance| {
-        gaps[row] = gaps[row].min(distance);
+    let center = Kmeans::center(params, newest);
+    let Assigned { squares, min_distances, .. } = local;
+    min_distances.resize(squares.len(), f64::INFINITY);
+    distances(rows, 0..squares.len(), &center, |row, distance| {
+        min_distances[row] = min_distances[row].min(distance);
     });
     let mut weight = 0.0;
     let running_sum = |(row, gap): (usize, &f64)| {
         weight += unit.block.weight(row) * gap;
         weight
     };
-    let cumulative: Vec<f64> = gaps.iter().enumerate().map(running_sum).collect();
+    let cumulative: Vec<f64> = min_distances.iter().enumerate().map(running_sum).collect();
     if weight <= 0.0 {
         return;
     }
     let mut rng = unit.rng("kmeans race");
     for trial in 0..trials {
-        // 1 − unit() is above 0; a time of 0 would win against any.
+        // 1 − unit() is positive. A time of 0 would beat every weight, so it is excluded.
         let time = (-libm::log(1.0 - rng.unit())).max(f64::MIN_POSITIVE);
         let target = rng.unit() * weight;
         let row = cumulative.partition_point(|sum| *sum <= target && *sum < weight);
@@ -108,18 +110,19 @@ fn race(unit: &Unit, rows: Rows, params: &mut Params, local: &mut Assigned, newe
     }
 }
 
-/// Sets a centre to a row of the block, with size 1.
-fn write_centre(params: &mut Params, cluster: usize, rows: Rows, row: usize) {
-    let mut centres = params.table_mut::<f32>(CENTRES);
+/// Sets a center to a row of the block, with size 1.
+fn write_center(params: &mut Params, cluster: usize, rows: Rows, row: usize) {
+    let mut centers = params.table_mut::<f32>(CENTRES);
     rows.each(row, |column, value| {
         if value != 0.0 {
-            centres.row_mut(column)[cluster] = value;
+            centers.row_mut(column)[cluster] = value;
         }
     });
     params.table_mut::<f64>(SIZES).row_mut(0)[cluster] = 1.0;
 }
 
-/// `count` different numbers below `total` (at least as large), each set as likely as any other (Floyd's way).
+/// Samples `count` distinct indices below `total` uniformly, by Floyd's algorithm. Requires `count` ≤
+/// `total`.
 fn sample(seed: u64, total: usize, count: usize) -> Vec<usize> {
     let mut rng = stream(seed, "kmeans rows", &[]);
     let mut drawn = BTreeSet::new();
@@ -132,8 +135,8 @@ fn sample(seed: u64, total: usize, count: usize) -> Vec<usize> {
     drawn.into_iter().collect()
 }
 
-/// Different rows drawn one after another by their weights, as many as the start needs: each has a time, an exponential of the rate of its
-/// weight, and the first ones win.
+/// Samples the initial rows without replacement, in proportion to their weights. Each row draws an
+/// exponential time whose rate is its weight, and the earliest rows win.
 pub(super) fn draw(model: &Kmeans, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<Vec<usize>> {
     let count = if model.config.start == Start::Random { model.config.clusters } else { 1 };
     let mut first: Vec<(f64, usize)> = Vec::new();
@@ -150,20 +153,20 @@ pub(super) fn draw(model: &Kmeans, lanes: usize, seed: u64, blocks: &mut LaneBlo
     Ok(first.into_iter().map(|(_, row)| row).collect())
 }
 
-/// After a round: takes the winner, if there was a race.
+/// Finishes an initialization round, recording the winners if it was a race.
 ///
 /// # Errors
-/// [`Error::Data`] if no row was left that differs from all centres.
+/// Returns [`Error::Data`] if every row equals an existing center.
 pub(super) fn end_of_round(model: &Kmeans, params: &mut Params) -> Result<()> {
     let round = params.table::<f64>(STATE).row(0)[ROUND] as usize;
     if round == rounds(model) {
-        return Ok(()); // a clock without rows
+        return Ok(()); // This is a training clock without rows.
     }
     let mut chosen = 0;
     match phase(model, round) {
         Phase::First => {
             for (cluster, values) in model.initial.iter().flatten().enumerate() {
-                write_centre(params, cluster, Rows::Dense { width: values.len(), values, count: 1 }, 0);
+                write_center(params, cluster, Rows::Dense { width: values.len(), values, count: 1 }, 0);
             }
         }
         Phase::Race(distinct) => {
@@ -171,8 +174,8 @@ pub(super) fn end_of_round(model: &Kmeans, params: &mut Params) -> Result<()> {
             let Some(winners) = (0..model.trials).map(winner).collect::<Option<Vec<usize>>>() else {
                 let clusters = model.config.clusters;
                 return Err(Error::Data(format!(
-                    "kmeans: clusters = {clusters}, but the training data have only {distinct} different rows; give \
-                     clusters = {distinct} or fewer"
+                    "kmeans: clusters = {clusters}, but the training data has only {distinct} distinct \
+                     rows; use clusters = {distinct} or fewer"
                 )));
             };
             match winners[..] {
