@@ -1,17 +1,21 @@
-//! Non-negative matrix factorisation: rows as sums of few non-negative components.
+//! Non-negative matrix factorization, which approximates each row by a non-negative combination of a few
+//! components.
 //!
 //! ```text
 //! F(W, H) = ½ ‖X − W H‖² + l1 (Σ W + Σ H) + ½ l2 (‖W‖² + ‖H‖²),   W ≥ 0 (rows, K), H ≥ 0 (K, features)
 //! ```
 //!
-//! A clock is a pass over all rows: every lane improves the weights W of its rows, given H, and adds up WᵀW and WᵀX;
-//! `end_clock` sees the sums of all lanes and improves H, given W. Both halves are one problem (`nmf/sweep.rs`),
-//! solved by `inner` sweeps, since X is touched once however many there are (Gillis and Glineur 2012).
-//! `hals`: exact minimisation of one component after another (Cichocki and Phan 2009). `multiplicative`: the steps of
-//! Lee and Seung (2001). X is never made dense, and ‖X − W H‖² = ‖X‖² − 2 ⟨WᵀX, H⟩ + ⟨WᵀW, H Hᵀ⟩.
+//! A clock is one pass over all rows. Every lane updates the weights W of its rows for fixed H, and
+//! accumulates WᵀW and WᵀX. `end_clock` then updates H from the sums of all lanes. Both updates solve the
+//! same kind of problem (`nmf/sweep.rs`) with `inner` sweeps, which share a single pass over X (Gillis and
+//! Glineur 2012).
 //!
-//! The start is |normal| noise of the mean of X, as scikit-learn's `random`. A component that no row uses, or that is
-//! all zero, becomes the row that fits worst (`factors/seed.rs`).
+//! `hals` minimizes exactly over one component at a time (Cichocki and Phan 2009), and `multiplicative` uses
+//! the updates of Lee and Seung (2001). X is never densified: ‖X − W H‖² = ‖X‖² − 2 ⟨WᵀX, H⟩ + ⟨WᵀW, H Hᵀ⟩.
+//!
+//! W and H start as absolute values of normal noise, scaled to the mean of X, like scikit-learn's `random`
+//! initialization. A component that is unused or all zero is replaced by the worst-fitting row
+//! (`factors/seed.rs`).
 
 mod details;
 pub(crate) mod product;
@@ -36,7 +40,7 @@ use sweep::{Problem, sweep};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Nmf, Options>();
 
-/// Number of the table of components, Hᵀ: (features, K).
+/// The index of the table of components, Hᵀ: (features, K).
 pub const COMPONENTS: usize = 0;
 /// WᵀX during a clock, transposed: (features, K).
 const TOTALS: usize = 1;
@@ -44,9 +48,10 @@ const TOTALS: usize = 1;
 const SQUARES: usize = 2;
 /// H Hᵀ: (K, K).
 const GRAM: usize = 3;
-/// A row for a component without use: (features, 1).
+/// The row that will replace an unused component: (features, 1).
 const SEED: usize = 4;
-/// Σ X, ‖X‖², the objective, ‖X − W H‖², components without use, error of the row in [`SEED`], 1 once started.
+/// Scalar state: Σ X, ‖X‖², the objective, ‖X − W H‖², the number of unused components, the error of the row
+/// in [`SEED`], and 1 once initialized.
 const STATE: usize = 5;
 
 const TOTAL: usize = 0;
@@ -57,20 +62,20 @@ const UNUSED: usize = 4;
 const SEED_ERROR: usize = 5;
 const STARTED: usize = 6;
 
-const FRESH: Seed = Seed { table: SEED, state: STATE, place: SEED_ERROR };
+const RESEED: Seed = Seed { table: SEED, state: STATE, place: SEED_ERROR };
 
-/// Elements of the components that are refused: 1 GiB, and 2 GiB of totals.
-const MOST_ELEMENTS: usize = 1 << 28;
-/// Sweeps for the weights of rows that are not learned from.
+/// The maximum number of elements in the components, which take 1 GiB, plus 2 GiB for the totals.
+const MAX_ELEMENTS: usize = 1 << 28;
+/// The number of sweeps for fitting the weights of new rows.
 const TEST_SWEEPS: usize = 50;
-/// Components of which a person wants to read.
-const MOST_READABLE: usize = 10_000;
-/// A row whose error is a smaller share of it fits.
-const FITS: f64 = 1e-6;
+/// The maximum number of components in the text output.
+const MAX_LISTED: usize = 10_000;
+/// A row counts as fitted if its squared error is below this fraction of its squared norm.
+const FIT_TOLERANCE: f64 = 1e-6;
 /// Multiplicative updates cannot leave 0, so initial weights are at least this fraction of their row's largest.
 const MIN_INITIAL_WEIGHT: f32 = 0.01;
 
-/// Non-negative matrix factorisation.
+/// The non-negative matrix factorization model.
 #[derive(Clone, Debug)]
 pub struct Nmf {
     config: Config,
@@ -81,7 +86,7 @@ pub struct Nmf {
     features: usize,
 }
 
-/// W of a block's rows: (rows, K).
+/// The weights W of a block's rows: (rows, K).
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Weights(Vec<f32>);
 
@@ -94,7 +99,7 @@ impl Nmf {
             TableSpec::new("components", features, width).init(Init::Normal { deviation: 1.0 }),
             wide("nmf_totals", features, width).axis(Axis::Feature),
             wide("nmf_squares", width, width),
-            // Kept: predictions need it.
+            // This table is saved because predictions need it.
             TableSpec::new("gram", width, width).axis(Axis::Whole).element(Type::F64),
             work("nmf_seed", features, 1).axis(Axis::Feature),
             wide("nmf_state", 1, 7),
@@ -102,24 +107,25 @@ impl Nmf {
         Plan { rounds: 2, ..Plan::new(tables) }
     }
 
-    /// The problem of either half: what is multiplied by `gram` is found.
+    /// Returns the subproblem for W or H, given the Gram matrix of the other factor.
     fn problem<'a>(&self, gram: &'a [f32], solver: Solver, sweeps: usize) -> Problem<'a> {
         let (l1, l2) = (self.config.l1 as f32, self.config.l2 as f32);
         Problem { gram, width: self.config.components, solver, sweeps, l1, l2 }
     }
 
-    /// Weights of rows that are not learned from, and Hᵀx of each: (rows, K) and (rows, stride).
+    /// Fits weights to `rows` for fixed H. Returns the weights, (rows, K), and H x for each row, (rows,
+    /// stride).
     fn fit(&self, rows: Rows, params: &Params) -> (Vec<f32>, Vec<f32>) {
         let width = self.config.components;
         let linear = products(rows, params.table(COMPONENTS), width);
         let mut weights = vec![0.0; rows.count() * width];
-        let gram = narrow(&flat(params.table(GRAM)));
+        let gram = to_f32(&flat(params.table(GRAM)));
         let problem = self.problem(&gram, Solver::Hals, TEST_SWEEPS);
         sweep(&problem, &linear, params.table::<f32>(COMPONENTS).stride(), &mut weights, width);
         (weights, linear)
     }
 
-    /// ‖x − wH‖² of every row.
+    /// Returns ‖x − wH‖² for every row.
     fn errors<'a>(
         &self,
         rows: Rows<'a>,
@@ -135,15 +141,16 @@ impl Nmf {
             for ((weight, linear), gram) in own.iter().zip(linear).zip(gram.chunks_exact(width)) {
                 let weight = f64::from(*weight);
                 if weight != 0.0 {
-                    let both: f64 = gram.iter().zip(own).map(|(gram, other)| gram * f64::from(*other)).sum();
-                    error += weight * (both - 2.0 * f64::from(*linear));
+                    let quadratic: f64 =
+                        gram.iter().zip(own).map(|(gram, other)| gram * f64::from(*other)).sum();
+                    error += weight * (quadratic - 2.0 * f64::from(*linear));
                 }
             }
             error.max(0.0)
         })
     }
 
-    /// After the rounds of `begin`: sets the initial components, or scales the noise to the data.
+    /// Sets the initial components, or scales the noise to the data, after the first round of `begin`.
     fn start(&self, params: &mut Params) {
         let scale = self.scale(params) as f32;
         let mut components = params.table_mut::<f32>(COMPONENTS);
@@ -153,20 +160,20 @@ impl Nmf {
                     self.initial.as_ref().map_or(scale * value.abs(), |initial| initial[component][feature]);
             }
         }
-        self.renew_gram(params);
+        self.update_gram(params);
         let square = params.table::<f64>(STATE).row(0)[SQUARE];
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
         (state[OBJECTIVE], state[ERROR], state[STARTED]) = (0.5 * square, square, 1.0);
     }
 
-    /// √(mean of X / K).
+    /// Returns √(mean of X / K).
     fn scale(&self, params: &Params) -> f64 {
         let total = params.table::<f64>(STATE).row(0)[TOTAL];
         (total / self.rows as f64 / self.features as f64 / self.config.components as f64).sqrt()
     }
 
-    fn renew_gram(&self, params: &mut Params) {
+    fn update_gram(&self, params: &mut Params) {
         let (table, width) = (params.table::<f32>(COMPONENTS), self.config.components);
         let mut values = Vec::with_capacity(self.features * width);
         for feature in 0..self.features {
@@ -177,11 +184,11 @@ impl Nmf {
         add_products(Rows::Dense { width, values: &values, count: self.features }, &values, &mut gram);
     }
 
-    /// Improves H, given WᵀX and WᵀW.
-    fn improve(&self, params: &mut Params) {
+    /// Updates H from WᵀX and WᵀW.
+    fn update_components(&self, params: &mut Params) {
         let totals = params.table::<f64>(TOTALS);
-        let (stride, squares) = (totals.stride(), narrow(&flat(params.table(SQUARES))));
-        let linear = narrow(totals.flat());
+        let (stride, squares) = (totals.stride(), to_f32(&flat(params.table(SQUARES))));
+        let linear = to_f32(totals.flat());
         let [l1, l2] = self.component_penalties.map(|penalty| penalty as f32);
         let problem = Problem { l1, l2, ..self.problem(&squares, self.config.solver, self.config.inner) };
         let mut components = params.table_mut::<f32>(COMPONENTS);
@@ -189,8 +196,8 @@ impl Nmf {
         sweep(&problem, &linear, stride, components.flat_mut(), width);
     }
 
-    /// The objective at W and the new H.
-    fn weigh(&self, sums: &Sums, params: &mut Params) -> Result<()> {
+    /// Stores the objective for W and the updated H.
+    fn update_objective(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let (totals, components) = (params.table::<f64>(TOTALS), params.table::<f32>(COMPONENTS));
         let (mut product, mut total) = (0.0, 0.0);
         for feature in 0..self.features {
@@ -200,7 +207,7 @@ impl Nmf {
             }
         }
         let (squares, gram) = (flat(params.table(SQUARES)), flat(params.table(GRAM)));
-        let both: f64 = squares.iter().zip(&gram).map(|(left, right)| left * right).sum();
+        let quadratic: f64 = squares.iter().zip(&gram).map(|(left, right)| left * right).sum();
         let width = self.config.components + 1;
         let penalty = |[l1, l2]: [f64; 2], sum: f64, gram: &[f64]| {
             l1 * sum + 0.5 * l2 * gram.iter().step_by(width).sum::<f64>()
@@ -209,15 +216,15 @@ impl Nmf {
             + penalty(self.component_penalties, total, &gram);
         let mut state = params.table_mut::<f64>(STATE);
         let state = state.row_mut(0);
-        state[ERROR] = (state[SQUARE] - 2.0 * product + both).max(0.0);
+        state[ERROR] = (state[SQUARE] - 2.0 * product + quadratic).max(0.0);
         state[OBJECTIVE] = 0.5 * state[ERROR] + penalties;
         match state[OBJECTIVE].is_finite() {
             true => Ok(()),
-            false => Err(Error::Diverged("nmf: the objective is no finite number".into())),
+            false => Err(Error::Diverged("nmf: the objective is not finite".into())),
         }
     }
 
-    /// Gives the first component without use the seed, if there is one.
+    /// Replaces the first unused component with the seed row, if there is one.
     fn reseed(&self, params: &mut Params) {
         let width = self.config.components + 1;
         let (squares, gram) = (flat(params.table(SQUARES)), flat(params.table(GRAM)));
@@ -225,15 +232,15 @@ impl Nmf {
         let unused: Vec<usize> =
             diagonals.enumerate().filter(|(_, (w, h))| **w <= 0.0 || **h <= 0.0).map(|(k, _)| k).collect();
         params.table_mut::<f64>(STATE).row_mut(0)[UNUSED] = unused.len() as f64;
-        let Some(row) = FRESH.take(params) else { return };
+        let Some(row) = RESEED.take(params) else { return };
         let Some(first) = unused.first() else { return };
         let mut components = params.table_mut::<f32>(COMPONENTS);
         row.iter().enumerate().for_each(|(feature, value)| components.row_mut(feature)[*first] = *value);
-        self.renew_gram(params);
+        self.update_gram(params);
     }
 }
 
-fn narrow(values: &[f64]) -> Vec<f32> {
+fn to_f32(values: &[f64]) -> Vec<f32> {
     values.iter().map(|value| *value as f32).collect()
 }
 
@@ -243,15 +250,20 @@ impl Build<Nmf> for Options {
         let usage = |text: String| Err(Error::Usage(format!("nmf: {text}")));
         let (components, rows, features) = (config.components, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
-            return usage(format!("data of kind {:?}; needed: rows of features (Labelled)", shape.kind));
+            return usage(format!(
+                "expected rows of features (Labelled), but the data is of kind {:?}",
+                shape.kind
+            ));
         }
         if components == 0 || components > rows.min(features) {
             return usage(format!(
                 "components = {components}; allowed: 1 to the smaller of {rows} rows and {features} features"
             ));
         }
-        if components.saturating_mul(features) > MOST_ELEMENTS {
-            return usage(format!("{components} components of {features} features are too much; give fewer"));
+        if components.saturating_mul(features) > MAX_ELEMENTS {
+            return usage(format!(
+                "{components} components of {features} features need too much memory; use fewer components"
+            ));
         }
         if !(1..=100).contains(&config.inner) {
             return usage(format!("inner = {}; allowed: 1 to 100", config.inner));
@@ -313,8 +325,8 @@ impl Algorithm for Nmf {
             let (scale, count) = (self.scale(params), unit.block.rows() * self.config.components);
             return Ok(Weights((0..count).map(|_| (scale * rng.normal().abs()) as f32).collect()));
         }
-        let fine = |value: f32| value.is_finite() && value >= 0.0;
-        check_rows(unit.block, "nmf", self.features, fine, "finite numbers of at least 0")?;
+        let is_valid = |value: f32| value.is_finite() && value >= 0.0;
+        check_rows(unit.block, "nmf", self.features, is_valid, "finite numbers of at least 0")?;
         if let Some(rows) = Rows::of(unit.block) {
             let (mut total, mut square) = (0.0, 0.0);
             for row in 0..rows.count() {
@@ -330,21 +342,25 @@ impl Algorithm for Nmf {
 
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Weights, sums: &mut Sums) -> Result<()> {
         if unit.clock != unit.epoch {
-            return Err(Error::Usage("nmf: a clock takes all rows; leave --clocks-per-epoch at 1".into()));
+            return Err(Error::Usage(
+                "nmf: each clock processes all rows; leave --clocks-per-epoch at 1".into(),
+            ));
         }
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
         let width = self.config.components;
         let stride = params.table::<f32>(COMPONENTS).stride();
         let linear = products(rows, params.table(COMPONENTS), width);
         let wide = flat(params.table(GRAM));
-        let problem = narrow(&wide);
+        let problem = to_f32(&wide);
         let problem = self.problem(&problem, self.config.solver, self.config.inner);
         sweep(&problem, &linear, stride, &mut local.0, width);
         if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED] > 0.0 {
-            let least = FRESH.error(params);
-            let found = worst(self.errors(rows, &local.0, &linear, &wide), least);
-            if let Some((row, error)) = found.filter(|(row, error)| *error > FITS * rows.square(*row)) {
-                FRESH.put(params, rows, row, error);
+            let min_error = RESEED.error(params);
+            let found = worst(self.errors(rows, &local.0, &linear, &wide), min_error);
+            if let Some((row, error)) =
+                found.filter(|(row, error)| *error > FIT_TOLERANCE * rows.square(*row))
+            {
+                RESEED.put(params, rows, row, error);
             }
         }
         add_products(rows, &local.0, &mut params.table_mut(TOTALS));
@@ -357,15 +373,15 @@ impl Algorithm for Nmf {
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if sums.get("rows") == 0.0 {
-            // The first round of `begin` has added up X.
+            // The first round of `begin` has summed X.
             if params.table::<f64>(STATE).row(0)[STARTED] == 0.0 {
                 self.start(params);
             }
             return Ok(());
         }
-        self.improve(params);
-        self.renew_gram(params);
-        self.weigh(sums, params)?;
+        self.update_components(params);
+        self.update_gram(params);
+        self.update_objective(sums, params)?;
         self.reseed(params);
         params.table_mut::<f64>(TOTALS).flat_mut().fill(0.0);
         params.table_mut::<f64>(SQUARES).flat_mut().fill(0.0);
@@ -373,7 +389,7 @@ impl Algorithm for Nmf {
     }
 
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Weights>, sums: &mut Sums) {
-        // Of training rows all is known from the last clock.
+        // The last clock already computed the metrics of the training rows.
         let (None, Some(rows)) = (local, Rows::of(unit.block)) else { return };
         let (weights, linear) = self.fit(rows, params);
         let wide = flat(params.table(GRAM));
@@ -395,17 +411,17 @@ impl Algorithm for Nmf {
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
-        let fine = |value: f32| value.is_finite() && value >= 0.0;
-        check_rows(block, "nmf", self.features, fine, "finite numbers of at least 0")?;
+        let is_valid = |value: f32| value.is_finite() && value >= 0.0;
+        check_rows(block, "nmf", self.features, is_valid, "finite numbers of at least 0")?;
         let Some(rows) = Rows::of(block) else { return Ok(()) };
         let (weights, _) = self.fit(rows, params);
         weights.chunks_exact(self.config.components).enumerate().for_each(|(row, weights)| out(row, weights));
         Ok(())
     }
 
-    /// `components.tsv`: a component a line, its length and its ten largest features.
+    /// Writes `components.tsv`, with the norm and the ten largest features of one component per line.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        let count = self.config.components.min(MOST_READABLE);
+        let count = self.config.components.min(MAX_LISTED);
         let lengths = (0..count).map(|component| params.table::<f64>(GRAM).row(component)[component].sqrt());
         out("components.tsv", components_tsv("component", params.table(COMPONENTS), lengths, names));
     }

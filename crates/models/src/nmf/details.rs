@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
@@ -12,10 +12,11 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "solver",
             "hals or multiplicative",
-            "exact minimisation of one component after another, or the steps of Lee and Seung",
+            "exact minimization over one component at a time, or the multiplicative updates of Lee and \
+             Seung",
         ),
-        setting("inner", "1 to 100", "sweeps over W, and over H, in a clock; the data are read once for all"),
-        setting("l1", "at least 0", "weight of ΣW + ΣH: makes them sparse"),
+        setting("inner", "1 to 100", "sweeps over W and over H per clock; they share one pass over the data"),
+        setting("l1", "at least 0", "weight of ΣW + ΣH, which encourages sparsity"),
         setting("l2", "at least 0", "weight of ½ (‖W‖² + ‖H‖²)"),
         setting("l1_components", "a number of at least 0, or null", "replaces l1 for H"),
         setting("l2_components", "a number of at least 0, or null", "replaces l2 for H"),
@@ -28,29 +29,33 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
     tables: &[
         table("components", "features x components", "H transposed; shared"),
         table("nmf_totals", "features x components", "WᵀX, transposed; working memory, not saved"),
-        table("nmf_squares", "components x components", "WᵀW; likewise"),
+        table("nmf_squares", "components x components", "WᵀW; working memory"),
         table("gram", "components x components", "H Hᵀ"),
         table(
             "nmf_seed",
             "features x 1",
-            "a row that becomes a component without use; working memory, not saved",
+            "the row that will replace an unused component; working memory, not saved",
         ),
-        table("nmf_state", "1 x 7", "likewise"),
+        table("nmf_state", "1 x 7", "solver state; working memory"),
     ],
     metrics: &[
-        metric("train_objective", "½ ‖X − W H‖² and the penalties, divided by the number of rows; falls"),
-        metric("relative_error", "‖X − W H‖ / ‖X‖ of training rows, 0 to 1; falls"),
+        metric(
+            "train_objective",
+            "½ ‖X − W H‖² plus the penalties, divided by the number of rows; lower is better",
+        ),
+        metric("relative_error", "‖X − W H‖ / ‖X‖ on the training rows, 0 to 1; lower is better"),
         test_metric(
             "test_objective",
-            "mean over test rows of ½ ‖x − wH‖² and the penalties of w, which is the best for H; falls",
+            "mean over test rows of ½ ‖x − wH‖² plus the penalties of w, with w fitted to H; lower is \
+             better",
         ),
     ],
-    predicts: "one number a component: the row's weights, the best for H",
+    predicts: "one number per component: the row's weights, fitted to H",
     predicted: Predicted::Each("component"),
     example: "dunlin train nmf --train sample:digits --test sample:digits-test --set components=16 --epochs 50",
     ..ModelInfo::new(
         "nmf",
-        "non-negative matrix factorisation, by HALS or multiplicative steps",
+        "non-negative matrix factorization by HALS or multiplicative updates",
         Kind::Labelled,
         &[StrategyKind::AllReduce, StrategyKind::Bsp],
     )

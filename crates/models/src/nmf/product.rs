@@ -1,23 +1,24 @@
-//! The products that read the data: H x of every row, and WᵀX.
+//! The matrix products that read the data: H x for every row, and WᵀX.
 //!
-//! Every number is one chain of fused multiply-adds, over ascending features or over ascending rows. A zero in x changes
-//! nothing in it, so that dense and sparse rows give the same bits, however many rows or features are worked together;
-//! and they are, so that chains need not wait for themselves. Columns of H and W are worked in chunks of a width that
-//! the compiler knows, whose sums stay in registers.
+//! Every result is one chain of fused multiply-adds over ascending features or rows. Zeros in x do not affect
+//! a chain, so dense and sparse rows give bitwise identical results. Several rows or features are interleaved
+//! to hide the latency of each chain, which does not change the results either. Columns of H and W are
+//! processed in chunks of compile-time width, whose sums stay in registers.
 
 use dunlin::data::Rows;
 use dunlin::table::prefetch;
 use dunlin::{Table, TableMut};
 use dunlin_math::isa::{self, Kernel, run_at};
 
-/// Dense rows whose weights are at hand while all features go by.
+/// The number of dense rows whose weights stay in cache while all features are processed.
 const TILE: usize = 128;
 
-/// A table of more bytes is in no near cache: rows of it are asked for before they are needed.
-const NEAR_BYTES: usize = 512 << 10;
+/// Tables larger than this do not fit in the L2 cache, so their rows are prefetched.
+const CACHE_BYTES: usize = 512 << 10;
 
-/// Cuts `width` columns into chunks and calls `$work::<W>` with the first column of each: as wide as registers have room
-/// for, so that the data are read seldom. Dense rows are worked several at once, and have room for fewer.
+/// Splits `width` columns into chunks and calls `$work::<W>` with the first column of each. Chunks are as
+/// wide as the registers allow, to minimize passes over the data. Dense rows are interleaved, so their chunks
+/// are narrower.
 macro_rules! chunks {
     ($width:expr, $self:ident . $work:ident) => {{
         let is_sparse = matches!($self.rows, Rows::Sparse { .. });
@@ -39,19 +40,19 @@ macro_rules! chunks {
     }};
 }
 
-/// Wider chunks are enough to do for a processor, a row at a time.
+/// Chunks wider than this saturate a core without interleaving rows.
 const WIDE: usize = 32;
 
-/// Columns that are worked where rows of `stride` numbers have `width` of them: whole vectors.
-fn worked(width: usize, stride: usize) -> usize {
+/// Returns the number of columns to process: `width` rounded up to whole vectors, but at most `stride`.
+fn padded_width(width: usize, stride: usize) -> usize {
     width.next_multiple_of(8).min(stride)
 }
 
-/// H x of all rows, given Hᵀ: (features, K). (rows, stride), the padding 0.
+/// Returns H x for all rows, given Hᵀ as (features, K). The result is (rows, stride), padded with zeros.
 pub(crate) fn products(rows: Rows, factors: Table<f32>, width: usize) -> Vec<f32> {
     let stride = factors.stride();
     let mut out = vec![0.0; rows.count() * stride];
-    let width = worked(width, stride);
+    let width = padded_width(width, stride);
     run_at(isa::level(), Products { rows, factors: factors.flat(), width, stride, out: &mut out });
     out
 }
@@ -73,11 +74,11 @@ impl Kernel for Products<'_> {
 }
 
 impl Products<'_> {
-    /// Columns `at` to `at + W` of the products; returns W.
+    /// Computes columns `at..at + W` of the products, and returns W.
     #[inline(always)]
     fn chunk<const W: usize>(&mut self, at: usize) -> usize {
         let count = self.rows.count();
-        let is_far = size_of_val(self.factors) > NEAR_BYTES;
+        let needs_prefetch = size_of_val(self.factors) > CACHE_BYTES;
         match self.rows {
             Rows::Dense { width, values, .. } => {
                 let fours = count / 4 * 4;
@@ -91,8 +92,8 @@ impl Products<'_> {
             Rows::Sparse { .. } => {
                 let together = if W > WIDE { 1 } else { 2 };
                 for row in (0..count).step_by(together) {
-                    let soon = row + together..(row + 2 * together).min(count);
-                    for next in if is_far { soon } else { 0..0 } {
+                    let upcoming = row + together..(row + 2 * together).min(count);
+                    for next in if needs_prefetch { upcoming } else { 0..0 } {
                         for column in entries(self.rows, next).0 {
                             fetch::<W>(self.factors, *column as usize * self.stride + at);
                         }
@@ -109,30 +110,31 @@ impl Products<'_> {
         W
     }
 
-    /// The products of two sparse rows.
+    /// Returns the products of two sparse rows.
     #[inline(always)]
     fn pair<const W: usize>(&self, at: usize, [left, right]: [(&[u32], &[f32]); 2]) -> [[f32; W]; 2] {
         let (mut lefts, mut rights) = ([0.0f32; W], [0.0f32; W]);
         let both = left.0.len().min(right.0.len());
-        let of = |column: u32| {
+        let factor_of = |column: u32| {
             self.factors.get(column as usize * self.stride + at..).and_then(<[f32]>::first_chunk)
         };
         for entry in 0..both {
-            add(&mut lefts, of(left.0[entry]), left.1[entry]);
-            add(&mut rights, of(right.0[entry]), right.1[entry]);
+            add(&mut lefts, factor_of(left.0[entry]), left.1[entry]);
+            add(&mut rights, factor_of(right.0[entry]), right.1[entry]);
         }
         for (column, value) in left.0[both..].iter().zip(&left.1[both..]) {
-            add(&mut lefts, of(*column), *value);
+            add(&mut lefts, factor_of(*column), *value);
         }
         for (column, value) in right.0[both..].iter().zip(&right.1[both..]) {
-            add(&mut rights, of(*column), *value);
+            add(&mut rights, factor_of(*column), *value);
         }
         [lefts, rights]
     }
 
-    /// The products of `R` dense rows from `first` on, which begin `values`.
+    /// Computes the products of the `R` dense rows at the start of `values`, the first of which is row
+    /// `first`.
     #[inline(always)]
-    #[expect(clippy::needless_range_loop, reason = "one place in all rows at once")]
+    #[expect(clippy::needless_range_loop, reason = "the same column is indexed in all rows")]
     fn dense<const W: usize, const R: usize>(
         &mut self,
         at: usize,
@@ -154,7 +156,7 @@ impl Products<'_> {
     }
 }
 
-/// Asks the processor to fetch `W` numbers.
+/// Prefetches `W` values starting at `at`.
 #[inline(always)]
 fn fetch<const W: usize>(numbers: &[f32], at: usize) {
     for line in (0..W).step_by(16) {
@@ -164,7 +166,7 @@ fn fetch<const W: usize>(numbers: &[f32], at: usize) {
     }
 }
 
-/// Columns and values of a sparse row.
+/// Returns the columns and values of a sparse row.
 #[inline(always)]
 fn entries(rows: Rows<'_>, row: usize) -> (&[u32], &[f32]) {
     let Rows::Sparse { offsets, columns, values } = rows else { return (&[], &[]) };
@@ -172,7 +174,7 @@ fn entries(rows: Rows<'_>, row: usize) -> (&[u32], &[f32]) {
     (&columns[range.clone()], &values[range])
 }
 
-/// sums += value · factor, if there is one.
+/// Adds `value` times `factor`, if present, to `sums`.
 #[inline(always)]
 fn add<const W: usize>(sums: &mut [f32; W], factor: Option<&[f32; W]>, value: f32) {
     let Some(factor) = factor else { return };
@@ -181,8 +183,8 @@ fn add<const W: usize>(sums: &mut [f32; W], factor: Option<&[f32; W]>, value: f3
     }
 }
 
-/// totals += Xᵀ W, (features, K), for weights W: (rows, K). In double precision, and every product exact: the objective is
-/// what is left when these sums have cancelled ‖X‖².
+/// Adds Xᵀ W, (features, K), to `totals`, for weights W of shape (rows, K). It uses double precision, in
+/// which every product is exact, because the objective is a small difference between these sums and ‖X‖².
 pub(crate) fn add_products(rows: Rows, weights: &[f32], totals: &mut TableMut<f64>) {
     let width = weights.len() / rows.count().max(1);
     run_at(isa::level(), AddProducts { rows, weights, width, totals });
@@ -199,7 +201,7 @@ impl Kernel for AddProducts<'_, '_, '_> {
     type Out = ();
     #[inline(always)]
     fn run(mut self) {
-        let width = worked(self.width, self.totals.stride());
+        let width = padded_width(self.width, self.totals.stride());
         chunks!(width, self.chunk);
     }
 }
@@ -208,11 +210,11 @@ impl AddProducts<'_, '_, '_> {
     #[inline(always)]
     fn chunk<const W: usize>(&mut self, at: usize) -> usize {
         let count = self.rows.count();
-        let is_far = self.totals.rows() * self.totals.stride() * size_of::<f64>() > NEAR_BYTES;
+        let needs_prefetch = self.totals.rows() * self.totals.stride() * size_of::<f64>() > CACHE_BYTES;
         match self.rows {
             Rows::Sparse { .. } => {
                 for row in 0..count {
-                    if is_far && row + 1 < count {
+                    if needs_prefetch && row + 1 < count {
                         for column in entries(self.rows, row + 1).0 {
                             let totals = self.totals.padded(*column as usize);
                             for line in (at..at + W).step_by(8) {
@@ -242,7 +244,7 @@ impl AddProducts<'_, '_, '_> {
         W
     }
 
-    /// Weights of a row, from `at` on; 0 behind the last.
+    /// Returns a row's weights starting at `at`, padded with zeros.
     #[inline(always)]
     fn weights_of<const W: usize>(&self, row: usize, at: usize) -> [f64; W] {
         let mut weights = [0.0; W];
@@ -253,7 +255,7 @@ impl AddProducts<'_, '_, '_> {
         weights
     }
 
-    /// A tile of dense rows, which begin `values`.
+    /// Processes a tile of dense rows at the start of `values`.
     #[inline(always)]
     fn dense<const W: usize>(&mut self, at: usize, values: &[f32], width: usize, tile: &[[f64; W]]) {
         let pairs = width / 2 * 2;
@@ -265,7 +267,7 @@ impl AddProducts<'_, '_, '_> {
         }
     }
 
-    /// `F` features from `first` on.
+    /// Processes `F` features starting at `first`.
     #[inline(always)]
     fn features<const W: usize, const F: usize>(
         &mut self,
@@ -295,7 +297,7 @@ impl AddProducts<'_, '_, '_> {
     }
 }
 
-/// sums += value · weights, if there are sums.
+/// Adds `value` times `weights` to `sums`, if present.
 #[inline(always)]
 fn add_wide<const W: usize>(sums: Option<&mut [f64; W]>, weights: &[f64; W], value: f32) {
     let (Some(sums), value) = (sums, f64::from(value)) else { return };

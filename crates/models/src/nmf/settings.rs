@@ -1,4 +1,4 @@
-//! What can be set of [`Nmf`](super::Nmf)(super::Nmf).
+//! The settings of [`Nmf`](super::Nmf).
 
 use crate::factors::gains_from_workers;
 use dunlin::Shape;
@@ -14,7 +14,7 @@ pub struct Config {
     pub components: usize,
     /// `hals` or `multiplicative`. Default `hals`.
     pub solver: Solver,
-    /// Sweeps over W, and over H, in a clock, 1 to 100. Default 4.
+    /// The number of sweeps over W and over H per clock, 1 to 100. Default 4.
     pub inner: usize,
     /// Weight of Σ W + Σ H, at least 0. Default 0.
     pub l1: f64,
@@ -22,13 +22,13 @@ pub struct Config {
     pub l2: f64,
 }
 
-/// How W and H are improved.
+/// The update rule for W and H.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Solver {
-    /// Exact minimisation of one component after another.
+    /// Hierarchical alternating least squares: exact minimization over one component at a time.
     Hals,
-    /// Lee and Seung's factors.
+    /// The multiplicative updates of Lee and Seung.
     Multiplicative,
 }
 

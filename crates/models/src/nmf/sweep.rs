@@ -1,16 +1,16 @@
-//! Both halves of the factorisation: for each row, the least of ½ wᵀG w − bᵀw + l1 Σ w + ½ l2 ‖w‖² over w ≥ 0.
+//! The subproblem of both factors: for each row, minimize ½ wᵀG w − bᵀw + l1 Σ w + ½ l2 ‖w‖² over w ≥ 0.
 //!
-//! For the weights, G = H Hᵀ and b = H x of a row; for the components, G = WᵀW and b = Wᵀx of a feature. Rows are
-//! worked [`TILE`] at a time, turned so that a vector holds the same component of several rows: no sum runs across a
-//! vector, and no row waits for its own last result.
+//! For the weights, G = H Hᵀ and b = H x for a data row x. For the components, G = WᵀW and b = Wᵀx for a
+//! feature column x. Rows are processed [`TILE`] at a time, transposed so that a vector holds the same
+//! component of several rows. This avoids horizontal sums and hides the latency of each row's updates.
 
 use super::Solver;
 use dunlin_math::isa::{self, Kernel, run_at};
 
-/// Rows worked together: enough for the sums of one component to keep the multipliers busy.
+/// The number of rows processed together, which is enough to keep the multipliers busy.
 const TILE: usize = 64;
 
-/// The problem, but for its rows.
+/// The parts of the subproblem that all rows share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Problem<'a> {
     /// G: (width, width).
@@ -22,22 +22,23 @@ pub(super) struct Problem<'a> {
     pub(super) l2: f32,
 }
 
-/// Improves `found`, rows of numbers one every `stride`, given `linear`, the b of each, one every `linear_stride`.
+/// Improves the rows of `solution`, which are `stride` apart. `linear` holds their vectors b, `linear_stride`
+/// apart.
 pub(super) fn sweep(
     problem: &Problem,
     linear: &[f32],
     linear_stride: usize,
-    found: &mut [f32],
+    solution: &mut [f32],
     stride: usize,
 ) {
-    run_at(isa::level(), Sweep { problem, linear, linear_stride, found, stride });
+    run_at(isa::level(), Sweep { problem, linear, linear_stride, solution, stride });
 }
 
 struct Sweep<'a> {
     problem: &'a Problem<'a>,
     linear: &'a [f32],
     linear_stride: usize,
-    found: &'a mut [f32],
+    solution: &'a mut [f32],
     stride: usize,
 }
 
@@ -50,10 +51,10 @@ impl Kernel for Sweep<'_> {
         let mut tile = vec![[0.0f32; TILE]; width];
         let mut next = vec![[0.0f32; TILE]; width];
         let rows =
-            self.linear.chunks(TILE * self.linear_stride).zip(self.found.chunks_mut(TILE * self.stride));
-        for (from, found) in rows {
-            turn(from, self.linear_stride, &mut linear);
-            turn(found, self.stride, &mut tile);
+            self.linear.chunks(TILE * self.linear_stride).zip(self.solution.chunks_mut(TILE * self.stride));
+        for (from, solution) in rows {
+            transpose(from, self.linear_stride, &mut linear);
+            transpose(solution, self.stride, &mut tile);
             for _ in 0..self.problem.sweeps {
                 match self.problem.solver {
                     Solver::Hals => hals(self.problem, &linear, &mut tile),
@@ -63,7 +64,7 @@ impl Kernel for Sweep<'_> {
                     }
                 }
             }
-            for (lane, row) in found.chunks_exact_mut(self.stride).enumerate() {
+            for (lane, row) in solution.chunks_exact_mut(self.stride).enumerate() {
                 for (value, tile) in row.iter_mut().zip(&tile) {
                     *value = tile[lane];
                 }
@@ -72,9 +73,9 @@ impl Kernel for Sweep<'_> {
     }
 }
 
-/// Rows as columns; rows that are not there are 0.
+/// Transposes `rows` into `out`, filling missing rows with zeros.
 #[inline(always)]
-fn turn(rows: &[f32], stride: usize, out: &mut [[f32; TILE]]) {
+fn transpose(rows: &[f32], stride: usize, out: &mut [[f32; TILE]]) {
     if rows.len() < TILE * stride {
         out.fill([0.0; TILE]);
     }
@@ -85,7 +86,8 @@ fn turn(rows: &[f32], stride: usize, out: &mut [[f32; TILE]]) {
     }
 }
 
-/// w_k ← max(0, (b_k − l1 − Σ_{j≠k} G_kj w_j) / (G_kk + l2)), one k after another; 0 where nothing depends on it.
+/// Applies w_k ← max(0, (b_k − l1 − Σ_{j≠k} G_kj w_j) / (G_kk + l2)) for each k in turn. Sets w_k to 0 if its
+/// curvature is 0.
 #[inline(always)]
 fn hals(problem: &Problem, linear: &[[f32; TILE]], tile: &mut [[f32; TILE]]) {
     for (k, gram) in problem.gram.chunks_exact(problem.width).enumerate() {
@@ -108,7 +110,7 @@ fn hals(problem: &Problem, linear: &[[f32; TILE]], tile: &mut [[f32; TILE]]) {
     }
 }
 
-/// sums −= Σ_j G_j w_j.
+/// Subtracts Σ_j G_j w_j from `sums`.
 #[inline(always)]
 fn subtract(gram: &[f32], tile: &[[f32; TILE]], sums: &mut [f32; TILE]) {
     let mut own = *sums;
@@ -120,7 +122,7 @@ fn subtract(gram: &[f32], tile: &[[f32; TILE]], sums: &mut [f32; TILE]) {
     *sums = own;
 }
 
-/// w_k ← w_k b_k / (Σ_j G_kj w_j + l2 w_k + l1), all k at once; a component that is 0 stays 0.
+/// Applies w_k ← w_k b_k / (Σ_j G_kj w_j + l2 w_k + l1) to all k at once. A component that is 0 stays 0.
 #[inline(always)]
 fn multiplicative(problem: &Problem, linear: &[[f32; TILE]], tile: &[[f32; TILE]], next: &mut [[f32; TILE]]) {
     for (k, gram) in problem.gram.chunks_exact(problem.width).enumerate() {
@@ -130,7 +132,7 @@ fn multiplicative(problem: &Problem, linear: &[[f32; TILE]], tile: &[[f32; TILE]
         }
         subtract(gram, tile, &mut sums);
         for lane in 0..TILE {
-            // The sums are −(what w is divided by); nothing is divided by 0.
+            // The sums are the negated denominators. Clamp them to avoid dividing by 0.
             let divisor = (-sums[lane]).max(f32::EPSILON);
             next[k][lane] = tile[k][lane] * (linear[k][lane].max(0.0) / divisor);
         }

@@ -1,4 +1,4 @@
-//! Tests of non-negative factorisation against slow loops, known factors and the conditions of optimality.
+//! Tests of NMF against reference loops, known factors and the optimality conditions.
 
 use super::*;
 use dunlin::Data;
@@ -7,7 +7,7 @@ use dunlin::rng::stream;
 
 const SEED: u64 = 5;
 
-/// `count` rows of `width` columns: sums of `groups` sparse parts, and noise.
+/// Returns `count` rows of `width` columns, each a combination of `groups` sparse parts plus noise.
 fn parts(count: usize, width: usize, groups: usize, noise: f64) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
     let mut some = |share: f64| if rng.unit() < share { 1.0 + rng.unit() } else { 0.0 };
@@ -43,7 +43,7 @@ fn metric(run: &Serial<Nmf>, name: &str) -> f64 {
 
 type Matrix = Vec<Vec<f64>>;
 
-/// W: (rows, K), and Hᵀ: (features, K).
+/// Returns W, (rows, K), and Hᵀ, (features, K).
 fn factors(run: &Serial<Nmf>) -> (Matrix, Matrix) {
     let width = run.algorithm.config.components;
     let wide = |row: &[f32]| row.iter().map(|value| f64::from(*value)).collect::<Vec<f64>>();
@@ -56,8 +56,8 @@ fn dot(left: &[f64], right: &[f64]) -> f64 {
     left.iter().zip(right).map(|(left, right)| left * right).sum()
 }
 
-/// ½ ‖X − WH‖² and the penalties, entry by entry.
-fn slow_objective(rows: &[Vec<f32>], config: &Config, weights: &Matrix, components: &Matrix) -> f64 {
+/// Returns ½ ‖X − WH‖² plus the penalties, computed entry by entry.
+fn reference_objective(rows: &[Vec<f32>], config: &Config, weights: &Matrix, components: &Matrix) -> f64 {
     let mut sum = 0.0;
     for (row, weight) in rows.iter().zip(weights) {
         for (value, component) in row.iter().zip(components) {
@@ -72,8 +72,8 @@ fn transposed(rows: &Matrix) -> Matrix {
     (0..rows[0].len()).map(|column| rows.iter().map(|row| row[column]).collect()).collect()
 }
 
-/// Improves `left`, (rows, K), given `right`, (columns, K), entry by entry in double precision.
-fn slow_half(rows: &Matrix, config: &Config, left: &mut Matrix, right: &Matrix) {
+/// Updates `left`, (rows, K), for fixed `right`, (columns, K), entry by entry in double precision.
+fn reference_update(rows: &Matrix, config: &Config, left: &mut Matrix, right: &Matrix) {
     for _ in 0..config.inner {
         for (row, weight) in rows.iter().zip(left.iter_mut()) {
             let old = weight.clone();
@@ -109,7 +109,7 @@ fn variants() -> Vec<Config> {
 }
 
 #[test]
-fn clocks_are_those_of_a_slow_loop_in_double_precision() {
+fn clocks_match_a_double_precision_reference() {
     let rows = parts(70, 13, 3, 0.3);
     let wide: Matrix = rows.iter().map(|row| row.iter().map(|value| f64::from(*value)).collect()).collect();
     for settings in variants() {
@@ -118,22 +118,22 @@ fn clocks_are_those_of_a_slow_loop_in_double_precision() {
             let (mut weights, mut components) = factors(&run);
             for clock in 0..6 {
                 train(&mut run, 1);
-                slow_half(&wide, &settings, &mut weights, &components);
-                slow_half(&transposed(&wide), &settings, &mut components, &weights);
-                let exact = slow_objective(&rows, &settings, &weights, &components);
+                reference_update(&wide, &settings, &mut weights, &components);
+                reference_update(&transposed(&wide), &settings, &mut components, &weights);
+                let exact = reference_objective(&rows, &settings, &weights, &components);
                 let got = 70.0 * metric(&run, "train_objective");
                 let place = format!("{settings:?}, {lanes} lanes, clock {clock}");
                 assert!((got / exact - 1.0).abs() < 1e-4, "{place}: {got}, {exact}");
                 let (own, parts) = factors(&run);
-                let exact = slow_objective(&rows, &settings, &own, &parts);
-                assert!((got / exact - 1.0).abs() < 1e-5, "{place}: told {got}, is {exact}");
+                let exact = reference_objective(&rows, &settings, &own, &parts);
+                assert!((got / exact - 1.0).abs() < 1e-5, "{place}: reported {got}, expected {exact}");
             }
         }
     }
 }
 
 #[test]
-fn the_objective_falls_to_a_point_that_meets_the_conditions() {
+fn objective_decreases_to_a_stationary_point() {
     let rows = parts(60, 12, 4, 0.5);
     for settings in [config(4), Config { l1: 0.5, l2: 0.1, ..config(4) }] {
         let mut run = serial(&settings, data(&rows, 4, true), 2);
@@ -144,7 +144,7 @@ fn the_objective_falls_to_a_point_that_meets_the_conditions() {
             assert!(now <= last * (1.0 + 1e-5), "epoch {epoch}: {now} after {last}");
             last = now;
         }
-        // Gradient of W: 0 where w > 0, at least 0 elsewhere.
+        // The gradient with respect to W must be 0 where w > 0, and non-negative elsewhere.
         let (weights, components) = factors(&run);
         for (row, weight) in rows.iter().zip(&weights) {
             for k in 0..4 {
@@ -160,7 +160,7 @@ fn the_objective_falls_to_a_point_that_meets_the_conditions() {
     }
 }
 
-/// One component of a non-negative matrix is its first singular pair.
+/// The rank-one factorization of a non-negative matrix is its leading singular pair.
 #[test]
 fn one_component_is_the_first_singular_pair() {
     let rows = parts(50, 9, 3, 0.2);
@@ -185,7 +185,7 @@ fn one_component_is_the_first_singular_pair() {
 }
 
 #[test]
-fn rows_that_are_sums_of_parts_are_explained() {
+fn recovers_an_exact_factorization() {
     let rows = parts(120, 40, 4, 0.0);
     let mut run = serial(&config(4), data(&rows, 6, false), 3);
     assert_eq!(metric(&run, "relative_error"), 1.0);
@@ -195,7 +195,7 @@ fn rows_that_are_sums_of_parts_are_explained() {
 
 #[test]
 fn instruction_levels_and_layouts_agree() {
-    // Widths on either side of panels and tiles.
+    // The sizes straddle the boundaries of panels and tiles.
     for (components, width, count) in [(1, 3, 9), (7, 20, 33), (35, 60, 70)] {
         let rows = parts(count, width, 5, 0.1);
         let objectives = [true, false].map(|dense| {
@@ -208,7 +208,7 @@ fn instruction_levels_and_layouts_agree() {
 }
 
 #[test]
-fn a_component_without_use_becomes_a_row() {
+fn unused_component_is_reseeded() {
     let mut rows = parts(40, 10, 2, 0.0);
     rows[3] = vec![0.0; 10];
     rows[3][9] = 50.0;
@@ -217,12 +217,12 @@ fn a_component_without_use_becomes_a_row() {
         for feature in 0..10 {
             run.params.table_mut::<f32>(COMPONENTS).row_mut(feature)[1] = 0.0;
         }
-        run.algorithm.renew_gram(&mut run.params);
+        run.algorithm.update_gram(&mut run.params);
         train(&mut run, 1);
         assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED], 1.0);
         train(&mut run, 1);
         let length = run.params.table::<f64>(GRAM).row(1)[1];
-        assert!(length > 0.0, "{lanes} lanes: the component is a row now");
+        assert!(length > 0.0, "{lanes} lanes: the component was reseeded");
         let before = metric(&run, "train_objective");
         train(&mut run, 3);
         assert_eq!(run.params.table::<f64>(STATE).row(0)[UNUSED], 0.0);
@@ -231,8 +231,8 @@ fn a_component_without_use_becomes_a_row() {
 }
 
 #[test]
-fn degenerate_rows_do_no_harm() {
-    // A column of ones, a column of zeros, rows of zeros alone; and nothing but zeros.
+fn handles_degenerate_rows() {
+    // Include a column of ones, a column of zeros and all-zero rows, and then an all-zero matrix.
     let mut rows = parts(40, 6, 2, 0.0);
     rows.iter_mut().for_each(|row| (row[1], row[4]) = (1.0, 0.0));
     rows[3].fill(0.0);
@@ -254,39 +254,39 @@ fn degenerate_rows_do_no_harm() {
 }
 
 #[test]
-fn bad_settings_and_data_are_named() {
+fn invalid_settings_and_data_are_rejected() {
     let rows = parts(20, 4, 2, 0.1);
-    let refuse = |settings: &Config, rows: &[Vec<f32>], what: &str| {
+    let assert_rejected = |settings: &Config, rows: &[Vec<f32>], what: &str| {
         for dense in [true, false] {
             let error = Serial::<Nmf>::new(settings, data(rows, 2, dense), 1, 1, SEED);
-            let error = error.map(|_| ()).expect_err("refused").to_string();
+            let error = error.map(|_| ()).expect_err("rejected").to_string();
             assert!(error.contains(what), "{error}");
         }
     };
-    refuse(&config(0), &rows, "components = 0; allowed: 1 to the smaller of 20 rows and 4 features");
-    refuse(&config(5), &rows, "components = 5;");
-    refuse(&config(3), &rows[..2], "components = 3; allowed: 1 to the smaller of 2 rows");
-    refuse(&Config { inner: 0, ..config(2) }, &rows, "inner = 0; allowed: 1 to 100");
-    refuse(&Config { l1: -1.0, ..config(2) }, &rows, "l1 = -1; allowed: finite, at least 0");
-    refuse(&Config { l2: f64::NAN, ..config(2) }, &rows, "l2 = NaN;");
-    for (bad, word) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf"), (-2.5, "-2.5")] {
+    assert_rejected(&config(0), &rows, "components = 0; allowed: 1 to the smaller of 20 rows and 4 features");
+    assert_rejected(&config(5), &rows, "components = 5;");
+    assert_rejected(&config(3), &rows[..2], "components = 3; allowed: 1 to the smaller of 2 rows");
+    assert_rejected(&Config { inner: 0, ..config(2) }, &rows, "inner = 0; allowed: 1 to 100");
+    assert_rejected(&Config { l1: -1.0, ..config(2) }, &rows, "l1 = -1; allowed: finite, at least 0");
+    assert_rejected(&Config { l2: f64::NAN, ..config(2) }, &rows, "l2 = NaN;");
+    for (bad, text) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf"), (-2.5, "-2.5")] {
         let mut rows = rows.clone();
         rows[17][2] = bad;
-        refuse(
+        assert_rejected(
             &config(2),
             &rows,
-            &format!("row 17, column 2 of 4 (from 0): value {word}; finite numbers of at least 0"),
+            &format!("row 17, column 2 of 4 (from 0): value {text}; finite numbers of at least 0"),
         );
     }
     let huge: Vec<Vec<f32>> = rows.iter().map(|row| row.iter().map(|value| value * 1e30).collect()).collect();
     let error = serial(&config(2), data(&huge, 2, true), 1).epoch().expect_err("too large").to_string();
-    assert!(error.contains("no finite number"), "{error}");
+    assert!(error.contains("not finite"), "{error}");
     let mut run = Serial::<Nmf>::new(&config(2), data(&rows, 4, true), 1, 2, SEED).expect("valid");
     assert!(run.epoch().expect_err("two clocks").to_string().contains("--clocks-per-epoch"));
 }
 
 #[test]
-fn predictions_are_the_best_weights() {
+fn predictions_are_the_optimal_weights() {
     let rows = parts(60, 12, 3, 0.3);
     let mut run = serial(&config(3), data(&rows, 2, true), 1);
     train(&mut run, 300);
@@ -311,7 +311,7 @@ fn predictions_are_the_best_weights() {
 }
 
 #[test]
-fn components_are_told_by_their_largest_features() {
+fn components_tsv_lists_the_largest_features() {
     let mut run = serial(&config(1), data(&[vec![0.0, 2.0, 1.0], vec![0.0, 4.0, 2.0]], 1, true), 1);
     train(&mut run, 30);
     let names = Names { columns: ["wren", "knot", "rail"].map(String::from).to_vec(), ..Names::default() };
