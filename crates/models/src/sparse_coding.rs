@@ -1,18 +1,20 @@
-//! Sparse coding: rows as sums of few atoms of a learned dictionary (Mairal, Bach, Ponce and Sapiro 2009).
+//! Sparse coding, which approximates each row by a few atoms of a learned dictionary (Mairal, Bach, Ponce and
+//! Sapiro 2009).
 //!
 //! ```text
 //! F(D) = 1/n Σ_i min_a ½ ‖x_i − D a‖² + λ ‖a‖₁,   D (features, K), ‖d_k‖ ≤ 1
 //! ```
 //!
-//! A clock is a mini-batch over all lanes. Every lane finds the codes of its rows by coordinate descent against DᵀD
-//! (`sparse_coding/code.rs`) and adds up A += a aᵀ and B += x aᵀ; `end_clock` sees the sums of all lanes, and moves
-//! atom after atom to the least of ½ tr(DᵀD A) − tr(DᵀB), back into the ball: d_k ← (b_k − D a_k) / A_kk + d_k. Then A
-//! and B of the past are scaled by (1 − 1/t)^ρ, t the clock.
+//! A clock is one mini-batch over all lanes. Every lane computes the codes of its rows by coordinate descent
+//! on DᵀD (`sparse_coding/code.rs`), and accumulates A += a aᵀ and B += x aᵀ. From the sums of all lanes,
+//! `end_clock` minimizes ½ tr(DᵀD A) − tr(DᵀB) over one atom at a time, d_k ← (b_k − D a_k) / A_kk + d_k, and
+//! projects the atom onto the unit ball. It then scales A and B by (1 − 1/t)^ρ, where t is the clock.
 //!
-//! Only `allreduce` offers `end_clock`. Under `bsp` and its kin the same objective would be descended by gradients of D
-//! alone, without the curvature A: another algorithm, with a step size to choose.
+//! The algorithm needs a strategy that calls `end_clock`. Without it, D could only follow its gradient
+//! without the curvature A, which is a different algorithm and needs a step size.
 //!
-//! Atoms start as rows of the data. One that no code has used becomes the row that fits worst (`factors/seed.rs`).
+//! Atoms are initialized from data rows. An unused atom is replaced by the worst-fitting row
+//! (`factors/seed.rs`).
 
 mod code;
 mod details;
@@ -37,7 +39,7 @@ use std::collections::BTreeSet;
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<SparseCoding>();
 
-/// Number of the table of atoms: (features, K).
+/// The index of the table of atoms: (features, K).
 pub const ATOMS: usize = 0;
 /// B: (features, K).
 const TOTALS: usize = 1;
@@ -45,25 +47,25 @@ const TOTALS: usize = 1;
 const SQUARES: usize = 2;
 /// DᵀD: (K, K).
 const GRAM: usize = 3;
-/// A row for an atom without use: (features, 1).
+/// The row that will replace an unused atom: (features, 1).
 const SEED: usize = 4;
-/// Clocks so far, atoms without use, error of the row in [`SEED`].
+/// Scalar state: the clock count, the number of unused atoms and the error of the row in [`SEED`].
 const STATE: usize = 5;
 
 const CLOCKS: usize = 0;
 const UNUSED: usize = 1;
 const SEED_ERROR: usize = 2;
 
-const FRESH: Seed = Seed { table: SEED, state: STATE, place: SEED_ERROR };
+const RESEED: Seed = Seed { table: SEED, state: STATE, place: SEED_ERROR };
 
-/// Elements of the atoms that are refused: 1 GiB, and 2 GiB of totals.
-const MOST_ELEMENTS: usize = 1 << 28;
-/// Atoms of which a person wants to read.
-const MOST_READABLE: usize = 10_000;
-/// A row whose error is a smaller share of it fits.
-const FITS: f64 = 1e-6;
-/// An atom whose part in A is below this share of the largest is without use.
-const RARELY: f64 = 1e-9;
+/// The maximum number of elements in the atoms, which take 1 GiB, plus 2 GiB for the totals.
+const MAX_ELEMENTS: usize = 1 << 28;
+/// The maximum number of atoms in the text output.
+const MAX_LISTED: usize = 10_000;
+/// A row counts as fitted if its squared error is below this fraction of its squared norm.
+const FIT_TOLERANCE: f64 = 1e-6;
+/// An atom is unused if its diagonal entry of A is below this fraction of the largest.
+const UNUSED_THRESHOLD: f64 = 1e-9;
 
 /// Settings of [`SparseCoding`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -73,12 +75,13 @@ pub struct Config {
     pub atoms: usize,
     /// Weight λ of ‖a‖₁, above 0, in the unit of the features. Default 1.
     pub lambda: f64,
-    /// Rows in a mini-batch over all lanes, made of whole blocks; 0 for all. Default 512.
+    /// The mini-batch size over all lanes, in whole blocks; 0 means all rows. Default 512.
     pub batch: usize,
-    /// ρ, at least 0: how fast the codes of past clocks are forgotten; 0 for never. Default 2.
+    /// The exponent ρ, at least 0, which sets how quickly the codes of earlier clocks are forgotten; 0 means
+    /// never. Default 2.
     pub forgetting: f64,
-    /// A code is found once no coordinate moves by more than this share of the largest, above 0 and below 1. Default
-    /// 0.0001.
+    /// A code has converged once no coordinate changes by more than this fraction of the largest, in (0, 1).
+    /// Default 0.0001.
     pub tolerance: f64,
 }
 
@@ -105,14 +108,14 @@ impl SparseCoding {
             TableSpec::new("atoms", features, width),
             wide("code_totals", features, width).axis(Axis::Feature),
             wide("code_squares", width, width),
-            // Kept: predictions need it.
+            // This table is saved because predictions need it.
             TableSpec::new("gram", width, width).axis(Axis::Whole).element(Type::F64),
             work("code_seed", features, 1).axis(Axis::Feature),
             wide("code_state", 1, 3),
         ])
     }
 
-    /// The codes of all rows under the current dictionary.
+    /// Returns the codes of all rows under the current dictionary.
     fn codes(&self, rows: Rows, params: &Params) -> Codes {
         let atoms = params.table::<f32>(ATOMS);
         let gram: Vec<f32> = flat(params.table(GRAM)).iter().map(|value| *value as f32).collect();
@@ -127,8 +130,8 @@ impl SparseCoding {
         )
     }
 
-    /// The least of the objective over the codes of each row, and Σ over rows of non-zeros.
-    fn weigh(&self, rows: Rows, codes: &Codes, sums: &mut Sums) {
+    /// Adds the objective, the number of nonzeros and the number of rows to `sums`.
+    fn add_metrics(&self, rows: Rows, codes: &Codes, sums: &mut Sums) {
         let width = self.config.atoms;
         let (mut objective, mut nonzeros) = (0.0, 0usize);
         for (row, code) in codes.values.chunks_exact(width).enumerate() {
@@ -141,8 +144,8 @@ impl SparseCoding {
         sums.add("rows", rows.count() as f64);
     }
 
-    /// Atom after atom, atoms as rows: (K, features).
-    fn improve(&self, params: &mut Params) -> Vec<usize> {
+    /// Updates the atoms one at a time, in a transposed (K, features) copy. Returns the unused atoms.
+    fn update_atoms(&self, params: &mut Params) -> Vec<usize> {
         let (width, features) = (self.config.atoms, self.features);
         let squares = flat(params.table(SQUARES));
         let largest = squares.iter().step_by(width + 1).copied().fold(0.0, f64::max);
@@ -158,11 +161,11 @@ impl SparseCoding {
         }
         let mut unused = Vec::new();
         for (k, squares) in squares.chunks_exact(width).enumerate() {
-            if squares[k] <= RARELY * largest {
+            if squares[k] <= UNUSED_THRESHOLD * largest {
                 unused.push(k);
                 continue;
             }
-            code::improve(k, squares, &totals[k * features..][..features], &mut atoms, features);
+            code::update_atom(k, squares, &totals[k * features..][..features], &mut atoms, features);
         }
         let mut table = params.table_mut::<f32>(ATOMS);
         for feature in 0..features {
@@ -172,10 +175,10 @@ impl SparseCoding {
         unused
     }
 
-    /// Gives the first atom without use the seed, if there is one, and forgets what A and B hold of the old one.
+    /// Replaces the first unused atom with the seed row, if there is one, and clears its entries in A and B.
     fn reseed(&self, params: &mut Params, unused: &[usize]) {
         params.table_mut::<f64>(STATE).row_mut(0)[UNUSED] = unused.len() as f64;
-        let Some(row) = FRESH.take(params) else { return };
+        let Some(row) = RESEED.take(params) else { return };
         let Some(first) = unused.first().copied() else { return };
         let length = row.iter().map(|value| f64::from(*value).powi(2)).sum::<f64>().sqrt();
         let mut atoms = params.table_mut::<f32>(ATOMS);
@@ -189,7 +192,7 @@ impl SparseCoding {
         squares.row_mut(first).fill(0.0);
     }
 
-    fn renew_gram(&self, params: &mut Params) {
+    fn update_gram(&self, params: &mut Params) {
         let atoms = params.table::<f32>(ATOMS);
         let gram = gram(atoms.flat(), atoms.stride(), self.config.atoms);
         let mut table = params.table_mut::<f64>(GRAM);
@@ -199,7 +202,8 @@ impl SparseCoding {
     }
 }
 
-/// `count` different numbers below `total` (at least as large), each set as likely as any other (Floyd's way).
+/// Samples `count` distinct indices below `total` uniformly, by Floyd's algorithm. Requires `count` ≤
+/// `total`.
 fn sample(seed: u64, total: usize, count: usize) -> BTreeSet<usize> {
     let mut rng = stream(seed, "sparse-coding rows", &[]);
     let mut drawn = BTreeSet::new();
@@ -234,13 +238,18 @@ impl Algorithm for SparseCoding {
         let usage = |text: String| Err(Error::Usage(format!("sparse-coding: {text}")));
         let (atoms, rows, features) = (config.atoms, shape.rows, shape.columns);
         if shape.kind != Kind::Labelled {
-            return usage(format!("data of kind {:?}; needed: rows of features (Labelled)", shape.kind));
+            return usage(format!(
+                "expected rows of features (Labelled), but the data is of kind {:?}",
+                shape.kind
+            ));
         }
         if atoms == 0 || atoms > rows {
             return usage(format!("atoms = {atoms}; allowed: 1 to the number of rows, {rows}"));
         }
-        if atoms.saturating_mul(features.max(atoms)) > MOST_ELEMENTS {
-            return usage(format!("{atoms} atoms of {features} features are too much; give fewer"));
+        if atoms.saturating_mul(features.max(atoms)) > MAX_ELEMENTS {
+            return usage(format!(
+                "{atoms} atoms of {features} features need too much memory; use fewer atoms"
+            ));
         }
         if !(config.lambda.is_finite() && config.lambda > 0.0) {
             return usage(format!("lambda = {}; allowed: finite, above 0", config.lambda));
@@ -260,12 +269,13 @@ impl Algorithm for SparseCoding {
         without_zeros(block);
     }
 
-    /// As many as there are mini-batches in the data.
+    /// Returns the number of clocks per epoch, which is the number of mini-batches.
     fn survey(&self, _: usize, _: u64, _: &mut LaneBlocks) -> Result<usize> {
         Ok(if self.config.batch == 0 { 1 } else { self.rows.div_ceil(self.config.batch) })
     }
 
-    /// Atoms are random rows of length 1; a row of zeros leaves an atom without use.
+    /// Initializes the atoms to random rows, normalized to unit length. An all-zero row leaves its atom
+    /// unused.
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<()>) -> Result<()> {
         check_rows(unit.block, "sparse-coding", self.features, f32::is_finite, "finite numbers")?;
         let Some(rows) = Rows::of(unit.block) else { return Ok(()) };
@@ -290,13 +300,15 @@ impl Algorithm for SparseCoding {
         let codes = self.codes(rows, params);
         if codes.values.iter().any(|value| !value.is_finite()) {
             let id = unit.block.id;
-            return Err(Error::Diverged(format!("sparse-coding: codes of block {id} are no finite numbers")));
+            return Err(Error::Diverged(format!("sparse-coding: the codes of block {id} are not finite")));
         }
         if unit.lane == 0 && params.table::<f64>(STATE).row(0)[UNUSED] > 0.0 {
             let errors = (0..rows.count()).map(|row| codes.error(row, rows.square(row)));
-            let found = worst(errors, FRESH.error(params));
-            if let Some((row, error)) = found.filter(|(row, error)| *error > FITS * rows.square(*row)) {
-                FRESH.put(params, rows, row, error);
+            let found = worst(errors, RESEED.error(params));
+            if let Some((row, error)) =
+                found.filter(|(row, error)| *error > FIT_TOLERANCE * rows.square(*row))
+            {
+                RESEED.put(params, rows, row, error);
             }
         }
         add_products(rows, &codes.values, &mut params.table_mut(TOTALS));
@@ -311,7 +323,7 @@ impl Algorithm for SparseCoding {
 
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         if sums.get("rows") > 0.0 {
-            let unused = self.improve(params);
+            let unused = self.update_atoms(params);
             self.reseed(params, &unused);
             let mut state = params.table_mut::<f64>(STATE);
             state.row_mut(0)[CLOCKS] += 1.0;
@@ -321,13 +333,13 @@ impl Algorithm for SparseCoding {
                 params.table_mut::<f64>(table).flat_mut().iter_mut().for_each(|value| *value *= keep);
             }
         }
-        self.renew_gram(params);
+        self.update_gram(params);
         Ok(())
     }
 
     fn measure(&self, unit: &Unit, params: &Params, _: Option<&()>, sums: &mut Sums) {
         if let Some(rows) = Rows::of(unit.block) {
-            self.weigh(rows, &self.codes(rows, params), sums);
+            self.add_metrics(rows, &self.codes(rows, params), sums);
         }
     }
 
@@ -344,15 +356,15 @@ impl Algorithm for SparseCoding {
         check_rows(block, "sparse-coding", self.features, f32::is_finite, "finite numbers")?;
         let Some(rows) = Rows::of(block) else { return Ok(()) };
         let mut codes = self.codes(rows, params);
-        // Of the two zeros, the one without a sign.
+        // Turn −0.0 into 0.0.
         codes.values.iter_mut().for_each(|value| *value += 0.0);
         codes.values.chunks_exact(self.config.atoms).enumerate().for_each(|(row, code)| out(row, code));
         Ok(())
     }
 
-    /// `atoms.tsv`: an atom a line, its length and its ten largest features.
+    /// Writes `atoms.tsv`, with the norm and the ten largest features of one atom per line.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
-        let count = self.config.atoms.min(MOST_READABLE);
+        let count = self.config.atoms.min(MAX_LISTED);
         let lengths = (0..count).map(|atom| params.table::<f64>(GRAM).row(atom)[atom].sqrt());
         out("atoms.tsv", components_tsv("atom", params.table(ATOMS), lengths, names));
     }

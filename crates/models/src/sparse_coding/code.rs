@@ -1,32 +1,34 @@
-//! The lasso of each row against the Gram matrix, and the move of an atom.
+//! The per-row lasso on the Gram matrix, and the update of an atom.
 //!
-//! Codes start at 0. With the residual's products r = Dᵀx − DᵀD a kept up to date, the best a_k for the others is
-//! soft(r_k + G_kk a_k, λ) / G_kk; only a coordinate that moves costs a pass over r. Sweeps over all atoms find the
-//! non-zeros, sweeps over these alone bring them home.
+//! Codes start at 0. The solver maintains the residual correlations r = Dᵀx − DᵀD a, so the optimal a_k for
+//! fixed other coordinates is soft(r_k + G_kk a_k, λ) / G_kk. Only a coordinate that changes costs a pass
+//! over r. Full sweeps find the nonzero coordinates, and sweeps over only those make them converge.
 
 use dunlin_math::isa::{self, Kernel};
 
-/// Sweeps over the non-zeros between two over all atoms, and sweeps over all, at most.
-const INNER: usize = 20;
-const MOST_SWEEPS: usize = 200;
+/// The maximum number of sweeps over the nonzero coordinates between full sweeps, and the maximum number of
+/// full sweeps.
+const MAX_INNER_SWEEPS: usize = 20;
+const MAX_SWEEPS: usize = 200;
 
-/// The codes of some rows.
+/// The codes of a batch of rows.
 #[derive(Debug)]
 pub(super) struct Codes {
-    /// (rows, K).
+    /// The coefficients, (rows, K).
     pub(super) values: Vec<f32>,
     /// a·Dᵀx + a·r of each row.
     explained: Vec<f64>,
 }
 
 impl Codes {
-    /// ‖x − D a‖² of row `row`, where `square` is ‖x‖².
+    /// Returns ‖x − D a‖² for row `row`, given `square` = ‖x‖².
     pub(super) fn error(&self, row: usize, square: f64) -> f64 {
         (square - self.explained[row]).max(0.0)
     }
 }
 
-/// Codes of rows whose Dᵀx are `linear`, one every `stride`; `gram` is DᵀD: (width, width).
+/// Returns the codes of the rows whose products Dᵀx are in `linear`, `stride` apart. `gram` is DᵀD, (width,
+/// width).
 pub(super) fn codes(
     linear: &[f32],
     stride: usize,
@@ -56,14 +58,14 @@ impl Kernel for Work<'_> {
     #[inline(always)]
     fn run(self) {
         let Work { linear, stride, gram, width, lambda, tolerance, codes } = self;
-        let mut lasso = Lasso { gram, width, lambda, rest: vec![0.0; width] };
+        let mut lasso = Lasso { gram, width, lambda, residual: vec![0.0; width] };
         let mut nonzeros = Vec::with_capacity(width);
         let rows = linear.chunks_exact(stride).zip(codes.values.chunks_exact_mut(width));
         for ((linear, code), explained) in rows.zip(&mut codes.explained) {
-            lasso.rest.copy_from_slice(&linear[..width]);
+            lasso.residual.copy_from_slice(&linear[..width]);
             lasso.solve(code, tolerance, &mut nonzeros);
             for k in (0..width).filter(|k| code[*k] != 0.0) {
-                *explained += f64::from(code[k]) * (f64::from(linear[k]) + f64::from(lasso.rest[k]));
+                *explained += f64::from(code[k]) * (f64::from(linear[k]) + f64::from(lasso.residual[k]));
             }
         }
     }
@@ -73,18 +75,18 @@ struct Lasso<'a> {
     gram: &'a [f32],
     width: usize,
     lambda: f32,
-    /// r.
-    rest: Vec<f32>,
+    /// The residual correlations r.
+    residual: Vec<f32>,
 }
 
 impl Lasso<'_> {
     #[inline(always)]
     fn solve(&mut self, code: &mut [f32], tolerance: f32, nonzeros: &mut Vec<usize>) {
-        for _ in 0..MOST_SWEEPS {
+        for _ in 0..MAX_SWEEPS {
             let mut moved = 0.0f32;
             for k in 0..self.width {
-                // Most atoms are not used and stay so.
-                if code[k] != 0.0 || self.rest[k].abs() > self.lambda {
+                // Most atoms are inactive and remain so.
+                if code[k] != 0.0 || self.residual[k].abs() > self.lambda {
                     moved = moved.max(self.descend(k, code));
                 }
             }
@@ -94,7 +96,7 @@ impl Lasso<'_> {
             if moved <= tolerance * largest {
                 return;
             }
-            for _ in 0..INNER {
+            for _ in 0..MAX_INNER_SWEEPS {
                 let moved = nonzeros.iter().fold(0.0f32, |moved, k| moved.max(self.descend(*k, code)));
                 if moved <= tolerance * largest {
                     break;
@@ -103,7 +105,7 @@ impl Lasso<'_> {
         }
     }
 
-    /// The best a_k for the others; returns how far it moved.
+    /// Optimizes a_k for fixed other coordinates, and returns the magnitude of the change.
     #[inline(always)]
     fn descend(&mut self, k: usize, code: &mut [f32]) -> f32 {
         let gram = &self.gram[k * self.width..][..self.width];
@@ -111,27 +113,27 @@ impl Lasso<'_> {
         if curvature <= 0.0 {
             return 0.0;
         }
-        let target = self.rest[k] + curvature * old;
+        let target = self.residual[k] + curvature * old;
         let new = (target.abs() - self.lambda).max(0.0).copysign(target) / curvature;
         let step = new - old;
         if step == 0.0 {
             return 0.0;
         }
         code[k] = new;
-        for (rest, gram) in self.rest.iter_mut().zip(gram) {
-            *rest -= step * gram;
+        for (residual, gram) in self.residual.iter_mut().zip(gram) {
+            *residual -= step * gram;
         }
         step.abs()
     }
 }
 
-/// Moves atom `k` of `atoms`, (K, features), to (b − D a) / A_kk + d, and back into the unit ball; `squares` is a, row k
-/// of A, and `total` is b.
-pub(super) fn improve(k: usize, squares: &[f64], total: &[f64], atoms: &mut [f64], features: usize) {
-    isa::run(Improve { k, squares, total, atoms, features });
+/// Sets atom `k` of `atoms`, (K, features), to (b − D a) / A_kk + d and projects it onto the unit ball.
+/// `squares` is a, row k of A, and `total` is b.
+pub(super) fn update_atom(k: usize, squares: &[f64], total: &[f64], atoms: &mut [f64], features: usize) {
+    isa::run(UpdateAtom { k, squares, total, atoms, features });
 }
 
-struct Improve<'a> {
+struct UpdateAtom<'a> {
     k: usize,
     squares: &'a [f64],
     total: &'a [f64],
@@ -139,21 +141,21 @@ struct Improve<'a> {
     features: usize,
 }
 
-impl Kernel for Improve<'_> {
+impl Kernel for UpdateAtom<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Improve { k, squares, total, atoms, features } = self;
-        let mut rest = total.to_vec();
+        let UpdateAtom { k, squares, total, atoms, features } = self;
+        let mut residual = total.to_vec();
         for (atom, weight) in atoms.chunks_exact(features).zip(squares).filter(|(_, weight)| **weight != 0.0)
         {
-            for (rest, atom) in rest.iter_mut().zip(atom) {
-                *rest -= weight * atom;
+            for (residual, atom) in residual.iter_mut().zip(atom) {
+                *residual -= weight * atom;
             }
         }
         let inverse = 1.0 / squares[k];
         let atom = &mut atoms[k * features..][..features];
-        atom.iter_mut().zip(&rest).for_each(|(atom, rest)| *atom += rest * inverse);
+        atom.iter_mut().zip(&residual).for_each(|(atom, residual)| *atom += residual * inverse);
         let mut sums = [0.0f64; 8];
         for values in atom.chunks(8) {
             sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += value * value);

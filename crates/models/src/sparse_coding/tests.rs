@@ -1,4 +1,4 @@
-//! Tests of sparse coding against slow loops and the conditions of optimality.
+//! Tests of sparse coding against reference loops and the optimality conditions.
 
 use super::*;
 use dunlin::Data;
@@ -7,7 +7,7 @@ use dunlin::placement::{block_order, share};
 
 const SEED: u64 = 5;
 
-/// `count` rows of `width` columns, each a sum of two or three of `groups` random directions.
+/// Returns `count` rows of `width` columns, each a sum of two or three of `groups` random directions.
 fn cloud(count: usize, width: usize, groups: usize) -> Vec<Vec<f32>> {
     let mut rng = stream(SEED, "test", &[count as u64, width as u64]);
     let atoms: Vec<Vec<f64>> = (0..groups).map(|_| (0..width).map(|_| rng.normal()).collect()).collect();
@@ -42,7 +42,7 @@ fn metric(run: &Serial<SparseCoding>, name: &str) -> f64 {
     run.metrics(None).into_iter().find(|(found, _)| *found == name).expect("a known metric").1
 }
 
-/// Atoms as rows.
+/// Returns the atoms, one per row.
 fn atoms(run: &Serial<SparseCoding>) -> Vec<Vec<f64>> {
     let table = run.params.table::<f32>(ATOMS);
     let atom = |k: usize| (0..table.rows()).map(|feature| f64::from(table.row(feature)[k])).collect();
@@ -57,23 +57,23 @@ fn wide(row: &[f32]) -> Vec<f64> {
     row.iter().map(|value| f64::from(*value)).collect()
 }
 
-/// x − D a.
-fn rest(row: &[f32], atoms: &[Vec<f64>], code: &[f64]) -> Vec<f64> {
-    let mut rest = wide(row);
+/// Returns x − D a.
+fn residual(row: &[f32], atoms: &[Vec<f64>], code: &[f64]) -> Vec<f64> {
+    let mut residual = wide(row);
     for (atom, weight) in atoms.iter().zip(code) {
-        rest.iter_mut().zip(atom).for_each(|(rest, atom)| *rest -= weight * atom);
+        residual.iter_mut().zip(atom).for_each(|(residual, atom)| *residual -= weight * atom);
     }
-    rest
+    residual
 }
 
-/// The lasso by plain coordinate descent on the residual.
-fn slow_code(row: &[f32], atoms: &[Vec<f64>], lambda: f64) -> Vec<f64> {
+/// Solves the lasso by cyclic coordinate descent on the residual.
+fn reference_code(row: &[f32], atoms: &[Vec<f64>], lambda: f64) -> Vec<f64> {
     let mut code = vec![0.0; atoms.len()];
     for _ in 0..2000 {
         for (k, atom) in atoms.iter().enumerate() {
             let curvature = dot(atom, atom);
             if curvature > 0.0 {
-                let target = dot(atom, &rest(row, atoms, &code)) + curvature * code[k];
+                let target = dot(atom, &residual(row, atoms, &code)) + curvature * code[k];
                 code[k] = (target.abs() - lambda).max(0.0).copysign(target) / curvature;
             }
         }
@@ -81,13 +81,13 @@ fn slow_code(row: &[f32], atoms: &[Vec<f64>], lambda: f64) -> Vec<f64> {
     code
 }
 
-fn slow_objective(row: &[f32], atoms: &[Vec<f64>], code: &[f64], lambda: f64) -> f64 {
-    let rest = rest(row, atoms, code);
-    0.5 * dot(&rest, &rest) + lambda * code.iter().map(|value| value.abs()).sum::<f64>()
+fn reference_objective(row: &[f32], atoms: &[Vec<f64>], code: &[f64], lambda: f64) -> f64 {
+    let residual = residual(row, atoms, code);
+    0.5 * dot(&residual, &residual) + lambda * code.iter().map(|value| value.abs()).sum::<f64>()
 }
 
 #[test]
-fn codes_meet_the_conditions_of_the_lasso() {
+fn codes_satisfy_the_lasso_optimality_conditions() {
     for (count, width, number) in [(40, 7, 20), (60, 33, 9)] {
         let rows = cloud(count, width, 6);
         let mut run = serial(&config(number), data(&rows, 4, true), 2, 1);
@@ -99,12 +99,12 @@ fn codes_meet_the_conditions_of_the_lasso() {
             let mut out = |row: usize, code: &[f32]| {
                 assert!(
                     code.iter().all(|value| value.to_bits() != (-0.0f32).to_bits()),
-                    "a zero has no sign"
+                    "no code is negative zero"
                 );
                 let code = wide(code);
-                let rest = rest(&rows[row], &atoms, &code);
+                let residual = residual(&rows[row], &atoms, &code);
                 for (k, atom) in atoms.iter().enumerate() {
-                    let slope = dot(atom, &rest);
+                    let slope = dot(atom, &residual);
                     let wanted =
                         if code[k] == 0.0 { slope.clamp(-0.5, 0.5) } else { 0.5f64.copysign(code[k]) };
                     assert!((slope - wanted).abs() < 2e-3, "row {row}, atom {k}: {slope} for {wanted}");
@@ -116,7 +116,7 @@ fn codes_meet_the_conditions_of_the_lasso() {
 }
 
 #[test]
-fn clocks_are_those_of_a_slow_loop_in_double_precision() {
+fn clocks_match_a_double_precision_reference() {
     let rows = cloud(48, 9, 5);
     for (lanes, clocks, forgetting) in [(1, 1, 2.0), (1, 4, 1.0), (2, 2, 0.0)] {
         let settings = Config { forgetting, ..config(6) };
@@ -134,7 +134,7 @@ fn clocks_are_those_of_a_slow_loop_in_double_precision() {
                     let order = block_order(SEED, lane, epoch, owned.len());
                     for place in &order[share(owned.len(), clocks, part)] {
                         for row in &rows[share(48, 8, owned.start + place)] {
-                            let code = slow_code(row, &dictionary, 0.5);
+                            let code = reference_code(row, &dictionary, 0.5);
                             for k in 0..6 {
                                 (0..6).for_each(|j| squares[k][j] += code[k] * code[j]);
                                 (0..9).for_each(|at| totals[k][at] += code[k] * f64::from(row[at]));
@@ -160,17 +160,20 @@ fn clocks_are_those_of_a_slow_loop_in_double_precision() {
                 let gap: f64 = atom.iter().zip(slow).map(|(left, right)| (left - right).powi(2)).sum();
                 assert!(gap < 1e-5, "{lanes} lanes, {clocks} clocks, epoch {epoch}: {gap}");
             }
-            let codes = rows.iter().map(|row| slow_code(row, &dictionary, 0.5));
-            let sum: f64 =
-                rows.iter().zip(codes).map(|(row, code)| slow_objective(row, &dictionary, &code, 0.5)).sum();
+            let codes = rows.iter().map(|row| reference_code(row, &dictionary, 0.5));
+            let sum: f64 = rows
+                .iter()
+                .zip(codes)
+                .map(|(row, code)| reference_objective(row, &dictionary, &code, 0.5))
+                .sum();
             let got = metric(&run, "train_objective");
             assert!((48.0 * got / sum - 1.0).abs() < 1e-3, "{got} for {}", sum / 48.0);
         }
     }
 }
 
-/// With one atom, rows along one line, and all of them used with one sign, the atom is that line and the codes are
-/// shrunk lengths.
+/// If all rows lie on one ray, a single atom is its direction and the codes are the soft-thresholded row
+/// norms.
 #[test]
 fn one_atom_finds_the_line() {
     let rows: Vec<Vec<f32>> = (1..=20).map(|at| vec![0.6 * at as f32, 0.0, 0.8 * at as f32]).collect();
@@ -186,7 +189,7 @@ fn one_atom_finds_the_line() {
 }
 
 #[test]
-fn the_objective_falls() {
+fn objective_decreases() {
     let rows = cloud(200, 12, 8);
     let mut run = serial(&config(8), data(&rows, 10, true), 2, 5);
     let before = metric(&run, "train_objective");
@@ -198,7 +201,7 @@ fn the_objective_falls() {
 }
 
 #[test]
-fn an_atom_without_use_becomes_a_row() {
+fn unused_atom_is_reseeded() {
     let mut rows = cloud(40, 10, 3);
     rows.iter_mut().for_each(|row| row[9] = 0.0);
     rows[3] = vec![0.0; 10];
@@ -208,7 +211,7 @@ fn an_atom_without_use_becomes_a_row() {
         for feature in 0..10 {
             run.params.table_mut::<f32>(ATOMS).row_mut(feature)[1] = 0.0;
         }
-        run.algorithm.renew_gram(&mut run.params);
+        run.algorithm.update_gram(&mut run.params);
         let before = metric(&run, "train_objective");
         train(&mut run, 2);
         assert!((atoms(&run)[1][9] - 1.0).abs() < 1e-6, "{lanes} lanes: {:?}", atoms(&run)[1]);
@@ -219,8 +222,9 @@ fn an_atom_without_use_becomes_a_row() {
 }
 
 #[test]
-fn degenerate_rows_do_no_harm() {
-    // A column of ones, a column of zeros, rows of zeros alone, equal rows; more atoms than features.
+fn handles_degenerate_rows() {
+    // Include a column of ones, a column of zeros, all-zero rows and duplicate rows, with more atoms than
+    // features.
     let mut rows = cloud(40, 6, 2);
     rows.iter_mut().for_each(|row| (row[1], row[4]) = (1.0, 0.0));
     rows[3].fill(0.0);
@@ -242,33 +246,41 @@ fn degenerate_rows_do_no_harm() {
 }
 
 #[test]
-fn bad_settings_and_data_are_named() {
+fn invalid_settings_and_data_are_rejected() {
     let rows = cloud(20, 4, 2);
-    let refuse = |settings: &Config, rows: &[Vec<f32>], what: &str| {
+    let assert_rejected = |settings: &Config, rows: &[Vec<f32>], what: &str| {
         for dense in [true, false] {
             let error = Serial::<SparseCoding>::new(settings, data(rows, 2, dense), 1, 1, SEED);
-            let error = error.map(|_| ()).expect_err("refused").to_string();
+            let error = error.map(|_| ()).expect_err("rejected").to_string();
             assert!(error.contains(what), "{error}");
         }
     };
-    refuse(&config(0), &rows, "atoms = 0; allowed: 1 to the number of rows, 20");
-    refuse(&config(21), &rows, "atoms = 21;");
-    refuse(&Config { lambda: 0.0, ..config(2) }, &rows, "lambda = 0; allowed: finite, above 0");
-    refuse(&Config { forgetting: -1.0, ..config(2) }, &rows, "forgetting = -1;");
-    refuse(&Config { tolerance: 1.0, ..config(2) }, &rows, "tolerance = 1; allowed: above 0, below 1");
-    for (bad, word) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf")] {
+    assert_rejected(&config(0), &rows, "atoms = 0; allowed: 1 to the number of rows, 20");
+    assert_rejected(&config(21), &rows, "atoms = 21;");
+    assert_rejected(&Config { lambda: 0.0, ..config(2) }, &rows, "lambda = 0; allowed: finite, above 0");
+    assert_rejected(&Config { forgetting: -1.0, ..config(2) }, &rows, "forgetting = -1;");
+    assert_rejected(
+        &Config { tolerance: 1.0, ..config(2) },
+        &rows,
+        "tolerance = 1; allowed: above 0, below 1",
+    );
+    for (bad, text) in [(f32::NAN, "NaN"), (f32::INFINITY, "inf")] {
         let mut rows = rows.clone();
         rows[17][2] = bad;
-        refuse(&config(2), &rows, &format!("row 17, column 2 of 4 (from 0): value {word}; finite numbers"));
+        assert_rejected(
+            &config(2),
+            &rows,
+            &format!("row 17, column 2 of 4 (from 0): value {text}; finite numbers"),
+        );
     }
     let huge: Vec<Vec<f32>> = rows.iter().map(|row| row.iter().map(|value| value * 1e37).collect()).collect();
     let mut run = serial(&config(4), data(&huge, 2, true), 1, 1);
     let failed = (0..3).find_map(|_| run.epoch().err());
-    assert!(failed.is_none_or(|error| error.to_string().contains("no finite numbers")));
+    assert!(failed.is_none_or(|error| error.to_string().contains("not finite")));
 }
 
 #[test]
-fn atoms_are_told_by_their_largest_features() {
+fn atoms_tsv_lists_the_largest_features() {
     let run = serial(&config(1), data(&[vec![0.0, 2.0, -4.0]], 1, true), 1, 1);
     let names = Names { columns: ["wren", "knot", "rail"].map(String::from).to_vec(), ..Names::default() };
     let mut text = String::new();
