@@ -1,0 +1,158 @@
+//! Memoized migration costs, indexed by layout.
+
+use crate::Layout;
+use crate::cost::{CostModel, Fetches, Price, Row, Rules, Target};
+use std::collections::HashMap;
+
+/// A cache of a profile's layouts, their throughputs and the migration costs between them. Costs are in
+/// milliseconds, not money.
+///
+/// Index 0 is the idle layout, and the rest are sorted by machine count. Costs are computed on demand. Under
+/// published rules, the terms that several changes share are cached too.
+#[derive(Clone, Debug)]
+#[doc(alias = "CostCache")]
+pub struct Prices<'a> {
+    costs: &'a CostModel,
+    layouts: Vec<Layout>,
+    rates: Vec<f64>,
+    indices: HashMap<Layout, usize>,
+    targets: Vec<Target>,
+    fetches: Fetches,
+    /// Keyed by (machines, lost, from). Under published rules without preemptions, the machine count is
+    /// irrelevant and stored as 0.
+    lines: HashMap<(u32, u32, usize), CostRow>,
+    /// Costs computed so far under corrected rules, keyed by (active victims, from).
+    after: HashMap<(u32, usize), Vec<Option<Price>>>,
+}
+
+/// The costs of changes from one layout.
+#[derive(Clone, Debug)]
+pub(super) enum CostRow {
+    Published(Row),
+    Corrected(Vec<f64>),
+}
+
+impl<'a> Prices<'a> {
+    /// Creates an empty cache.
+    pub fn new(costs: &'a CostModel) -> Prices<'a> {
+        let layouts: Vec<Layout> =
+            std::iter::once(Layout::IDLE).chain(costs.profile().layouts().iter().copied()).collect();
+        let rates = layouts.iter().map(|&layout| costs.profile().samples_per_second(layout)).collect();
+        let indices = layouts.iter().enumerate().map(|(number, &layout)| (layout, number)).collect();
+        let targets = layouts.iter().map(|&layout| costs.target(layout)).collect();
+        Prices {
+            costs,
+            layouts,
+            rates,
+            indices,
+            targets,
+            fetches: Fetches::default(),
+            lines: HashMap::new(),
+            after: HashMap::new(),
+        }
+    }
+
+    /// Returns the cost model.
+    pub fn costs(&self) -> &'a CostModel {
+        self.costs
+    }
+
+    /// Returns the layouts in index order.
+    pub fn layouts(&self) -> &[Layout] {
+        &self.layouts
+    }
+
+    /// Returns the throughput of the layout with index `number`, in samples per second.
+    pub fn rate(&self, number: usize) -> f64 {
+        self.rates[number]
+    }
+
+    /// Returns the index of `layout`, or 0 (idle) if it is unknown.
+    pub fn index(&self, layout: Layout) -> usize {
+        self.indices.get(&layout).copied().unwrap_or(0)
+    }
+
+    /// Returns the indices of the layouts that fit on `machines`, or only idle if none fits.
+    pub fn fitting(&self, machines: u32) -> std::ops::Range<usize> {
+        let end = self.layouts.partition_point(|layout| layout.machines() <= machines);
+        if end <= 1 { 0..1 } else { 1..end }
+    }
+
+    /// Returns the cost in milliseconds of changing from layout `from` to each of `wanted`, when `lost` of
+    /// `machines` are preempted.
+    pub fn of(&mut self, machines: u32, lost: u32, from: usize, wanted: &[usize]) -> Vec<f64> {
+        if self.costs.rules() == Rules::Corrected {
+            return self.corrected(machines, lost, from, wanted);
+        }
+        let mut line = self.take(machines, lost, from);
+        let prices = wanted.iter().map(|&to| self.price(&mut line, to)).collect();
+        self.put(machines, lost, from, line);
+        prices
+    }
+
+    /// Returns the cost of changing from the layout of `line` to `to`.
+    pub(super) fn price(&mut self, line: &mut CostRow, to: usize) -> f64 {
+        match line {
+            CostRow::Published(row) => row.price_ms(self.costs, &mut self.fetches, &self.targets[to]),
+            CostRow::Corrected(prices) => prices[to],
+        }
+    }
+
+    /// Removes the cached costs of changes from `from`. Return them with [`Prices::put`].
+    pub(super) fn take(&mut self, machines: u32, lost: u32, from: usize) -> CostRow {
+        let known = self.lines.remove(&self.key(machines, lost, from));
+        known.unwrap_or_else(|| match self.costs.rules() {
+            Rules::Published => CostRow::Published(Row::new(machines, lost, self.layouts[from])),
+            Rules::Corrected => {
+                let all: Vec<usize> = (0..self.layouts.len()).collect();
+                CostRow::Corrected(self.corrected(machines, lost, from, &all))
+            }
+        })
+    }
+
+    pub(super) fn put(&mut self, machines: u32, lost: u32, from: usize, mut line: CostRow) {
+        if let CostRow::Published(row) = &mut line {
+            row.trim();
+        }
+        self.lines.insert(self.key(machines, lost, from), line);
+    }
+
+    fn key(&self, machines: u32, lost: u32, from: usize) -> (u32, u32, usize) {
+        let count_is_irrelevant = lost == 0 && self.costs.rules() == Rules::Published;
+        if count_is_irrelevant { (0, 0, from) } else { (machines, lost, from) }
+    }
+
+    /// Returns a lower bound on the cost of changing from `from` to a different layout `to` after `lost`
+    /// preemptions.
+    pub(super) fn lower_bound(&self, lost: u32, from: usize, to: usize) -> f64 {
+        match self.costs.rules() {
+            Rules::Published => Row::new(0, lost, self.layouts[from]).lower_bound_ms(&self.targets[to]),
+            Rules::Corrected => self.targets[to].lower_bound_ms(),
+        }
+    }
+
+    /// Returns a lower bound on the cost of changing to `to` from any other layout.
+    pub(super) fn global_lower_bound(&self, to: usize) -> f64 {
+        self.targets[to].lower_bound_ms()
+    }
+
+    /// Returns costs under corrected rules. They depend only on the number of active victims and on whether
+    /// the run waits for arrivals, so cached entries serve all machine counts.
+    fn corrected(&mut self, machines: u32, lost: u32, from: usize, wanted: &[usize]) -> Vec<f64> {
+        let (costs, layouts) = (self.costs, &self.layouts);
+        let mut means = vec![0.0; wanted.len()];
+        for (hit, probability) in costs.hits(machines, lost, layouts[from]) {
+            let row = self.after.entry((hit, from)).or_insert_with(|| vec![None; layouts.len()]);
+            let missing: Vec<usize> = wanted.iter().copied().filter(|&to| row[to].is_none()).collect();
+            if !missing.is_empty() {
+                let prices = costs.prices_after(hit, layouts[from], missing.iter().map(|&to| layouts[to]));
+                missing.iter().zip(prices).for_each(|(&to, price)| row[to] = Some(price));
+            }
+            let left = costs.ready(machines, lost, hit, layouts[from]);
+            for (mean, &to) in means.iter_mut().zip(wanted) {
+                *mean += probability * row[to].map_or(0.0, |price| price.with(left, layouts[to]));
+            }
+        }
+        means
+    }
+}
