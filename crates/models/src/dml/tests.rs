@@ -170,7 +170,7 @@ fn sparse_and_dense_rows_train_identically() {
         let mut embeddings = Vec::new();
         let (algorithm, params) = (&sparse.algorithm, &sparse.params);
         algorithm.predict(block, params, &mut |_, embedding| embeddings.push(embedding.to_vec())).unwrap();
-        let (map, rows) = (algorithm.map(params), Rows::distances(block).unwrap());
+        let (map, rows) = (algorithm.map(params), Rows::of(block).unwrap());
         for (row, embedding) in embeddings.iter().enumerate() {
             let mut expected = vec![0.0; embedding.len()];
             rows.each(row, |column, value| {
