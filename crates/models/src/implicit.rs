@@ -1,19 +1,21 @@
-//! Recommending from what users did, by weighted alternating least squares (Hu, Koren and Volinsky 2008).
+//! Recommendation from implicit feedback by weighted alternating least squares (Hu, Koren and Volinsky 2008).
 //!
-//! A user u who took item i c times wants it (1), with the weight 1 + α c; all other pairs are 0, with the weight 1. Counts of a
-//! pair add up, so that a return of −1 takes back a purchase; where the sum is 0 or less there is none. Factors p_u and q_i make
+//! If user u interacted with item i c times, the pair has preference 1 and confidence 1 + α c. All other
+//! pairs have preference 0 and confidence 1. Counts of the same pair are summed, so a return (−1) cancels
+//! a purchase, and a total of 0 or less means no interaction. The factors p_u and q_i minimize
 //!
 //! ```text
 //! Σ_{u,i} (1 + α c_ui) ([c_ui > 0] − p_u · q_i)² + λ (Σ |p_u|² + Σ |q_i|²)
 //! ```
 //!
-//! small: first all users with the items held fixed, then the items. Each row solves a linear system of which the part of
-//! all pairs, G = Σ q qᵀ, is the same for all rows; what is left are the pairs with a count. So an epoch costs
-//! O(counts · rank + (users + items) · rank²): some steps of conjugate gradients find the row.
+//! Each epoch updates the users with the items fixed, and then the items. A few conjugate-gradient steps
+//! solve each row's linear system. The term over all pairs, G = Σ q qᵀ, is common to all rows, so only
+//! observed pairs remain, and an epoch costs O(counts · rank + (users + items) · rank²).
 //!
-//! A lane has the counts of its users, all in one block. Its users it solves alone. The system of an item has a part in
-//! every lane: an epoch has a clock for the users and what the items start from, and one for each step. In each, lanes add
-//! up what their users make of an item's direction, and [`Algorithm::end_clock`] takes the step.
+//! Each lane holds its users' counts in one block and solves for those users locally. An item's system
+//! has terms in every lane. The first clock of an epoch therefore updates the users and computes the
+//! items' residuals, and each further clock is one conjugate-gradient step: the lanes sum their
+//! matrix-vector products, and [`Algorithm::end_clock`] applies the step.
 
 mod details;
 mod rows;
@@ -29,33 +31,33 @@ use dunlin::data::{Contents, Kind, Names, Ratings};
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Init, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::{isa, simd};
-use rows::{Lists, Rows};
+use rows::{CountLists, Rows};
 use serde::{Deserialize, Serialize};
 pub use settings::Config;
 use settings::Density;
 pub(crate) use settings::Options;
-use solve::{Part, Parts, STEPS, Solve, Turn, Weigh};
+use solve::{CG_STEPS, ItemStep, Part, PartialSums, SolveRows, WeightedLoss};
 
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model_with::<Implicit, Options>();
 
 const USERS: usize = 0;
 const ITEMS: usize = 1;
-/// What lanes add up of every item.
+/// Each item's partial sums, accumulated over lanes.
 const ITEM_SUMS: usize = 2;
-/// Of every item, what is left of its system.
-const ITEM_REST: usize = 3;
-/// The direction of its next step.
-const ITEM_ALONG: usize = 4;
+/// The residual of each item's linear system.
+const ITEM_RESIDUAL: usize = 3;
+/// Each item's search direction.
+const ITEM_DIRECTION: usize = 4;
 /// Σ p pᵀ over all users.
 const USER_GRAM: usize = 5;
 /// The number of distinct pairs, if λ depends on it. It is saved because new users are solved with the same λ.
 const PAIRS: usize = 6;
 
-/// Clocks an epoch.
-const CLOCKS: usize = 1 + STEPS;
+/// The number of clocks per epoch.
+const CLOCKS: usize = 1 + CG_STEPS;
 
-/// Weighted alternating least squares; see the module.
+/// Weighted alternating least squares. See the module documentation.
 #[derive(Clone, Debug)]
 pub struct Implicit {
     config: Config,
@@ -66,13 +68,14 @@ pub struct Implicit {
     counts_pairs: bool,
 }
 
-/// The counts of a block, by user (from the block's first one on) and by item. They are made again where they are wanted.
+/// A block's counts, indexed by user (relative to the block's first user) and by item. They are rebuilt on
+/// demand instead of being serialized.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Sides {
     #[serde(skip)]
-    by_user: Lists,
+    by_user: CountLists,
     #[serde(skip)]
-    by_item: Lists,
+    by_item: CountLists,
 }
 
 impl Implicit {
@@ -109,18 +112,18 @@ impl Implicit {
         let by_user = counts.clone().map(|((user, item), count)| (*user - first, *item, *count));
         let by_item = counts.map(|((user, item), count)| (*item, *user - first, *count));
         Sides {
-            by_user: Lists::new(block.rows(), by_user, alpha),
-            by_item: Lists::new(self.items, by_item, alpha),
+            by_user: CountLists::new(block.rows(), by_user, alpha),
+            by_item: CountLists::new(self.items, by_item, alpha),
         }
     }
 
-    /// Adds `part` of every item, of which `own` is looked at, to the lanes' sums.
-    fn add_items(&self, part: Part, lists: &Lists, own: &Rows, users: &Rows, params: &mut Params) {
+    /// Adds this lane's `part` of each item's system, evaluated at the rows `own`, to the shared sums.
+    fn add_items(&self, part: Part, lists: &CountLists, own: &Rows, users: &Rows, params: &mut Params) {
         let mut sums = params.table_mut::<f32>(ITEM_SUMS);
         let out = |item: usize, found: &[f32]| {
             sums.row_mut(item).iter_mut().zip(found).for_each(|(sum, found)| *sum += found);
         };
-        simd::run(isa::level(), Parts { lists, own, other: users, part, out });
+        simd::run(isa::level(), PartialSums { lists, own, other: users, part, out });
     }
 }
 
@@ -136,7 +139,7 @@ impl Build<Implicit> for Options {
         self.config.check()?;
         if shape.kind != Kind::Ratings {
             return Err(Error::Usage(format!(
-                "implicit takes pairs of users and items, not {:?} data",
+                "implicit requires user-item pairs, but got {:?} data",
                 shape.kind
             )));
         }
@@ -161,21 +164,21 @@ impl Algorithm for Implicit {
         Options { config: config.clone(), ..Options::default() }.build(at)
     }
 
-    /// A clock for the users, and one for every step of the items.
+    /// Returns one clock for the users plus one per conjugate-gradient step of the items.
     fn survey(&self, _: usize, _: u64, _: &mut LaneBlocks) -> Result<usize> {
         Ok(CLOCKS)
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, _: Option<Sides>) -> Result<Sides> {
         let Some(ratings) = ratings(unit.block) else {
-            return Err(Error::Data(format!("implicit: block {} holds no pairs", unit.block.id)));
+            return Err(Error::Data(format!("implicit: block {} contains no pairs", unit.block.id)));
         };
         let rows = unit.block.first_row..unit.block.end_row.min(self.users);
         let is_known = ratings.users.iter().all(|user| rows.contains(&(*user as usize)))
             && ratings.items.iter().all(|item| (*item as usize) < self.items);
         if !is_known || [ratings.users.len(), ratings.items.len()] != [ratings.ratings.len(); 2] {
             return Err(Error::Data(format!(
-                "implicit: block {}: a user or item is missing or beyond the data's {} users and {} items",
+                "implicit: block {}: a user or item ID is missing or out of range ({} users, {} items)",
                 unit.block.id, self.users, self.items
             )));
         }
@@ -191,12 +194,12 @@ impl Algorithm for Implicit {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
         if unit.visits != CLOCKS {
             return Err(Error::Usage(format!(
-                "implicit: all pairs of a lane are worked on in each of {CLOCKS} clocks an epoch; leave --blocks and \
-                 --clocks-per-epoch out"
+                "implicit: requires one block per lane and {CLOCKS} clocks per epoch; omit --blocks and \
+                 --clocks-per-epoch"
             )));
         }
         if local.by_user.is_empty() {
-            *local = self.sides(unit.block, ratings); // after a resume, or a move to another worker
+            *local = self.sides(unit.block, ratings); // after a resume or a lane migration
         }
         let (rank, range) = (self.config.rank, unit.block.first_row..unit.block.end_row);
         let mut users = Rows::of(params.table(USERS), range.clone(), rank);
@@ -204,14 +207,14 @@ impl Algorithm for Implicit {
             sums.add("last", 1.0);
         }
         if unit.visit > 0 {
-            let along = Rows::of(params.table(ITEM_ALONG), 0..self.items, rank);
-            self.add_items(Part::Product, &local.by_item, &along, &users, params);
+            let direction = Rows::of(params.table(ITEM_DIRECTION), 0..self.items, rank);
+            self.add_items(Part::Product, &local.by_item, &direction, &users, params);
             sums.add("product", 1.0);
             return Ok(());
         }
         let items = Rows::of(params.table(ITEMS), 0..self.items, rank);
         let (lists, gram, penalty) = (&local.by_user, &items.gram(), self.penalty(params));
-        simd::run(isa::level(), Solve { lists, own: &mut users, other: &items, gram, penalty });
+        simd::run(isa::level(), SolveRows { lists, own: &mut users, other: &items, gram, penalty });
         users.copy_to(params.table_mut(USERS), range.start);
         let (gram, mut table) = (users.gram(), params.table_mut::<f32>(USER_GRAM));
         for row in 0..rank {
@@ -223,35 +226,36 @@ impl Algorithm for Implicit {
         Ok(())
     }
 
-    /// Takes the items a step further along the sums of all lanes.
+    /// Advances the items by one conjugate-gradient step, using the sums of all lanes.
     fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let is_start = sums.get("residual") > 0.0;
         if !is_start && sums.get("product") == 0.0 {
-            return Ok(()); // nothing but the begin
+            return Ok(()); // only `begin` has run
         }
         let rank = self.config.rank;
         let read = |table: usize| Rows::of(params.table(table), 0..self.items, rank);
-        let [mut x, mut parts, mut rest, mut along] = [ITEMS, ITEM_SUMS, ITEM_REST, ITEM_ALONG].map(read);
+        let [mut x, mut parts, mut residual, mut direction] =
+            [ITEMS, ITEM_SUMS, ITEM_RESIDUAL, ITEM_DIRECTION].map(read);
         let gram = Rows::of(params.table(USER_GRAM), 0..rank, rank);
         let penalty = self.penalty(params);
         simd::run(
             isa::level(),
-            Turn {
+            ItemStep {
                 is_start,
                 gram: &gram,
                 penalty,
                 x: &mut x,
-                rest: &mut rest,
-                along: &mut along,
+                residual: &mut residual,
+                direction: &mut direction,
                 sums: &mut parts,
             },
         );
         if !x.is_finite() {
-            return Err(Error::Diverged("implicit: a factor is no finite number".into()));
+            return Err(Error::Diverged("implicit: a factor is not finite".into()));
         }
         x.copy_to(params.table_mut(ITEMS), 0);
-        rest.copy_to(params.table_mut(ITEM_REST), 0);
-        along.copy_to(params.table_mut(ITEM_ALONG), 0);
+        residual.copy_to(params.table_mut(ITEM_RESIDUAL), 0);
+        direction.copy_to(params.table_mut(ITEM_DIRECTION), 0);
         params.table_mut::<f32>(ITEM_SUMS).flat_mut().fill(0.0);
         if sums.get("last") > 0.0 {
             params.table_mut::<f32>(USER_GRAM).flat_mut().fill(0.0);
@@ -259,7 +263,7 @@ impl Algorithm for Implicit {
         Ok(())
     }
 
-    /// On training data, what the objective is without the items' penalty; on test data, how good lists are.
+    /// Computes the terms of the objective on training data, or ranking metrics on test data.
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Sides>, sums: &mut Sums) {
         let Some(ratings) = ratings(unit.block) else { return };
         let (rank, users) = (self.config.rank, params.table::<f32>(USERS));
@@ -270,14 +274,14 @@ impl Algorithm for Implicit {
             let row = |user: u32| users.row(user as usize);
             return ranking::measure((ratings, unit.beside), row, &items, self.config.k, sums);
         };
-        let made = local.by_user.is_empty().then(|| self.sides(unit.block, ratings));
-        let lists = &made.as_ref().unwrap_or(local).by_user;
+        let rebuilt = local.by_user.is_empty().then(|| self.sides(unit.block, ratings));
+        let lists = &rebuilt.as_ref().unwrap_or(local).by_user;
         let users = Rows::of(users, unit.block.first_row..unit.block.end_row, rank);
         let items = Rows::of(params.table(ITEMS), 0..self.items, rank);
         let gram = items.gram();
         sums.add(
             "objective",
-            simd::run(isa::level(), Weigh { lists, users: &users, items: &items, gram: &gram }),
+            simd::run(isa::level(), WeightedLoss { lists, users: &users, items: &items, gram: &gram }),
         );
         sums.add("squares", users.square());
         if unit.counts_rows {
@@ -294,10 +298,13 @@ impl Algorithm for Implicit {
         metrics.into()
     }
 
-    /// The score of each (user, item); 0 where either was not there in training.
+    /// Predicts the score of each (user, item) pair, or 0 if either was not seen in training.
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         let Some(ratings) = ratings(block) else {
-            return Err(Error::Usage("implicit predicts scores of pairs; the file holds other data".into()));
+            return Err(Error::Usage(
+                "implicit predicts scores of user-item pairs, but the file contains another kind of data"
+                    .into(),
+            ));
         };
         let (users, items) = (params.table::<f32>(USERS), params.table::<f32>(ITEMS));
         for (at, (user, item)) in ratings.users.iter().zip(&ratings.items).enumerate() {
@@ -313,7 +320,7 @@ impl Algorithm for Implicit {
         Ok(())
     }
 
-    /// `users.tsv` and `items.tsv`: original id, factors.
+    /// Writes `users.tsv` and `items.tsv` with the original ID and the factors.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let factors: String = (0..self.config.rank).map(|factor| format!("\tfactor_{factor}")).collect();
         for (side, file) in [(USERS, "users.tsv"), (ITEMS, "items.tsv")] {

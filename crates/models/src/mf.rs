@@ -1,21 +1,22 @@
-//! Biased matrix factorisation by stochastic gradient descent.
+//! Biased matrix factorization by stochastic gradient descent.
 //!
-//! A rating r of item i by user u is predicted as r̂ = mean + b_u + b_i + p_u · q_i. Each rating in turn takes a
-//! gradient step on ½ (r − r̂)² + ½ λ (b_u² + b_i² + |p_u|² + |q_i|²), so that λ counts once per rating: with
-//! e = r − r̂ and step η,
+//! The rating r of item i by user u is predicted as r̂ = mean + b_u + b_i + p_u · q_i. Each rating
+//! triggers one gradient step on ½ (r − r̂)² + ½ λ (b_u² + b_i² + |p_u|² + |q_i|²), so the penalty
+//! applies once per rating. With error e = r − r̂ and learning rate η:
 //!
 //! ```text
 //! p_u ← (1 − η λ) p_u + η e q_i      b_u ← (1 − η λ) b_u + η e      (q_i and b_i likewise)
 //! ```
 //!
-//! This is for ratings of 1 to 5. Others are learned as if they were divided by their unit s (`unit`), while tables,
-//! predictions and metrics stay in what the file counts in: factors take steps of η / s, and |p_u|² and |q_i|² count s
-//! times in the penalty. So 0 to 100 trains like 0 to 5.
+//! These formulas assume ratings from 1 to 5. Other ratings are learned as if divided by a scale s
+//! (the `unit` setting): factors use the learning rate η / s, and |p_u|² and |q_i|² are multiplied by s
+//! in the penalty. Ratings from 0 to 100 therefore train like ratings from 0 to 5. Tables, predictions
+//! and metrics stay in the original units.
 //!
-//! User rows stay with the lane that owns the user; item rows are shared, and the updates of lanes are added.
-//! Summed updates diverge if a clock is too long: [`Mf::suggested_clocks`] says how many an epoch needs.
+//! Each user row belongs to one lane. Item rows are shared, and the lanes' updates are summed. Summed
+//! updates diverge if a clock is too long; [`Mf::suggested_clocks`] computes the clocks needed per epoch.
 //!
-//! A row holds the factors and then the bias, so that one fetch brings all.
+//! A row stores the factors followed by the bias, so that one fetch retrieves both.
 
 pub(crate) mod als;
 mod details;
@@ -40,16 +41,16 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Mf>();
 
 const USERS: usize = 0;
 const ITEMS: usize = 1;
-/// For `solver=als`: sums over each item's ratings, and behind them how many ratings it has.
+/// For `solver=als`: each item's normal-equation sums, followed by its total number of ratings.
 const ITEM_SUMS: usize = 2;
 
-/// Tables up to this size together are taken to stay in cache.
+/// The maximum combined table size that is assumed to fit in the CPU cache.
 const CACHED_BYTES: usize = 4 << 20;
-/// Users whose rows take this much are worked on together: a first-level cache where the tables are
-/// small, part of a second-level cache where they are not.
+/// The size of a group of user rows that are processed together: an L1 cache for small tables, or part of an
+/// L2 cache for large ones.
 const GROUP_BYTES: [usize; 2] = [32 << 10, 256 << 10];
 
-/// Biased matrix factorisation; see the module.
+/// Biased matrix factorization. See the module documentation.
 #[derive(Clone, Debug)]
 pub struct Mf {
     config: Config,
@@ -58,9 +59,9 @@ pub struct Mf {
     items: usize,
     mean: f32,
     range: (f32, f32),
-    /// s of the module's text.
+    /// The rating scale s.
     unit: f32,
-    /// Items go round the lanes.
+    /// Whether item rows rotate between lanes.
     rotates: bool,
 }
 
@@ -73,22 +74,24 @@ impl Mf {
         Plan { keeps_to_its_features: true, ..Plan::new(tables) }
     }
 
-    /// The same model worked at another instruction level, which gives the same bits.
+    /// Returns this model with a different instruction set. Results are bitwise identical.
     pub fn at_level(self, level: Isa) -> Mf {
         Mf { level, ..self }
     }
 
-    /// The most updates that one item gets in an epoch from `blocks`, the blocks of one lane.
+    /// Returns the maximum number of updates that any item receives per epoch from one lane's `blocks`.
     pub fn hottest_updates_per_epoch<'a>(&self, blocks: impl IntoIterator<Item = &'a Block>) -> usize {
         let mut counts = vec![0; self.items];
         blocks.into_iter().for_each(|block| count_items(block, &mut counts));
         counts.into_iter().max().unwrap_or(0)
     }
 
-    /// Clocks an epoch so that the summed updates of `lanes` lanes stay a contraction:
-    /// lanes · (1 − (1 − rate)^n) ≤ 1.5, n = updates of the hottest item per lane and clock. `hottest` is the
-    /// most of [`Mf::hottest_updates_per_epoch`] over the lanes. 1 if any length will do; `hottest`, one update a
-    /// clock, if there are too many lanes for the rule.
+    /// Returns the number of clocks per epoch that keeps the summed updates of `lanes` lanes a contraction.
+    ///
+    /// The condition is lanes · (1 − (1 − rate)^n) ≤ 1.5, where n is the number of updates of the most
+    /// frequent item per lane and clock. `hottest` is the maximum of [`Mf::hottest_updates_per_epoch`] over
+    /// all lanes. The result is 1 if any clock length is safe, and `hottest` (one update per clock) if
+    /// there are too many lanes to meet the condition.
     pub fn suggested_clocks(&self, lanes: usize, hottest: usize) -> usize {
         let share = 1.5 / lanes as f64;
         let rate = self.config.rate_at(0).min(1.0);
@@ -104,26 +107,26 @@ impl Mf {
     }
 
     fn specs(&self) -> [TableSpec; 2] {
-        // Two factors make a rating, a bias is in its unit.
+        // A rating is a product of two factors, so factors scale with √unit and biases with the unit.
         let (unit, scale) = (f64::from(self.unit), self.config.scale / (self.config.rank as f64).sqrt());
-        let start = match self.config.bias {
+        let init = match self.config.bias {
             true => Init::UniformAnd { scale: scale * unit.sqrt(), last: scale * unit },
             false => Init::Uniform { scale: scale * unit.sqrt() },
         };
         let width = self.config.rank + usize::from(self.config.bias);
         [
-            TableSpec::new("users", self.users, width).axis(Axis::Example).init(start),
-            TableSpec::new("items", self.items, width).init(start),
+            TableSpec::new("users", self.users, width).axis(Axis::Example).init(init),
+            TableSpec::new("items", self.items, width).init(init),
         ]
     }
 
-    /// True if the tables together are small enough to stay in cache.
-    fn cached(&self) -> bool {
+    /// Returns whether both tables together fit in the CPU cache.
+    fn fits_in_cache(&self) -> bool {
         let stride = self.specs()[USERS].stride();
         (self.users + self.items) * stride * size_of::<f32>() <= CACHED_BYTES
     }
 
-    /// Σ over `ids`, all among `rows` of table `side`, of |row|² with its bias.
+    /// Returns Σ (unit · |factors|² + bias²) over `ids`, which must lie within `rows` of table `side`.
     fn squares(&self, model: &Model, side: usize, rows: Range<usize>, ids: &[u32]) -> f64 {
         let mut counts = vec![0; rows.len()];
         for id in ids {
@@ -146,28 +149,28 @@ impl Mf {
     }
 }
 
-/// The tables of a trained model, to read.
+/// A read-only view of a trained model's tables.
 struct Model<'a> {
     tables: [Table<'a, f32>; 2],
     rows: [usize; 2],
     rank: usize,
     mean: f32,
-    /// How often squares of factors count beside those of biases.
+    /// The weight of squared factors relative to squared biases.
     unit: f32,
 }
 
 impl Model<'_> {
-    /// Factors and bias of a row of table `side`; an unseen user or item has neither.
+    /// Returns the factors and bias of a row of table `side`, or no factors and 0 for an unseen ID.
     fn row(&self, side: usize, row: u32) -> (&[f32], f32) {
         if row as usize >= self.rows[side] {
-            return (&[], 0.0); // UNKNOWN among them
+            return (&[], 0.0); // includes UNKNOWN
         }
         let (factors, bias) = self.tables[side].row(row as usize).split_at(self.rank);
         (factors, bias.first().copied().unwrap_or(0.0))
     }
 }
 
-/// Adds the ratings of each item; items beyond those that are counted are passed over.
+/// Adds each item's number of ratings to `counts`, ignoring items that are out of range.
 fn count_items(block: &Block, counts: &mut [usize]) {
     for item in ratings(block).into_iter().flat_map(|ratings| &ratings.items) {
         if let Some(count) = counts.get_mut(*item as usize) {
@@ -184,7 +187,8 @@ fn ratings(block: &Block) -> Option<&Ratings> {
 }
 
 impl Settings for Config {
-    /// A rating is some rank + 1 products; a pass of two lanes over 60,000 at rank 32 is as long as their meetings.
+    /// Estimates the work as rank + 1 products per rating. With two lanes, a pass over 60,000 ratings at rank
+    /// 32 takes as long as its synchronization.
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| shape.entries * (self.rank + 1) >= 2_000_000)
     }
@@ -201,7 +205,7 @@ impl Algorithm for Mf {
     ) -> Result<(Mf, Plan)> {
         config.check()?;
         if shape.kind != Kind::Ratings {
-            return Err(Error::Usage(format!("mf takes ratings, not {:?} data", shape.kind)));
+            return Err(Error::Usage(format!("mf requires ratings, but got {:?} data", shape.kind)));
         }
         let model = Mf {
             config: config.clone(),
@@ -217,8 +221,8 @@ impl Algorithm for Mf {
         Ok((model, plan))
     }
 
-    /// So many clocks that the most rated item's updates do not overshoot. Its row goes round under `rotation`, and one lane has
-    /// it at a time.
+    /// Returns enough clocks that updates of the most frequent item do not overshoot. Under `rotation` one
+    /// clock suffices, because only one lane holds a row at a time.
     fn survey(&self, lanes: usize, _: u64, blocks: &mut LaneBlocks) -> Result<usize> {
         if self.config.solver == Solver::Als || self.rotates {
             return Ok(1);
@@ -235,23 +239,25 @@ impl Algorithm for Mf {
         Ok(self.suggested_clocks(lanes, hottest))
     }
 
-    /// Users are taken in groups whose rows stay in a near cache. In cache the bound is the latency of the dot
-    /// product, and neighbours in a sorted order wait for one another through a shared row: within a group,
-    /// ratings are shuffled. Beyond the cache the bound is memory: item rows are visited in order.
+    /// Orders ratings by groups of users whose rows fit in the L1 or L2 cache.
+    ///
+    /// If the tables fit in the cache, dot-product latency is the bottleneck, and consecutive ratings that
+    /// share a row would stall each other, so each group is shuffled. Otherwise memory is the bottleneck,
+    /// so each group is sorted by item.
     fn arrange(&self, block: &mut Block, seed: u64) {
         if self.config.solver == Solver::Als {
             return;
         }
-        let (id, first_row, cached) = (u64::from(block.id), block.first_row, self.cached());
+        let (id, first_row, fits_in_cache) = (u64::from(block.id), block.first_row, self.fits_in_cache());
         let row_bytes = self.specs()[USERS].stride() * size_of::<f32>();
-        let group = (GROUP_BYTES[usize::from(!cached)] / row_bytes).max(1);
+        let group = (GROUP_BYTES[usize::from(!fits_in_cache)] / row_bytes).max(1);
         let Contents::Ratings(ratings) = &mut block.contents else { return };
         let group_of = |at: u32| (ratings.users[at as usize] as usize).saturating_sub(first_row) / group;
         let mut order: Vec<u32> = (0..ratings.ratings.len() as u32).collect();
         let mut rng = dunlin::rng::stream(seed, "mf-order", &[id]);
-        // users ascend, so that a group is a run
+        // Users are sorted, so each group is contiguous.
         for run in order.chunk_by_mut(|a, b| group_of(*a) == group_of(*b)) {
-            if cached {
+            if fits_in_cache {
                 rng.shuffle(run);
             } else {
                 run.sort_unstable_by_key(|at| (ratings.items[*at as usize], *at));
@@ -264,13 +270,13 @@ impl Algorithm for Mf {
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Sides>) -> Result<Sides> {
         let Some(ratings) = ratings(unit.block) else {
-            return Err(Error::Data(format!("mf: block {} holds no ratings", unit.block.id)));
+            return Err(Error::Data(format!("mf: block {} contains no ratings", unit.block.id)));
         };
-        let known = |ids: &[u32], bound: usize| ids.iter().all(|id| (*id as usize) < bound);
-        let lengths = [ratings.users.len(), ratings.items.len()] == [ratings.ratings.len(); 2];
-        if !lengths || !known(&ratings.users, self.users) || !known(&ratings.items, self.items) {
+        let in_range = |ids: &[u32], bound: usize| ids.iter().all(|id| (*id as usize) < bound);
+        let lengths_match = [ratings.users.len(), ratings.items.len()] == [ratings.ratings.len(); 2];
+        if !lengths_match || !in_range(&ratings.users, self.users) || !in_range(&ratings.items, self.items) {
             return Err(Error::Data(format!(
-                "mf: block {}: a user or item is missing or beyond the data's {} users and {} items",
+                "mf: block {}: a user or item ID is missing or out of range ({} users, {} items)",
                 unit.block.id, self.users, self.items
             )));
         }
@@ -278,7 +284,8 @@ impl Algorithm for Mf {
         if self.config.solver == Solver::Als {
             if unit.lanes > 1 && unit.visits == 1 {
                 return Err(Error::Usage(
-                    "mf: solver=als in several lanes needs an item's row in one place: use --strategy rotation, or --lanes 1"
+                    "mf: solver=als with several lanes requires exclusive access to item rows; use \
+                     --strategy rotation, or --lanes 1"
                         .into(),
                 ));
             }
@@ -288,7 +295,7 @@ impl Algorithm for Mf {
         Ok(local)
     }
 
-    /// Adds `squared_error` (each before its own update) and `ratings`.
+    /// Trains on one block and adds `squared_error` (measured before each update) and `ratings` to `sums`.
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Sides, sums: &mut Sums) -> Result<()> {
         let Some(ratings) = ratings(unit.block) else { return Ok(()) };
         if self.config.solver == Solver::Als {
@@ -310,15 +317,15 @@ impl Algorithm for Mf {
             rate: rate as f32,
             factor_rate: rate as f32 / self.unit,
             keep: (1.0 - rate * self.config.regularisation) as f32,
-            ahead: !self.cached(),
+            prefetches: !self.fits_in_cache(),
         };
         let loss = kernel::run(self.level, &pass, params.tables_mut([USERS, ITEMS]));
         let count = ratings.ratings.len() as f64;
         let width = f64::from(self.range.1 - self.range.0).max(f64::from(self.unit));
         if !loss.is_finite() || loss > count * (100.0 * width).powi(2) {
             return Err(Error::Diverged(format!(
-                "mf: squared error {:.3e} a rating in epoch {} with rate = {rate}; lower rate, or give more \
-                 clocks per epoch",
+                "mf: squared error per rating reached {:.3e} in epoch {} with rate = {rate}; use \
+                 a lower rate or more clocks per epoch",
                 loss / count,
                 unit.epoch
             )));
@@ -335,21 +342,23 @@ impl Algorithm for Mf {
         let (mut clipped, mut squared, mut penalty) = (0.0, 0.0, 0.0);
         let each = |at: usize, predicted: f32, squares: f32| {
             let rating = ratings.ratings[at];
-            let (near, far) = (f64::from(rating - predicted.clamp(low, high)), f64::from(rating - predicted));
-            clipped += near * near;
-            squared += far * far;
+            let (clipped_error, error) =
+                (f64::from(rating - predicted.clamp(low, high)), f64::from(rating - predicted));
+            clipped += clipped_error * clipped_error;
+            squared += error * error;
             penalty += f64::from(squares);
         };
         let (rows, columns) = (unit.block.first_row..unit.block.end_row, params.table::<f32>(ITEMS).range());
         let (users, items) = (&ratings.users[..], &ratings.items[..]);
-        // Of rows with many ratings each, squares are taken once; of others, while they are at hand.
-        let is_crowded = users.len() > 2 * (rows.len() + columns.len());
-        match local.is_some() && !is_crowded {
+        // If rows have many ratings each, compute each row's norm once. Otherwise compute it while the row is
+        // in the cache.
+        let has_many_per_row = users.len() > 2 * (rows.len() + columns.len());
+        match local.is_some() && !has_many_per_row {
             true => kernel::visit::<true>(self.level, &model, users, items, each),
             false => kernel::visit::<false>(self.level, &model, users, items, each),
         }
         if local.is_some() {
-            if is_crowded {
+            if has_many_per_row {
                 penalty =
                     self.squares(&model, USERS, rows, users) + self.squares(&model, ITEMS, columns, items);
             }
@@ -359,8 +368,8 @@ impl Algorithm for Mf {
         sums.add("ratings", ratings.ratings.len() as f64);
     }
 
-    /// `train_rmse` and `test_rmse` (predictions clipped to the range of the training ratings) and
-    /// `train_objective`: the regularised objective of the module's text, per rating.
+    /// Returns `train_rmse` and `test_rmse`, with predictions clipped to the range of the training ratings,
+    /// and `train_objective`, the regularized objective per rating.
     fn metrics(&self, train: &Sums, test: Option<&Sums>, _: &Params) -> Measured {
         let mean = |sums: &Sums, name| sums.get(name) / sums.get("ratings").max(1.0);
         let mut metrics = vec![
@@ -372,10 +381,12 @@ impl Algorithm for Mf {
         metrics.into()
     }
 
-    /// The rating of each (user, item), clipped to the range of the training ratings.
+    /// Predicts the rating of each (user, item) pair, clipped to the range of the training ratings.
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         let Some(ratings) = ratings(block) else {
-            return Err(Error::Usage("mf predicts ratings; the file holds other data".into()));
+            return Err(Error::Usage(
+                "mf predicts ratings, but the file contains another kind of data".into(),
+            ));
         };
         let (model, (low, high)) = (self.model(params), self.range);
         kernel::visit::<false>(self.level, &model, &ratings.users, &ratings.items, |row, predicted, _| {
@@ -384,8 +395,8 @@ impl Algorithm for Mf {
         Ok(())
     }
 
-    /// `users.tsv` and `items.tsv`: original id, bias, factors. The mean that biases are added to is the card's
-    /// `mean_target`.
+    /// Writes `users.tsv` and `items.tsv` with the original ID, bias and factors. The global mean is
+    /// `mean_target` in the model card.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let model = self.model(params);
         let name = |side: usize, row: usize| if side == USERS { names.row(row) } else { names.column(row) };

@@ -1,4 +1,4 @@
-//! What is at the top: the best items of many users at once, and how good such lists are.
+//! Batched top-k item selection and ranking metrics.
 
 use dunlin::data::{Contents, Ratings, UNKNOWN};
 use dunlin::{Block, Sums};
@@ -7,15 +7,15 @@ use dunlin_math::product::Product;
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
-/// Scores that are in memory at a time.
-const AT_ONCE: usize = 1 << 22;
+/// The maximum number of scores held in memory at once.
+const MAX_BUFFERED_SCORES: usize = 1 << 22;
 
-/// An item and its score; the better is the greater, of equals the first.
+/// An item and its score, ordered by score. On a tie, the lower item index compares greater.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Scored {
-    /// Number of the item.
+    /// The item's index.
     pub item: u32,
-    /// What it was chosen by.
+    /// The item's score.
     pub score: f32,
 }
 
@@ -33,7 +33,7 @@ impl Ord for Scored {
     }
 }
 
-/// The `n` best of `scores`, the best first; those of −∞ are left out.
+/// Returns the `n` highest `scores` in descending order, excluding scores of −∞.
 pub fn best_of(scores: &[f32], n: usize) -> Vec<Scored> {
     let mut best: BinaryHeap<Reverse<Scored>> = BinaryHeap::new();
     for (item, score) in (0..).zip(scores).filter(|(_, score)| **score > f32::NEG_INFINITY) {
@@ -49,27 +49,27 @@ pub fn best_of(scores: &[f32], n: usize) -> Vec<Scored> {
     best.into_sorted_vec().into_iter().map(|Reverse(scored)| scored).collect()
 }
 
-/// Rows of factors: (count, `width`), one after the other.
+/// A row-major factor matrix with shape (count, `width`).
 #[derive(Clone, Debug, Default)]
 pub struct Factors {
-    /// Factors of a row.
+    /// The number of factors per row.
     pub width: usize,
-    /// All of them.
+    /// The values in row-major order.
     pub values: Vec<f32>,
 }
 
 impl Factors {
-    /// Number of rows.
+    /// Returns the number of rows.
     pub fn count(&self) -> usize {
         self.values.len() / self.width.max(1)
     }
 
-    /// Row `row`.
+    /// Returns row `row`.
     pub fn row(&self, row: usize) -> &[f32] {
         &self.values[row * self.width..][..self.width]
     }
 
-    /// Σ y yᵀ over all rows: (width, width).
+    /// Returns Σ y yᵀ over all rows, with shape (width, width).
     pub fn gram(&self) -> Vec<f32> {
         let (width, count) = (self.width, self.count());
         let mut gram = vec![0.0; width * width];
@@ -80,8 +80,8 @@ impl Factors {
     }
 }
 
-/// Calls `take(user, its n best items)` for every row of `users`, by the products of their factors with those of `items`,
-/// without what `seen(user)` names.
+/// Calls `take(user, top_items)` for each row of `users` with the `n` items that have the highest dot
+/// product, excluding the items in `seen(user)`.
 pub fn best<'a>(
     users: &Factors,
     items: &Factors,
@@ -92,7 +92,7 @@ pub fn best<'a>(
     let (count, width) = (items.count(), items.width);
     let mut product = Product::new(isa::level());
     product.right(&items.values, [width, 1], count, width);
-    let step = (AT_ONCE / count.max(1)).max(1);
+    let step = (MAX_BUFFERED_SCORES / count.max(1)).max(1);
     let mut scores = Vec::new();
     for start in (0..users.count()).step_by(step) {
         let part = start..(start + step).min(users.count());
@@ -109,42 +109,46 @@ pub fn best<'a>(
     }
 }
 
-/// The items of `user` in ratings whose users ascend.
+/// Returns the items of `user`. `ratings` must be sorted by user.
 pub fn items_of(ratings: &Ratings, user: u32) -> &[u32] {
     let start = ratings.users.partition_point(|other| *other < user);
     let length = ratings.users[start..].partition_point(|other| *other == user);
     &ratings.items[start..start + length]
 }
 
-/// How good the list `best` of at most `k` items is, if `wanted` (ascending, not empty) are right: precision, recall, normalised
-/// discounted cumulative gain, and average precision.
+/// Returns the precision, recall, normalized discounted cumulative gain and average precision of the first
+/// `k` items of `best`. `wanted` lists the relevant items and must be sorted and non-empty.
 ///
 /// ```text
-/// precision = hits / k                        recall = hits / |wanted|
-/// ndcg = Σ hit_i / log₂(i + 1) ÷ Σ_{i ≤ m} 1 / log₂(i + 1)      average precision = Σ hit_i · (hits up to i) / i ÷ m
+/// precision = hits / k
+/// recall = hits / |wanted|
+/// ndcg = Σ hit_i / log₂(i + 1) ÷ Σ_{i ≤ m} 1 / log₂(i + 1)
+/// average precision = Σ hit_i · (hits up to i) / i ÷ m
 /// ```
 ///
-/// for places i from 1 to k, and m the smaller of k and |wanted|.
+/// Positions i run from 1 to k, and m = min(k, |wanted|).
 pub fn quality(best: &[Scored], wanted: &[u32], k: usize) -> [f64; 4] {
-    let gain = |place: usize| 1.0 / (place as f64 + 2.0).log2();
-    let most = k.min(wanted.len());
-    let (mut hits, mut gained, mut precisions) = (0.0, 0.0, 0.0);
-    for (place, scored) in best.iter().take(k).enumerate() {
+    let gain = |position: usize| 1.0 / (position as f64 + 2.0).log2();
+    let max_hits = k.min(wanted.len());
+    let (mut hits, mut dcg, mut precisions) = (0.0, 0.0, 0.0);
+    for (position, scored) in best.iter().take(k).enumerate() {
         if wanted.binary_search(&scored.item).is_ok() {
             hits += 1.0;
-            gained += gain(place);
-            precisions += hits / (place as f64 + 1.0);
+            dcg += gain(position);
+            precisions += hits / (position as f64 + 1.0);
         }
     }
-    let ideal: f64 = (0..most).map(gain).sum();
-    [hits / k as f64, hits / wanted.len() as f64, gained / ideal, precisions / most as f64]
+    let ideal: f64 = (0..max_hits).map(gain).sum();
+    [hits / k as f64, hits / wanted.len() as f64, dcg / ideal, precisions / max_hits as f64]
 }
 
 /// Names of the sums of [`measure`], in the order of [`quality`].
 const SUMS: [&str; 4] = ["precision", "recall", "ndcg", "map"];
 
-/// Adds the [`quality`] of the lists of a test block's users, and `users`, how many they are: those with an item that the training
-/// data know and that they have not `beside`. `row(user)` gives a user's factors.
+/// Adds the [`quality`] of each test user's recommendations to `sums`, and the user count as `users`.
+///
+/// A user counts if one of their test items is known to the model and absent from their training ratings
+/// in `beside`. `row(user)` returns a user's factors.
 pub fn measure<'a>(
     (test, beside): (&Ratings, Option<&Block>),
     row: impl Fn(u32) -> &'a [f32],
@@ -162,36 +166,37 @@ pub fn measure<'a>(
     let mut counts: Vec<(u32, u32, f32)> =
         known.map(|((user, item), count)| (*user, *item, *count)).collect();
     counts.sort_by_key(|(user, item, _)| (*user, *item));
-    // What was taken and given back was not liked.
-    let same = counts.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1));
-    let liked = same.filter(|same| same.iter().map(|(_, _, count)| count).sum::<f32>() > 0.0);
-    let wanted: Vec<(u32, u32)> = liked.map(|same| (same[0].0, same[0].1)).collect();
-    let (mut asked, mut lists) = (Vec::new(), Vec::new());
+    // A pair whose counts cancel, such as a returned purchase, is not relevant.
+    let duplicates = counts.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1));
+    let liked =
+        duplicates.filter(|duplicates| duplicates.iter().map(|(_, _, count)| count).sum::<f32>() > 0.0);
+    let wanted: Vec<(u32, u32)> = liked.map(|duplicates| (duplicates[0].0, duplicates[0].1)).collect();
+    let (mut test_users, mut lists) = (Vec::new(), Vec::new());
     for own in wanted.chunk_by(|a, b| a.0 == b.0) {
-        let had = items_of(seen, own[0].0);
-        let new: Vec<u32> = own.iter().map(|pair| pair.1).filter(|item| !had.contains(item)).collect();
+        let seen_items = items_of(seen, own[0].0);
+        let new: Vec<u32> = own.iter().map(|pair| pair.1).filter(|item| !seen_items.contains(item)).collect();
         if !new.is_empty() {
-            asked.push(own[0].0);
+            test_users.push(own[0].0);
             lists.push(new);
         }
     }
-    let values = asked.iter().flat_map(|user| row(*user)).copied().collect();
+    let values = test_users.iter().flat_map(|user| row(*user)).copied().collect();
     let users = Factors { width: items.width, values };
     let mut totals = [0.0; 4];
     best(
         &users,
         items,
         k,
-        |at| items_of(seen, asked[at]),
+        |at| items_of(seen, test_users[at]),
         |at, best| {
             totals.iter_mut().zip(quality(&best, &lists[at], k)).for_each(|(total, value)| *total += value);
         },
     );
     SUMS.iter().zip(totals).for_each(|(name, total)| sums.add(name, total));
-    sums.add("users", asked.len() as f64);
+    sums.add("users", test_users.len() as f64);
 }
 
-/// The means of what [`measure`] has added; none if there was nobody.
+/// Returns the per-user means of the sums added by [`measure`], or `None` if there were no users.
 pub fn means(sums: &Sums) -> Option<[f64; 4]> {
     let users = sums.get("users");
     (users > 0.0).then(|| SUMS.map(|name| sums.get(name) / users))
@@ -201,21 +206,21 @@ pub fn means(sums: &Sums) -> Option<[f64; 4]> {
 mod tests {
     use super::*;
 
-    /// By hand: with k = 4, items 7 and 3 in places 1 and 3 of three that are wanted.
+    /// With k = 4, two of three relevant items (7 and 3) are at positions 1 and 3.
     #[test]
-    fn a_list_is_as_good_as_its_definitions_say() {
+    fn ranking_metrics_match_their_definitions() {
         let list: Vec<Scored> = [7, 5, 3, 9, 4].map(|item| Scored { item, score: 1.0 / item as f32 }).into();
         let found = quality(&list, &[3, 4, 7], 4);
-        let gained = 1.0 + 0.5; // 1 / log₂ 2 and 1 / log₂ 4
+        let dcg = 1.0 + 0.5; // 1 / log₂ 2 and 1 / log₂ 4
         let ideal = 1.0 + 1.0 / 3f64.log2() + 0.5;
-        let wanted = [2.0 / 4.0, 2.0 / 3.0, gained / ideal, (1.0 + 2.0 / 3.0) / 3.0];
+        let wanted = [2.0 / 4.0, 2.0 / 3.0, dcg / ideal, (1.0 + 2.0 / 3.0) / 3.0];
         found.iter().zip(wanted).for_each(|(found, wanted)| assert!((found - wanted).abs() < 1e-12));
         assert_eq!(quality(&list, &[5, 7], 2), [1.0; 4]);
         assert_eq!(quality(&[], &[5], 2), [0.0; 4]);
     }
 
     #[test]
-    fn the_best_are_in_order_and_nobody_sees_what_it_has() {
+    fn top_items_are_sorted_and_exclude_seen_items() {
         let users = Factors { width: 2, values: vec![1.0, 0.0, 0.0, 1.0] };
         let items = Factors { width: 2, values: vec![1.0, 5.0, 3.0, 5.0, 2.0, 1.0, 9.0, 0.0] };
         let seen: [&[u32]; 2] = [&[3], &[]];
@@ -229,7 +234,7 @@ mod tests {
                 found.push((user, list.iter().map(|scored| (scored.item, scored.score)).collect::<Vec<_>>()));
             },
         );
-        // Of equals the first.
+        // Ties go to the lower index.
         assert_eq!(found, [(0, vec![(1, 3.0), (2, 2.0), (0, 1.0)]), (1, vec![(0, 5.0), (1, 5.0), (2, 1.0)])]);
     }
 }

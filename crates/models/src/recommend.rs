@@ -1,4 +1,4 @@
-//! Recommendations of a trained model: for users of the training data, for new ones, and items that are alike.
+//! Recommendations from a trained model: top items for known and new users, and similar items.
 
 mod history;
 
@@ -12,53 +12,53 @@ pub use history::{fitted_ratings, no_ratings, training_ratings};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 
-/// A trained `mf` or `implicit` that recommends.
+/// A recommender backed by a trained `mf` or `implicit` model.
 #[derive(Clone, Debug)]
 pub struct Recommender {
-    /// A row a user: factors, then the bias if there are biases.
+    /// One row per user: the factors, then the bias if biases are enabled.
     users: Factors,
-    /// The same of items.
+    /// One row per item, in the same layout.
     items: Factors,
     rank: usize,
-    /// What biases are added to.
+    /// The global mean rating.
     mean: f32,
-    how: How,
-    /// For [`How::Done`], the sums that every new row begins with: Σ q qᵀ.
+    objective: Objective,
+    /// For [`Objective::Implicit`], the initial normal-equation sums of every new user, Σ q qᵀ.
     sums: Vec<f32>,
 }
 
-/// What the row of a new user minimises.
+/// The objective that a new user's factors minimize.
 #[derive(Clone, Copy, Debug)]
-enum How {
-    /// Errors of ratings, and these weights of squared factors and biases, for each of them.
-    Rated([f64; 2]),
-    /// Weighted errors of all pairs: α and λ.
-    Done([f64; 2]),
+enum Objective {
+    /// Squared rating errors, with these per-rating penalties on factors and biases.
+    Explicit([f64; 2]),
+    /// Confidence-weighted errors over all pairs, with α and λ.
+    Implicit([f64; 2]),
 }
 
 impl Recommender {
-    /// Of a saved model.
+    /// Creates a recommender from a saved model.
     ///
     /// # Errors
-    /// [`Error::Usage`] if it recommends nothing.
+    /// Returns [`Error::Usage`] if the model is neither `mf` nor `implicit`.
     pub fn new(saved: &SavedModel) -> Result<Recommender> {
         let shape = &saved.card.shape;
-        let (rank, mean, how) = match saved.card.model.as_str() {
+        let (rank, mean, objective) = match saved.card.model.as_str() {
             "mf" => {
                 let config: mf::Config = settings(saved)?;
                 let unit = if config.unit > 0.0 { config.unit } else { f64::from(mf::unit(shape)) };
                 let weights = [config.regularisation * unit, config.regularisation];
-                (config.rank, shape.mean_target as f32, How::Rated(weights))
+                (config.rank, shape.mean_target as f32, Objective::Explicit(weights))
             }
             "implicit" => {
                 let options: implicit::Options = settings(saved)?;
                 let (model, _) = options.build(&TrainingContext::alone(StrategyKind::AllReduce, shape))?;
                 let penalty = f64::from(model.penalty(&saved.params));
-                (options.config.rank, 0.0, How::Done([options.config.alpha, penalty]))
+                (options.config.rank, 0.0, Objective::Implicit([options.config.alpha, penalty]))
             }
             other => {
                 let text =
-                    format!("{other} recommends nothing; mf does, from ratings, and implicit, from clicks");
+                    format!("{other} cannot make recommendations; use mf for ratings or implicit for clicks");
                 return Err(Error::Usage(text));
             }
         };
@@ -70,21 +70,21 @@ impl Recommender {
         let (users, items) = (table(0), table(1));
         let layout = Layout::new(rank, items.width > rank);
         let mut sums = vec![0.0; layout.width()];
-        if let How::Done(_) = how {
+        if let Objective::Implicit(_) = objective {
             for (i, row) in items.gram().chunks_exact(rank).enumerate() {
                 (0..=i).for_each(|j| sums[layout.at(i, j)] = row[j]);
             }
         }
-        Ok(Recommender { users, items, rank, mean, how, sums })
+        Ok(Recommender { users, items, rank, mean, objective, sums })
     }
 
-    /// The rows of these users of the training data, as [`Recommender::best`] takes them.
+    /// Returns the rows of the given training users, for use with [`Recommender::best`].
     pub fn rows(&self, users: &[u32]) -> Factors {
         let values = users.iter().flat_map(|user| self.users.row(*user as usize)).copied().collect();
         Factors { width: self.users.width, values }
     }
 
-    /// The row of a new user with these ratings or counts of items: the exact solution with the items as they are.
+    /// Returns the row of a new user with the given ratings or counts, solved exactly with the items fixed.
     pub fn row_of(&self, ratings: &[(u32, f32)]) -> Vec<f32> {
         let has_bias = self.items.width > self.rank;
         let layout = Layout::new(self.rank, has_bias);
@@ -96,8 +96,8 @@ impl Recommender {
                 sums[layout.right() + i] += target * x(i);
             }
         };
-        let weights = match self.how {
-            How::Rated(weights) => {
+        let weights = match self.objective {
+            Objective::Explicit(weights) => {
                 for (item, rating) in ratings {
                     let item = self.items.row(*item as usize);
                     let bias = if has_bias { item[self.rank] } else { 0.0 };
@@ -106,7 +106,7 @@ impl Recommender {
                 sums[layout.count()] = ratings.len() as f32;
                 weights
             }
-            How::Done([alpha, penalty]) => {
+            Objective::Implicit([alpha, penalty]) => {
                 let mut counts: BTreeMap<u32, f32> = BTreeMap::new();
                 ratings.iter().for_each(|(item, count)| *counts.entry(*item).or_default() += count);
                 for (item, count) in counts.into_iter().filter(|(_, count)| *count > 0.0) {
@@ -121,7 +121,8 @@ impl Recommender {
         row
     }
 
-    /// Calls `take(place, its n best items)` for every one of `rows`, which are users, without what `seen(place)` names.
+    /// Calls `take(index, top_items)` with the `n` best items for each user in `rows`, excluding the items in
+    /// `seen(index)`.
     pub fn best<'a>(
         &self,
         rows: &Factors,
@@ -129,7 +130,8 @@ impl Recommender {
         seen: impl Fn(usize) -> &'a [u32],
         mut take: impl FnMut(usize, Vec<Scored>),
     ) {
-        // An item's bias counts once, and a user's is the same for all items.
+        // Replace each user's bias by 1, so that the product adds the item's bias. The user's bias does not
+        // affect the order and is added afterward.
         let mut users = rows.clone();
         let biases: Vec<f32> = match rows.width > self.rank {
             true => users
@@ -141,25 +143,25 @@ impl Recommender {
                 .collect(),
             false => Vec::new(),
         };
-        ranking::best(&users, &self.items, n, seen, |place, mut best| {
-            let more = self.mean + biases.get(place).copied().unwrap_or(0.0);
-            best.iter_mut().for_each(|scored| scored.score += more);
-            take(place, best);
+        ranking::best(&users, &self.items, n, seen, |index, mut best| {
+            let offset = self.mean + biases.get(index).copied().unwrap_or(0.0);
+            best.iter_mut().for_each(|scored| scored.score += offset);
+            take(index, best);
         });
     }
 
-    /// The `n` items most like this one, by the cosine of their factors.
+    /// Returns the `n` items whose factors have the highest cosine similarity to those of `item`.
     pub fn similar(&self, item: u32, n: usize) -> Vec<Scored> {
         let factors = |item: usize| &self.items.row(item)[..self.rank];
         let dot = |left: &[f32], right: &[f32]| left.iter().zip(right).map(|(l, r)| l * r).sum::<f32>();
         let own = factors(item as usize);
         let length = dot(own, own).sqrt().max(1e-30);
-        let alike = |other: usize| {
+        let similarity = |other: usize| {
             let (is_own, other) = (other == item as usize, factors(other));
             let cosine = dot(own, other) / (length * dot(other, other).sqrt().max(1e-30));
             if is_own { f32::NEG_INFINITY } else { cosine.min(1.0) }
         };
-        ranking::best_of(&(0..self.items.count()).map(alike).collect::<Vec<_>>(), n)
+        ranking::best_of(&(0..self.items.count()).map(similarity).collect::<Vec<_>>(), n)
     }
 }
 

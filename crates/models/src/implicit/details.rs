@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
@@ -9,61 +9,64 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
     blocks_per_lane: Some(1),
     epochs: 15,
     measures_beside: true,
-    diverged_advice: "use a greater regularisation",
+    diverged_advice: "increase `regularisation`",
     settings: &[
         setting("rank", "1 to 1024", "factors per user and item"),
-        setting(
-            "alpha",
-            "above 0",
-            "how much more a count of 1 weighs than none: a count c weighs 1 + alpha c",
-        ),
+        setting("alpha", "above 0", "confidence scale: a pair with count c has weight 1 + alpha c"),
         setting(
             "regularisation",
             "at least 0",
-            "weight λ of the squared factors; 0 for what suits the size of the data",
+            "L2 penalty λ on the factors; 0 chooses it from the size of the data",
         ),
-        setting("k", "1 to 1000", "how long the lists are that the test metrics look at"),
+        setting("k", "1 to 1000", "length of the recommendation lists that the test metrics evaluate"),
         setting(
             "density",
             "pairs or lines",
-            "what regularisation=0 takes as the size of the data: distinct pairs of a user and an item, or lines of the file",
+            "how regularisation=0 measures the size of the data: distinct user-item pairs, or lines of \
+             the file",
         )
         .before("lines"),
     ],
     tables: &[
-        table("users", "users x rank", "factors; stays with the user's lane"),
-        table("items", "items x rank", "the same of items; shared by all lanes"),
+        table("users", "users x rank", "user factors; stored on the user's lane"),
+        table("items", "items x rank", "item factors; shared by all lanes"),
         table("item_sums", "items x rank", "sums over the counts of each item (working memory)"),
-        table("item_rest", "items x rank", "what is left of the system of each item (working memory)"),
+        table("item_rest", "items x rank", "residual of each item's linear system (working memory)"),
         table(
             "item_along",
             "items x rank",
-            "the direction in which its solution is looked for (working memory)",
+            "conjugate-gradient search direction of each item (working memory)",
         ),
-        table("user_gram", "rank x rank", "products of the users' factors (working memory)"),
+        table("user_gram", "rank x rank", "Gram matrix of the user factors (working memory)"),
         table("pairs", "1 x 1", "for regularisation=0: the number of distinct pairs with a positive count"),
     ],
     metrics: &[
         metric(
             "train_objective",
-            "Σ over all users and items of (1 + alpha count) (1 or 0, for a count or none, − score)², with λ times the squared \
-             factors, per user; falls",
+            "Σ over all pairs of (1 + alpha count) (preference − score)², where the preference is 1 for \
+             observed pairs and otherwise 0, plus λ times the squared factors, per user; falls as the model improves",
         ),
         test_metric(
             "test_ndcg",
-            "normalised discounted cumulative gain: a hit in place i counts 1 / log2(i + 1), and the best order makes 1; rises",
+            "normalized discounted cumulative gain: a hit at position i counts 1 / log2(i + 1), and the \
+             ideal order scores 1; rises as the model improves",
         ),
         test_metric(
             "test_precision",
-            "share of a user's k best items, without those in the training data, that are in the test data; mean over users; rises",
+            "fraction of a user's top k items (excluding training items) that are in the test data, \
+             averaged over users; rises as the model improves",
         ),
-        test_metric("test_recall", "share of a user's test items that are among its k best; rises"),
+        test_metric(
+            "test_recall",
+            "fraction of a user's test items that are in the top k; rises as the model improves",
+        ),
         test_metric(
             "test_map",
-            "mean average precision: mean over places with a hit of the precision down to there, 0 for hits that are missing; rises",
+            "mean average precision: the precision at the position of each hit, averaged with 0 for \
+             missed items; rises as the model improves",
         ),
     ],
-    predicts: "one number: the score of the item for the user, near 1 for what the user would take and near 0 for the rest",
+    predicts: "one number: the item's score for the user, near 1 for preferred items and near 0 for others",
     predicted: Predicted::Named(&["score"]),
     example: "dunlin train implicit --train sample:ratings --test sample:ratings-test --set rank=16 --epochs 5",
     ..ModelInfo::new(

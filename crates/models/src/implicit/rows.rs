@@ -1,32 +1,32 @@
-//! Rows of factors as the inner loops want them, and who has counts with whom.
+//! Padded factor matrices and sparse count lists for the inner loops.
 
 use dunlin::{Table, TableMut};
 use dunlin_math::isa;
 use dunlin_math::product::Product;
 use std::ops::Range;
 
-/// Numbers that are added side by side.
-pub(super) const WIDE: usize = 16;
+/// The number of values in a SIMD chunk.
+pub(super) const CHUNK_LEN: usize = 16;
 
-pub(super) type Chunk = [f32; WIDE];
+pub(super) type Chunk = [f32; CHUNK_LEN];
 
-/// Rows of factors, padded with zeros to whole chunks.
+/// Rows of factors, zero-padded to a multiple of the chunk size.
 #[derive(Clone, Debug)]
 pub(super) struct Rows {
-    /// Numbers of a row without padding.
+    /// The row length without padding.
     rank: usize,
-    /// Chunks of a row.
+    /// The number of chunks per row.
     pub(super) chunks: usize,
     values: Vec<Chunk>,
 }
 
 impl Rows {
     pub(super) fn new(count: usize, rank: usize) -> Rows {
-        let chunks = rank.div_ceil(WIDE);
-        Rows { rank, chunks, values: vec![[0.0; WIDE]; count * chunks] }
+        let chunks = rank.div_ceil(CHUNK_LEN);
+        Rows { rank, chunks, values: vec![[0.0; CHUNK_LEN]; count * chunks] }
     }
 
-    /// Rows `range` of a table of `rank` columns.
+    /// Copies rows `range` of a table with `rank` columns.
     pub(super) fn of(table: Table<f32>, range: Range<usize>, rank: usize) -> Rows {
         let mut rows = Rows::new(range.len(), rank);
         for (own, row) in range.enumerate() {
@@ -35,7 +35,7 @@ impl Rows {
         rows
     }
 
-    /// Sets the rows of a table from `first` on to these.
+    /// Copies these rows into `table`, starting at row `first`.
     pub(super) fn copy_to(&self, mut table: TableMut<f32>, first: usize) {
         for row in 0..self.count() {
             table.row_mut(first + row).copy_from_slice(&self.row(row).as_flattened()[..self.rank]);
@@ -60,14 +60,14 @@ impl Rows {
         self.values.as_flattened().iter().all(|value| value.is_finite())
     }
 
-    /// Σ |y|² over all rows.
+    /// Returns Σ |y|² over all rows.
     pub(super) fn square(&self) -> f64 {
         self.values.as_flattened().iter().map(|value| f64::from(value * value)).sum()
     }
 
-    /// Σ y yᵀ over all rows.
+    /// Returns Σ y yᵀ over all rows.
     pub(super) fn gram(&self) -> Rows {
-        let (stride, count) = (self.chunks * WIDE, self.count());
+        let (stride, count) = (self.chunks * CHUNK_LEN, self.count());
         let (values, mut gram) = (self.values.as_flattened(), Rows::new(self.rank, self.rank));
         let mut product = Product::new(isa::level());
         product.left(values, [1, stride], self.rank, count).right(values, [1, stride], self.rank, count);
@@ -76,21 +76,22 @@ impl Rows {
     }
 }
 
-/// Counts by row of one side: of row r, `ids` of the other side and their weights α · count, from `starts[r]` on.
+/// Counts in compressed sparse row form. Row r's `ids` on the other side and their weights α · count begin at
+/// `starts[r]`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Lists {
+pub(super) struct CountLists {
     starts: Vec<usize>,
     ids: Vec<u32>,
     weights: Vec<f32>,
 }
 
-impl Lists {
-    /// Of entries (row, id, count), with rows below `rows`. What was counted several times is added up.
+impl CountLists {
+    /// Builds the lists from (row, ID, count) entries with rows below `rows`, summing duplicates.
     pub(super) fn new(
         rows: usize,
         entries: impl Iterator<Item = (u32, u32, f32)> + Clone,
         alpha: f32,
-    ) -> Lists {
+    ) -> CountLists {
         let mut starts = vec![0usize; rows + 1];
         entries.clone().for_each(|(row, ..)| starts[row as usize + 1] += 1);
         (0..rows).for_each(|row| starts[row + 1] += starts[row]);
@@ -99,14 +100,14 @@ impl Lists {
             sorted[next[row as usize]] = (id, count);
             next[row as usize] += 1;
         }
-        let mut lists = Lists { starts: vec![0], ..Lists::default() };
+        let mut lists = CountLists { starts: vec![0], ..CountLists::default() };
         for range in starts.windows(2) {
             let own = &mut sorted[range[0]..range[1]];
             own.sort_by_key(|(id, _)| *id);
-            for same in own.chunk_by(|a, b| a.0 == b.0) {
-                let count: f32 = same.iter().map(|(_, count)| count).sum();
+            for duplicates in own.chunk_by(|a, b| a.0 == b.0) {
+                let count: f32 = duplicates.iter().map(|(_, count)| count).sum();
                 if count > 0.0 {
-                    lists.ids.push(same[0].0);
+                    lists.ids.push(duplicates[0].0);
                     lists.weights.push(alpha * count);
                 }
             }
@@ -128,7 +129,7 @@ impl Lists {
         self.starts.len().saturating_sub(1)
     }
 
-    /// The other side's rows that `row` has, and their weights.
+    /// Returns the IDs and weights of the entries in `row`.
     #[inline(always)]
     pub(super) fn of(&self, row: usize) -> (&[u32], &[f32]) {
         let range = self.starts[row]..self.starts[row + 1];

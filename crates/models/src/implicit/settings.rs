@@ -1,4 +1,4 @@
-//! Settings, and the penalty that suits data of any size.
+//! Settings of `implicit`, and automatic selection of the penalty.
 
 use dunlin::algorithm::Settings;
 use dunlin::data::ReadOptions;
@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 pub struct Config {
     /// Factors per user and item, 1 to 1024. Default 32.
     pub rank: usize,
-    /// How much more a count of 1 weighs than none, α, above 0. Default 1.
+    /// Confidence scale α: a count c has weight 1 + α c. Above 0. Default 1.
     pub alpha: f64,
-    /// Weight λ of the squared factors, at least 0; 0 for what suits the size of the data. Default 0.
+    /// L2 penalty λ on the factors, at least 0; 0 chooses it from the size of the data. Default 0.
     pub regularisation: f64,
-    /// How long the lists are that test metrics look at, 1 to 1000. Default 10.
+    /// Length of the lists that the test metrics evaluate, 1 to 1000. Default 10.
     pub k: usize,
 }
 
@@ -30,10 +30,11 @@ impl Settings for Config {
         options.deeds = true;
     }
 
-    /// A count is some `rank` products. Workers meet four times an epoch, and each does all the work on items that is not by count.
+    /// Estimates the work as `rank` products per count. Workers synchronize four times per epoch, and each
+    /// repeats the per-item work.
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
-        let is_long = |shape: &Shape| shape.entries * self.rank >= 50_000_000;
-        shape.is_none_or(|shape| is_long(shape) && shape.entries >= shape.columns * self.rank)
+        let is_large = |shape: &Shape| shape.entries * self.rank >= 50_000_000;
+        shape.is_none_or(|shape| is_large(shape) && shape.entries >= shape.columns * self.rank)
     }
 }
 
@@ -56,17 +57,19 @@ impl Config {
         Ok(())
     }
 
-    /// λ. The penalty takes λ from every singular value of the table that is learned. Without a λ it takes what chance
-    /// alone makes of so many counts in a table of this size, √(counts a user) + √(counts an item) (Bai and Yin 1993), but
-    /// no more than a quarter of the first one, counts / √(users · items): each times √(1 + α), by which counts weigh more.
+    /// Returns λ, the amount by which the penalty shrinks every singular value of the learned matrix.
+    ///
+    /// The automatic value is the noise level of a random matrix of this size and density,
+    /// √(counts per user) + √(counts per item) (Bai and Yin 1993), capped at a quarter of the top singular
+    /// value, counts / √(users · items). Both are multiplied by √(1 + α) to account for the confidence.
     pub(super) fn penalty(&self, shape: &Shape, pairs: usize) -> f32 {
         if self.regularisation > 0.0 {
             return self.regularisation as f32;
         }
         let [counts, users, items] = [pairs, shape.rows, shape.columns].map(|size| size.max(1) as f64);
-        let chance = (counts / users).sqrt() + (counts / items).sqrt();
-        let first = counts / (users * items).sqrt();
-        ((1.0 + self.alpha).sqrt() * chance.min(0.25 * first)) as f32
+        let noise_level = (counts / users).sqrt() + (counts / items).sqrt();
+        let top_singular_value = counts / (users * items).sqrt();
+        ((1.0 + self.alpha).sqrt() * noise_level.min(0.25 * top_singular_value)) as f32
     }
 }
 

@@ -1,15 +1,17 @@
-//! The arithmetic of a side: weighted sums over the rows of the other side, and conjugate gradients on one row.
+//! Kernels for one side of ALS: weighted sums over the other side's rows, and conjugate gradients per row.
 //!
-//! Rows are padded to whole chunks of [`WIDE`] numbers, and gone through in panels of up to [`MOST`] chunks, which stay in
-//! registers. Every sum has one order, and products are fused: all levels of instructions give the same bits.
+//! Rows are padded to chunks of [`CHUNK_LEN`] values and processed in panels of up to [`MAX_PANEL_CHUNKS`] chunks, which
+//! stay in registers. Sums have a fixed order and multiply-adds are fused, so results are bitwise
+//! identical on all instruction sets.
 
-use super::rows::{Chunk, Lists, Rows, WIDE};
+use super::rows::{CHUNK_LEN, Chunk, CountLists, Rows};
 use dunlin_math::simd::{Kernel, Simd};
 
-/// Chunks of a panel.
-const MOST: usize = 4;
-/// Steps of conjugate gradients an epoch; each starts from the last epoch's factors (Takács, Pilászy and Tikk 2011).
-pub(super) const STEPS: usize = 3;
+/// The maximum number of chunks in a panel.
+const MAX_PANEL_CHUNKS: usize = 4;
+/// The number of conjugate-gradient steps per epoch, warm-started from the previous epoch's factors (Takács,
+/// Pilászy and Tikk 2011).
+pub(super) const CG_STEPS: usize = 3;
 
 /// Calls `$function::<C>` for a panel of C chunks.
 macro_rules! by_chunks {
@@ -18,24 +20,25 @@ macro_rules! by_chunks {
             1 => $function::<S, 1>($($argument),*),
             2 => $function::<S, 2>($($argument),*),
             3 => $function::<S, 3>($($argument),*),
-            _ => $function::<S, MOST>($($argument),*),
+            _ => $function::<S, MAX_PANEL_CHUNKS>($($argument),*),
         }
     };
 }
 
-/// out_n = x · row n of `rows`, for every n of `ids`.
+/// Computes out_n = x · (row n of `rows`) for every n in `ids`.
 #[inline(always)]
 fn dots<S: Simd>(simd: S, rows: &Rows, ids: &[u32], x: &[Chunk], out: &mut [f32]) {
     let mut from = 0;
-    for panel in x.chunks(MOST) {
-        by_chunks!(panel.len(), multiply(simd, rows, from, ids, panel, out));
-        from += MOST;
+    for panel in x.chunks(MAX_PANEL_CHUNKS) {
+        by_chunks!(panel.len(), dots_panel(simd, rows, from, ids, panel, out));
+        from += MAX_PANEL_CHUNKS;
     }
 }
 
-/// The products with the C chunks from `from` on: sets `out` for the first ones, and adds to it for others.
+/// Computes the dot products over C chunks starting at `from`. The first panel overwrites `out`, and later
+/// panels add to it.
 #[inline(always)]
-fn multiply<S: Simd, const C: usize>(
+fn dots_panel<S: Simd, const C: usize>(
     simd: S,
     rows: &Rows,
     from: usize,
@@ -59,7 +62,7 @@ fn multiply<S: Simd, const C: usize>(
     }
 }
 
-/// left · right.
+/// Returns left · right.
 #[inline(always)]
 fn dot<S: Simd>(simd: S, left: &[Chunk], right: &[Chunk]) -> f32 {
     let mut sum = simd.splat(0.0);
@@ -69,19 +72,19 @@ fn dot<S: Simd>(simd: S, left: &[Chunk], right: &[Chunk]) -> f32 {
     simd.total(sum)
 }
 
-/// out += Σ weight_n · row n of `rows`, over `ids` and their weights.
+/// Computes out += Σ weight_n · (row n of `rows`) over `ids` and `weights`.
 #[inline(always)]
 fn combine<S: Simd>(simd: S, rows: &Rows, ids: &[u32], weights: &[f32], out: &mut [Chunk]) {
     let mut from = 0;
-    for panel in out.chunks_mut(MOST) {
-        by_chunks!(panel.len(), add(simd, rows, from, ids, weights, panel));
-        from += MOST;
+    for panel in out.chunks_mut(MAX_PANEL_CHUNKS) {
+        by_chunks!(panel.len(), combine_panel(simd, rows, from, ids, weights, panel));
+        from += MAX_PANEL_CHUNKS;
     }
 }
 
-/// [`combine`] for the C chunks from `from` on.
+/// Runs [`combine`] on C chunks starting at `from`.
 #[inline(always)]
-fn add<S: Simd, const C: usize>(
+fn combine_panel<S: Simd, const C: usize>(
     simd: S,
     rows: &Rows,
     from: usize,
@@ -106,7 +109,7 @@ fn add<S: Simd, const C: usize>(
     }
 }
 
-/// What is added up for the rows of one side, with w = α · count and the rows y of the other side held fixed.
+/// A sum over a row's observed pairs, where w = α · count and y is a fixed row of the other side.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Part {
     /// Σ (1 + w − w x·y) y.
@@ -115,23 +118,23 @@ pub(super) enum Part {
     Product,
 }
 
-/// Gives each row r with counts its part, for x = `own` row r.
-pub(super) struct Parts<'a, Out> {
-    pub(super) lists: &'a Lists,
+/// A kernel that passes `part` to `out` for each row r that has counts, with x = row r of `own`.
+pub(super) struct PartialSums<'a, Out> {
+    pub(super) lists: &'a CountLists,
     pub(super) own: &'a Rows,
     pub(super) other: &'a Rows,
     pub(super) part: Part,
     pub(super) out: Out,
 }
 
-impl<Out: FnMut(usize, &[f32])> Kernel for Parts<'_, Out> {
+impl<Out: FnMut(usize, &[f32])> Kernel for PartialSums<'_, Out> {
     type Out = ();
 
     #[inline(always)]
     fn run<S: Simd>(mut self, simd: S) {
-        let (mut scratch, mut sums) = (Vec::new(), vec![[0.0; WIDE]; self.own.chunks]);
+        let (mut scratch, mut sums) = (Vec::new(), vec![[0.0; CHUNK_LEN]; self.own.chunks]);
         for row in (0..self.lists.rows()).filter(|row| !self.lists.of(*row).0.is_empty()) {
-            sums.fill([0.0; WIDE]);
+            sums.fill([0.0; CHUNK_LEN]);
             part(simd, self.part, self.lists.of(row), self.own.row(row), self.other, &mut scratch, &mut sums);
             (self.out)(row, sums.as_flattened());
         }
@@ -159,141 +162,148 @@ fn part<S: Simd>(
     combine(simd, other, ids, scratch, sums);
 }
 
-/// Improves every row x of `own` by [`STEPS`] steps of conjugate gradients on
-/// (G + Σ w y yᵀ + λ I) x = Σ (1 + w) y, with `gram` = G = Σ y yᵀ over all rows of the other side.
-pub(super) struct Solve<'a> {
-    pub(super) lists: &'a Lists,
+/// A kernel that improves every row x of `own` by [`CG_STEPS`] conjugate-gradient steps on (G + Σ w y yᵀ + λ I)
+/// x = Σ (1 + w) y, where `gram` is G = Σ y yᵀ over all rows of the other side.
+pub(super) struct SolveRows<'a> {
+    pub(super) lists: &'a CountLists,
     pub(super) own: &'a mut Rows,
     pub(super) other: &'a Rows,
     pub(super) gram: &'a Rows,
     pub(super) penalty: f32,
 }
 
-impl Kernel for Solve<'_> {
+impl Kernel for SolveRows<'_> {
     type Out = ();
 
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
         let all: Vec<u32> = (0..self.gram.count() as u32).collect();
         let (chunks, mut scratch) = (self.own.chunks, Vec::new());
-        let [mut rest, mut along, mut product] = [(); 3].map(|()| vec![[0.0f32; WIDE]; chunks]);
+        let [mut residual, mut direction, mut product] = [(); 3].map(|()| vec![[0.0f32; CHUNK_LEN]; chunks]);
         for row in 0..self.lists.rows() {
             let lists = self.lists.of(row);
             let x = self.own.row_mut(row);
             if lists.0.is_empty() {
-                x.fill([0.0; WIDE]);
+                x.fill([0.0; CHUNK_LEN]);
                 continue;
             }
-            rest.fill([0.0; WIDE]);
-            part(simd, Part::Residual, lists, x, self.other, &mut scratch, &mut rest);
-            product.fill([0.0; WIDE]);
+            residual.fill([0.0; CHUNK_LEN]);
+            part(simd, Part::Residual, lists, x, self.other, &mut scratch, &mut residual);
+            product.fill([0.0; CHUNK_LEN]);
             combine(simd, self.gram, &all, x.as_flattened(), &mut product);
-            each(&mut rest, &product, |rest, product| rest - product);
-            each(&mut rest, x, |rest, x| rest - self.penalty * x);
-            along.copy_from_slice(&rest);
-            let mut square = dot(simd, &rest, &rest);
-            for _ in 0..STEPS {
-                product.fill([0.0; WIDE]);
-                part(simd, Part::Product, lists, &along, self.other, &mut scratch, &mut product);
-                combine(simd, self.gram, &all, along.as_flattened(), &mut product);
-                each(&mut product, &along, |product, along| self.penalty.mul_add(along, product));
-                let Some(next) = step(simd, x, &mut rest, &mut along, &product, square) else { break };
+            zip_apply(&mut residual, &product, |residual, product| residual - product);
+            zip_apply(&mut residual, x, |residual, x| residual - self.penalty * x);
+            direction.copy_from_slice(&residual);
+            let mut square = dot(simd, &residual, &residual);
+            for _ in 0..CG_STEPS {
+                product.fill([0.0; CHUNK_LEN]);
+                part(simd, Part::Product, lists, &direction, self.other, &mut scratch, &mut product);
+                combine(simd, self.gram, &all, direction.as_flattened(), &mut product);
+                zip_apply(&mut product, &direction, |product, direction| {
+                    self.penalty.mul_add(direction, product)
+                });
+                let Some(next) = step(simd, x, &mut residual, &mut direction, &product, square) else {
+                    break;
+                };
                 square = next;
             }
         }
     }
 }
 
-/// A step of conjugate gradients from x along `along`, of which `product` is the product with the matrix; `square` is
-/// |rest|². Gives the next |rest|²; nothing if x is the solution already.
+/// Takes one conjugate-gradient step from x. `product` is the system matrix times `direction`, and `square` is
+/// the squared norm of `residual`. Returns the new squared norm, or `None` if x has converged.
 #[inline(always)]
 fn step<S: Simd>(
     simd: S,
     x: &mut [Chunk],
-    rest: &mut [Chunk],
-    along: &mut [Chunk],
+    residual: &mut [Chunk],
+    direction: &mut [Chunk],
     product: &[Chunk],
     square: f32,
 ) -> Option<f32> {
-    let curve = dot(simd, along, product);
-    if !(square > 1e-20 && curve > 0.0) {
+    let curvature = dot(simd, direction, product);
+    if !(square > 1e-20 && curvature > 0.0) {
         return None;
     }
-    let length = square / curve;
-    each(x, along, |x, along| length.mul_add(along, x));
-    each(rest, product, |rest, product| (-length).mul_add(product, rest));
-    let next = dot(simd, rest, rest);
-    let keep = next / square;
-    each(along, rest, |along, rest| keep.mul_add(along, rest));
+    let length = square / curvature;
+    zip_apply(x, direction, |x, direction| length.mul_add(direction, x));
+    zip_apply(residual, product, |residual, product| (-length).mul_add(product, residual));
+    let next = dot(simd, residual, residual);
+    let beta = next / square;
+    zip_apply(direction, residual, |direction, residual| beta.mul_add(direction, residual));
     Some(next)
 }
 
 #[inline(always)]
-fn each(to: &mut [Chunk], from: &[Chunk], op: impl Fn(f32, f32) -> f32) {
+fn zip_apply(to: &mut [Chunk], from: &[Chunk], op: impl Fn(f32, f32) -> f32) {
     for (to, from) in to.iter_mut().zip(from) {
-        for i in 0..WIDE {
+        for i in 0..CHUNK_LEN {
             to[i] = op(to[i], from[i]);
         }
     }
 }
 
-/// What a clock makes of the items, once `sums` hold the parts of all lanes: the first one, `is_start`, what is left of their systems
-/// and the directions, the others a step along these. `gram` is that of the users.
-pub(super) struct Turn<'a> {
+/// A kernel that updates the items once `sums` holds the contributions of all lanes. The first clock
+/// (`is_start`) computes residuals and search directions, and later clocks take one step each. `gram` is the
+/// users' Gram matrix.
+pub(super) struct ItemStep<'a> {
     pub(super) is_start: bool,
     pub(super) gram: &'a Rows,
     pub(super) penalty: f32,
     pub(super) x: &'a mut Rows,
-    pub(super) rest: &'a mut Rows,
-    pub(super) along: &'a mut Rows,
+    pub(super) residual: &'a mut Rows,
+    pub(super) direction: &'a mut Rows,
     pub(super) sums: &'a mut Rows,
 }
 
-impl Kernel for Turn<'_> {
+impl Kernel for ItemStep<'_> {
     type Out = ();
 
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
         let all: Vec<u32> = (0..self.gram.count() as u32).collect();
         for item in 0..self.x.count() {
-            let (x, rest, along) = (self.x.row_mut(item), self.rest.row_mut(item), self.along.row_mut(item));
+            let (x, residual, direction) =
+                (self.x.row_mut(item), self.residual.row_mut(item), self.direction.row_mut(item));
             let product = self.sums.row_mut(item);
             if self.is_start {
-                // The part of an item without counts is 0, and so will be the item.
-                along.fill([0.0; WIDE]);
-                combine(simd, self.gram, &all, x.as_flattened(), along);
-                each(along, x, |along, x| self.penalty.mul_add(x, along));
-                each(product, along, |sums, along| sums - along);
-                rest.copy_from_slice(product);
-                along.copy_from_slice(product);
+                // An item without counts has a zero right-hand side, so it converges to 0.
+                direction.fill([0.0; CHUNK_LEN]);
+                combine(simd, self.gram, &all, x.as_flattened(), direction);
+                zip_apply(direction, x, |direction, x| self.penalty.mul_add(x, direction));
+                zip_apply(product, direction, |sums, direction| sums - direction);
+                residual.copy_from_slice(product);
+                direction.copy_from_slice(product);
             } else {
-                combine(simd, self.gram, &all, along.as_flattened(), product);
-                each(product, along, |product, along| self.penalty.mul_add(along, product));
-                step(simd, x, rest, along, product, dot(simd, rest, rest));
+                combine(simd, self.gram, &all, direction.as_flattened(), product);
+                zip_apply(product, direction, |product, direction| self.penalty.mul_add(direction, product));
+                step(simd, x, residual, direction, product, dot(simd, residual, residual));
             }
         }
     }
 }
 
-/// Σ (1 + w) ([w > 0] − x·y)² over all pairs of users x and items y, with `gram` = Σ y yᵀ: xᵀ G x for all pairs as if none had
-/// a count, and what the others differ by.
-pub(super) struct Weigh<'a> {
-    pub(super) lists: &'a Lists,
+/// A kernel that computes Σ (1 + w) ([w > 0] − x·y)² over all users x and items y. It evaluates xᵀ G x with
+/// `gram` = Σ y yᵀ, as if no pair were observed, and then corrects for the observed pairs.
+pub(super) struct WeightedLoss<'a> {
+    pub(super) lists: &'a CountLists,
     pub(super) users: &'a Rows,
     pub(super) items: &'a Rows,
     pub(super) gram: &'a Rows,
 }
 
-impl Kernel for Weigh<'_> {
+impl Kernel for WeightedLoss<'_> {
     type Out = f64;
 
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) -> f64 {
         let all: Vec<u32> = (0..self.gram.count() as u32).collect();
-        let (mut scores, mut product, mut total) = (Vec::new(), vec![[0.0; WIDE]; self.users.chunks], 0.0);
+        let (mut scores, mut product, mut total) =
+            (Vec::new(), vec![[0.0; CHUNK_LEN]; self.users.chunks], 0.0);
         for user in 0..self.users.count() {
             let (x, (ids, weights)) = (self.users.row(user), self.lists.of(user));
-            product.fill([0.0; WIDE]);
+            product.fill([0.0; CHUNK_LEN]);
             combine(simd, self.gram, &all, x.as_flattened(), &mut product);
             total += f64::from(dot(simd, x, &product));
             scores.resize(ids.len(), 0.0);

@@ -4,15 +4,15 @@ use dunlin::algorithm::serial::Serial;
 use dunlin::data::ReadOptions;
 use dunlin::rng::stream;
 
-/// Clicks of users who like items of their own kind: user u takes each item i with u ≡ i (mod 4) by chance, and few others.
-/// Every fifth is kept for the test.
+/// Generates clicks: user u clicks item i with high probability if u ≡ i (mod 4), and rarely otherwise. About
+/// a fifth of the clicks are held out for testing.
 fn clicks(users: usize, items: usize, blocks: usize) -> (Data, Data) {
     let mut rng = stream(4, "clicks", &[]);
     let (mut train, mut test) = (Ratings::default(), Ratings::default());
     for user in 0..users {
         for item in 0..items {
-            let chance = if user % 4 == item % 4 { 0.7 } else { 0.03 };
-            if item != user % items && rng.unit() > chance {
+            let probability = if user % 4 == item % 4 { 0.7 } else { 0.03 };
+            if item != user % items && rng.unit() > probability {
                 continue;
             }
             let to = if item != user % items && rng.below(5) == 0 { &mut test } else { &mut train };
@@ -38,7 +38,7 @@ fn table(params: &Params, table: usize) -> Vec<Vec<f64>> {
     table.range().map(|row| table.row(row).iter().map(|value| f64::from(*value)).collect()).collect()
 }
 
-/// Counts as a table: (users, items).
+/// Returns the counts as a dense (users, items) matrix.
 fn counts(data: &Data) -> Vec<Vec<f64>> {
     let mut all = vec![vec![0.0; data.shape.columns]; data.shape.rows];
     for ratings in data.blocks.iter().filter_map(ratings) {
@@ -53,13 +53,13 @@ fn dot(left: &[f64], right: &[f64]) -> f64 {
     left.iter().zip(right).map(|(left, right)| left * right).sum()
 }
 
-/// By its definition, pair after pair.
+/// Computes the objective directly from its definition.
 fn objective(counts: &[Vec<f64>], users: &[Vec<f64>], items: &[Vec<f64>], config: &Config) -> f64 {
     let mut total = 0.0;
     for (user, counts) in users.iter().zip(counts) {
         for (item, count) in items.iter().zip(counts) {
-            let wanted = if *count > 0.0 { 1.0 } else { 0.0 };
-            total += (1.0 + config.alpha * count) * (wanted - dot(user, item)).powi(2);
+            let expected = if *count > 0.0 { 1.0 } else { 0.0 };
+            total += (1.0 + config.alpha * count) * (expected - dot(user, item)).powi(2);
         }
     }
     let squares: f64 = users.iter().chain(items).map(|row| dot(row, row)).sum();
@@ -67,7 +67,7 @@ fn objective(counts: &[Vec<f64>], users: &[Vec<f64>], items: &[Vec<f64>], config
 }
 
 #[test]
-fn it_ends_where_the_objective_has_no_slope_and_measures_it_right() {
+fn converges_to_stationary_point_and_reports_exact_objective() {
     let (train, _) = clicks(40, 30, 1);
     let counts = counts(&train);
     let mut model = Serial::<Implicit>::new(&config(), train, 1, CLOCKS, 1).unwrap();
@@ -79,10 +79,10 @@ fn it_ends_where_the_objective_has_no_slope_and_measures_it_right() {
         last = found;
     }
     let (users, items) = (table(&model.params, USERS), table(&model.params, ITEMS));
-    let wanted = objective(&counts, &users, &items, &config());
-    assert!((last / wanted - 1.0).abs() < 1e-4, "{last} {wanted}");
+    let expected = objective(&counts, &users, &items, &config());
+    assert!((last / expected - 1.0).abs() < 1e-4, "{last} {expected}");
     for (row, factor) in [(0, 0), (7, 3), (29, 4)] {
-        let slope = |side: usize| {
+        let gradient = |side: usize| {
             let at = |change: f64| {
                 let mut sides = [users.clone(), items.clone()];
                 sides[side][row][factor] += change;
@@ -90,15 +90,15 @@ fn it_ends_where_the_objective_has_no_slope_and_measures_it_right() {
             };
             (at(1e-4) - at(-1e-4)) / 2e-4
         };
-        assert!(slope(0).abs() < 0.05 && slope(1).abs() < 0.05, "{} {}", slope(0), slope(1));
+        assert!(gradient(0).abs() < 0.05 && gradient(1).abs() < 0.05, "{} {}", gradient(0), gradient(1));
     }
 }
 
 #[test]
-fn lanes_find_the_same_as_one() {
+fn three_lanes_match_one_lane() {
     let (train, test) = clicks(60, 30, 3);
-    let (alone, _) = clicks(60, 30, 1);
-    let mut one = Serial::<Implicit>::new(&config(), alone, 1, CLOCKS, 1).unwrap();
+    let (one_block, _) = clicks(60, 30, 1);
+    let mut one = Serial::<Implicit>::new(&config(), one_block, 1, CLOCKS, 1).unwrap();
     let mut three = Serial::<Implicit>::new(&config(), train, 3, CLOCKS, 1).unwrap();
     for _ in 0..4 {
         one.epoch().unwrap();
@@ -113,41 +113,41 @@ fn lanes_find_the_same_as_one() {
     assert!(three.metrics(Some(&test)).len() == 5);
 }
 
-/// Against every score of every user, sorted.
+/// Compares the ranking metrics with a full sort of every user's scores.
 #[test]
-fn lists_are_measured_without_what_users_had() {
+fn ranking_metrics_exclude_training_items() {
     let (train, test) = clicks(40, 30, 1);
-    let (had, new) = (counts(&train), counts(&test));
+    let (seen, new) = (counts(&train), counts(&test));
     let mut model = Serial::<Implicit>::new(&config(), train, 1, CLOCKS, 1).unwrap();
     (0..5).for_each(|_| model.epoch().unwrap());
     let (users, items) = (table(&model.params, USERS), table(&model.params, ITEMS));
-    let (mut sums, mut people) = ([0.0; 4], 0.0);
+    let (mut sums, mut user_count) = ([0.0; 4], 0.0);
     for user in (0..40).filter(|user| new[*user].iter().any(|count| *count > 0.0)) {
-        let mut order: Vec<usize> = (0..30).filter(|item| had[user][*item] == 0.0).collect();
+        let mut order: Vec<usize> = (0..30).filter(|item| seen[user][*item] == 0.0).collect();
         order.sort_by(|a, b| dot(&users[user], &items[*b]).total_cmp(&dot(&users[user], &items[*a])));
         let hits: Vec<f64> =
             order.iter().take(6).map(|item| f64::from(u8::from(new[user][*item] > 0.0))).collect();
-        let wanted = new[user].iter().filter(|count| **count > 0.0).count();
-        let most = wanted.min(6);
+        let expected = new[user].iter().filter(|count| **count > 0.0).count();
+        let max_hits = expected.min(6);
         let so_far = |place: usize| hits[..=place].iter().sum::<f64>();
         sums[0] += so_far(5) / 6.0;
-        sums[1] += so_far(5) / wanted as f64;
+        sums[1] += so_far(5) / expected as f64;
         let gain = |place: usize| 1.0 / (place as f64 + 2.0).log2();
         sums[2] +=
-            (0..6).map(|place| hits[place] * gain(place)).sum::<f64>() / (0..most).map(gain).sum::<f64>();
-        sums[3] +=
-            (0..6).map(|place| hits[place] * so_far(place) / (place + 1) as f64).sum::<f64>() / most as f64;
-        people += 1.0;
+            (0..6).map(|place| hits[place] * gain(place)).sum::<f64>() / (0..max_hits).map(gain).sum::<f64>();
+        sums[3] += (0..6).map(|place| hits[place] * so_far(place) / (place + 1) as f64).sum::<f64>()
+            / max_hits as f64;
+        user_count += 1.0;
     }
     let found = &model.metrics(Some(&test))[1..];
     found.iter().zip(sums).for_each(|((name, found), sum)| {
-        assert!((found - sum / people).abs() < 1e-9, "{name}: {found} {}", sum / people);
+        assert!((found - sum / user_count).abs() < 1e-9, "{name}: {found} {}", sum / user_count);
     });
-    assert!(found[3].1 > 0.5, "it has learned who likes what: {found:?}");
+    assert!(found[3].1 > 0.5, "the model should learn the preferences: {found:?}");
 }
 
 #[test]
-fn counts_of_a_pair_add_up_and_returns_take_them_back() {
+fn duplicate_pairs_are_summed_and_negative_counts_cancel() {
     let names = |count: usize| (0..count).map(|name| name.to_string()).collect();
     let names = Names { rows: names(2), columns: names(3), ..Names::default() };
     let data = |ratings| {
@@ -171,15 +171,15 @@ fn counts_of_a_pair_add_up_and_returns_take_them_back() {
 #[test]
 fn settings_are_checked() {
     let (data, _) = clicks(8, 8, 1);
-    for wrong in [
+    for invalid in [
         Config { rank: 0, ..config() },
         Config { k: 0, ..config() },
         Config { alpha: 0.0, ..config() },
         Config { regularisation: f64::NAN, ..config() },
     ] {
-        let made = Serial::<Implicit>::new(&wrong, data.clone(), 1, CLOCKS, 1);
-        assert!(matches!(made.err(), Some(Error::Usage(_))), "{wrong:?}");
+        let result = Serial::<Implicit>::new(&invalid, data.clone(), 1, CLOCKS, 1);
+        assert!(matches!(result.err(), Some(Error::Usage(_))), "{invalid:?}");
     }
     let mut model = Serial::<Implicit>::new(&config(), data, 1, 1, 1).unwrap();
-    assert!(model.epoch().unwrap_err().to_string().contains("leave --blocks"));
+    assert!(model.epoch().unwrap_err().to_string().contains("omit --blocks"));
 }

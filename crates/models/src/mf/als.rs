@@ -1,14 +1,14 @@
-//! Alternating least squares: with one side held fixed, each row of the other is the solution of a small linear system.
+//! Alternating least squares: with one side fixed, each row of the other solves a small linear system.
 //!
-//! With x = (q_i, 1) and t = r − mean − b_i for each of the n ratings of user u, the user's factors and bias are
+//! Let x = (q_i, 1) and t = r − mean − b_i for each of the n ratings of user u. The factors and bias
 //!
 //! ```text
-//! (p_u, b_u) = (Σ x xᵀ + λ n D)⁻¹ Σ t x,   D = diag(s, .., s, 1), s the unit of the ratings
+//! (p_u, b_u) = (Σ x xᵀ + λ n D)⁻¹ Σ t x,   D = diag(s, .., s, 1), s = rating scale
 //! ```
 //!
-//! which minimises the model's objective over them (Zhou, Wilkinson, Schreiber and Pan 2008, weighted λ); items
-//! likewise. The sums of a user are gathered in the lane that has the user's ratings, while item rows visit; those of
-//! an item travel with the item's row, and the lane that adds its last rating solves.
+//! minimize the objective for that user (Zhou, Wilkinson, Schreiber and Pan 2008, weighted λ). Items are
+//! symmetric. A user's sums accumulate in the lane that owns the user while item rows rotate through it.
+//! An item's sums rotate with its row, and the lane that adds its last rating solves the system.
 
 use super::{ITEM_SUMS, ITEMS, Mf, USERS};
 use dunlin::data::Ratings;
@@ -16,54 +16,55 @@ use dunlin::{Params, Unit};
 use dunlin_math::isa::{self, Kernel};
 use serde::{Deserialize, Serialize};
 
-/// Columns that are added together.
-const WIDE: usize = 8;
+/// The number of columns accumulated together.
+const CHUNK_LEN: usize = 8;
 
-/// How the sums of a row are laid out: the rows of Σ x xᵀ, each from the chunk of its diagonal on; Σ t x; the number of
-/// ratings.
+/// The memory layout of one row's sums: the rows of Σ x xᵀ, each starting at the chunk that contains its
+/// diagonal, then Σ t x, then the number of ratings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Layout {
     rank: usize,
     bias: bool,
-    /// Factors and bias, rounded up to whole chunks.
+    /// The number of factors plus the bias, rounded up to a multiple of the chunk size.
     padded: usize,
 }
 
 impl Layout {
     pub(crate) fn new(rank: usize, bias: bool) -> Layout {
-        Layout { rank, bias, padded: (rank + usize::from(bias)).next_multiple_of(WIDE) }
+        Layout { rank, bias, padded: (rank + usize::from(bias)).next_multiple_of(CHUNK_LEN) }
     }
 
-    /// Numbers in a row's sums.
+    /// Returns the total length of one row's sums.
     pub(crate) fn width(&self) -> usize {
         self.count() + 1
     }
 
-    /// Where the number of ratings is.
+    /// Returns the offset of the rating count.
     pub(crate) fn count(&self) -> usize {
         self.right() + self.padded
     }
 
-    /// Where Σ t x starts.
+    /// Returns the offset of the right-hand side Σ t x.
     #[inline(always)]
     pub(crate) fn right(&self) -> usize {
-        self.chunk(self.padded / WIDE)
+        self.chunk(self.padded / CHUNK_LEN)
     }
 
-    /// Where row [`WIDE`] · `chunk` of Σ x xᵀ starts: rows of chunk c have padded − WIDE · c columns.
+    /// Returns the offset of row [`CHUNK_LEN`] · `chunk` of Σ x xᵀ. Rows of chunk c have `padded` − [`CHUNK_LEN`] · c
+    /// columns.
     #[inline(always)]
     fn chunk(&self, chunk: usize) -> usize {
-        WIDE * (chunk * self.padded - WIDE * chunk * chunk.saturating_sub(1) / 2)
+        CHUNK_LEN * (chunk * self.padded - CHUNK_LEN * chunk * chunk.saturating_sub(1) / 2)
     }
 
-    /// Element (`i`, `j`) of Σ x xᵀ, j at most i.
+    /// Returns the offset of element (`i`, `j`) of Σ x xᵀ, for j ≤ i.
     pub(crate) fn at(&self, i: usize, j: usize) -> usize {
-        let chunk = j / WIDE;
-        self.chunk(chunk) + (j % WIDE) * (self.padded - WIDE * chunk) + i - WIDE * chunk
+        let chunk = j / CHUNK_LEN;
+        self.chunk(chunk) + (j % CHUNK_LEN) * (self.padded - CHUNK_LEN * chunk) + i - CHUNK_LEN * chunk
     }
 }
 
-/// Positions of a cell's ratings, those of each row together.
+/// The indices of a cell's ratings, grouped by row.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Order(Vec<u32>);
 
@@ -75,22 +76,22 @@ impl Order {
     }
 }
 
-/// What is added up: the ratings of a cell, by the rows `own` of one side, while the rows `other` are held fixed.
-struct Gather<'a, Fixed, Sums> {
+/// A kernel that accumulates a cell's ratings by the rows `own` of one side, with the rows `other` fixed.
+struct Accumulate<'a, Fixed, Sums> {
     layout: Layout,
     ratings: &'a Ratings,
     own: &'a [u32],
     other: &'a [u32],
-    /// By `own`.
+    /// The ratings grouped by `own`.
     order: &'a Order,
     mean: f32,
-    /// Factors, then the bias, of a fixed row.
+    /// Returns the factors and bias of a fixed row.
     fixed: Fixed,
-    /// Called once for each row with its ratings' sums.
+    /// Receives each row's sums, once per row.
     add: Sums,
 }
 
-impl<'a, Fixed, Sums> Gather<'a, Fixed, Sums>
+impl<'a, Fixed, Sums> Accumulate<'a, Fixed, Sums>
 where
     Fixed: Fn(u32) -> &'a [f32],
     Sums: FnMut(u32, &[f32]),
@@ -100,7 +101,7 @@ where
     }
 }
 
-impl<'a, Fixed, Sums> Kernel for Gather<'a, Fixed, Sums>
+impl<'a, Fixed, Sums> Kernel for Accumulate<'a, Fixed, Sums>
 where
     Fixed: Fn(u32) -> &'a [f32],
     Sums: FnMut(u32, &[f32]),
@@ -114,32 +115,32 @@ where
         if layout.bias {
             x[layout.rank] = 1.0;
         }
-        for same in self.order.0.chunk_by(|a, b| self.own[*a as usize] == self.own[*b as usize]) {
+        for group in self.order.0.chunk_by(|a, b| self.own[*a as usize] == self.own[*b as usize]) {
             sums.fill(0.0);
             let (matrix, rest) = sums.split_at_mut(layout.right());
-            for at in same.iter().map(|at| *at as usize) {
+            for at in group.iter().map(|at| *at as usize) {
                 let row = (self.fixed)(self.other[at]);
                 x[..layout.rank].copy_from_slice(&row[..layout.rank]);
                 let bias = if layout.bias { row[layout.rank] } else { 0.0 };
                 let target = self.ratings.ratings[at] - self.mean - bias;
-                add_square(matrix, &x);
+                add_outer_product(matrix, &x);
                 rest[..layout.padded].iter_mut().zip(&x).for_each(|(sum, x)| *sum += target * x);
             }
-            sums[layout.count()] = same.len() as f32;
-            (self.add)(self.own[same[0] as usize], &sums);
+            sums[layout.count()] = group.len() as f32;
+            (self.add)(self.own[group[0] as usize], &sums);
         }
     }
 }
 
-/// matrix += x xᵀ.
+/// Computes matrix += x xᵀ.
 #[inline(always)]
-fn add_square(mut matrix: &mut [f32], x: &[f32]) {
-    for (chunk, own) in x.as_chunks::<WIDE>().0.iter().enumerate() {
-        let columns = x[WIDE * chunk..].as_chunks::<WIDE>().0;
-        let (rows, rest) = std::mem::take(&mut matrix).split_at_mut(WIDE * WIDE * columns.len());
-        for (row, own) in rows.chunks_exact_mut(WIDE * columns.len()).zip(own) {
-            for (sums, column) in row.as_chunks_mut::<WIDE>().0.iter_mut().zip(columns) {
-                for i in 0..WIDE {
+fn add_outer_product(mut matrix: &mut [f32], x: &[f32]) {
+    for (chunk, own) in x.as_chunks::<CHUNK_LEN>().0.iter().enumerate() {
+        let columns = x[CHUNK_LEN * chunk..].as_chunks::<CHUNK_LEN>().0;
+        let (rows, rest) = std::mem::take(&mut matrix).split_at_mut(CHUNK_LEN * CHUNK_LEN * columns.len());
+        for (row, own) in rows.chunks_exact_mut(CHUNK_LEN * columns.len()).zip(own) {
+            for (sums, column) in row.as_chunks_mut::<CHUNK_LEN>().0.iter_mut().zip(columns) {
+                for i in 0..CHUNK_LEN {
                     sums[i] += own * column[i];
                 }
             }
@@ -148,14 +149,16 @@ fn add_square(mut matrix: &mut [f32], x: &[f32]) {
     }
 }
 
-/// Sets `row` to the solution for `sums`; `weights` are λ s, of factors, and λ, of biases. Directions that the ratings do not determine, without
-/// λ, are 0.
+/// Solves the normal equations in `sums` into `row`.
+///
+/// `weights` are the penalties λ s for factors and λ for biases. Without a penalty, directions that the
+/// ratings do not determine are set to 0.
 pub(crate) fn solve(layout: Layout, sums: &[f32], weights: [f64; 2], row: &mut [f32]) {
     let size = layout.rank + usize::from(layout.bias);
     let ridges = weights.map(|weight| weight * f64::from(sums[layout.count()]));
     let mut factor = vec![0.0f64; size * size];
     let mut x = vec![0.0f64; size];
-    // Cholesky, and the forward substitution beside it.
+    // Cholesky factorization, interleaved with forward substitution.
     for i in 0..size {
         for j in 0..=i {
             let products = (0..j).map(|k| factor[i * size + k] * factor[j * size + k]);
@@ -164,8 +167,8 @@ pub(crate) fn solve(layout: Layout, sums: &[f32], weights: [f64; 2], row: &mut [
                 left * factor[j * size + j]
             } else {
                 let pivot = left + ridges[usize::from(i == layout.rank)];
-                let least = 1e-6 * f64::from(sums[layout.at(i, i)]);
-                if pivot > least { pivot.sqrt().recip() } else { 0.0 } // the inverse, on the diagonal
+                let min_pivot = 1e-6 * f64::from(sums[layout.at(i, i)]);
+                if pivot > min_pivot { pivot.sqrt().recip() } else { 0.0 } // the diagonal stores reciprocals
             };
         }
         let products = (0..i).map(|k| factor[i * size + k] * x[k]);
@@ -178,19 +181,19 @@ pub(crate) fn solve(layout: Layout, sums: &[f32], weights: [f64; 2], row: &mut [
     row[..size].iter_mut().zip(&x).for_each(|(value, x)| *value = *x as f32);
 }
 
-/// What `als` keeps with a block.
+/// Per-block state of the ALS solver.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Sides {
-    /// Sums of the block's users over the visits of an epoch: nothing between two epochs.
+    /// Sums of the block's users, accumulated during an epoch. Empty between epochs.
     #[serde(skip)]
     user_sums: Vec<f32>,
-    /// Of each cell: its ratings by user and by item. Made when first wanted.
+    /// Each cell's ratings grouped by user and by item, computed on first use.
     #[serde(skip)]
     orders: Vec<Option<[Order; 2]>>,
 }
 
 impl Sides {
-    /// The users' sums and the orders of the cell at hand.
+    /// Returns the users' sums and the groupings of the current cell.
     pub(super) fn orders(&mut self, unit: &Unit, ratings: &Ratings) -> (&mut Vec<f32>, &[Order; 2]) {
         self.orders.resize(self.orders.len().max(unit.row_block + 1), None);
         let orders = &mut self.orders[unit.row_block];
@@ -200,12 +203,12 @@ impl Sides {
 }
 
 impl Mf {
-    /// Weights of squared factors and biases.
+    /// Returns the penalty weights of squared factors and squared biases.
     fn weights(&self) -> [f64; 2] {
         [self.config.regularisation * f64::from(self.unit), self.config.regularisation]
     }
 
-    /// Adds the ratings of a cell to its users' sums; at the last visit of an epoch the users are solved.
+    /// Adds a cell's ratings to its users' sums, and solves for the users on the epoch's last visit.
     pub(super) fn solve_users(
         &self,
         unit: &Unit,
@@ -217,7 +220,7 @@ impl Mf {
         let width = layout.width();
         sums.resize(width * (unit.block.end_row - first), 0.0);
         let items = params.table::<f32>(ITEMS);
-        let gather = Gather {
+        let accumulate = Accumulate {
             layout,
             ratings,
             own: &ratings.users,
@@ -230,7 +233,7 @@ impl Mf {
                 place.iter_mut().zip(found).for_each(|(sum, found)| *sum += found);
             },
         };
-        gather.run();
+        accumulate.run();
         if !unit.is_last_visit() {
             return;
         }
@@ -243,11 +246,11 @@ impl Mf {
         sums.clear();
     }
 
-    /// Adds the ratings of a cell to its items' sums; an item whose last rating it is is solved.
+    /// Adds a cell's ratings to its items' sums, and solves for each item whose ratings are now complete.
     pub(super) fn solve_items(&self, ratings: &Ratings, params: &mut Params, order: &Order) {
         let layout = self.layout();
         let [mut item_sums, mut items, users] = params.tables_mut::<f32, 3>([ITEM_SUMS, ITEMS, USERS]);
-        let gather = Gather {
+        let accumulate = Accumulate {
             layout,
             ratings,
             own: &ratings.items,
@@ -265,7 +268,7 @@ impl Mf {
                 }
             },
         };
-        gather.run();
+        accumulate.run();
     }
 }
 
@@ -274,9 +277,9 @@ mod tests {
     use super::*;
     use dunlin::rng::stream;
 
-    /// Σ (t − x·w)² + λ n |w|² has no slope at the solution.
+    /// The gradient of Σ (t − x·w)² + λ n |w|² vanishes at the solution.
     #[test]
-    fn the_solution_has_no_slope() {
+    fn gradient_vanishes_at_solution() {
         for (rank, bias, ratings) in
             [(1, false, 1), (3, true, 9), (8, true, 40), (20, false, 15), (33, true, 100)]
         {
@@ -296,13 +299,13 @@ mod tests {
                 assert_eq!(row, 7);
                 sums = found.to_vec();
             };
-            Gather { layout, ratings, own, other, order, mean: 2.5, fixed, add }.run();
+            Accumulate { layout, ratings, own, other, order, mean: 2.5, fixed, add }.run();
             assert_eq!(sums[layout.count()], rows.len() as f32);
             let mut found = vec![0.0; size];
             solve(layout, &sums, [0.3, 0.1], &mut found);
             for k in 0..size {
                 let feature = |row: &[f32], k: usize| if k == rank { 1.0 } else { f64::from(row[k]) };
-                let slope: f64 = rows
+                let gradient: f64 = rows
                     .iter()
                     .zip(&values)
                     .map(|(row, value)| {
@@ -313,15 +316,15 @@ mod tests {
                     .sum();
                 let penalty = if k == rank { 0.1 } else { 0.3 } * rows.len() as f64 * f64::from(found[k]);
                 assert!(
-                    (slope - penalty).abs() < 2e-3 * rows.len() as f64,
-                    "rank {rank}, {k}: {slope} {penalty}"
+                    (gradient - penalty).abs() < 2e-3 * rows.len() as f64,
+                    "rank {rank}, {k}: {gradient} {penalty}"
                 );
             }
         }
     }
 
     #[test]
-    fn what_is_not_determined_is_zero() {
+    fn undetermined_directions_are_zero() {
         let layout = Layout::new(2, false);
         let mut sums = vec![0.0; layout.width()];
         sums[layout.at(0, 0)] = 4.0;

@@ -1,69 +1,69 @@
-//! The inner loop of matrix factorisation, compiled once per row width and once per instruction level.
+//! The inner loop of matrix factorization, specialized by row width and instruction set.
 //!
-//! All levels give the same bits: products are summed in sixteen accumulators (column c goes to number c mod
-//! 16) that are folded in halves, and every multiply-add is fused. What differs is how many of the sixteen one
-//! instruction holds.
+//! Results are bitwise identical on all instruction sets. Products are summed in 16 accumulators (column c
+//! goes to accumulator c mod 16) that are reduced pairwise, and every multiply-add is fused. Only the
+//! number of accumulators per register differs.
 
 use super::Model;
 use dunlin::TableMut;
 use dunlin::table::prefetch;
 use dunlin_math::isa::Isa;
 
-/// How far ahead rows are fetched, in ratings: about the latency of main memory over the time of one update.
-const AHEAD: usize = 24;
+/// The prefetch distance in ratings: roughly the memory latency divided by the time of one update.
+const PREFETCH_DISTANCE: usize = 24;
 
-/// The ratings of one pass and its step.
+/// The ratings and hyperparameters of one pass.
 #[derive(Clone, Copy)]
 pub(super) struct Pass<'a> {
     pub(super) users: &'a [u32],
     pub(super) items: &'a [u32],
     pub(super) ratings: &'a [f32],
-    /// Number of factors; rows hold one column more, the bias, if there are biases.
+    /// The number of factors. Rows have one more column if biases are enabled.
     pub(super) rank: usize,
     /// Mean of all training ratings.
     pub(super) mean: f32,
-    /// Step of the gradient for biases.
+    /// The learning rate for biases.
     pub(super) rate: f32,
-    /// The same for factors.
+    /// The learning rate for factors.
     pub(super) factor_rate: f32,
-    /// 1 − rate · regularisation.
+    /// The weight-decay multiplier, 1 − rate · λ.
     pub(super) keep: f32,
-    /// True to fetch rows ahead: worth it where the tables exceed the cache.
-    pub(super) ahead: bool,
+    /// Whether to prefetch rows, which helps when the tables exceed the cache.
+    pub(super) prefetches: bool,
 }
 
 /// The tables of users and of items.
 pub(super) type Tables<'a> = [TableMut<'a, f32>; 2];
 
-/// Updates the rows of every rating in turn; returns the sum of squared errors, each before its own update.
+/// Applies one update per rating and returns the sum of squared errors, each measured before its update.
 pub(super) fn run(level: Isa, pass: &Pass, tables: Tables) -> f64 {
     match level {
         #[cfg(target_arch = "x86_64")]
         #[allow(unsafe_code)]
-        // SAFETY: the processor has the features of the level it was detected to have, and of those below.
+        // SAFETY: the guard checks that the CPU supports this instruction set.
         Isa::Avx512 if Isa::detected() >= level => unsafe { run_avx512(pass, tables) },
         #[cfg(target_arch = "x86_64")]
         #[allow(unsafe_code)]
         // SAFETY: as above.
         Isa::Avx2 if Isa::detected() >= level => unsafe { run_avx2(pass, tables) },
-        _ => by_rank::<Portable>(pass, tables),
+        _ => dispatch_rank::<Portable>(pass, tables),
     }
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx512f,avx512vl,avx512dq,avx512bw,avx2,fma")]
 fn run_avx512(pass: &Pass, tables: Tables) -> f64 {
-    by_rank::<Avx512>(pass, tables)
+    dispatch_rank::<Avx512>(pass, tables)
 }
 
 #[cfg(target_arch = "x86_64")]
 #[target_feature(enable = "avx2,fma")]
 fn run_avx2(pass: &Pass, tables: Tables) -> f64 {
-    by_rank::<Avx>(pass, tables)
+    dispatch_rank::<Avx>(pass, tables)
 }
 
-/// Predicts every (user, item) in turn: `out` gets the position, the prediction and, if `SQUARES`, |p|² + |q|² times
-/// the unit, with the squares of biases, else 0.
+/// Predicts each (user, item) pair. `out` receives the index, the prediction and the penalty term, which is
+/// unit · (|p|² + |q|²) plus the squared biases if `SQUARES`, and 0 otherwise.
 pub(super) fn visit<const SQUARES: bool>(
     level: Isa,
     model: &Model,
@@ -108,7 +108,7 @@ fn visit_all<D: Dot, const SQUARES: bool>(
     }
 }
 
-/// Σ `counts` (unit · |factors|² + bias²) over the rows of table `side` from `first` on.
+/// Returns Σ `counts` · (unit · |factors|² + bias²) over the rows of table `side`, starting at `first`.
 pub(super) fn squares(level: Isa, model: &Model, side: usize, first: usize, counts: &[u32]) -> f64 {
     match level {
         #[cfg(target_arch = "x86_64")]
@@ -139,36 +139,36 @@ fn squares_of<D: Dot>(model: &Model, side: usize, first: usize, counts: &[u32]) 
     sum
 }
 
-/// Chooses the loop made for this rank.
+/// Dispatches to the loop specialized for this rank.
 #[inline(always)]
-fn by_rank<D: Dot>(pass: &Pass, tables: Tables) -> f64 {
+fn dispatch_rank<D: Dot>(pass: &Pass, tables: Tables) -> f64 {
     let bias = tables[0].row(0).len() > pass.rank;
     match (pass.rank, bias) {
-        (8, true) => fixed::<D, 8, 9>(pass, tables),
-        (16, true) => fixed::<D, 16, 17>(pass, tables),
-        (32, true) => fixed::<D, 32, 33>(pass, tables),
-        (64, true) => fixed::<D, 64, 65>(pass, tables),
-        (128, true) => fixed::<D, 128, 129>(pass, tables),
-        (8, false) => fixed::<D, 8, 8>(pass, tables),
-        (16, false) => fixed::<D, 16, 16>(pass, tables),
-        (32, false) => fixed::<D, 32, 32>(pass, tables),
-        (64, false) => fixed::<D, 64, 64>(pass, tables),
-        (128, false) => fixed::<D, 128, 128>(pass, tables),
-        _ => any::<D>(pass, tables),
+        (8, true) => fixed_rank::<D, 8, 9>(pass, tables),
+        (16, true) => fixed_rank::<D, 16, 17>(pass, tables),
+        (32, true) => fixed_rank::<D, 32, 33>(pass, tables),
+        (64, true) => fixed_rank::<D, 64, 65>(pass, tables),
+        (128, true) => fixed_rank::<D, 128, 129>(pass, tables),
+        (8, false) => fixed_rank::<D, 8, 8>(pass, tables),
+        (16, false) => fixed_rank::<D, 16, 16>(pass, tables),
+        (32, false) => fixed_rank::<D, 32, 32>(pass, tables),
+        (64, false) => fixed_rank::<D, 64, 64>(pass, tables),
+        (128, false) => fixed_rank::<D, 128, 128>(pass, tables),
+        _ => any_rank::<D>(pass, tables),
     }
 }
 
-/// The loop for `F` factors in rows of `W` columns.
+/// Runs the loop for `F` factors in rows of `W` columns.
 #[inline(always)]
-fn fixed<D: Dot, const F: usize, const W: usize>(pass: &Pass, tables: Tables) -> f64 {
-    match pass.ahead {
-        true => fixed_with::<D, F, W, true>(pass, tables),
-        false => fixed_with::<D, F, W, false>(pass, tables),
+fn fixed_rank<D: Dot, const F: usize, const W: usize>(pass: &Pass, tables: Tables) -> f64 {
+    match pass.prefetches {
+        true => fixed_rank_loop::<D, F, W, true>(pass, tables),
+        false => fixed_rank_loop::<D, F, W, false>(pass, tables),
     }
 }
 
 #[inline(always)]
-fn fixed_with<D: Dot, const F: usize, const W: usize, const FETCHES: bool>(
+fn fixed_rank_loop<D: Dot, const F: usize, const W: usize, const PREFETCH: bool>(
     pass: &Pass,
     [mut users, mut items]: Tables,
 ) -> f64 {
@@ -177,13 +177,13 @@ fn fixed_with<D: Dot, const F: usize, const W: usize, const FETCHES: bool>(
     let (user_ids, item_ids) = (&pass.users[..count], &pass.items[..count]);
     let mut loss = 0.0;
     for at in 0..count {
-        if FETCHES && at + AHEAD < count {
-            fetch::<W>(&users, user_ids[at + AHEAD]);
-            fetch::<W>(&items, item_ids[at + AHEAD]);
+        if PREFETCH && at + PREFETCH_DISTANCE < count {
+            prefetch_row::<W>(&users, user_ids[at + PREFETCH_DISTANCE]);
+            prefetch_row::<W>(&items, item_ids[at + PREFETCH_DISTANCE]);
         }
         let p = users.array_mut::<W>(user_ids[at] as usize);
         let q = items.array_mut::<W>(item_ids[at] as usize);
-        // What does not wait for the product is taken off first.
+        // Subtract the terms that do not depend on the dot product first, to hide its latency.
         let bias = if W > F { mean + p[F] + q[F] } else { mean };
         let error = (pass.ratings[at] - bias) - D::dot(&p[..F], &q[..F]);
         update::<F, W>(p, q, [factor_rate * error, rate * error], keep);
@@ -192,9 +192,9 @@ fn fixed_with<D: Dot, const F: usize, const W: usize, const FETCHES: bool>(
     loss
 }
 
-/// The loop for any number of factors.
+/// Runs the loop for any number of factors.
 #[inline(always)]
-fn any<D: Dot>(pass: &Pass, [mut users, mut items]: Tables) -> f64 {
+fn any_rank<D: Dot>(pass: &Pass, [mut users, mut items]: Tables) -> f64 {
     let mut loss = 0.0;
     for ((user, item), rating) in pass.users.iter().zip(pass.items).zip(pass.ratings) {
         let (p, p_bias) = users.row_mut(*user as usize).split_at_mut(pass.rank);
@@ -216,9 +216,9 @@ fn any<D: Dot>(pass: &Pass, [mut users, mut items]: Tables) -> f64 {
     loss
 }
 
-/// Asks for all cache lines of a row.
+/// Prefetches all cache lines of a row.
 #[inline(always)]
-fn fetch<const W: usize>(table: &TableMut<f32>, row: u32) {
+fn prefetch_row<const W: usize>(table: &TableMut<f32>, row: u32) {
     let row = table.row(row as usize);
     for at in (0..W).step_by(16) {
         if let Some(line) = row.get(at..) {
@@ -227,7 +227,8 @@ fn fetch<const W: usize>(table: &TableMut<f32>, row: u32) {
     }
 }
 
-/// p ← keep · p + step · q and q ← keep · q + step · p, from the values before; biases b ← keep · b + bias step.
+/// Computes p ← keep · p + step · q and q ← keep · q + step · p from the old values, and b ← keep · b +
+/// bias_step for both biases.
 #[inline(always)]
 fn update<const F: usize, const W: usize>(p: &mut [f32; W], q: &mut [f32; W], steps: [f32; 2], keep: f32) {
     let [step, bias_step] = steps;
@@ -242,9 +243,9 @@ fn update<const F: usize, const W: usize>(p: &mut [f32; W], q: &mut [f32; W], st
     }
 }
 
-/// How an instruction level sums products.
+/// A dot product for one instruction set.
 trait Dot {
-    /// p · q in sixteen accumulators; as far as the shorter goes.
+    /// Returns p · q over the shorter length, using 16 accumulators.
     fn dot(p: &[f32], q: &[f32]) -> f32;
 }
 
@@ -265,17 +266,18 @@ impl Dot for Portable {
     }
 }
 
-/// The sixteen accumulators as two registers.
+/// A dot product with the 16 accumulators in two registers.
 #[cfg(target_arch = "x86_64")]
 struct Avx;
 
-/// The sixteen accumulators as one register: the rows come in as they are updated, so that they are read once.
+/// A dot product with the 16 accumulators in one register. Rows are loaded at the width of the update, so
+/// they are read only once.
 #[cfg(target_arch = "x86_64")]
 struct Avx512;
 
-/// A window on this that starts at 8 − n selects the first n of eight.
+/// A mask table: the 8 elements starting at 8 − n select the first n floats.
 #[cfg(target_arch = "x86_64")]
-const FIRST: [i32; 16] = [-1, -1, -1, -1, -1, -1, -1, -1, 0, 0, 0, 0, 0, 0, 0, 0];
+const TAIL_MASKS: [i32; 16] = [-1, -1, -1, -1, -1, -1, -1, -1, 0, 0, 0, 0, 0, 0, 0, 0];
 
 #[cfg(target_arch = "x86_64")]
 impl Dot for Avx {
@@ -284,22 +286,22 @@ impl Dot for Avx {
     fn dot(p: &[f32], q: &[f32]) -> f32 {
         use std::arch::x86_64::*;
         let count = p.len().min(q.len());
-        let (whole, rest) = (count / 8 * 8, count % 8);
+        let (full_len, rest) = (count / 8 * 8, count % 8);
         // SAFETY: loads start at most 8 before `count`, or are masked to the elements before it; the mask's
         // window lies in its 16 elements. This type is used only inside functions with AVX2 and FMA.
         unsafe {
             let mut sums = [_mm256_setzero_ps(); 2];
-            for c in (0..whole).step_by(8) {
+            for c in (0..full_len).step_by(8) {
                 let (p, q) = (_mm256_loadu_ps(p.as_ptr().add(c)), _mm256_loadu_ps(q.as_ptr().add(c)));
                 sums[c / 8 % 2] = _mm256_fmadd_ps(p, q, sums[c / 8 % 2]);
             }
             if rest > 0 {
-                let mask = _mm256_loadu_si256(FIRST.as_ptr().add(8 - rest).cast());
-                let p = _mm256_maskload_ps(p.as_ptr().add(whole), mask);
-                let q = _mm256_maskload_ps(q.as_ptr().add(whole), mask);
-                sums[whole / 8 % 2] = _mm256_fmadd_ps(p, q, sums[whole / 8 % 2]);
+                let mask = _mm256_loadu_si256(TAIL_MASKS.as_ptr().add(8 - rest).cast());
+                let p = _mm256_maskload_ps(p.as_ptr().add(full_len), mask);
+                let q = _mm256_maskload_ps(q.as_ptr().add(full_len), mask);
+                sums[full_len / 8 % 2] = _mm256_fmadd_ps(p, q, sums[full_len / 8 % 2]);
             }
-            fold(_mm256_add_ps(sums[0], sums[1]))
+            horizontal_sum(_mm256_add_ps(sums[0], sums[1]))
         }
     }
 }
@@ -311,31 +313,31 @@ impl Dot for Avx512 {
     fn dot(p: &[f32], q: &[f32]) -> f32 {
         use std::arch::x86_64::*;
         let count = p.len().min(q.len());
-        let (whole, rest) = (count / 16 * 16, count % 16);
+        let (full_len, rest) = (count / 16 * 16, count % 16);
         // SAFETY: loads start at most 16 before `count`, or are masked to the elements before it. This type is used
         // only inside functions with AVX-512 F and DQ, and AVX2.
         unsafe {
             let mut sums = _mm512_setzero_ps();
-            for c in (0..whole).step_by(16) {
+            for c in (0..full_len).step_by(16) {
                 let (p, q) = (_mm512_loadu_ps(p.as_ptr().add(c)), _mm512_loadu_ps(q.as_ptr().add(c)));
                 sums = _mm512_fmadd_ps(p, q, sums);
             }
             if rest > 0 {
                 let mask = (1u16 << rest) - 1;
-                let p = _mm512_maskz_loadu_ps(mask, p.as_ptr().add(whole));
-                let q = _mm512_maskz_loadu_ps(mask, q.as_ptr().add(whole));
+                let p = _mm512_maskz_loadu_ps(mask, p.as_ptr().add(full_len));
+                let q = _mm512_maskz_loadu_ps(mask, q.as_ptr().add(full_len));
                 sums = _mm512_fmadd_ps(p, q, sums);
             }
-            fold(_mm256_add_ps(_mm512_castps512_ps256(sums), _mm512_extractf32x8_ps::<1>(sums)))
+            horizontal_sum(_mm256_add_ps(_mm512_castps512_ps256(sums), _mm512_extractf32x8_ps::<1>(sums)))
         }
     }
 }
 
-/// The last three folds.
+/// Sums 8 floats with three pairwise reductions.
 #[cfg(target_arch = "x86_64")]
 #[inline]
 #[target_feature(enable = "avx2")]
-fn fold(eight: std::arch::x86_64::__m256) -> f32 {
+fn horizontal_sum(eight: std::arch::x86_64::__m256) -> f32 {
     use std::arch::x86_64::*;
     let four = _mm_add_ps(_mm256_castps256_ps128(eight), _mm256_extractf128_ps::<1>(eight));
     let two = _mm_add_ps(four, _mm_movehl_ps(four, four));

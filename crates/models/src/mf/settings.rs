@@ -1,16 +1,17 @@
-//! Settings, and the unit that ratings are counted in.
+//! Settings of `mf`, and automatic selection of the rating scale.
 
 use dunlin::{Error, Result, Shape};
 use serde::{Deserialize, Serialize};
 
-/// Ratings are taken as they are, with a unit of 1, if half the largest deviation that their mean and range allow is in here: steps
-/// that suit five stars suit up to ten.
-const USUAL: std::ops::RangeInclusive<f64> = 0.25..=4.5;
+/// Ratings are left unscaled if half of the largest standard deviation that their mean and range allow lies
+/// in this range. Learning rates that suit five stars also suit up to ten.
+const UNSCALED_RANGE: std::ops::RangeInclusive<f64> = 0.25..=4.5;
 
-/// The unit is at least this part of the range: a single extreme value hardly moves the deviation, but could upset a step.
-const LEAST_UNIT: f64 = 1.0 / 32.0;
+/// The minimum scale as a fraction of the rating range. A single outlier barely changes the standard
+/// deviation but could destabilize a step.
+const MIN_UNIT_FRACTION: f64 = 1.0 / 32.0;
 
-/// How the step changes from epoch to epoch.
+/// A learning-rate schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Schedule {
@@ -22,7 +23,7 @@ pub enum Schedule {
     Power,
 }
 
-/// How the factors are found.
+/// The optimization algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Solver {
@@ -36,27 +37,27 @@ pub enum Solver {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// `sgd` or `als`; `als` has no step to choose, and in several lanes runs under `rotation`. Default `sgd`.
+    /// `sgd` or `als`. `als` has no learning rate and requires `rotation` with several lanes. Default `sgd`.
     pub solver: Solver,
     /// Factors per user and item, 1 to 4096. Default 32; widths of 8, 16, 32, 64 and 128 are the fastest.
     pub rank: usize,
-    /// Step of the gradient, above 0. Default 0.06.
+    /// Learning rate, above 0. Default 0.06.
     pub rate: f64,
-    /// Weight λ of the squared parameters, per rating, at least 0. Default 0.06.
+    /// L2 penalty λ per rating, at least 0. Default 0.06.
     pub regularisation: f64,
     /// Whether users and items have biases. Default true.
     pub bias: bool,
-    /// How the step changes: `constant`, `inverse` or `power`. Default `inverse`.
+    /// Learning-rate schedule: `constant`, `inverse` or `power`. Default `inverse`.
     pub schedule: Schedule,
-    /// For `inverse`: how fast the step falls, per epoch, at least 0. Default 0.3.
+    /// For `inverse`: decay of the learning rate per epoch, at least 0. Default 0.3.
     pub decay: f64,
     /// For `power`: added to the epoch, above 0. Default 1.
     pub offset: f64,
     /// For `power`: the exponent, 0 to 2. Default 0.5.
     pub exponent: f64,
-    /// Factors and biases start uniform in [−`scale`, `scale`) / √rank, above 0. Default 0.3.
+    /// Factors and biases are initialized uniformly in [−`scale`, `scale`) / √rank. Above 0. Default 0.3.
     pub scale: f64,
-    /// What ratings are counted in, s, at least 0; 0 for what their mean and range say. Default 0.
+    /// Rating scale s, at least 0; 0 infers it from the ratings. Default 0.
     pub unit: f64,
 }
 
@@ -80,36 +81,37 @@ impl Default for Config {
 
 impl Config {
     pub(super) fn check(&self) -> Result<()> {
-        let finite_from = |name: &str, value: f64, least: f64, open: bool| {
-            if value.is_finite() && (value > least || (!open && value == least)) {
+        let check_min = |name: &str, value: f64, min: f64, exclusive: bool| {
+            if value.is_finite() && (value > min || (!exclusive && value == min)) {
                 return Ok(());
             }
-            let relation = if open { "above" } else { "at least" };
-            Err(Error::Usage(format!("mf: {name} = {value}; it must be a finite number {relation} {least}")))
+            let relation = if exclusive { "above" } else { "at least" };
+            Err(Error::Usage(format!("mf: {name} = {value}; it must be a finite number {relation} {min}")))
         };
         if !(1..=4096).contains(&self.rank) {
             return Err(Error::Usage(format!("mf: rank = {}; it must be 1 to 4096", self.rank)));
         }
-        finite_from("rate", self.rate, 0.0, true)?;
-        finite_from("regularisation", self.regularisation, 0.0, false)?;
-        finite_from("decay", self.decay, 0.0, false)?;
-        finite_from("offset", self.offset, 0.0, true)?;
-        finite_from("scale", self.scale, 0.0, true)?;
-        finite_from("unit", self.unit, 0.0, false)?;
-        finite_from("exponent", self.exponent, 0.0, false)?;
+        check_min("rate", self.rate, 0.0, true)?;
+        check_min("regularisation", self.regularisation, 0.0, false)?;
+        check_min("decay", self.decay, 0.0, false)?;
+        check_min("offset", self.offset, 0.0, true)?;
+        check_min("scale", self.scale, 0.0, true)?;
+        check_min("unit", self.unit, 0.0, false)?;
+        check_min("exponent", self.exponent, 0.0, false)?;
         if self.exponent > 2.0 {
             return Err(Error::Usage(format!("mf: exponent = {}; it must be 0 to 2", self.exponent)));
         }
         if self.rate_at(0) * self.regularisation >= 1.0 {
             let (rate, weight) = (self.rate_at(0), self.regularisation);
             return Err(Error::Usage(format!(
-                "mf: rate {rate} times regularisation {weight} is 1 or more; one step would overshoot zero"
+                "mf: rate {rate} times regularisation {weight} is 1 or more, so one step would \
+                 overshoot zero; lower one of them"
             )));
         }
         Ok(())
     }
 
-    /// The step in epoch `epoch`, from 0.
+    /// Returns the learning rate in the zero-based `epoch`.
     pub fn rate_at(&self, epoch: usize) -> f64 {
         let t = epoch as f64;
         match self.schedule {
@@ -120,12 +122,14 @@ impl Config {
     }
 }
 
-/// What ratings are counted in: their deviation, which is about 1 for those of 1 to 5; see [`USUAL`] and [`LEAST_UNIT`]. No
-/// deviation exceeds √((max − mean) (mean − min)) (Bhatia and Davis 2000).
+/// Returns the rating scale: the standard deviation, subject to [`UNSCALED_RANGE`] and [`MIN_UNIT_FRACTION`].
+///
+/// The standard deviation is about 1 for ratings from 1 to 5, and never exceeds
+/// √((max − mean) (mean − min)) (Bhatia and Davis 2000).
 pub(crate) fn unit(shape: &Shape) -> f32 {
     let (low, high, mean) = (f64::from(shape.min_target), f64::from(shape.max_target), shape.mean_target);
-    let most = ((high - mean) * (mean - low)).max(0.0).sqrt();
+    let max_deviation = ((high - mean) * (mean - low)).max(0.0).sqrt();
     let deviation = (shape.mean_square - mean * mean).max(0.0).sqrt();
-    let unit = deviation.max(LEAST_UNIT * (high - low)) as f32;
-    if unit.is_normal() && !USUAL.contains(&(most / 2.0)) { unit } else { 1.0 }
+    let unit = deviation.max(MIN_UNIT_FRACTION * (high - low)) as f32;
+    if unit.is_normal() && !UNSCALED_RANGE.contains(&(max_deviation / 2.0)) { unit } else { 1.0 }
 }

@@ -10,12 +10,12 @@ use dunlin::placement::share;
 use dunlin::rng::stream;
 use std::path::Path;
 
-/// The levels that this machine has.
+/// Returns the instruction sets that this CPU supports.
 fn levels() -> Vec<Isa> {
     [Isa::Portable, Isa::Avx2, Isa::Avx512].into_iter().filter(|level| *level <= Isa::detected()).collect()
 }
 
-/// Ratings 1..=5 from factors of rank 2 and noise; every user and item occurs.
+/// Generates ratings from 1 to 5 from rank-2 factors plus noise. Every user and item occurs.
 fn synthetic(users: usize, items: usize, each: usize, blocks: usize, seed: u64) -> Data {
     let mut rng = stream(seed, "test-ratings", &[]);
     let mut factors =
@@ -32,7 +32,7 @@ fn synthetic(users: usize, items: usize, each: usize, blocks: usize, seed: u64) 
     data(&rows, [users, items], blocks, None)
 }
 
-/// Rows sorted by user, cut into `blocks` between users; the shape is that of `like` if given.
+/// Splits rows, sorted by user, into `blocks` at user boundaries. Uses the shape `like` if given.
 fn data(rows: &[(u32, u32, f32)], counts: [usize; 2], blocks: usize, like: Option<&Shape>) -> Data {
     let mean = |power| rows.iter().map(|row| f64::from(row.2).powi(power)).sum::<f64>() / rows.len() as f64;
     let shape = like.cloned().unwrap_or(Shape {
@@ -67,7 +67,8 @@ fn metric(model: &Serial<Mf>, test: Option<&Data>, name: &str) -> f64 {
     model.metrics(test).into_iter().find(|metric| metric.0 == name).unwrap().1
 }
 
-/// The update of the module's text, written plainly: sixteen accumulators folded in halves, fused steps.
+/// Runs one epoch of the scalar reference update, with 16 pairwise-reduced accumulators and fused
+/// multiply-adds.
 fn scalar_epoch(rows: &mut [Vec<Vec<f32>>; 2], blocks: &[Block], config: &Config, mean: f32, epoch: usize) {
     let rate = config.rate_at(epoch);
     let (keep, rate) = ((1.0 - rate * config.regularisation) as f32, rate as f32);
@@ -98,7 +99,7 @@ fn scalar_epoch(rows: &mut [Vec<Vec<f32>>; 2], blocks: &[Block], config: &Config
 }
 
 #[test]
-fn one_lane_is_the_plain_loop_and_all_levels_agree_for_every_rank() {
+fn one_lane_matches_scalar_reference_for_every_rank_and_isa() {
     let ranks = (1..=34).chain([40, 63, 64, 65, 127, 128, 129, 130]);
     for (rank, bias) in ranks.flat_map(|rank| [(rank, true), (rank, false)]) {
         let config = Config { rank, bias, ..Config::default() };
@@ -154,7 +155,7 @@ fn predictions_agree_on_all_levels() {
     }
 }
 
-/// The step of one rating is the gradient of ½ (r − r̂)² + ½ λ (squares), by central differences in f64.
+/// Checks one step against central differences (in f64) of ½ (r − r̂)² + ½ λ (squared parameters).
 #[test]
 fn the_step_is_the_gradient() {
     let config =
@@ -212,7 +213,7 @@ fn lanes_converge() {
 }
 
 #[test]
-fn clocks_follow_the_rule() {
+fn suggested_clocks_satisfy_contraction_bound() {
     let shape = synthetic(5, 5, 1, 1, 1).shape;
     let config = Config { rate: 0.03, schedule: Schedule::Constant, ..Config::default() };
     let (model, _) = Mf::new(&config, &at(&shape)).unwrap();
@@ -230,11 +231,11 @@ fn clocks_follow_the_rule() {
 }
 
 #[test]
-fn a_large_model_is_arranged_in_groups_and_learns_the_same_ratings() {
+fn large_model_reorders_ratings_without_changing_them() {
     let train = synthetic(9000, 60_000, 4, 2, 3);
     let before: Vec<_> = train.blocks.iter().filter_map(ratings).cloned().collect();
     let mut model = Serial::<Mf>::new(&Config::default(), train, 1, 1, 1).unwrap();
-    assert!(!model.algorithm.cached());
+    assert!(!model.algorithm.fits_in_cache());
     for (after, before) in model.blocks().iter().filter_map(ratings).zip(&before) {
         let sorted = |ratings: &Ratings| {
             let mut rows: Vec<_> = (0..ratings.ratings.len())
@@ -244,8 +245,8 @@ fn a_large_model_is_arranged_in_groups_and_learns_the_same_ratings() {
             rows
         };
         assert_eq!(sorted(after), sorted(before));
-        let falls = after.items.windows(2).filter(|pair| pair[1] < pair[0]).count();
-        assert!(falls < 10, "{falls}");
+        let descents = after.items.windows(2).filter(|pair| pair[1] < pair[0]).count();
+        assert!(descents < 10, "{descents}");
     }
     let start = metric(&model, None, "train_objective");
     (0..3).for_each(|_| model.epoch().unwrap());
@@ -253,7 +254,7 @@ fn a_large_model_is_arranged_in_groups_and_learns_the_same_ratings() {
 }
 
 #[test]
-fn unseen_users_and_items_get_what_is_known() {
+fn unseen_ids_fall_back_to_mean_and_known_bias() {
     let train = synthetic(20, 10, 5, 1, 2);
     let shape = train.shape.clone();
     let mut model = Serial::<Mf>::new(&Config::default(), train, 1, 1, 1).unwrap();
@@ -267,13 +268,13 @@ fn unseen_users_and_items_get_what_is_known() {
     let bias = |table: usize, row: usize| params.table::<f32>(table).row(row)[32];
     assert_eq!(seen, [mean + bias(USERS, 3), mean + bias(ITEMS, 4), mean]);
     assert!(metric(&model, Some(&test), "test_rmse").is_finite());
-    // Of no ratings there is no error, which is not an error of 0.
+    // An empty test set has no RMSE, rather than an RMSE of 0.
     let none = Data { blocks: Vec::new(), ..test };
     assert!(model.metrics(Some(&none)).iter().all(|(name, _)| *name != "test_rmse"));
 }
 
 #[test]
-fn an_exploding_rate_is_an_error_that_names_it() {
+fn divergence_error_reports_the_rate() {
     let config = Config { rate: 1.9, schedule: Schedule::Constant, ..Config::default() };
     let mut model = Serial::<Mf>::new(&config, synthetic(50, 20, 10, 1, 2), 1, 1, 1).unwrap();
     let error = (0..20).find_map(|_| model.epoch().err()).unwrap();
@@ -283,7 +284,7 @@ fn an_exploding_rate_is_an_error_that_names_it() {
 #[test]
 fn settings_are_checked() {
     let shape = synthetic(5, 5, 1, 1, 1).shape;
-    let wrong = [
+    let invalid = [
         Config { rank: 0, ..Config::default() },
         Config { rank: 5000, ..Config::default() },
         Config { rate: f64::NAN, ..Config::default() },
@@ -295,7 +296,7 @@ fn settings_are_checked() {
         Config { offset: 0.0, ..Config::default() },
         Config { exponent: 3.0, ..Config::default() },
     ];
-    for config in wrong {
+    for config in invalid {
         assert!(matches!(Mf::new(&config, &at(&shape)), Err(Error::Usage(_))), "{config:?}");
     }
     let power: Config = serde_json::from_str(r#"{"schedule":"power","rate":0.1,"offset":4}"#).unwrap();
@@ -304,7 +305,7 @@ fn settings_are_checked() {
 }
 
 #[test]
-fn damaged_blocks_are_refused() {
+fn corrupt_blocks_are_rejected() {
     let mut train = synthetic(5, 5, 1, 1, 1);
     if let Contents::Ratings(ratings) = &mut train.blocks[0].contents {
         ratings.items[2] = UNKNOWN;
@@ -313,10 +314,10 @@ fn damaged_blocks_are_refused() {
     assert!(matches!(error, Error::Data(_)), "{error}");
 }
 
-/// Rows of a MovieLens-100k file, ids from 0; `None` if it is not there.
+/// Reads a MovieLens-100k file with zero-based IDs, or returns `None` if it is missing.
 fn movielens(name: &str) -> Option<Vec<(u32, u32, f32)>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/data/movielens-100k");
-    let path = folder.join(name);
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/data/movielens-100k");
+    let path = directory.join(name);
     let output = std::process::Command::new("gzip").arg("-dc").arg(&path).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
     let mut rows: Vec<(u32, u32, f32)> = text
@@ -335,9 +336,7 @@ fn movielens(name: &str) -> Option<Vec<(u32, u32, f32)>> {
 #[test]
 fn movielens_reaches_the_published_error() {
     let (Some(train), Some(test)) = (movielens("u1.base.gz"), movielens("u1.test.gz")) else {
-        eprintln!(
-            "SKIPPED movielens_reaches_the_published_error: ../shared/data/movielens-100k is not there"
-        );
+        eprintln!("SKIPPED movielens_reaches_the_published_error: ../shared/data/movielens-100k is missing");
         return;
     };
     assert_eq!((train.len(), test.len()), (80_000, 20_000));

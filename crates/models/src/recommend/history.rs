@@ -57,7 +57,7 @@ pub fn fitted_ratings(run: &Path, saved: &SavedModel) -> Result<Data> {
 
 /// Returns the stored options of a run that was trained from files. Its model settings are not migrated.
 fn stored_run(directory: &Path) -> Result<Run> {
-    let run = RunMetadata::read(directory, &[])?.map(|described| described.run);
+    let run = RunMetadata::read(directory, &[])?.map(|metadata| metadata.run);
     run.filter(|run| !["", "-"].contains(&run.train.as_str())).ok_or_else(|| {
         Error::Usage(format!("{}: the location of its training data is unknown", directory.display()))
     })

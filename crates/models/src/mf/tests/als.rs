@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A run of `solver=als`.
+/// Trains with `solver=als`.
 fn als(workers: usize, lanes: usize, epochs: usize) -> dunlin::run::event::Outcome {
     let source = dunlin::train::Source::new(synthetic(90, 40, 12, 12, 3), None);
     let strategy = dunlin::strategy::StrategySpec::Rotation;
@@ -15,30 +15,30 @@ fn als(workers: usize, lanes: usize, epochs: usize) -> dunlin::run::event::Outco
 }
 
 #[test]
-fn least_squares_lower_the_objective_in_every_epoch_and_end_where_descent_does() {
+fn als_decreases_objective_every_epoch_and_matches_sgd() {
     let mut before = f64::INFINITY;
     for epochs in 1..8 {
         let now = als(1, 1, epochs).metrics["train_objective"];
         assert!(now < before, "epoch {epochs}: {now} after {before}");
         before = now;
     }
-    let least = als(1, 1, 60).metrics["train_objective"];
+    let als_objective = als(1, 1, 60).metrics["train_objective"];
     let config = Config { rank: 4, rate: 0.05, decay: 0.05, ..Config::default() };
     let mut serial = Serial::<Mf>::new(&config, synthetic(90, 40, 12, 12, 3), 1, 1, 1).unwrap();
     (0..400).for_each(|_| serial.epoch().unwrap());
-    let descent = serial.metrics(None).iter().find(|(name, _)| *name == "train_objective").unwrap().1;
-    assert!(least < descent * 1.02, "{least}, by descent {descent}");
+    let sgd_objective = serial.metrics(None).iter().find(|(name, _)| *name == "train_objective").unwrap().1;
+    assert!(als_objective < sgd_objective * 1.02, "{als_objective}, by descent {sgd_objective}");
 }
 
 #[test]
-fn least_squares_go_round_to_the_same_bits_and_need_rotation() {
-    let (alone, first) = (als(1, 1, 20), als(1, 3, 20));
+fn als_is_reproducible_across_workers_and_requires_rotation() {
+    let (one_lane, first) = (als(1, 1, 20), als(1, 3, 20));
     assert_eq!(als(2, 3, 20).metrics, first.metrics);
     assert_eq!(als(3, 3, 20).metrics, first.metrics);
-    // Sums are added in another order on one lane.
-    let [one, three] = [&alone, &first].map(|outcome| outcome.metrics["train_objective"]);
+    // A single lane sums in a different order.
+    let [one, three] = [&one_lane, &first].map(|outcome| outcome.metrics["train_objective"]);
     assert!((one / three - 1.0).abs() < 1e-4, "{one} and {three}");
     let config = Config { solver: Solver::Als, rank: 4, ..Config::default() };
-    let error = Serial::<Mf>::new(&config, synthetic(90, 40, 12, 12, 3), 3, 1, 1).expect_err("refused");
+    let error = Serial::<Mf>::new(&config, synthetic(90, 40, 12, 12, 3), 3, 1, 1).expect_err("rejected");
     assert!(error.to_string().contains("use --strategy rotation"), "{error}");
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Metrics after ten epochs on ratings that are given in `unit`s.
+/// Returns the rescaled metrics after ten epochs on ratings multiplied by `unit`.
 fn trained_in(unit: f32, solver: Solver) -> [f64; 2] {
     let mut train = synthetic(90, 40, 12, 12, 3);
     for block in &mut train.blocks {
@@ -13,7 +13,7 @@ fn trained_in(unit: f32, solver: Solver) -> [f64; 2] {
     train.shape.mean_square *= f64::from(unit).powi(2);
     train.shape.min_target *= unit;
     train.shape.max_target *= unit;
-    // Usual ratings count as they are; here they are to count in their deviation like all others.
+    // Ratings from 1 to 5 are normally unscaled. Scale them by their standard deviation, like the others.
     let deviation = (train.shape.mean_square - train.shape.mean_target.powi(2)).sqrt();
     let config =
         Config { solver, rank: 8, unit: if unit == 1.0 { deviation } else { 0.0 }, ..Config::default() };
@@ -24,19 +24,22 @@ fn trained_in(unit: f32, solver: Solver) -> [f64; 2] {
 }
 
 #[test]
-fn ratings_in_any_unit_are_learned_alike() {
+fn training_is_invariant_to_rating_scale() {
     for solver in [Solver::Sgd, Solver::Als] {
         let [error, objective] = trained_in(1.0, solver);
         for unit in [1e-7, 0.1, 20.0, 1e6] {
-            let [again, value] = trained_in(unit, solver);
-            assert!((again / error - 1.0).abs() < 0.05, "{unit}, {solver:?}: {again} instead of {error}");
+            let [scaled_error, value] = trained_in(unit, solver);
+            assert!(
+                (scaled_error / error - 1.0).abs() < 0.05,
+                "{unit}, {solver:?}: {scaled_error} instead of {error}"
+            );
             assert!((value / objective - 1.0).abs() < 0.05, "{unit}, {solver:?}: {value}, {objective}");
         }
     }
 }
 
 #[test]
-fn usual_ratings_keep_their_steps_and_one_extreme_value_upsets_none() {
+fn star_ratings_stay_unscaled_and_outliers_do_not_diverge() {
     let mut shape = synthetic(5, 5, 1, 1, 1).shape;
     for (low, mean, high, deviation, expected) in [
         (1.0, 3.5, 5.0, 1.1, 1.0),
@@ -50,12 +53,12 @@ fn usual_ratings_keep_their_steps_and_one_extreme_value_upsets_none() {
         shape.mean_square = f64::powi(deviation, 2) + f64::powi(mean, 2);
         assert_eq!(unit(&shape), expected, "{low} to {high}");
     }
-    // Counts of plays: nearly all of them 1, one of 10,000.
+    // Play counts: all are 1, except for one of 10,000.
     let mut rows: Vec<_> = (0..400).map(|at| (at / 10, at % 10, 1.0f32)).collect();
     rows[200].2 = 10_000.0;
     let mut train = data(&rows, [40, 10], 1, None);
     (train.shape.min_target, train.shape.max_target) = (1.0, 10_000.0);
     let mut model = Serial::<Mf>::new(&Config::default(), train, 1, 1, 1).unwrap();
     (0..5).for_each(|_| model.epoch().unwrap());
-    assert!(metric(&model, None, "train_rmse") < 500.0); // that of the mean
+    assert!(metric(&model, None, "train_rmse") < 500.0); // the RMSE of predicting the mean
 }
