@@ -1,16 +1,19 @@
 //! Latent Dirichlet allocation by collapsed Gibbs sampling.
 //!
-//! Documents are mixtures of topics, topics are distributions over words; both have symmetric Dirichlet priors
-//! (α over topics, β over words). Every token has a topic, drawn anew in every sweep from
-//! p(k) ∝ (n_dk + α)(n_wk + β) / (n_k + Vβ), where the counts leave the token itself out (Griffiths and
-//! Steyvers 2004, equation 5). The counts by word and by topic are shared tables; assignments stay with their
-//! block. Two samplers draw exactly: `dense` weighs every topic with vector instructions, `sparse` visits the
-//! non-zero counts of a document and costs little more with a thousand topics than with a hundred. `mh` makes two
-//! Metropolis-Hastings steps with the same stationary distribution, at a cost that no number of topics changes.
+//! Documents are mixtures of topics, and topics are distributions over words. Both have symmetric
+//! Dirichlet priors (α over topics, β over words). Every sweep resamples each token's topic from
+//! p(k) ∝ (n_dk + α)(n_wk + β) / (n_k + Vβ), where the counts exclude the token itself (Griffiths and
+//! Steyvers 2004, equation 5). The word-topic counts and topic totals are shared tables; topic
+//! assignments are stored with their block.
 //!
-//! Reading order: this file (the model), `lda/dense.rs`, `lda/sparse.rs`, `lda/mh.rs` with `lda/mh_counts.rs` (the
-//! samplers), `simd.rs` (sixteen lanes with the same bits on every processor), `lda/quality.rs` (likelihoods,
-//! proportions of new documents).
+//! Two samplers draw from this distribution exactly. `dense` computes every topic's weight with SIMD.
+//! `sparse` visits only a document's nonzero counts, so a thousand topics cost little more than a
+//! hundred. `mh` takes two Metropolis-Hastings steps with the same stationary distribution, at a cost
+//! independent of the number of topics.
+//!
+//! The samplers are in `dense`, `sparse` and `mh` (with `mh_counts`). They use the 16-wide vectors of
+//! `dunlin_math::simd`, which give bitwise identical results on every CPU. `quality` computes
+//! likelihoods and the topic proportions of new documents.
 
 mod assignments;
 mod dense;
@@ -25,7 +28,7 @@ pub(crate) mod tests;
 
 use crate::plateau::Plateau;
 pub use assignments::{Assignments, Cell};
-use assignments::{Gathered, by_document};
+use assignments::{DocumentCounts, by_document};
 use dense::{Dense, Sweep};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Measured, Plan, Settings, TrainingContext};
@@ -42,28 +45,29 @@ use sparse::{Lists, Sparse, visits};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Lda>();
 
-/// Table number of the counts by word and topic: (words, topics).
+/// The index of the word-topic count table, with shape (words, topics).
 pub const WORD_TOPIC: usize = 0;
-/// Table number of the counts by topic: (1, topics).
+/// The index of the topic totals table, with shape (1, topics).
 pub const TOTALS: usize = 1;
 
-/// Which sampler draws the topics.
+/// The algorithm that samples topic assignments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Sampler {
-    /// The faster one for this number of topics and length of documents.
+    /// Selects the fastest sampler for the number of topics and the document length.
     #[default]
     Auto,
-    /// What `Auto` was at first: up to 128 topics dense, up to 20,000 sparse, then Metropolis-Hastings.
+    /// Selects by topic count alone: dense up to 128, sparse up to 20,000, then Metropolis-Hastings.
     #[serde(rename = "by-topics")]
     ByTopics,
-    /// Weighs all topics for every token.
+    /// Computes the weights of all topics for every token.
     Dense,
-    /// The same, with the next token made ready while one is drawn.
+    /// Like `Dense`, but prepares the next token while sampling the current one.
     Ahead,
     /// Visits the topics that occur in the document.
     Sparse,
-    /// Proposes topics of other tokens of the document and of the word; costs the same whatever the number of topics.
+    /// Proposes the topics of other tokens of the same document or word. Its cost is independent of the
+    /// number of topics.
     Mh,
 }
 
@@ -77,15 +81,22 @@ pub struct Config {
     pub alpha: f64,
     /// Prior weight of every word in a topic, in tokens; above 0. Default 0.01.
     pub beta: f64,
-    /// `auto`, `ahead`, `dense`, `sparse`, `mh` or `by-topics`; they leave the same distribution as it is. Default `auto`: the one
-    /// that is sooner at the same quality. That is `ahead` up to 128 topics and half a topic more for every token that a
-    /// document has in the mean, up to 768, then `sparse`: a sweep of `mh` takes from a half
-    /// (1,000 topics) to a tenth (20,000) of the time, but brings less. On 20 Newsgroups, one thread, `sparse` is at
-    /// a held-out -8.00 with 1,000 topics after 1.4 s and `mh` at -8.05 after 2.4 s; with 5,000 at -8.14 after 4.5 s
-    /// and -8.18 after 5.8 s; with 20,000 at -8.61 after 11.7 s and -8.60 after 13.7 s. `auto` takes `mh` beyond that.
+    /// `auto`, `ahead`, `dense`, `sparse`, `mh` or `by-topics`; all have the same stationary distribution.
+    /// Default `auto`, which selects the fastest sampler for a given quality.
+    ///
+    /// `auto` uses `ahead` up to min(768, 128 + half the mean document length) topics, `sparse` up to 20,000,
+    /// and `mh` beyond. An `mh` sweep takes from half (1,000 topics) to a tenth (20,000) of the time of a
+    /// `sparse` sweep but makes less progress. Held-out log-likelihood on 20 Newsgroups, with one thread:
+    ///
+    /// | Topics | `sparse`           | `mh`               |
+    /// |-------:|--------------------|--------------------|
+    /// |  1,000 | -8.00 after 1.4 s  | -8.05 after 2.4 s  |
+    /// |  5,000 | -8.14 after 4.5 s  | -8.18 after 5.8 s  |
+    /// | 20,000 | -8.61 after 11.7 s | -8.60 after 13.7 s |
     pub sampler: Sampler,
-    /// A run ends once its tokens have gained less than this in the mean of the last 25 sweeps over the 25 before, in nats of
-    /// log p(topics) a token; 0 for all epochs. Default 0.01: held-out documents hardly gain after that.
+    /// Convergence threshold in nats per token. Training stops when the mean log p(topics) of the last 25
+    /// sweeps exceeds that of the previous 25 by less than this; 0 runs all epochs. Default 0.01, after which
+    /// held-out likelihood barely improves.
     pub least_gain: f64,
 }
 
@@ -107,7 +118,7 @@ pub struct Lda {
 }
 
 impl Settings for Config {
-    /// Below that, a sweep of two lanes is hardly shorter than one lane's.
+    /// Requires 100,000 tokens. With fewer, two lanes are barely faster than one.
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
         shape.is_none_or(|shape| shape.samples >= 100_000)
     }
@@ -127,13 +138,13 @@ impl Algorithm for Lda {
         Ok((model, plan))
     }
 
-    /// Every token gets a topic, uniformly.
+    /// Assigns every token a uniformly random topic.
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Assignments>) -> Result<Assignments> {
         let documents = documents(unit.block)?;
         if let Some(word) = documents.words.iter().find(|word| **word as usize >= self.words) {
             let (block, words) = (unit.block.id, self.words);
             return Err(Error::Data(format!(
-                "block {block}: word {word}; words are numbered 0 to {}",
+                "block {block}: word ID {word} is out of range; expected 0 to {}",
                 words - 1
             )));
         }
@@ -153,7 +164,7 @@ impl Algorithm for Lda {
 
     fn step(&self, unit: &Unit, params: &mut Params, local: &mut Assignments, sums: &mut Sums) -> Result<()> {
         let documents = documents(unit.block)?;
-        if unit.visit == 0 && unit.epoch.is_multiple_of(EVERY) {
+        if unit.visit == 0 && unit.epoch.is_multiple_of(HISTORY_INTERVAL) {
             local.history.push(self.documents_loglik(local));
         }
         if unit.visits > 1 && unit.visit == 0 {
@@ -176,14 +187,14 @@ impl Algorithm for Lda {
         };
         match self.sampler() {
             Sampler::Mh => {
-                if !cell.order.is_of(sweep.topics.len()) {
+                if !cell.order.has_len(sweep.topics.len()) {
                     cell.order = Order::new(documents, &starts);
                 }
-                let whole = match gathered {
-                    Gathered::Mh(whole) => Some(whole),
+                let full_documents = match gathered {
+                    DocumentCounts::Mh(full_documents) => Some(full_documents),
                     _ => None,
                 };
-                mh::sweep(self.isa, sweep, &cell.order, &starts, &cell.lengths, whole);
+                mh::sweep(self.isa, sweep, &cell.order, &starts, &cell.lengths, full_documents);
             }
             Sampler::Sparse => {
                 if cell.visits.len() != documents.words.len() {
@@ -191,7 +202,7 @@ impl Algorithm for Lda {
                 }
                 let mut own;
                 let lists = match gathered {
-                    Gathered::Sparse(lists) => lists,
+                    DocumentCounts::Sparse(lists) => lists,
                     _ => {
                         own = Lists::new(by_document(sweep.topics, &cell.lengths), self.config.topics);
                         &mut own
@@ -201,7 +212,7 @@ impl Algorithm for Lda {
             }
             sampler @ (Sampler::Auto | Sampler::ByTopics | Sampler::Dense | Sampler::Ahead) => {
                 let counts = match gathered {
-                    Gathered::Dense(counts) => Some(&mut counts[..]),
+                    DocumentCounts::Dense(counts) => Some(&mut counts[..]),
                     _ => None,
                 };
                 simd::run(self.isa, Dense { sweep, counts, ahead: sampler == Sampler::Ahead });
@@ -211,8 +222,9 @@ impl Algorithm for Lda {
         Ok(())
     }
 
-    /// For a training block the documents' part of log p(w, z), for a test block the log-likelihood of one
-    /// half of every document given the other. Documents are whole in the local state: the first visit adds all.
+    /// Adds the documents' term of log p(w, z) for a training block, or the log-likelihood of half of each
+    /// document given the other half for a test block. The local state covers entire documents, so only the
+    /// first visit contributes.
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Assignments>, sums: &mut Sums) {
         let Contents::Documents(documents) = &unit.block.contents else { return };
         if unit.visit > 0 {
@@ -228,10 +240,10 @@ impl Algorithm for Lda {
         }
     }
 
-    /// `train_loglik`: the complete log-likelihood log p(w, z) in nats; `train_loglik_per_token`: the same by
-    /// token; `heldout_loglik_per_token`: mean log-likelihood of the held-out halves of the test documents.
+    /// Returns `train_loglik` (the joint log-likelihood log p(w, z), in nats), `train_loglik_per_token`, and
+    /// `heldout_loglik_per_token` (the mean log-likelihood of the held-out halves of the test documents).
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        self.plateau.judge(train, self.config.least_gain);
+        self.plateau.update(train, self.config.least_gain);
         let log_likelihood = train.get("documents_loglik") + self.words_loglik(params);
         let per_token = log_likelihood / train.get("tokens").max(1.0);
         let mut metrics = vec![("train_loglik", log_likelihood), ("train_loglik_per_token", per_token)];
@@ -243,13 +255,14 @@ impl Algorithm for Lda {
         Measured { metrics, converged }
     }
 
-    /// Topic proportions of every document, fitted with the topics' words held fixed.
+    /// Predicts each document's topic proportions, with the topics held fixed.
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         self.fit(params).proportions(documents(block)?, out);
         Ok(())
     }
 
-    /// `topics.txt`: the ten likeliest words of each topic with p(word | topic) = (n_wk + β) / (n_k + Vβ).
+    /// Writes `topics.txt`: the ten most probable words of each topic, with p(word | topic) = (n_wk + β) /
+    /// (n_k + Vβ).
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let (totals, beta) = (params.table::<i32>(TOTALS).row(0), self.config.beta);
         let line = |(topic, words): (usize, Vec<(i32, usize)>)| {
@@ -263,21 +276,21 @@ impl Algorithm for Lda {
     }
 }
 
-/// Sweeps from one value of a block's [`History`] to the next.
-const EVERY: usize = 5;
-/// Up to so many topics the dense sampler is the fastest, whatever the documents.
-const DENSE_UP_TO: usize = 128;
-/// And up to so many in the longest documents, where the sparse one has long lists to visit.
-const DENSE_AT_MOST: usize = 768;
-/// Up to so many topics `auto` takes the sparse sampler: slower by the token, but sooner at the same quality.
-const SPARSE_UP_TO: usize = 20_000;
+/// The number of sweeps between entries of a block's likelihood history.
+const HISTORY_INTERVAL: usize = 5;
+/// The topic count up to which the dense sampler is fastest for any document length.
+const DENSE_BASE_TOPICS: usize = 128;
+/// The same limit for the longest documents, whose long topic lists slow the sparse sampler.
+const DENSE_MAX_TOPICS: usize = 768;
+/// The topic count up to which `auto` prefers `sparse` to `mh`: it is slower per token but converges sooner.
+const SPARSE_MAX_TOPICS: usize = 20_000;
 
 impl Lda {
-    /// Of local state a topic for every token, and some numbers for every document.
+    /// Returns the tables and the size of the local state: one topic per token and a few values per document.
     fn plan(&self) -> Plan {
         let counts =
             |name, rows| TableSpec::new(name, rows, self.config.topics).element(Type::I32).merge(Merge::Sum);
-        let tables = vec![counts("word_topic", self.words), counts("totals", 1).axis(Axis::Whole)];
+        let tables = vec![counts("word_topic", self.words), counts("totals", 1).axis(Axis::FullDocuments)];
         let local_bytes = 2.0 * self.tokens as f64 + 8.0 * self.documents as f64;
         Plan { local_bytes, keeps_to_its_features: true, ..Plan::new(tables) }
     }
@@ -290,18 +303,19 @@ impl Lda {
         }
     }
 
-    /// The sampler that is meant.
+    /// Resolves the configured sampler to a concrete one.
     fn sampler(&self) -> Sampler {
         let (dense_up_to, dense) = match self.config.sampler {
-            Sampler::Auto => {
-                ((DENSE_UP_TO + self.tokens / self.documents.max(1) / 2).min(DENSE_AT_MOST), Sampler::Ahead)
-            }
-            Sampler::ByTopics => (DENSE_UP_TO, Sampler::Dense),
+            Sampler::Auto => (
+                (DENSE_BASE_TOPICS + self.tokens / self.documents.max(1) / 2).min(DENSE_MAX_TOPICS),
+                Sampler::Ahead,
+            ),
+            Sampler::ByTopics => (DENSE_BASE_TOPICS, Sampler::Dense),
             sampler => return sampler,
         };
         match self.config.topics {
             topics if topics <= dense_up_to => dense,
-            topics if topics <= SPARSE_UP_TO => Sampler::Sparse,
+            topics if topics <= SPARSE_MAX_TOPICS => Sampler::Sparse,
             _ => Sampler::Mh,
         }
     }
@@ -322,15 +336,17 @@ impl Lda {
     }
 }
 
-/// The `n` most frequent words of each topic, best first; words without a name are numbered from 0, and words
-/// that never had the topic are left out. Ties go to the lower number.
+/// Returns the `n` most frequent words of each topic, in descending order.
+///
+/// Unnamed words are shown by their zero-based index, and words never assigned to the topic are omitted.
+/// Ties go to the lower index.
 pub fn top_words(params: &Params, names: &Names, n: usize) -> Vec<Vec<String>> {
     let named =
         |words: Vec<(i32, usize)>| words.into_iter().map(|(_, word)| names.column_name(word)).collect();
     ranked(params, n).into_iter().map(named).collect()
 }
 
-/// Count and number of the `n` most frequent words of each topic.
+/// Returns (count, word index) for the `n` most frequent words of each topic.
 fn ranked(params: &Params, n: usize) -> Vec<Vec<(i32, usize)>> {
     let counts = params.table::<i32>(WORD_TOPIC);
     let topics = params.table::<i32>(TOTALS).row(0).len();
@@ -350,34 +366,32 @@ fn ranked(params: &Params, n: usize) -> Vec<Vec<(i32, usize)>> {
 fn documents(block: &Block) -> Result<&Documents> {
     match &block.contents {
         Contents::Documents(documents) => Ok(documents),
-        _ => Err(Error::Data(format!(
-            "block {}: lda takes documents (bags of words), not other data",
-            block.id
-        ))),
+        _ => Err(Error::Data(format!("block {}: lda requires documents (bags of words)", block.id))),
     }
 }
 
 fn check(config: &Config, shape: &Shape) -> Result<()> {
     let usage = |message: String| Err(Error::Usage(message));
     if shape.kind != Kind::Documents {
-        return usage(format!("lda takes documents (bags of words); the data are {:?}", shape.kind));
+        return usage(format!("lda requires documents (bags of words), but got {:?} data", shape.kind));
     }
     if !(1..=65_535).contains(&config.topics) {
-        return usage(format!("topics = {}; allowed are 1 to 65535", config.topics));
+        return usage(format!("topics = {}; expected 1 to 65535", config.topics));
     }
     for (name, value) in [("alpha", config.alpha), ("beta", config.beta)] {
-        // The samplers work in f32; far outside this range weights would be lost in rounding.
+        // The samplers use f32, so weights far outside this range would be lost to rounding.
         if !(1e-9..=1e9).contains(&value) {
-            return usage(format!("{name} = {value}; allowed are 1e-9 to 1e9"));
+            return usage(format!("{name} = {value}; expected 1e-9 to 1e9"));
         }
     }
     if !(0.0..=1e9).contains(&config.least_gain) {
-        return usage(format!("least_gain = {}; allowed are 0 to 1e9", config.least_gain));
+        return usage(format!("least_gain = {}; expected 0 to 1e9", config.least_gain));
     }
     if shape.columns == 0 || i32::try_from(shape.samples).is_err() {
         let (words, tokens) = (shape.columns, shape.samples);
         return usage(format!(
-            "{words} words and {tokens} tokens; lda takes 1 word or more and up to 2^31 tokens"
+            "the data has {words} words and {tokens} tokens; lda requires at least 1 word and fewer \
+             than 2^31 tokens"
         ));
     }
     Ok(())

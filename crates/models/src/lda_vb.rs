@@ -1,18 +1,20 @@
-//! Latent Dirichlet allocation by online variational Bayes (Hoffman, Blei, Bach 2010).
+//! Latent Dirichlet allocation by online variational Bayes (Hoffman, Blei and Bach 2010).
 //!
-//! Documents are mixtures θ of topics, topics are distributions β over words; both have symmetric Dirichlet priors.
-//! The posterior is taken to be q(θ_d) = Dirichlet(γ_d), q(β_k) = Dirichlet(λ_k), and a bound of log p(words) rises:
+//! Documents are mixtures θ of topics, and topics are distributions β over words. Both have symmetric
+//! Dirichlet priors. The posterior is approximated by q(θ_d) = Dirichlet(γ_d) and q(β_k) = Dirichlet(λ_k),
+//! and training maximizes a lower bound on log p(words):
 //!
 //! ```text
-//! E-step, a document:  γ_k = α + Σ_w n_w φ_wk,  φ_wk ∝ exp(E[log θ_k] + E[log β_wk]),  in turn until γ rests
-//! M-step, a clock:     λ = (1 − ρ) λ + ρ (β + D / |batch| Σ_d n_dw φ_dwk),  ρ = (τ₀ + t)^−κ,  t = 0, 1, …
+//! E-step, per document:  γ_k = α + Σ_w n_w φ_wk,  φ_wk ∝ exp(E[log θ_k] + E[log β_wk]),  until γ converges
+//! M-step, per clock:     λ = (1 − ρ) λ + ρ (β + D / |batch| Σ_d n_dw φ_dwk),  ρ = (τ₀ + t)^−κ,  t = 0, 1, …
 //! ```
 //!
-//! A clock that holds all documents has ρ = 1: plain batch variational Bayes, whose bound never falls where γ starts
-//! from its last value (`start=warm`). Lanes add their expected counts to a working table; `end_clock` sees the sum.
+//! A clock that covers all documents uses ρ = 1. This is batch variational Bayes, whose bound never
+//! decreases with `start=warm`. Lanes add their expected counts to a working table, and `end_clock`
+//! applies the sum.
 //!
-//! Reading order: this file (the model), `lda_vb/document.rs` (E-step), `lda_vb/topics.rs` (M-step),
-//! `lda_vb/bound.rs` (the bound), `lda_vb/digamma.rs`. Held-out documents are completed by the code of `lda`.
+//! `document` implements the E-step, `topics` the M-step and `bound` the lower bound. Held-out
+//! evaluation is shared with `lda`.
 
 mod bound;
 mod details;
@@ -24,7 +26,7 @@ mod topics;
 
 use crate::lda::quality::Fit;
 use crate::plateau::{History, Plateau};
-use document::{Posterior, Rules, Step};
+use document::{EStepOptions, Posterior, Step};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{LaneBlocks, Measured, Plan, Settings, TrainingContext};
 use dunlin::data::{Contents, Documents, Kind, Names};
@@ -36,20 +38,20 @@ use serde::{Deserialize, Serialize};
 /// The entry in [`crate::MODELS`].
 pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<LdaVb>();
 
-/// Number of the table of λ: (words, topics).
+/// The index of the table λ, with shape (words, topics).
 pub const LAMBDA: usize = 0;
-/// Number of the table of Σ_w λ: (1, topics).
+/// The index of the table Σ_w λ, with shape (1, topics).
 pub const TOTALS: usize = 1;
-/// Expected tokens by word and topic of a clock's documents: (words, topics).
+/// The expected word-topic counts of the current clock, with shape (words, topics).
 const STATISTICS: usize = 2;
-/// exp E[log β], then the logarithm of the row's scale: (words, topics + 1).
+/// exp E[log β], followed by the logarithm of the row's scale, with shape (words, topics + 1).
 const WEIGHTS: usize = 3;
-/// [`CLOCKS`], [`STARTED`].
+/// The table with the columns [`CLOCKS`] and [`STARTED`].
 const STATE: usize = 4;
 
-/// Batches so far: t.
+/// The column that holds t, the number of completed batches.
 const CLOCKS: usize = 0;
-/// 1 once λ has its start.
+/// The column that is 1 once λ has been initialized.
 const STARTED: usize = 1;
 
 /// Settings of [`LdaVb`].
@@ -62,32 +64,33 @@ pub struct Config {
     pub alpha: f64,
     /// Prior weight of every word in a topic, in tokens; above 0. Default 0.01.
     pub beta: f64,
-    /// How fast old batches are forgotten: κ of ρ = (τ₀ + t)^−κ, above 0.5, at most 1. Default 0.7.
+    /// Forgetting rate κ in ρ = (τ₀ + t)^−κ, in (0.5, 1]. Default 0.7.
     pub kappa: f64,
-    /// Slows the first batches down: τ₀ of ρ, at least 1, in batches. Default 10.
+    /// Delay τ₀ in batches, which reduces the weight of early batches; at least 1. Default 10.
     pub tau0: f64,
-    /// Documents in a batch over all lanes, made of whole blocks; 0 for all in one clock, batch variational Bayes.
+    /// Documents per batch over all lanes, rounded to whole blocks; 0 selects batch variational Bayes.
     /// Default 256.
     pub batch: usize,
-    /// Most rounds of a document's E-step, 1 to 10,000. Default 100.
+    /// Maximum number of E-step iterations per document, 1 to 10,000. Default 100.
     pub e_step_rounds: usize,
     /// The E-step ends once the mean |change of γ_k| in a round is at most this, in tokens; at least 0. Default 0.001.
     pub tolerance: f64,
-    /// Where a document's γ starts: `cold` or `warm`. Default `cold`.
+    /// Initialization of a document's γ: `cold` or `warm`. Default `cold`.
     pub start: Start,
-    /// A run ends once the words of its documents have become likelier by less than this in the mean of the last 5 epochs
-    /// over the 5 before, in nats a token; 0 for all epochs. Default 0.01: held-out documents hardly gain after that.
+    /// Convergence threshold in nats per token. Training stops when the mean log-likelihood of the last 5
+    /// epochs exceeds that of the previous 5 by less than this; 0 runs all epochs. Default 0.01, after which
+    /// held-out likelihood barely improves.
     pub least_gain: f64,
 }
 
-/// Where a document's E-step starts.
+/// The initialization of a document's E-step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Start {
-    /// At γ = 1, every time.
+    /// Always starts at γ = 1.
     #[default]
     Cold,
-    /// At the γ that the document had last, at first 1: fewer rounds, and documents x topics numbers are kept.
+    /// Starts at the document's previous γ. This needs fewer iterations but stores documents x topics values.
     Warm,
 }
 
@@ -117,12 +120,12 @@ pub struct LdaVb {
     plateau: Plateau,
 }
 
-/// What a block keeps.
+/// Per-block state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Proportions {
-    /// γ of its documents, if they are kept: (documents, topics); empty before the first visit.
+    /// The documents' γ for warm starts, with shape (documents, topics). Empty before the first visit.
     gamma: Vec<f32>,
-    /// Log-likelihood of its words in every pass, by a sample of its documents.
+    /// The block's log-likelihood in recent passes, estimated from a sample of its documents.
     #[serde(deserialize_with = "History::or_none")]
     history: History,
 }
@@ -130,24 +133,26 @@ pub struct Proportions {
 impl LdaVb {
     fn plan(&self) -> Plan {
         let (words, topics) = (self.words, self.config.topics);
-        let whole = |name: &str, width| TableSpec::new(name, 1, width).axis(Axis::Whole).element(Type::F64);
+        let single_row =
+            |name: &str, width| TableSpec::new(name, 1, width).axis(Axis::Whole).element(Type::F64);
         Plan::new(vec![
             TableSpec::new("lambda", words, topics).init(Init::Normal { deviation: 0.1 }),
-            // Kept: predictions need them.
-            whole("lambda_totals", topics),
+            // Saved with the model, because prediction needs the totals.
+            single_row("lambda_totals", topics),
             TableSpec::new("vb_statistics", words, topics).working(),
             TableSpec::new("vb_weights", words, topics + 1).working(),
-            whole("vb_state", 2).working(),
+            single_row("vb_state", 2).working(),
         ])
     }
 
     fn posterior(&self) -> Posterior {
         let Config { alpha, e_step_rounds, tolerance, topics, .. } = self.config;
-        let rules = Rules { alpha: alpha as f32, rounds: e_step_rounds, tolerance: tolerance as f32 };
-        Posterior::new(rules, topics)
+        let options =
+            EStepOptions { alpha: alpha as f32, rounds: e_step_rounds, tolerance: tolerance as f32 };
+        Posterior::new(options, topics)
     }
 
-    /// Fits documents under φ_wk = λ_wk / Σ_v λ_vk.
+    /// Returns a document fitter for φ_wk = λ_wk / Σ_v λ_vk.
     fn completion<'a>(&self, params: &'a Params) -> Fit<impl Fn(usize, &mut Vec<f32>) + use<'a>> {
         let (lambda, totals) = (params.table::<f32>(LAMBDA), params.table::<f64>(TOTALS).row(0));
         let inverse: Vec<f32> = totals.iter().map(|total| (1.0 / total) as f32).collect();
@@ -157,18 +162,18 @@ impl LdaVb {
         Fit::new(self.words, self.config.topics, self.config.alpha, phi)
     }
 
-    /// The noise of the table's start becomes λ around 1, as spread as Gamma(100, 1 / 100) is.
+    /// Shifts the table's initial noise to mean 1, so that λ has the spread of Gamma(100, 1 / 100).
     fn start(params: &mut Params) {
         let mut lambda = params.table_mut::<f32>(LAMBDA);
         for word in 0..lambda.rows() {
             lambda.row_mut(word).iter_mut().for_each(|value| *value = (1.0 + *value).max(0.1));
         }
-        topics::renew(params);
+        topics::refresh(params);
         params.table_mut::<f64>(STATE).row_mut(0)[STARTED] = 1.0;
     }
 
-    /// Probability and number of the `n` likeliest words of each topic, best first; words of which a topic never had a
-    /// token are left out. Ties go to the lower number.
+    /// Returns (probability, word index) for the `n` most probable words of each topic, in descending order.
+    /// Words never assigned to the topic are omitted, and ties go to the lower index.
     fn ranked(&self, params: &Params, n: usize) -> Vec<Vec<(f32, usize)>> {
         let (lambda, totals) = (params.table::<f32>(LAMBDA), params.table::<f64>(TOTALS).row(0));
         let rank = |topic: usize| {
@@ -199,7 +204,7 @@ impl Algorithm for LdaVb {
         Ok((model, plan))
     }
 
-    /// As many as there are mini-batches in the data.
+    /// Returns one clock per mini-batch.
     fn survey(&self, _: usize, _: u64, _: &mut LaneBlocks) -> Result<usize> {
         Ok(if self.config.batch == 0 { 1 } else { self.documents.div_ceil(self.config.batch) })
     }
@@ -208,7 +213,9 @@ impl Algorithm for LdaVb {
         let documents = documents(unit.block)?;
         if let Some(word) = documents.words.iter().find(|word| **word as usize >= self.words) {
             let (block, last) = (unit.block.id, self.words - 1);
-            return Err(Error::Data(format!("block {block}: word {word}; words are numbered 0 to {last}")));
+            return Err(Error::Data(format!(
+                "block {block}: word ID {word} is out of range; expected 0 to {last}"
+            )));
         }
         Ok(Proportions::default())
     }
@@ -223,7 +230,14 @@ impl Algorithm for LdaVb {
         }
         let [statistics, weights] = params.tables_mut([STATISTICS, WEIGHTS]);
         let posterior = self.posterior();
-        history.push(isa::run(Step { documents, posterior, kept: gamma, started, statistics, weights }));
+        history.push(isa::run(Step {
+            documents,
+            posterior,
+            warm_gamma: gamma,
+            started,
+            statistics,
+            weights,
+        }));
         sums.add("documents", count as f64);
         Ok(())
     }
@@ -242,12 +256,12 @@ impl Algorithm for LdaVb {
         let rho = if documents >= all { 1.0 } else { (self.config.tau0 + *clocks).powf(-self.config.kappa) };
         *clocks += 1.0;
         topics::blend(params, rho, self.config.beta, all / documents);
-        topics::renew(params);
+        topics::refresh(params);
         Ok(())
     }
 
-    /// For a training block the documents' part of the bound, for a test block the log-likelihood of one half of every
-    /// document given the other.
+    /// Adds the documents' term of the bound for a training block, or the log-likelihood of half of each
+    /// document given the other half for a test block.
     fn measure(&self, unit: &Unit, params: &Params, local: Option<&Proportions>, sums: &mut Sums) {
         let Contents::Documents(documents) = &unit.block.contents else { return };
         match local {
@@ -260,7 +274,7 @@ impl Algorithm for LdaVb {
     }
 
     fn metrics(&self, train: &Sums, test: Option<&Sums>, params: &Params) -> Measured {
-        self.plateau.judge(train, self.config.least_gain);
+        self.plateau.update(train, self.config.least_gain);
         let bound = train.get("documents_bound") + self.topics_bound(params);
         let mut metrics = vec![("train_bound_per_token", bound / train.get("tokens").max(1.0))];
         if let Some(test) = test {
@@ -271,13 +285,14 @@ impl Algorithm for LdaVb {
         Measured { metrics, converged }
     }
 
-    /// Topic proportions of every document, fitted with the topics' words held fixed.
+    /// Predicts each document's topic proportions, with the topics held fixed.
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {
         self.completion(params).proportions(documents(block)?, out);
         Ok(())
     }
 
-    /// `topics.txt`: the ten likeliest words of each topic with the mean of p(word | topic), λ_wk / Σ_v λ_vk.
+    /// Writes `topics.txt`: the ten most probable words of each topic, with the posterior mean of p(word |
+    /// topic), λ_wk / Σ_v λ_vk.
     fn readable(&self, _: &Shape, names: &Names, params: &Params, out: &mut dyn FnMut(&str, String)) {
         let totals = params.table::<f64>(TOTALS).row(0);
         let line = |(topic, words): (usize, Vec<(f32, usize)>)| {
@@ -293,39 +308,36 @@ impl Algorithm for LdaVb {
 fn documents(block: &Block) -> Result<&Documents> {
     match &block.contents {
         Contents::Documents(documents) => Ok(documents),
-        _ => Err(Error::Data(format!(
-            "block {}: lda-vb takes documents (bags of words), not other data",
-            block.id
-        ))),
+        _ => Err(Error::Data(format!("block {}: lda-vb requires documents (bags of words)", block.id))),
     }
 }
 
 fn check(config: &Config, shape: &Shape) -> Result<()> {
     let usage = |message: String| Err(Error::Usage(format!("lda-vb: {message}")));
     if shape.kind != Kind::Documents {
-        return usage(format!("data of kind {:?}; needed: documents (bags of words)", shape.kind));
+        return usage(format!("requires documents (bags of words), but got {:?} data", shape.kind));
     }
     if !(1..=65_535).contains(&config.topics) {
-        return usage(format!("topics = {}; allowed are 1 to 65535", config.topics));
+        return usage(format!("topics = {}; expected 1 to 65535", config.topics));
     }
     if !(1..=10_000).contains(&config.e_step_rounds) {
-        return usage(format!("e_step_rounds = {}; allowed are 1 to 10000", config.e_step_rounds));
+        return usage(format!("e_step_rounds = {}; expected 1 to 10000", config.e_step_rounds));
     }
     let ranges = [
-        // Far outside these, weights would be lost in rounding.
+        // Weights far outside these ranges would be lost to rounding.
         ("alpha", config.alpha, 1e-6, 1e6),
         ("beta", config.beta, 1e-6, 1e6),
         ("tau0", config.tau0, 1.0, 1e9),
         ("tolerance", config.tolerance, 0.0, 1e9),
         ("least_gain", config.least_gain, 0.0, 1e9),
     ];
-    for (name, value, least, most) in ranges {
-        if !(least..=most).contains(&value) {
-            return usage(format!("{name} = {value}; allowed are {least:e} to {most:e}"));
+    for (name, value, min, max) in ranges {
+        if !(min..=max).contains(&value) {
+            return usage(format!("{name} = {value}; expected {min:e} to {max:e}"));
         }
     }
     if !(config.kappa > 0.5 && config.kappa <= 1.0) {
-        return usage(format!("kappa = {}; allowed are numbers above 0.5, up to 1", config.kappa));
+        return usage(format!("kappa = {}; expected a number above 0.5 and at most 1", config.kappa));
     }
     if shape.columns == 0 {
         return usage("the documents have no words".into());

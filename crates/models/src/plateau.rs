@@ -1,56 +1,58 @@
-//! When a topic model is as good as it will get: there is no gap to prove, so that passes are compared with earlier ones.
+//! Plateau detection for topic models, which have no duality gap: recent passes are compared with earlier
+//! ones.
 
 use dunlin::Sums;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Values that are compared with as many before them.
-const SPAN: usize = 5;
+/// The length of each of the two compared windows.
+const WINDOW: usize = 5;
 
-/// What a block was worth in its last passes, the newest last, in nats. It stays with the block and is in checkpoints: a run
-/// that is gone on with ends where it would have ended.
+/// A block's recent log-likelihoods in nats, oldest first. They are checkpointed with the block, so a resumed
+/// run stops at the same point.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct History(Vec<f64>);
 
 impl History {
-    /// Notes one more value.
-    pub(crate) fn push(&mut self, worth: f64) {
-        if self.0.len() == 2 * SPAN {
+    /// Appends a value, dropping the oldest one if both windows are full.
+    pub(crate) fn push(&mut self, log_likelihood: f64) {
+        if self.0.len() == 2 * WINDOW {
             self.0.remove(0);
         }
-        self.0.push(worth);
+        self.0.push(log_likelihood);
     }
 
-    /// Adds by how much the later half is better than the earlier one in the mean.
+    /// Adds the mean improvement of the later window over the earlier one to `sums`.
     pub(crate) fn add_to(&self, sums: &mut Sums) {
-        if self.0.len() < 2 * SPAN {
+        if self.0.len() < 2 * WINDOW {
             return sums.add("short_histories", 1.0);
         }
-        let (earlier, later) = self.0.split_at(SPAN);
-        sums.add("gain", (later.iter().sum::<f64>() - earlier.iter().sum::<f64>()) / SPAN as f64);
+        let (earlier, later) = self.0.split_at(WINDOW);
+        sums.add("gain", (later.iter().sum::<f64>() - earlier.iter().sum::<f64>()) / WINDOW as f64);
     }
 
-    /// For a field that comes last: what an earlier program has written ends before it.
+    /// Deserializes a trailing field that older checkpoints lack, defaulting to an empty history.
     pub(crate) fn or_none<'de, D: Deserializer<'de>>(from: D) -> Result<History, D::Error> {
         Ok(History::deserialize(from).unwrap_or_default())
     }
 }
 
-/// Whether the run that a model is trained in has reached its plateau. Found whenever metrics are made of the sums.
+/// A flag for whether training has reached a plateau, updated whenever metrics are computed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Plateau(Arc<AtomicBool>);
 
 impl Plateau {
-    /// Finds out from the sums over the training data: a token has gained less than `least`, if that is above 0.
-    pub(crate) fn judge(&self, train: &Sums, least: f64) {
+    /// Updates the flag from the training sums. It is set if `min_gain` is positive and the gain per token is
+    /// below it.
+    pub(crate) fn update(&self, train: &Sums, min_gain: f64) {
         let tokens = train.get("tokens");
         let is_flat =
-            train.get("short_histories") == 0.0 && least > 0.0 && train.get("gain") < least * tokens;
+            train.get("short_histories") == 0.0 && min_gain > 0.0 && train.get("gain") < min_gain * tokens;
         self.0.store(tokens > 0.0 && is_flat, Ordering::Relaxed);
     }
 
-    /// What was found last.
+    /// Returns the result of the latest check.
     pub(crate) fn is_reached(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
@@ -61,25 +63,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plateau_is_where_later_values_are_hardly_better() {
+    fn plateau_is_detected_when_gain_is_small() {
         let (plateau, mut history) = (Plateau::default(), History::default());
-        let judge = |history: &History| {
+        let update = |history: &History| {
             let mut sums = Sums::default();
             sums.add("tokens", 100.0);
             history.add_to(&mut sums);
-            plateau.judge(&sums, 0.01);
+            plateau.update(&sums, 0.01);
             plateau.is_reached()
         };
         for value in 0..9 {
             history.push(f64::from(value));
-            assert!(!judge(&history), "{value}: too short");
+            assert!(!update(&history), "{value}: too short");
         }
         history.push(9.0);
-        assert!(!judge(&history), "gains 5 nats");
+        assert!(!update(&history), "gains 5 nats");
         (0..9).for_each(|_| history.push(9.0));
-        // Left are one 9 and nine 9.
-        assert!(judge(&history));
-        plateau.judge(&Sums::default(), 0.01);
+        // The history now holds ten equal values.
+        assert!(update(&history));
+        plateau.update(&Sums::default(), 0.01);
         assert!(!plateau.is_reached(), "no data, no plateau");
     }
 }

@@ -1,7 +1,7 @@
-//! Which topic each token has, and what samplers keep of it between visits.
+//! Topic assignments of tokens, and the sampler state cached between visits.
 
 use super::Sampler;
-use super::mh::{Order, Whole};
+use super::mh::{FullDocuments, Order};
 use super::sparse::{Lists, Visit};
 use crate::plateau::History;
 use serde::{Deserialize, Serialize};
@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 /// The topics of a block's tokens.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Assignments {
-    /// One for each row block that visits; a single one where all rows are at hand.
+    /// One cell per rotating row block, or a single cell if all rows are local.
     pub cells: Vec<Cell>,
-    /// What the samplers keep from one visit to the next: made anew at the first visit of every lap, so that a run
-    /// that is gone on with has the same.
+    /// Sampler state cached between visits. It is rebuilt on the first visit of every lap, so a resumed run
+    /// has the same state.
     #[serde(skip)]
-    pub(super) gathered: Gathered,
-    /// log p(z) of the documents, every [`EVERY`](super::EVERY) sweeps.
+    pub(super) gathered: DocumentCounts,
+    /// The documents' log p(z), recorded every [`HISTORY_INTERVAL`](super::HISTORY_INTERVAL) sweeps.
     #[serde(deserialize_with = "History::or_none")]
     pub(super) history: History,
 }
@@ -23,32 +23,32 @@ pub struct Assignments {
 /// The topics of a cell's tokens.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Cell {
-    /// Topic of each token: documents in order, words in order within, a word's occurrences together.
+    /// The topic of each token, ordered by document and then by word.
     pub topics: Vec<u16>,
     /// Number of the cell's tokens in each document.
     pub(super) lengths: Vec<u32>,
-    /// The cell by word, for the sparse sampler; made when it is first wanted.
+    /// The cell's entries grouped by word, for the sparse sampler. Computed on first use.
     #[serde(skip)]
     pub(super) visits: Vec<Visit>,
-    /// The same for the Metropolis-Hastings sampler.
+    /// The cell's tokens grouped by word, for the Metropolis-Hastings sampler. Computed on first use.
     #[serde(skip)]
     pub(super) order: Order,
 }
 
 /// Counts n_dk of a block's documents over all its cells.
 #[derive(Clone, Debug, Default)]
-pub(super) enum Gathered {
-    /// Not needed: with a single cell samplers count for themselves.
+pub(super) enum DocumentCounts {
+    /// No cache: with a single cell, the samplers compute the counts themselves.
     #[default]
     Nothing,
-    /// Sixteen topics together: (documents, ⌈topics / 16⌉, 16).
+    /// Counts in vectors of 16 topics, with shape (documents, ⌈topics / 16⌉, 16).
     Dense(Vec<[i32; 16]>),
     Sparse(Lists),
-    Mh(Whole),
+    Mh(FullDocuments),
 }
 
 impl Assignments {
-    /// The topics of each document's tokens, cell after cell.
+    /// Returns each document's topic assignments, concatenated over cells.
     pub(super) fn documents(&self) -> Vec<Vec<u16>> {
         let mut documents = vec![Vec::new(); self.cells.first().map_or(0, |cell| cell.lengths.len())];
         for cell in &self.cells {
@@ -58,7 +58,7 @@ impl Assignments {
         documents
     }
 
-    /// Number of tokens.
+    /// Returns the number of tokens.
     pub(super) fn tokens(&self) -> usize {
         self.cells.iter().map(|cell| cell.topics.len()).sum()
     }
@@ -72,14 +72,19 @@ impl Assignments {
                 for (counts, assigned) in counts.chunks_exact_mut(vectors).zip(&documents) {
                     assigned.iter().for_each(|topic| counts.as_flattened_mut()[usize::from(*topic)] += 1);
                 }
-                Gathered::Dense(counts)
+                DocumentCounts::Dense(counts)
             }
-            Sampler::Sparse => Gathered::Sparse(Lists::new(documents.iter().map(Vec::as_slice), topics)),
-            Sampler::Mh => Gathered::Mh(Whole::new(documents.iter().map(Vec::as_slice), topics)),
+            Sampler::Sparse => {
+                DocumentCounts::Sparse(Lists::new(documents.iter().map(Vec::as_slice), topics))
+            }
+            Sampler::Mh => {
+                DocumentCounts::Mh(FullDocuments::new(documents.iter().map(Vec::as_slice), topics))
+            }
         };
     }
 
-    /// Where the tokens that a cell has of each document begin, documents in order and whole, cell after cell within.
+    /// Returns the offset of `cell`'s tokens for each document, in an array ordered by document and then by
+    /// cell.
     pub(super) fn starts(&self, cell: usize) -> Vec<u32> {
         let mut start = 0;
         let documents = 0..self.cells.first().map_or(0, |cell| cell.lengths.len());
@@ -93,7 +98,7 @@ impl Assignments {
     }
 }
 
-/// Topics of tokens, `lengths` of them for every document.
+/// Splits `topics` into one slice per document, with the given `lengths`.
 pub(super) fn by_document<'a>(mut topics: &'a [u16], lengths: &'a [u32]) -> impl Iterator<Item = &'a [u16]> {
     lengths.iter().map(move |length| {
         let (own, rest) = topics.split_at(topics.len().min(*length as usize));

@@ -1,14 +1,14 @@
-//! The dense sampler: every topic's weight for every token, sixteen at a time.
+//! The dense sampler, which computes every topic's weight for every token, 16 topics at a time.
 //!
-//! Topic k = 16 v + i sits in lane i of vector v. Weights are summed down the vectors lane by lane, then along
-//! the lanes; a uniform number picks the lane first and the vector within it second. The document's factor
-//! (n_dk + α) / (n_k + Vβ) is kept as vectors and changes in two places per token.
+//! Topic k = 16 v + i is in SIMD lane i of vector v. Weights are accumulated over the vectors and then
+//! across the lanes; one uniform number selects first the lane and then the vector. The document factor
+//! (n_dk + α) / (n_k + Vβ) is cached in vectors, and two of its elements change per token.
 //!
-//! A draw is a long chain of waits, so that the next token is made ready meanwhile: it is taken out of the counts and its
-//! weights w are laid out while the token before has no topic yet. Once that is known, k say, w_k has grown by some δ,
-//! and drawing from w with δ more for k is drawing from w and one more outcome of weight δ that stands for k.
-//! (Where α > Vβ, δ may be negative: then the weights are made anew.) Vectors are changed whole: a narrow store followed
-//! by a wide load of the same place would wait for memory.
+//! Sampling is a long dependency chain, so `ahead` overlaps it with the next token: that token is removed
+//! from the counts and its weights w are computed before the current token has a topic. Assigning topic k
+//! then increases w_k by some δ, which is equivalent to sampling from w plus one extra outcome of weight δ
+//! that stands for k. If α > Vβ, δ can be negative, and the weights are recomputed. Vectors are always
+//! written in full, because a narrow store followed by a wide load of the same address stalls.
 
 use super::prior::Prior;
 use dunlin::TableMut;
@@ -17,14 +17,14 @@ use dunlin::rng::Stream;
 use dunlin::table::prefetch;
 use dunlin_math::simd::{Kernel, Simd};
 
-/// How many (document, word) pairs ahead rows are fetched.
-const AHEAD: usize = 3;
+/// The prefetch distance, in (document, word) pairs.
+const PREFETCH_DISTANCE: usize = 3;
 
 /// One sweep over a block.
 pub(super) struct Sweep<'a> {
     /// The block's documents.
     pub(super) documents: &'a Documents,
-    /// Topic of each token, in the order of `documents` with counts written out.
+    /// The topic of each token, in the order of `documents` with each word repeated by its count.
     pub(super) topics: &'a mut [u16],
     /// n_wk: (words, topics).
     pub(super) word_topic: TableMut<'a, i32>,
@@ -32,47 +32,49 @@ pub(super) struct Sweep<'a> {
     pub(super) totals: &'a mut [i32],
     /// The sweep's random numbers, one per token.
     pub(super) rng: Stream,
-    /// What is added to counts.
+    /// The prior pseudo-counts.
     pub(super) prior: Prior,
 }
 
 /// The dense sampler over a [`Sweep`].
 pub(super) struct Dense<'a> {
     pub(super) sweep: Sweep<'a>,
-    /// n_dk, where documents have tokens elsewhere too: (documents, ⌈topics / 16⌉, 16).
+    /// n_dk with shape (documents, ⌈topics / 16⌉, 16), if the documents also have tokens in other cells.
     pub(super) counts: Option<&'a mut [[i32; 16]]>,
-    /// True to make the next token ready while one is drawn: other draws of the same distribution, sooner.
+    /// Whether to prepare the next token while sampling the current one. This is faster and yields different
+    /// samples from the same distribution.
     pub(super) ahead: bool,
 }
 
 impl Kernel for Dense<'_> {
     type Out = ();
 
-    /// Chooses the loop made for this number of vectors; beyond 128 topics they no longer fit in registers.
+    /// Dispatches to the loop specialized for the vector count. Above 128 topics, vectors no longer fit in
+    /// registers.
     #[inline(always)]
     fn run<S: Simd>(self, simd: S) {
         let vectors = self.sweep.totals.len().div_ceil(16);
         let half = !self.sweep.word_topic.stride().is_multiple_of(16);
         match (vectors, half) {
-            _ if S::IS_RARE => any(simd, self, vectors, half),
-            (1, true) => fixed::<S, 1>(simd, self, true),
-            (1, false) => fixed::<S, 1>(simd, self, false),
-            (2, true) => fixed::<S, 2>(simd, self, true),
-            (2, false) => fixed::<S, 2>(simd, self, false),
-            (3, true) => fixed::<S, 3>(simd, self, true),
-            (3, false) => fixed::<S, 3>(simd, self, false),
-            (4, false) => fixed::<S, 4>(simd, self, false),
-            (5, false) => fixed::<S, 5>(simd, self, false),
-            (6, false) => fixed::<S, 6>(simd, self, false),
-            (7, false) => fixed::<S, 7>(simd, self, false),
-            (8, false) => fixed::<S, 8>(simd, self, false),
-            _ => any(simd, self, vectors, half),
+            _ if S::IS_RARE => sweep_any(simd, self, vectors, half),
+            (1, true) => sweep_fixed::<S, 1>(simd, self, true),
+            (1, false) => sweep_fixed::<S, 1>(simd, self, false),
+            (2, true) => sweep_fixed::<S, 2>(simd, self, true),
+            (2, false) => sweep_fixed::<S, 2>(simd, self, false),
+            (3, true) => sweep_fixed::<S, 3>(simd, self, true),
+            (3, false) => sweep_fixed::<S, 3>(simd, self, false),
+            (4, false) => sweep_fixed::<S, 4>(simd, self, false),
+            (5, false) => sweep_fixed::<S, 5>(simd, self, false),
+            (6, false) => sweep_fixed::<S, 6>(simd, self, false),
+            (7, false) => sweep_fixed::<S, 7>(simd, self, false),
+            (8, false) => sweep_fixed::<S, 8>(simd, self, false),
+            _ => sweep_any(simd, self, vectors, half),
         }
     }
 }
 
 #[inline(always)]
-fn fixed<S: Simd, const N: usize>(simd: S, work: Dense, half: bool) {
+fn sweep_fixed<S: Simd, const N: usize>(simd: S, work: Dense, half: bool) {
     let zero = simd.splat(0.0);
     let (mut factor, mut sums, mut row, mut topics) =
         ([zero; N], [zero; N], [zero; N], [[Topic::default(); 16]; N]);
@@ -80,58 +82,59 @@ fn fixed<S: Simd, const N: usize>(simd: S, work: Dense, half: bool) {
 }
 
 #[inline(always)]
-fn any<S: Simd>(simd: S, work: Dense, vectors: usize, half: bool) {
+fn sweep_any<S: Simd>(simd: S, work: Dense, vectors: usize, half: bool) {
     let zero = vec![simd.splat(0.0); vectors];
     let (mut factor, mut sums, mut row, mut topics) =
         (zero.clone(), zero.clone(), zero, vec![[Topic::default(); 16]; vectors]);
     sweep(simd, work, half, [&mut factor, &mut sums, &mut row], &mut topics);
 }
 
-/// A topic as a document sees it, without the tokens being drawn.
+/// A topic's counts for the current document, excluding the tokens being sampled.
 #[derive(Clone, Copy, Default)]
 struct Topic {
     /// n_k.
     total: i32,
     /// n_dk.
-    here: i32,
+    in_document: i32,
     /// (n_dk + α) / (n_k + Vβ).
     factor: f32,
-    /// The same for one token more, so that nobody waits for a division once a topic is known.
-    more: f32,
+    /// The factor with one more token, precomputed to keep the division off the critical path.
+    next_factor: f32,
 }
 
-/// What a document's tokens are drawn with. Vectors have an element for every topic, and 0 in the padding.
-struct Drawing<'a, S: Simd> {
+/// The sampling state of a document. Vectors have one element per topic and are zero-padded.
+struct DocumentSampler<'a, S: Simd> {
     /// (n_dk + α) / (n_k + Vβ), as in `topics`.
     factor: &'a mut [S::Floats],
-    /// Weights of the token to be drawn next, summed down the vectors.
+    /// The next token's weights, accumulated over the vectors.
     sums: &'a mut [S::Floats],
-    /// n_wk + β of its word, without the tokens being drawn.
+    /// n_wk + β of the next token's word, excluding the tokens being sampled.
     row: &'a mut [S::Floats],
     topics: &'a mut [[Topic; 16]],
-    /// How many there are.
+    /// The number of topics.
     count: usize,
     prior: Prior,
 }
 
-/// The token to be drawn next, as it stood before the one ahead of it had its topic.
-struct Ready<S: Simd> {
-    /// Weights summed down the vectors and along the lanes.
-    along: S::Floats,
-    /// The same without the lane itself.
+/// The next token's cumulative weights, computed before the preceding token was assigned.
+struct CumulativeWeights<S: Simd> {
+    /// The inclusive prefix sums of the per-lane totals.
+    inclusive: S::Floats,
+    /// The exclusive prefix sums.
     before: S::Floats,
     /// Sum of all weights.
-    whole: f32,
+    total: f32,
 }
 
-impl<S: Simd> Drawing<'_, S> {
-    /// Begins a document whose counts are set in `topics`.
+impl<S: Simd> DocumentSampler<'_, S> {
+    /// Starts a document whose counts are already set in `topics`.
     #[inline(always)]
     fn begin(&mut self, simd: S) {
         let (prior, count) = (self.prior, self.count);
         for topic in &mut self.topics.as_flattened_mut()[..count] {
-            topic.factor = (topic.here as f32 + prior.alpha) * prior.inverse(topic.total);
-            topic.more = ((topic.here + 1) as f32 + prior.alpha) * prior.inverse(topic.total + 1);
+            topic.factor = (topic.in_document as f32 + prior.alpha) * prior.inverse(topic.total);
+            topic.next_factor =
+                ((topic.in_document + 1) as f32 + prior.alpha) * prior.inverse(topic.total + 1);
         }
         for (factor, topics) in self.factor.iter_mut().zip(&*self.topics) {
             let mut lanes = [0.0; 16];
@@ -142,29 +145,30 @@ impl<S: Simd> Drawing<'_, S> {
         }
     }
 
-    /// Lays out the word that has `counts`.
+    /// Loads n_wk + β from a word's `counts`.
     #[inline(always)]
-    fn lay_out(&mut self, simd: S, counts: &[i32], half: bool) {
+    fn load_word(&mut self, simd: S, counts: &[i32], half: bool) {
         let counts = Row::new(counts, self.row.len(), half);
         for (v, row) in self.row.iter_mut().enumerate() {
             *row = simd.add(simd.counts(counts.vector(v)), simd.splat(self.prior.beta));
         }
     }
 
-    /// Takes a token of topic `old` out of the counts, of which `count` is its word's, and weighs all topics for it.
+    /// Removes a token of topic `old` from the counts and computes its topic weights. `count` is the word's
+    /// count for that topic.
     #[inline(always)]
-    fn take(&mut self, simd: S, old: usize, count: &mut i32) -> Ready<S> {
+    fn take(&mut self, simd: S, old: usize, count: &mut i32) -> CumulativeWeights<S> {
         let prior = self.prior;
         let topic = &mut self.topics.as_flattened_mut()[old];
-        topic.here -= 1;
+        topic.in_document -= 1;
         topic.total -= 1;
         *count -= 1;
-        topic.more = topic.factor;
-        topic.factor = (topic.here as f32 + prior.alpha) * prior.inverse(topic.total);
+        topic.next_factor = topic.factor;
+        topic.factor = (topic.in_document as f32 + prior.alpha) * prior.inverse(topic.total);
         simd.put(self.factor, old, topic.factor);
         simd.put(self.row, old, prior.word(*count));
         let (factor, sums, row) = (&*self.factor, &mut *self.sums, &*self.row);
-        // Sums run in fours, so that no vector waits for all before it.
+        // Accumulate in groups of four to shorten the dependency chain.
         for first in (0..sums.len()).step_by(4) {
             let mut sum = simd.splat(0.0);
             for v in first..sums.len().min(first + 4) {
@@ -173,34 +177,34 @@ impl<S: Simd> Drawing<'_, S> {
                 sums[v] = if first == 0 { sum } else { simd.add(sums[first - 1], sum) };
             }
         }
-        Ready::new(simd, sums)
+        CumulativeWeights::new(simd, sums)
     }
 
-    /// Counts a token of the word `drawn` in `new`. Returns by how much that topic's weight grows for `word`, which is laid
-    /// out.
+    /// Assigns a token of the word `drawn` to topic `new`. Returns the resulting change in that topic's
+    /// weight for `word`, the currently loaded word.
     #[inline(always)]
-    fn give(&mut self, simd: S, new: usize, counts: &mut TableMut<i32>, drawn: usize, word: usize) -> f32 {
+    fn assign(&mut self, simd: S, new: usize, counts: &mut TableMut<i32>, drawn: usize, word: usize) -> f32 {
         let prior = self.prior;
         let topic = &mut self.topics.as_flattened_mut()[new];
-        topic.here += 1;
+        topic.in_document += 1;
         topic.total += 1;
-        let before = std::mem::replace(&mut topic.factor, topic.more);
+        let before = std::mem::replace(&mut topic.factor, topic.next_factor);
         let after = topic.factor;
-        topic.more = ((topic.here + 1) as f32 + prior.alpha) * prior.inverse(topic.total + 1);
+        topic.next_factor = ((topic.in_document + 1) as f32 + prior.alpha) * prior.inverse(topic.total + 1);
         simd.put(self.factor, new, after);
         let in_word = prior.word(*counts.at(word, new));
-        let given = counts.at_mut(drawn, new);
-        *given += 1;
+        let word_count = counts.at_mut(drawn, new);
+        *word_count += 1;
         if word != drawn {
             return (after - before) * in_word;
         }
-        let one_more = prior.word(*given);
+        let one_more = prior.word(*word_count);
         simd.put(self.row, new, one_more);
         (after - before) * in_word + after * (one_more - in_word)
     }
 
-    /// Draws the tokens of a document that was begun, one `assigned` to each topic, whose words and their counts `words` and `counts`
-    /// begin with; what follows them is read ahead.
+    /// Resamples the topics `assigned` of the current document. `words` and `counts` start at the document's
+    /// entries; later entries are used only for prefetching.
     #[inline(always)]
     fn draw(
         &mut self,
@@ -212,68 +216,68 @@ impl<S: Simd> Drawing<'_, S> {
         [half, ahead]: [bool; 2],
     ) {
         let (topics, mut entry) = (self.count, 0);
-        let (mut word, mut left) = (words[entry] as usize, counts[entry]);
+        let (mut word, mut remaining) = (words[entry] as usize, counts[entry]);
         let in_word = word_topic.padded_mut(word);
-        self.lay_out(simd, in_word, half);
+        self.load_word(simd, in_word, half);
         let old = usize::from(assigned[0]);
-        let mut ready = self.take(simd, old, &mut in_word[old]);
-        // The topic given last, and by how much its weight has grown since the next token's were laid out.
-        let (mut last, mut grown) = (old, 0.0);
+        let mut weights = self.take(simd, old, &mut in_word[old]);
+        // The last assigned topic, and the change in its weight since the next token's weights were computed.
+        let (mut last, mut delta) = (old, 0.0);
         for at in 0..assigned.len() {
-            let dart = rng.unit_f32() * (ready.whole + grown);
-            let mut new = ready.hit(simd, self.sums, topics, dart);
-            if dart >= ready.whole {
+            let threshold = rng.unit_f32() * (weights.total + delta);
+            let mut new = weights.hit(simd, self.sums, topics, threshold);
+            if threshold >= weights.total {
                 new = last;
             }
-            if grown < 0.0 {
+            if delta < 0.0 {
                 let counts = &word_topic.padded(word)[..topics];
-                new = one_by_one(self.topics.as_flattened(), counts, self.prior, rng.unit_f32());
+                new = sample_scalar(self.topics.as_flattened(), counts, self.prior, rng.unit_f32());
             }
             assigned[at] = new as u16;
             let drawn = word;
             let Some(old) = assigned.get(at + 1) else {
-                self.give(simd, new, word_topic, drawn, word);
+                self.assign(simd, new, word_topic, drawn, word);
                 break;
             };
             let old = usize::from(*old);
-            left -= 1;
-            if left == 0 {
+            remaining -= 1;
+            if remaining == 0 {
                 entry += 1;
-                (word, left) = (words[entry] as usize, counts[entry]);
+                (word, remaining) = (words[entry] as usize, counts[entry]);
             }
             if !ahead {
-                self.give(simd, new, word_topic, drawn, word);
+                self.assign(simd, new, word_topic, drawn, word);
             }
             if word != drawn {
-                if let Some(word) = words.get(entry + AHEAD) {
+                if let Some(word) = words.get(entry + PREFETCH_DISTANCE) {
                     let row = word_topic.padded(*word as usize);
                     row.as_chunks::<16>().0.iter().for_each(|line| prefetch(line));
                 }
-                self.lay_out(simd, word_topic.padded(word), half);
+                self.load_word(simd, word_topic.padded(word), half);
             }
-            ready = self.take(simd, old, word_topic.at_mut(word, old));
+            weights = self.take(simd, old, word_topic.at_mut(word, old));
             if ahead {
-                grown = self.give(simd, new, word_topic, drawn, word);
+                delta = self.assign(simd, new, word_topic, drawn, word);
                 last = new;
             }
         }
     }
 }
 
-/// Draws every token, in room for the vectors and the topics of a [`Drawing`].
+/// Resamples every token, using the given buffers for a [`DocumentSampler`].
 #[inline(always)]
 fn sweep<S: Simd>(
     simd: S,
     work: Dense,
     half: bool,
     [factor, sums, row]: [&mut [S::Floats]; 3],
-    room: &mut [[Topic; 16]],
+    topic_buffer: &mut [[Topic; 16]],
 ) {
     let Dense { sweep: mut work, counts: mut gathered, ahead } = work;
     let (prior, count) = (work.prior, work.totals.len());
-    let mut drawing = Drawing::<S> { factor, sums, row, topics: room, count, prior };
-    let vectors = drawing.factor.len();
-    for (topic, total) in drawing.topics.as_flattened_mut().iter_mut().zip(&*work.totals) {
+    let mut sampler = DocumentSampler::<S> { factor, sums, row, topics: topic_buffer, count, prior };
+    let vectors = sampler.factor.len();
+    for (topic, total) in sampler.topics.as_flattened_mut().iter_mut().zip(&*work.totals) {
         topic.total = *total;
     }
     let (words, counts) = (&work.documents.words[..], &work.documents.counts[..]);
@@ -286,96 +290,102 @@ fn sweep<S: Simd>(
         }
         let assigned = &mut work.topics[token..token + tokens];
         token += tokens;
-        let flat = drawing.topics.as_flattened_mut();
+        let flat = sampler.topics.as_flattened_mut();
         match &gathered {
             Some(counts) => {
                 let counts = counts[number * vectors..][..vectors].as_flattened();
-                flat.iter_mut().zip(counts).for_each(|(topic, count)| topic.here = *count);
+                flat.iter_mut().zip(counts).for_each(|(topic, count)| topic.in_document = *count);
             }
             None => {
-                flat.iter_mut().for_each(|topic| topic.here = 0);
-                assigned.iter().for_each(|topic| flat[usize::from(*topic)].here += 1);
+                flat.iter_mut().for_each(|topic| topic.in_document = 0);
+                assigned.iter().for_each(|topic| flat[usize::from(*topic)].in_document += 1);
             }
         }
-        drawing.begin(simd);
+        sampler.begin(simd);
         let entries = (&words[entry..], &counts[entry..]);
-        drawing.draw(simd, &mut work.word_topic, &mut work.rng, entries, assigned, [half, ahead]);
+        sampler.draw(simd, &mut work.word_topic, &mut work.rng, entries, assigned, [half, ahead]);
         if let Some(counts) = &mut gathered {
             let counts = counts[number * vectors..][..vectors].as_flattened_mut();
-            let now = drawing.topics.as_flattened();
-            counts.iter_mut().zip(now).for_each(|(count, topic)| *count = topic.here);
+            let now = sampler.topics.as_flattened();
+            counts.iter_mut().zip(now).for_each(|(count, topic)| *count = topic.in_document);
         }
     }
-    for (topic, total) in drawing.topics.as_flattened().iter().zip(work.totals) {
+    for (topic, total) in sampler.topics.as_flattened().iter().zip(work.totals) {
         *total = topic.total;
     }
 }
 
-impl<S: Simd> Ready<S> {
-    /// Given weights summed down the vectors.
+impl<S: Simd> CumulativeWeights<S> {
+    /// Computes the prefix sums from weights accumulated over the vectors.
     #[inline(always)]
-    fn new(simd: S, sums: &[S::Floats]) -> Ready<S> {
+    fn new(simd: S, sums: &[S::Floats]) -> CumulativeWeights<S> {
         let sum = sums[sums.len() - 1];
-        let (along, whole) = simd.scan(sum);
-        Ready { along, before: simd.sub(along, sum), whole: simd.first(whole) }
+        let (inclusive, total) = simd.scan(sum);
+        CumulativeWeights { inclusive, before: simd.sub(inclusive, sum), total: simd.first(total) }
     }
 
-    /// The topic that `dart` hits, from 0 to `whole`.
+    /// Returns the topic selected by `threshold`, a value from 0 to `total`.
     #[inline(always)]
-    fn hit(&self, simd: S, sums: &[S::Floats], topics: usize, dart: f32) -> usize {
-        let dart = simd.splat(dart);
-        // Rounding must not choose a lane or a vector that holds no topic.
+    fn hit(&self, simd: S, sums: &[S::Floats], topics: usize, threshold: f32) -> usize {
+        let threshold = simd.splat(threshold);
+        // Rounding must not select a padding lane or vector.
         let last = topics.min(16) - 1;
-        let new = simd.hit(&sums[..sums.len() - 1], simd.sub(dart, self.before), self.along, dart, last);
+        let new = simd.hit(
+            &sums[..sums.len() - 1],
+            simd.sub(threshold, self.before),
+            self.inclusive,
+            threshold,
+            last,
+        );
         if new < topics { new } else { new - 16 }
     }
 }
 
-/// A topic drawn with weights `factor` (n_wk + β).
+/// Samples a topic with weights `factor` · (n_wk + β), without SIMD.
 #[cold]
-fn one_by_one(topics: &[Topic], counts: &[i32], prior: Prior, uniform: f32) -> usize {
+fn sample_scalar(topics: &[Topic], counts: &[i32], prior: Prior, uniform: f32) -> usize {
     let weight = |(topic, count): (&Topic, &i32)| topic.factor * prior.word(*count);
-    let mut dart = uniform * topics.iter().zip(counts).map(weight).sum::<f32>();
+    let mut threshold = uniform * topics.iter().zip(counts).map(weight).sum::<f32>();
     for (topic, pair) in topics.iter().zip(counts).enumerate() {
-        dart -= weight(pair);
-        if dart < 0.0 {
+        threshold -= weight(pair);
+        if threshold < 0.0 {
             return topic;
         }
     }
     counts.len() - 1
 }
 
-/// The topic that a uniform number hits, given weights summed down the vectors: the lane, then the vector.
+/// Returns the topic selected by `uniform`, given weights accumulated over the vectors.
 #[inline(always)]
 pub(super) fn choose<S: Simd>(simd: S, sums: &[S::Floats], topics: usize, uniform: f32) -> usize {
-    let ready = Ready::new(simd, sums);
-    ready.hit(simd, sums, topics, uniform * ready.whole)
+    let weights = CumulativeWeights::new(simd, sums);
+    weights.hit(simd, sums, topics, uniform * weights.total)
 }
 
-/// A row of counts as vectors; where `half`, the last one is filled up with zeros.
+/// A row of counts viewed as vectors. If `half` is set, the last vector is zero-padded.
 pub(super) struct Row<'a> {
-    whole: &'a [[i32; 16]],
+    full: &'a [[i32; 16]],
     last: [i32; 16],
 }
 
 impl<'a> Row<'a> {
     #[inline(always)]
     pub(super) fn new(counts: &'a [i32], vectors: usize, half: bool) -> Row<'a> {
-        let (whole, rest) = counts.as_chunks::<16>();
+        let (full, rest) = counts.as_chunks::<16>();
         let mut last = [0; 16];
         if half {
-            // Eight at once wherever there are eight. The others one by one: a copy of any length would be a call, for every
-            // word of a document.
+            // Copy eight values at once if possible, and otherwise one at a time. A variable-length copy
+            // would compile to a function call for every word.
             match rest.first_chunk::<8>() {
                 Some(eight) => last.as_chunks_mut::<8>().0[0] = *eight,
                 None => (0..4).for_each(|i| last[i] = rest.get(i).copied().unwrap_or(0)),
             }
         }
-        Row { whole: &whole[..vectors - usize::from(half)], last }
+        Row { full: &full[..vectors - usize::from(half)], last }
     }
 
     #[inline(always)]
     pub(super) fn vector(&self, at: usize) -> &[i32; 16] {
-        if at < self.whole.len() { &self.whole[at] } else { &self.last }
+        if at < self.full.len() { &self.full[at] } else { &self.last }
     }
 }

@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::ANY_STRATEGY;
@@ -15,31 +15,36 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "sampler",
             "auto, ahead, dense, sparse, mh or by-topics",
-            "all sample the same distribution; auto takes ahead up to 128 topics and more for long documents, sparse up to \
-             20000, then mh, whose tokens cost the same with any number of topics but move less in a sweep; dense is ahead \
-             with one token at a time, by-topics is auto with dense and without a look at the documents",
+            "all sample the same distribution; auto uses ahead up to 128 topics (more for long \
+             documents), sparse up to 20000, then mh, whose cost per token is constant but which mixes \
+             more slowly; dense is ahead without pipelining; by-topics is auto with dense, ignoring \
+             document length",
         )
         .before("by-topics"),
         setting(
             "least_gain",
-            "at least 0, nats a token",
-            "a run ends once tokens gain less in log p(topics), last 25 sweeps against the 25 before; 0 for all epochs",
+            "at least 0, nats per token",
+            "stop when log p(topics) improves by less than this, comparing the last 25 sweeps with the \
+             previous 25; 0 runs all epochs",
         )
         .before("0"),
     ],
     tables: &[
-        table("word_topic", "words x topics", "how many tokens of the word have each topic; shared"),
-        table("totals", "1 x topics", "how many tokens have each topic; shared"),
+        table("word_topic", "words x topics", "number of the word's tokens assigned to each topic; shared"),
+        table("totals", "1 x topics", "number of tokens assigned to each topic; shared"),
     ],
     metrics: &[
-        metric("train_loglik", "log p(words, topics) of the training documents, in nats; rises"),
-        metric("train_loglik_per_token", "train_loglik / tokens; rises"),
+        metric(
+            "train_loglik",
+            "log p(words, topics) of the training documents, in nats; rises as the model improves",
+        ),
+        metric("train_loglik_per_token", "train_loglik / tokens; rises as the model improves"),
         test_metric(
             "heldout_loglik_per_token",
-            "mean log p(token), in nats, of one half of every test document given the other half; rises",
+            "mean log p(token), in nats, of half of each test document given the other half; rises as the model improves",
         ),
     ],
-    predicts: "one number a topic: its share of the document; they add up to 1",
+    predicts: "one proportion per topic; they sum to 1",
     predicted: Predicted::Each("topic"),
     example: "dunlin train lda --train sample:documents --test sample:documents-test --set topics=10 --epochs 20",
     ..ModelInfo::new(

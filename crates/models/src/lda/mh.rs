@@ -1,20 +1,20 @@
-//! The Metropolis-Hastings sampler: what a token costs depends neither on the number of topics nor on the length
-//! of its document.
+//! The Metropolis-Hastings sampler, whose cost per token is independent of topic count and document length.
 //!
-//! A token's topic k weighs p(k) = (n_dk + α) w_k with w_k = (n_wk + β) / (n_k + Vβ), all counts without the token.
-//! It makes two steps that leave this distribution as it is:
-//!  - The document proposes q(j) ∝ n_dj + α: the topic of another of its tokens, or any topic. The step from k to j
-//!    is taken with probability min(1, w_j / w_k), for the rest of p cancels.
-//!  - The word proposes q(j) ∝ l_wj + c: the topic of another of its occurrences in the block, or any topic. The
-//!    step is taken with probability min(1, p(j) q(k) / (p(k) q(j))). The word's counts l_wk within the block differ
-//!    from n_wk if the word is elsewhere too; c = β times the block's share of all tokens.
+//! A token's topic k has weight p(k) = (n_dk + α) w_k with w_k = (n_wk + β) / (n_k + Vβ), where all counts
+//! exclude the token. Each token takes two steps that preserve this distribution:
 //!
-//! The two sources are those of LightLDA (Yuan et al. 2015), drawn as in WarpLDA (Chen, Li, Zhu and Chen 2016) by
-//! looking at another token. But as no count and no proposal is of an earlier state, the sampler is exact.
+//! - The document proposal q(j) ∝ n_dj + α picks the topic of another token in the document, or a uniform
+//!   topic. The move from k to j is accepted with probability min(1, w_j / w_k); the rest of p cancels.
+//! - The word proposal q(j) ∝ l_wj + c picks the topic of another occurrence of the word in the block, or
+//!   a uniform topic. It is accepted with probability min(1, p(j) q(k) / (p(k) q(j))). Here l_wk counts
+//!   the word within the block only, and c is β times the block's fraction of all tokens.
 //!
-//! The sampler goes through a block word by word. Random numbers do not depend on counts, so batches of tokens
-//! are planned ahead: first it is asked for the tokens that propose, then for the counts of what they seem to
-//! propose; what they do propose is read when it is their turn.
+//! The proposals are those of LightLDA (Yuan et al. 2015), drawn by picking another token as in WarpLDA
+//! (Chen, Li, Zhu and Chen 2016). No count or proposal is stale, so the sampler is exact.
+//!
+//! A block is processed word by word. Random numbers do not depend on the counts, so batches of tokens
+//! are pipelined: the first stage prefetches the proposing tokens, the second prefetches the counts of
+//! their current topics, and the third reads the actual proposals and takes the steps.
 
 mod plan;
 #[cfg(test)]
@@ -32,13 +32,13 @@ use dunlin_math::simd::{self, Kernel, Simd};
 use plan::{Plan, Planner};
 use std::ops::Range;
 
-/// Tokens that are planned together.
+/// The number of tokens planned together.
 const BATCH: usize = 16;
 
 /// One token.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Token {
-    /// Position among the topics of whole documents.
+    /// The token's index in the assignments of the full documents.
     token: u32,
     document: u32,
 }
@@ -57,7 +57,7 @@ impl Run {
     }
 }
 
-/// A block's tokens by word.
+/// A block's tokens, grouped by word.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Order {
     tokens: Vec<Token>,
@@ -65,7 +65,7 @@ pub(super) struct Order {
 }
 
 impl Order {
-    /// `starts`: position of each document's first token.
+    /// Groups the tokens by word. `starts` holds the index of each document's first token.
     pub(super) fn new(documents: &Documents, starts: &[u32]) -> Order {
         let mut all = Vec::new();
         for (document, (range, start)) in documents.offsets.windows(2).zip(starts).enumerate() {
@@ -87,66 +87,66 @@ impl Order {
         Order { tokens: all.into_iter().map(|(_, token)| token).collect(), runs }
     }
 
-    /// True if it is of a block with so many tokens; an empty one is of none.
-    pub(super) fn is_of(&self, tokens: usize) -> bool {
+    /// Returns whether this order was built for a block of `tokens` tokens.
+    pub(super) fn has_len(&self, tokens: usize) -> bool {
         self.tokens.len() == tokens
     }
 }
 
-/// The topics of whole documents, with the tokens that other cells have.
+/// The assignments and counts of full documents, including their tokens in other cells.
 #[derive(Clone, Debug)]
-pub(super) struct Whole {
+pub(super) struct FullDocuments {
     topics: Vec<u16>,
     counts: Counts,
 }
 
-impl Whole {
-    pub(super) fn new<'a>(documents: impl Iterator<Item = &'a [u16]>, topics: usize) -> Whole {
+impl FullDocuments {
+    pub(super) fn new<'a>(documents: impl Iterator<Item = &'a [u16]>, topics: usize) -> FullDocuments {
         let (mut all, mut lengths) = (Vec::new(), Vec::new());
         for document in documents {
             all.extend_from_slice(document);
             lengths.push(document.len());
         }
         let counts = Counts::new(&lengths, &all, topics);
-        Whole { topics: all, counts }
+        FullDocuments { topics: all, counts }
     }
 }
 
-/// Makes both steps of every token of a cell, given where each document's tokens in it begin and how many they are.
-/// `whole` is of the documents' tokens in all cells; without, there is this cell alone.
+/// Takes both steps for every token of a cell. `starts` and `lengths` locate the cell's tokens in each
+/// document. `full_documents` covers all cells, or is `None` if this is the only cell.
 pub(super) fn sweep(
     isa: Isa,
     sweep: Sweep,
     order: &Order,
     starts: &[u32],
     lengths: &[u32],
-    whole: Option<&mut Whole>,
+    full_documents: Option<&mut FullDocuments>,
 ) {
     let mut own;
-    let whole = match whole {
-        Some(whole) => whole,
+    let full_documents = match full_documents {
+        Some(full_documents) => full_documents,
         None => {
-            own = Whole::new(by_document(sweep.topics, lengths), sweep.totals.len());
+            own = FullDocuments::new(by_document(sweep.topics, lengths), sweep.totals.len());
             &mut own
         }
     };
-    let Whole { topics, counts } = whole;
+    let FullDocuments { topics, counts } = full_documents;
     let Sweep { topics: cell, documents, word_topic, totals, rng, prior } = sweep;
     let sweep = Sweep { topics, documents, word_topic, totals, rng, prior };
     simd::run(isa, Mh { sweep, order, counts });
-    give_back(topics, starts, lengths, cell);
+    copy_back(topics, starts, lengths, cell);
 }
 
-/// Copies the topics of a cell's tokens out of whole documents.
-fn give_back(whole: &[u16], starts: &[u32], lengths: &[u32], mut cell: &mut [u16]) {
+/// Copies a cell's assignments back from the full documents.
+fn copy_back(full_documents: &[u16], starts: &[u32], lengths: &[u32], mut cell: &mut [u16]) {
     for (start, length) in starts.iter().zip(lengths) {
         let (own, rest) = std::mem::take(&mut cell).split_at_mut(*length as usize);
-        own.copy_from_slice(&whole[*start as usize..][..own.len()]);
+        own.copy_from_slice(&full_documents[*start as usize..][..own.len()]);
         cell = rest;
     }
 }
 
-/// The sampler over a [`Sweep`] whose topics are those of whole documents.
+/// The sampler over a [`Sweep`] whose assignments cover full documents.
 struct Mh<'a> {
     sweep: Sweep<'a>,
     order: &'a Order,
@@ -169,7 +169,7 @@ impl Kernel for Mh<'_> {
                 planner.plan(BATCH * batch, &state.counts.spans, sweep.topics, &mut plans[batch % 3]);
             }
             if (1..=batches).contains(&batch) {
-                state.ask_for(&sweep, &plans[(batch - 1) % 3][..in_use(batch - 1)]);
+                state.prefetch_counts(&sweep, &plans[(batch - 1) % 3][..in_use(batch - 1)]);
             }
             if batch >= 2 {
                 for plan in &plans[(batch - 2) % 3][..in_use(batch - 2)] {
@@ -186,27 +186,27 @@ impl Kernel for Mh<'_> {
     }
 }
 
-/// What is kept of a topic while a cell is swept.
+/// The cached values of one topic during a sweep.
 #[derive(Clone, Copy)]
 struct Topic {
     /// n_k.
     total: i32,
     /// 1 / (n_k + Vβ).
     inverse: f32,
-    /// The same with a token less.
-    inverse_less: f32,
-    /// l_wk of the word at hand.
+    /// 1 / (n_k − 1 + Vβ).
+    inverse_minus_one: f32,
+    /// l_wk of the current word.
     local: u32,
 }
 
-/// The counts, and what is made of them.
+/// The counts and the values derived from them.
 struct State<'a> {
     counts: &'a mut Counts,
     by_topic: Vec<Topic>,
-    /// Number of the word's run; none at first.
+    /// The index of the current word's run; `u32::MAX` initially.
     run: u32,
     prior: Prior,
-    /// c.
+    /// The smoothing weight c of the word proposal.
     weight: f32,
 }
 
@@ -216,15 +216,15 @@ impl<'a> State<'a> {
         let topic = |total: &i32| Topic {
             total: *total,
             inverse: prior.inverse(*total),
-            inverse_less: prior.inverse(*total - 1),
+            inverse_minus_one: prior.inverse(*total - 1),
             local: 0,
         };
         State { counts, by_topic: totals.iter().map(topic).collect(), run: u32::MAX, prior: *prior, weight }
     }
 
-    /// Asks for the counts that the steps will need, as far as can be told.
+    /// Prefetches the counts that the planned steps are likely to need.
     #[inline(always)]
-    fn ask_for(&self, sweep: &Sweep, plans: &[Plan]) {
+    fn prefetch_counts(&self, sweep: &Sweep, plans: &[Plan]) {
         for plan in plans {
             let row = sweep.word_topic.padded(plan.word as usize);
             let span = self.counts.spans[plan.token.1 as usize];
@@ -252,17 +252,17 @@ impl<'a> State<'a> {
         self.run = run;
     }
 
-    /// w_k, and l_wk + c; both of `less` tokens less, 0 or 1.
+    /// Returns w_k and l_wk + c, excluding one token if `exclude_one` is true.
     #[inline(always)]
-    fn in_word(&self, row: &[i32], topic: u16, less: bool) -> (f32, f32) {
-        let Topic { inverse, inverse_less, local, .. } = self.by_topic[usize::from(topic)];
-        let count = (row[usize::from(topic)] - i32::from(less)).max(0) as f32;
-        let inverse = if less { inverse_less } else { inverse };
-        ((count + self.prior.beta) * inverse, (local - u32::from(less)) as f32 + self.weight)
+    fn in_word(&self, row: &[i32], topic: u16, exclude_one: bool) -> (f32, f32) {
+        let Topic { inverse, inverse_minus_one, local, .. } = self.by_topic[usize::from(topic)];
+        let count = (row[usize::from(topic)] - i32::from(exclude_one)).max(0) as f32;
+        let inverse = if exclude_one { inverse_minus_one } else { inverse };
+        ((count + self.prior.beta) * inverse, (local - u32::from(exclude_one)) as f32 + self.weight)
     }
 
-    /// Both steps of a token. It stays where it is in all counts until it is known to move: every count of its own
-    /// topic is taken as one less.
+    /// Takes both steps for a token. The token stays in the counts unless it moves, so 1 is subtracted from
+    /// each count of its current topic when read.
     #[inline(always)]
     fn step(&mut self, sweep: &mut Sweep, plan: &Plan) {
         let row = sweep.word_topic.row(plan.word as usize);
@@ -271,18 +271,18 @@ impl<'a> State<'a> {
 
         let (weight, in_block) = self.in_word(row, old, true);
         let proposed = plan.by_document.topic(sweep.topics);
-        let (other, in_block_there) = self.in_word(row, proposed, proposed == old);
-        let taken = plan.darts[0] * weight < other;
-        let topic = if taken { proposed } else { old };
-        let (weight, in_block) = if taken { (other, in_block_there) } else { (weight, in_block) };
+        let (other, proposed_in_block) = self.in_word(row, proposed, proposed == old);
+        let accepted = plan.uniforms[0] * weight < other;
+        let topic = if accepted { proposed } else { old };
+        let (weight, in_block) = if accepted { (other, proposed_in_block) } else { (weight, in_block) };
 
         let proposed = plan.by_word.topic(sweep.topics);
-        let (other, in_block_there) = self.in_word(row, proposed, proposed == old);
+        let (other, proposed_in_block) = self.in_word(row, proposed, proposed == old);
         let in_document =
             |topic| (self.counts.get(span, topic) - u32::from(topic == old)) as f32 + self.prior.alpha;
-        let stay = in_document(topic) * weight * in_block_there;
-        let taken = plan.darts[1] * stay < in_document(proposed) * other * in_block;
-        let topic = if taken { proposed } else { topic };
+        let stay = in_document(topic) * weight * proposed_in_block;
+        let accepted = plan.uniforms[1] * stay < in_document(proposed) * other * in_block;
+        let topic = if accepted { proposed } else { topic };
         if topic != old {
             self.change(sweep, plan, [old, topic]);
         }
@@ -299,10 +299,10 @@ impl<'a> State<'a> {
         row[usize::from(old)] -= 1;
         row[usize::from(new)] += 1;
         let from = &mut self.by_topic[usize::from(old)];
-        (from.total, from.local, from.inverse) = (from.total - 1, from.local - 1, from.inverse_less);
-        from.inverse_less = self.prior.inverse(from.total - 1);
+        (from.total, from.local, from.inverse) = (from.total - 1, from.local - 1, from.inverse_minus_one);
+        from.inverse_minus_one = self.prior.inverse(from.total - 1);
         let to = &mut self.by_topic[usize::from(new)];
-        (to.total, to.local, to.inverse_less) = (to.total + 1, to.local + 1, to.inverse);
+        (to.total, to.local, to.inverse_minus_one) = (to.total + 1, to.local + 1, to.inverse);
         to.inverse = self.prior.inverse(to.total);
     }
 }

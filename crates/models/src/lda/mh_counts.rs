@@ -1,21 +1,21 @@
-//! How often a topic occurs in a document, at a cost that depends neither on the number of topics nor on the
-//! length of the document: a small hash table for every document.
+//! Per-document hash tables of topic counts, with constant-time access.
 
 use dunlin::table::prefetch;
 
-/// No topic; topics are below it.
+/// The sentinel for no topic. All topics are smaller.
 pub(super) const NONE: u16 = u16::MAX;
 
-/// A slot of no topic. A slot holds its topic above and its count in the lower 16 bits.
+/// The sentinel for an empty slot. A slot stores its topic in the upper 16 bits and its count in the lower
+/// 16.
 const FREE: u32 = u32::MAX;
 
-/// A document's tokens and slots.
+/// The location of a document's tokens and slots.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Span {
     pub(super) start: u32,
     pub(super) length: u32,
     slots: u32,
-    /// Number of slots, a power of two, less 1; 0 for a document whose counts need more than 16 bits.
+    /// The slot count (a power of two) minus 1, or 0 if the document's counts need more than 16 bits.
     mask: u32,
 }
 
@@ -23,16 +23,18 @@ pub(super) struct Span {
 #[derive(Clone, Debug)]
 pub(super) struct Counts {
     pub(super) spans: Vec<Span>,
-    /// Topic k is at k or after it, modulo the document's number of slots. Slots are not given back, but with two
-    /// for every token there is a free one to end a search as long as no token moves twice; and with one for every
-    /// topic all are found at once.
+    /// Linear-probing slots: the search for topic k starts at k modulo the document's slot count.
+    ///
+    /// Slots are never freed. With two slots per token, an empty slot always ends a search as long as no
+    /// token moves twice. With one slot per topic, there are no collisions.
     slots: Vec<u32>,
     /// Counts by topic of the documents with more than 65535 tokens.
     wide: Vec<u32>,
 }
 
 impl Counts {
-    /// Of documents of these `lengths` in tokens, whose topics follow one another in `assigned`.
+    /// Builds the counts of documents with the given `lengths`, whose assignments are concatenated in
+    /// `assigned`.
     pub(super) fn new(lengths: &[usize], assigned: &[u16], topics: usize) -> Counts {
         let mut counts =
             Counts { spans: Vec::with_capacity(lengths.len()), slots: Vec::new(), wide: Vec::new() };
@@ -54,21 +56,21 @@ impl Counts {
         counts
     }
 
-    /// Where `topic` is or would be, and what is there.
+    /// Returns the index and contents of the slot that holds, or would hold, `topic`.
     #[inline(always)]
     fn find(&self, span: Span, topic: u16) -> (usize, u32) {
         let mut at = u32::from(topic) & span.mask;
         loop {
-            let place = (span.slots + at) as usize;
-            let slot = self.slots[place];
+            let index = (span.slots + at) as usize;
+            let slot = self.slots[index];
             if slot >> 16 == u32::from(topic) || slot == FREE {
-                return (place, slot);
+                return (index, slot);
             }
             at = (at + 1) & span.mask;
         }
     }
 
-    /// The count of a topic.
+    /// Returns the count of a topic.
     #[inline(always)]
     pub(super) fn get(&self, span: Span, topic: u16) -> u32 {
         if span.mask == 0 {
@@ -78,29 +80,29 @@ impl Counts {
         if slot == FREE { 0 } else { slot & 0xffff }
     }
 
-    /// Takes one from a count that is above 0.
+    /// Decrements a positive count.
     #[inline(always)]
     pub(super) fn take(&mut self, span: Span, topic: u16) {
         if span.mask == 0 {
             self.wide[span.slots as usize + usize::from(topic)] -= 1;
             return;
         }
-        let (place, _) = self.find(span, topic);
-        self.slots[place] -= 1;
+        let (index, _) = self.find(span, topic);
+        self.slots[index] -= 1;
     }
 
-    /// Adds one to a count.
+    /// Increments a count.
     #[inline(always)]
     pub(super) fn put(&mut self, span: Span, topic: u16) {
         if span.mask == 0 {
             self.wide[span.slots as usize + usize::from(topic)] += 1;
             return;
         }
-        let (place, slot) = self.find(span, topic);
-        self.slots[place] = if slot == FREE { u32::from(topic) << 16 } else { slot } + 1;
+        let (index, slot) = self.find(span, topic);
+        self.slots[index] = if slot == FREE { u32::from(topic) << 16 } else { slot } + 1;
     }
 
-    /// Asks for what the other functions will read.
+    /// Prefetches the first slot for `topic`.
     #[inline(always)]
     pub(super) fn prefetch(&self, span: Span, topic: u16) {
         if let Some(slots) = self.slots.get((span.slots + (u32::from(topic) & span.mask)) as usize..) {

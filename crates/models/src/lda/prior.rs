@@ -1,6 +1,6 @@
-//! What the priors of topics add to counts.
+//! The Dirichlet priors in the form that the samplers use.
 
-/// What is added to counts.
+/// The pseudo-counts that the priors add.
 #[derive(Clone, Copy)]
 pub(super) struct Prior {
     /// α.
@@ -12,13 +12,13 @@ pub(super) struct Prior {
 }
 
 impl Prior {
-    /// 1 / (count + Vβ), with a count below zero taken as zero.
+    /// Returns 1 / (count + Vβ), treating a negative count as 0.
     #[inline(always)]
     pub(super) fn inverse(&self, count: i32) -> f32 {
         1.0 / (count.max(0) as f32 + self.words_beta)
     }
 
-    /// count + β, with a count below zero taken as zero.
+    /// Returns count + β, treating a negative count as 0.
     #[inline(always)]
     pub(super) fn word(&self, count: i32) -> f32 {
         count.max(0) as f32 + self.beta

@@ -1,4 +1,4 @@
-//! How good the topics are: the complete log-likelihood in training, document completion on test documents.
+//! Topic quality: the joint log-likelihood of training data, and document completion on test data.
 
 use super::{Assignments, Lda, TOTALS, WORD_TOPIC};
 use dunlin::data::Documents;
@@ -6,10 +6,10 @@ use dunlin::rng::stream;
 use dunlin::{Block, Params, Sums};
 use libm::lgamma;
 
-/// Rounds of expectation maximisation that fit a new document's proportions.
+/// The number of expectation-maximization iterations that fit a new document's proportions.
 const FIT_ROUNDS: usize = 50;
 
-/// lgamma(n + prior) − lgamma(prior) for counts n; small counts, which are nearly all, are looked up.
+/// The function lgamma(n + prior) − lgamma(prior), with a lookup table for the common small counts.
 struct LogRising {
     prior: f64,
     small: Vec<f64>,
@@ -20,8 +20,8 @@ impl LogRising {
         LogRising { prior, small: (0..1024).map(|n| lgamma(n as f64 + prior) - lgamma(prior)).collect() }
     }
 
-    /// Of `count`; 0 for a count below zero, which only a stale view shows.
-    fn of(&self, count: i32) -> f64 {
+    /// Evaluates the function. A negative count, which only a stale read can produce, gives 0.
+    fn eval(&self, count: i32) -> f64 {
         match self.small.get(count.max(0) as usize) {
             Some(value) => *value,
             None => lgamma(f64::from(count) + self.prior) - lgamma(self.prior),
@@ -30,7 +30,7 @@ impl LogRising {
 }
 
 impl Lda {
-    /// log p(z): Σ_d lgamma(Kα) − lgamma(Kα + n_d) + Σ_k lgamma(n_dk + α) − lgamma(α).
+    /// Returns log p(z) = Σ_d lgamma(Kα) − lgamma(Kα + n_d) + Σ_k lgamma(n_dk + α) − lgamma(α).
     pub(super) fn documents_loglik(&self, local: &Assignments) -> f64 {
         let (topics, alpha) = (self.config.topics, self.config.alpha);
         let (rising, all) = (LogRising::new(alpha), topics as f64 * alpha);
@@ -40,20 +40,20 @@ impl Lda {
             assigned.iter().for_each(|topic| counts[usize::from(*topic)] += 1);
             total += lgamma(all) - lgamma(all + assigned.len() as f64);
             for topic in assigned {
-                // A topic's count is taken at its first token and cleared.
-                total += rising.of(std::mem::take(&mut counts[usize::from(topic)]));
+                // Take each topic's count at its first token and reset it.
+                total += rising.eval(std::mem::take(&mut counts[usize::from(topic)]));
             }
         }
         total
     }
 
-    /// log p(w | z): Σ_k lgamma(Vβ) − lgamma(Vβ + n_k) + Σ_w lgamma(n_wk + β) − lgamma(β).
+    /// Returns log p(w | z) = Σ_k lgamma(Vβ) − lgamma(Vβ + n_k) + Σ_w lgamma(n_wk + β) − lgamma(β).
     pub(super) fn words_loglik(&self, params: &Params) -> f64 {
         let (rising, all) = (LogRising::new(self.config.beta), self.words as f64 * self.config.beta);
         let (counts, totals) = (params.table::<i32>(WORD_TOPIC), params.table::<i32>(TOTALS));
         let mut sum = 0.0;
         for word in 0..counts.rows() {
-            sum += counts.row(word).iter().map(|count| rising.of(*count)).sum::<f64>();
+            sum += counts.row(word).iter().map(|count| rising.eval(*count)).sum::<f64>();
         }
         for total in totals.row(0) {
             sum += lgamma(all) - lgamma(all + f64::from((*total).max(0)));
@@ -61,7 +61,7 @@ impl Lda {
         sum
     }
 
-    /// Fits documents under φ_wk = (n_wk + β) / (n_k + Vβ).
+    /// Returns a document fitter for φ_wk = (n_wk + β) / (n_k + Vβ).
     pub(super) fn fit<'a>(&'a self, params: &'a Params) -> Fit<impl Fn(usize, &mut Vec<f32>) + use<'a>> {
         let (beta, all) = (self.config.beta as f32, self.words as f64 * self.config.beta);
         let totals = params.table::<i32>(TOTALS).row(0);
@@ -76,12 +76,12 @@ impl Lda {
     }
 }
 
-/// Fits topic proportions θ to a document under fixed topics φ:
-/// θ_k ∝ α + Σ_w x_w θ_k φ_wk / Σ_j θ_j φ_wj, 50 times from the uniform.
+/// A solver for a document's topic proportions θ under fixed topics φ. Starting from uniform proportions, it
+/// iterates θ_k ∝ α + Σ_w x_w θ_k φ_wk / Σ_j θ_j φ_wj 50 times.
 pub(crate) struct Fit<F> {
     words: usize,
     alpha: f32,
-    /// Appends φ of a word, one number a topic.
+    /// Appends a word's φ, one value per topic.
     topics_of: F,
     /// φ of the document's known words: (words, topics).
     phi: Vec<f32>,
@@ -92,14 +92,15 @@ pub(crate) struct Fit<F> {
 }
 
 impl<F: Fn(usize, &mut Vec<f32>)> Fit<F> {
-    /// For `topics` topics over `words` words; `topics_of` appends φ of a word, one number a topic.
+    /// Creates a solver for `topics` topics over `words` words. `topics_of` appends a word's φ, one value per
+    /// topic.
     pub(crate) fn new(words: usize, topics: usize, alpha: f64, topics_of: F) -> Fit<F> {
         let (theta, next) = (vec![0.0; topics], vec![0.0; topics]);
         Fit { words, alpha: alpha as f32, topics_of, phi: Vec::new(), known: Vec::new(), theta, next }
     }
 
-    /// Adds the log-likelihood of one half of each document's tokens under the topic proportions fitted to the
-    /// other half. The halves depend on the document's number alone.
+    /// Adds the log-likelihood of half of each document's tokens under the proportions fitted to the other
+    /// half. The split depends only on the document's index.
     pub(crate) fn add_completion(&mut self, block: &Block, documents: &Documents, sums: &mut Sums) {
         let (mut seen, mut unseen) = (Vec::new(), Vec::new());
         let (mut total, mut tokens) = (0.0, 0.0);
@@ -124,7 +125,7 @@ impl<F: Fn(usize, &mut Vec<f32>)> Fit<F> {
         sums.add("heldout_tokens", tokens);
     }
 
-    /// The topic proportions of each document, given all its words.
+    /// Passes each document's topic proportions, fitted to all its words, to `out`.
     pub(crate) fn proportions(&mut self, documents: &Documents, out: &mut dyn FnMut(usize, &[f32])) {
         for (document, range) in documents.offsets.windows(2).enumerate() {
             let entries = range[0] as usize..range[1] as usize;
@@ -135,8 +136,8 @@ impl<F: Fn(usize, &mut Vec<f32>)> Fit<F> {
         }
     }
 
-    /// Sets `theta` for a document of `words`, of which word i occurs `counts[i]` times. Words not seen in
-    /// training are left out.
+    /// Fits `theta` to a document in which `words[i]` occurs `counts[i]` times, ignoring words not seen in
+    /// training.
     fn fit(&mut self, words: &[u32], counts: &[f32]) {
         let topics = self.theta.len();
         self.known.clear();
@@ -161,14 +162,14 @@ impl<F: Fn(usize, &mut Vec<f32>)> Fit<F> {
         }
     }
 
-    /// log Σ_k θ_k φ_kw of known word number `at`.
+    /// Returns log Σ_k θ_k φ_kw for the known word at index `at`.
     fn log_likelihood(&self, at: usize) -> f64 {
         let topics = self.theta.len();
         f64::from(dot(&self.theta, &self.phi[at * topics..][..topics]) + f32::MIN_POSITIVE).ln()
     }
 }
 
-/// a · b, summed in sixteen lanes.
+/// Returns a · b, using 16 accumulators.
 fn dot(a: &[f32], b: &[f32]) -> f32 {
     let (a, a_rest) = a.as_chunks::<16>();
     let (b, b_rest) = b.as_chunks::<16>();

@@ -1,11 +1,12 @@
-//! The sparse sampler: what a token costs follows the topics of its document, not the number of topics.
+//! The sparse sampler, whose cost per token depends on the number of topics in its document.
 //!
-//! It goes through a block word by word. For one word all q_k = (n_wk + β) / (n_k + Vβ) are laid out once and
-//! then kept exact, two at a time, while its tokens are drawn. The weight of a topic splits into
-//! n_dk q_k, non-zero for the document's topics alone, and α q_k, whose sum is carried along; the second part
-//! is rarely hit (Yu, Hsieh, Yun, Vishwanathan and Dhillon 2015; sums over groups instead of their tree, because
-//! it is hit so rarely).
-//! Counts of documents are short lists of (topic, count), made anew in each sweep.
+//! A block is processed word by word. For each word, all q_k = (n_wk + β) / (n_k + Vβ) are computed once,
+//! and two of them are updated whenever a token changes topic. A topic's weight splits into n_dk q_k,
+//! which is nonzero only for the document's topics, and α q_k, whose sum is maintained incrementally
+//! (Yu, Hsieh, Yun, Vishwanathan and Dhillon 2015). The second term is rarely selected, so it uses group
+//! sums instead of that paper's tree.
+//!
+//! Document counts are short (topic, count) lists that are rebuilt in each sweep.
 
 use super::dense::{Row, Sweep, choose};
 use super::prior::Prior;
@@ -14,11 +15,11 @@ use dunlin::rng::Stream;
 use dunlin::table::prefetch;
 use dunlin_math::simd::{Kernel, Simd};
 
-/// Vectors of q that are summed up together, so that drawing from all of q need not look at all of it.
-const GROUP: usize = 8;
+/// The number of vectors of q per group sum. Group sums avoid scanning all of q when sampling from it.
+const GROUP_VECTORS: usize = 8;
 
-/// How many visits ahead documents are fetched.
-const AHEAD: usize = 6;
+/// The prefetch distance, in visits.
+const PREFETCH_DISTANCE: usize = 6;
 
 /// One word in one document.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -30,7 +31,7 @@ pub(super) struct Visit {
     count: u32,
 }
 
-/// A block's (word, document) pairs by word, then by document.
+/// Returns a block's (word, document) pairs, sorted by word and then by document.
 pub(super) fn visits(documents: &Documents) -> Vec<Visit> {
     let mut visits = Vec::with_capacity(documents.words.len());
     let mut token = 0;
@@ -45,15 +46,15 @@ pub(super) fn visits(documents: &Documents) -> Vec<Visit> {
     visits
 }
 
-/// Where a document's list is.
+/// The location of a document's list.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     start: u32,
     length: u32,
 }
 
-/// The counts n_dk of all documents as lists of topics with their counts. Lists
-/// begin at multiples of 16; what follows a list's end, up to the next multiple, has count 0.
+/// The counts n_dk of all documents, as (topic, count) lists. Each list starts at a multiple of 16 and is
+/// padded with zero counts to the next one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lists {
     spans: Vec<Span>,
@@ -62,7 +63,7 @@ pub(super) struct Lists {
 }
 
 impl Lists {
-    /// The lists of documents whose tokens have these topics, out of `topics`.
+    /// Builds the lists from each document's assignments, for `topics` topics.
     pub(super) fn new<'a>(documents: impl Iterator<Item = &'a [u16]>, topics: usize) -> Lists {
         let mut lists = Lists::default();
         let mut counts = vec![0u32; topics];
@@ -70,7 +71,7 @@ impl Lists {
             assigned.iter().for_each(|topic| counts[usize::from(*topic)] += 1);
             let start = lists.topics.len();
             for topic in assigned {
-                // A topic's count is taken at its first token and cleared.
+                // Take each topic's count at its first token and reset it.
                 let count = std::mem::take(&mut counts[usize::from(*topic)]);
                 if count > 0 {
                     lists.topics.push(*topic);
@@ -78,7 +79,7 @@ impl Lists {
                 }
             }
             lists.spans.push(Span { start: start as u32, length: (lists.topics.len() - start) as u32 });
-            // There is room for as many topics as the document can come to have.
+            // Reserve space for the maximum number of topics that the document can have.
             let end = start + assigned.len().min(topics).next_multiple_of(16);
             lists.topics.resize(end, 0);
             lists.counts.resize(end, 0.0);
@@ -86,14 +87,14 @@ impl Lists {
         lists
     }
 
-    /// Start and length of a document's list.
+    /// Returns the start and length of a document's list.
     #[inline(always)]
     fn span(&self, document: usize) -> (usize, usize) {
         let span = self.spans[document];
         (span.start as usize, span.length as usize)
     }
 
-    /// Where `document` keeps `topic`, if it has it.
+    /// Returns the index of `topic` in the list of `document`, if present.
     #[inline(always)]
     fn find(&self, document: usize, topic: u16) -> Option<usize> {
         let (start, length) = self.span(document);
@@ -108,12 +109,13 @@ impl Lists {
         None
     }
 
-    /// Takes one from the count at `at`; `kept` is a place that must still be known afterwards.
+    /// Decrements the count at `at` and removes the entry if it reaches 0. Returns the new index of the entry
+    /// `tracked`, which the removal may move.
     #[inline(always)]
-    fn take(&mut self, document: usize, at: usize, kept: Option<usize>) -> Option<usize> {
+    fn decrement(&mut self, document: usize, at: usize, tracked: Option<usize>) -> Option<usize> {
         self.counts[at] -= 1.0;
         if self.counts[at] > 0.0 {
-            return kept;
+            return tracked;
         }
         self.spans[document].length -= 1;
         let (start, length) = self.span(document);
@@ -121,12 +123,12 @@ impl Lists {
         self.topics[at] = self.topics[last];
         self.counts[at] = self.counts[last];
         self.counts[last] = 0.0;
-        if kept == Some(last) { Some(at) } else { kept }
+        if tracked == Some(last) { Some(at) } else { tracked }
     }
 
-    /// Adds one to `topic`, which is at `at` if anywhere.
+    /// Increments the count of `topic`, whose index is `at` if it is already in the list.
     #[inline(always)]
-    fn put(&mut self, document: usize, topic: u16, at: Option<usize>) {
+    fn increment(&mut self, document: usize, topic: u16, at: Option<usize>) {
         match at {
             Some(at) => self.counts[at] += 1.0,
             None => {
@@ -146,38 +148,40 @@ impl Lists {
     }
 }
 
-/// Σ n_dk q_k over a document's list, in four sums that run side by side.
+/// Σ n_dk q_k over a document's list, in four interleaved accumulators.
 struct FourSums {
-    /// The four sums after every four topics.
-    along: Vec<[f32; 4]>,
-    /// How many of `along` are in use.
+    /// The running sums after each group of four topics.
+    cumulative: Vec<[f32; 4]>,
+    /// The number of entries of `cumulative` in use.
     used: usize,
 }
 
 impl FourSums {
-    /// Sums the list up; returns the whole.
+    /// Computes the running sums of a list and returns the total.
     #[inline(always)]
     fn fill(&mut self, topics: &[u16], counts: &[f32], q: &[f32; 65_536]) -> f32 {
         let (topics, counts) = (topics.as_chunks::<4>().0, counts.as_chunks::<4>().0);
         let mut sums = [0.0f32; 4];
         self.used = topics.len();
-        for ((topics, counts), along) in topics.iter().zip(counts).zip(&mut self.along) {
+        for ((topics, counts), cumulative) in topics.iter().zip(counts).zip(&mut self.cumulative) {
             for i in 0..4 {
                 sums[i] += counts[i] * q[usize::from(topics[i])];
             }
-            *along = sums;
+            *cumulative = sums;
         }
         (sums[0] + sums[1]) + (sums[2] + sums[3])
     }
 
-    /// The place in the list that `dart`, at least 0 and below the whole, hits.
+    /// Returns the list index selected by `threshold`, a value in [0, total).
     #[inline(always)]
-    fn place(&self, dart: f32) -> usize {
-        let [a, b, c, _] = self.along[self.used - 1];
+    fn index(&self, threshold: f32) -> usize {
+        let [a, b, c, _] = self.cumulative[self.used - 1];
         let (one, two, three) = (a, a + b, (a + b) + c);
-        let sum = usize::from(dart >= one) + usize::from(dart >= two) + usize::from(dart >= three);
-        let rest = dart - [0.0, one, two, three][sum];
-        let below = self.along[..self.used - 1].iter().map(|along| usize::from(along[sum] <= rest));
+        let sum =
+            usize::from(threshold >= one) + usize::from(threshold >= two) + usize::from(threshold >= three);
+        let rest = threshold - [0.0, one, two, three][sum];
+        let below =
+            self.cumulative[..self.used - 1].iter().map(|cumulative| usize::from(cumulative[sum] <= rest));
         4 * below.sum::<usize>() + sum
     }
 }
@@ -187,11 +191,11 @@ pub(super) struct Sparse<'a> {
     pub(super) sweep: Sweep<'a>,
     /// The block's [`visits`].
     pub(super) visits: &'a [Visit],
-    /// Counts of its documents, over all their tokens.
+    /// The documents' topic counts over all their tokens.
     pub(super) lists: &'a mut Lists,
 }
 
-/// What the word being visited is drawn with.
+/// The sampling state of the current word.
 struct Word<'a> {
     /// n_wk.
     counts: &'a mut [i32],
@@ -203,9 +207,9 @@ struct Word<'a> {
 struct State<'a> {
     lists: &'a mut Lists,
     four: FourSums,
-    /// q_k of the word being visited; as long as a u16 reaches, so that no index needs a check.
+    /// q_k of the current word. The array covers every `u16`, so indexing needs no bounds check.
     q: Box<[f32; 65_536]>,
-    /// Sums of q over [`GROUP`] vectors, lane by lane.
+    /// Elementwise sums of q over [`GROUP_VECTORS`] vectors.
     groups: Vec<[f32; 16]>,
     /// 1 / (n_k + Vβ); 0 in the padding.
     inverse: Vec<[f32; 16]>,
@@ -223,14 +227,14 @@ impl Kernel for Sparse<'_> {
         let mut at = 0;
         for same_word in visits.chunk_by(|a, b| a.word == b.word) {
             let word = same_word[0].word as usize;
-            let mass = state.weigh(simd, &sweep, sweep.word_topic.padded(word), half);
-            // The row is borrowed from the table, the rest of the sweep is used beside it.
+            let mass = state.compute_weights(simd, &sweep, sweep.word_topic.padded(word), half);
+            // Destructure the sweep to borrow the word's row and the other fields separately.
             let Sweep { word_topic, topics, totals, rng, prior, .. } = &mut sweep;
             let mut word = Word { counts: word_topic.row_mut(word), mass };
             let mut draw = Draw { state: &mut state, totals, rng, prior: *prior };
             for visit in same_word {
                 at += 1;
-                if let Some(next) = visits.get(at + AHEAD) {
+                if let Some(next) = visits.get(at + PREFETCH_DISTANCE) {
                     draw.state.lists.prefetch(next.document as usize);
                     prefetch(&topics[next.token as usize..]);
                 }
@@ -257,20 +261,22 @@ impl<'a> State<'a> {
             .map(|span| span.start)
             .chain([lists.topics.len() as u32]);
         let longest = lists.spans.iter().zip(ends).map(|(span, end)| end - span.start).max();
-        let four = FourSums { along: vec![[0.0; 4]; longest.unwrap_or(0) as usize / 4 + 1], used: 1 };
-        let (q, groups) = (bytemuck::zeroed_box(), vectors.div_ceil(GROUP));
+        let four = FourSums { cumulative: vec![[0.0; 4]; longest.unwrap_or(0) as usize / 4 + 1], used: 1 };
+        let (q, groups) = (bytemuck::zeroed_box(), vectors.div_ceil(GROUP_VECTORS));
         State { lists, four, q, groups: vec![[0.0; 16]; groups], inverse }
     }
 
-    /// Lays out q for a word; returns Σ q_k.
+    /// Computes q for a word and returns Σ q_k.
     #[inline(always)]
-    fn weigh<S: Simd>(&mut self, simd: S, sweep: &Sweep, counts: &[i32], half: bool) -> f64 {
+    fn compute_weights<S: Simd>(&mut self, simd: S, sweep: &Sweep, counts: &[i32], half: bool) -> f64 {
         let beta = simd.splat(sweep.prior.beta);
         let counts = Row::new(counts, self.inverse.len(), half);
         let (lines, mut all) = (self.q.as_chunks_mut::<16>().0, simd.splat(0.0));
         for (group, sums) in self.groups.iter_mut().enumerate() {
             let mut sum = simd.splat(0.0);
-            for (v, inverse) in self.inverse.iter().enumerate().skip(GROUP * group).take(GROUP) {
+            for (v, inverse) in
+                self.inverse.iter().enumerate().skip(GROUP_VECTORS * group).take(GROUP_VECTORS)
+            {
                 let in_word = simd.counts(counts.vector(v));
                 let q = simd.mul(simd.add(in_word, beta), simd.floats(inverse));
                 simd.store(q, &mut lines[v]);
@@ -282,40 +288,46 @@ impl<'a> State<'a> {
         f64::from(simd.first(simd.scan(all).1))
     }
 
-    /// Sets q of a topic; returns by how much it grew.
+    /// Sets q of a topic and returns the change.
     #[inline(always)]
     fn set(&mut self, topic: usize, q: f32) -> f64 {
         let before = std::mem::replace(&mut self.q[topic], q);
-        self.groups[topic / (16 * GROUP)][topic % 16] += q - before;
+        self.groups[topic / (16 * GROUP_VECTORS)][topic % 16] += q - before;
         f64::from(q) - f64::from(before)
     }
 
-    /// A topic drawn with weights q: the lane and the group, then one of the group's vectors.
+    /// Samples a topic with weights q: first the SIMD lane and group, then a vector within the group.
     #[inline(always)]
-    fn any_topic<S: Simd>(&self, simd: S, sums: &mut [S::Floats], topics: usize, rng: &mut Stream) -> usize {
+    fn sample_from_prior<S: Simd>(
+        &self,
+        simd: S,
+        sums: &mut [S::Floats],
+        topics: usize,
+        rng: &mut Stream,
+    ) -> usize {
         let mut sum = simd.splat(0.0);
         for (group, at) in self.groups.iter().zip(&mut *sums) {
             sum = simd.add(sum, simd.floats(group));
             *at = sum;
         }
-        let whole = self.groups.len() - 1;
-        let in_use = 16 * whole + (topics - 16 * GROUP * whole).min(16);
+        let full_groups = self.groups.len() - 1;
+        let in_use = 16 * full_groups + (topics - 16 * GROUP_VECTORS * full_groups).min(16);
         let chosen = choose(simd, sums, in_use, rng.unit_f32());
-        let first = 16 * GROUP * (chosen / 16) + chosen % 16;
-        let mut along = [0.0; GROUP];
+        let first = 16 * GROUP_VECTORS * (chosen / 16) + chosen % 16;
+        let mut cumulative = [0.0; GROUP_VECTORS];
         let mut sum = 0.0;
-        for (i, at) in along.iter_mut().enumerate() {
+        for (i, at) in cumulative.iter_mut().enumerate() {
             // Beyond the last topic q is 0.
             sum += self.q[(first + 16 * i) & 0xffff];
             *at = sum;
         }
-        let dart = rng.unit_f32() * sum;
-        let vector = along.iter().map(|at| usize::from(*at <= dart)).sum::<usize>();
-        first + 16 * vector.min((topics - 1 - first) / 16).min(GROUP - 1)
+        let threshold = rng.unit_f32() * sum;
+        let vector = cumulative.iter().map(|at| usize::from(*at <= threshold)).sum::<usize>();
+        first + 16 * vector.min((topics - 1 - first) / 16).min(GROUP_VECTORS - 1)
     }
 }
 
-/// What drawing a token needs apart from its word.
+/// The word-independent state needed to sample a token.
 struct Draw<'a, 's> {
     state: &'a mut State<'s>,
     totals: &'a mut [i32],
@@ -324,7 +336,7 @@ struct Draw<'a, 's> {
 }
 
 impl Draw<'_, '_> {
-    /// Draws the topic of a token that had `old`, and moves its counts.
+    /// Resamples a token's topic and updates the counts.
     #[inline(always)]
     fn token<S: Simd>(
         &mut self,
@@ -337,43 +349,43 @@ impl Draw<'_, '_> {
         let old = usize::from(old_topic);
         let State { lists, four, q, .. } = &mut *self.state;
         let Some(at) = lists.find(document, old_topic) else { return old_topic };
-        // Without this token; its own topic stands apart from the document's others.
-        let less_inverse = self.prior.inverse(self.totals[old] - 1);
-        let less = ((word.counts[old] - 1).max(0) as f32 + self.prior.beta) * less_inverse;
+        // Exclude this token from the counts, and handle its topic separately from the document's others.
+        let inverse_without = self.prior.inverse(self.totals[old] - 1);
+        let q_without = ((word.counts[old] - 1).max(0) as f32 + self.prior.beta) * inverse_without;
         let full = std::mem::take(&mut q[old]);
-        let own = (lists.counts[at] - 1.0) * less;
+        let own = (lists.counts[at] - 1.0) * q_without;
         let (start, length) = lists.span(document);
         let list = start..start + length.next_multiple_of(4);
         let others = four.fill(&lists.topics[list.clone()], &lists.counts[list], q);
         q[old] = full;
-        let mass = word.mass - f64::from(full) + f64::from(less);
-        let dart = self.rng.unit_f32() * (own + others + self.prior.alpha * mass as f32);
-        if dart < own {
+        let mass = word.mass - f64::from(full) + f64::from(q_without);
+        let threshold = self.rng.unit_f32() * (own + others + self.prior.alpha * mass as f32);
+        if threshold < own {
             return old_topic;
         }
-        self.state.set(old, less);
-        let (new, place) = if dart - own < others {
-            let place = start + self.state.four.place(dart - own).min(length - 1);
-            (usize::from(self.state.lists.topics[place]), Some(place))
+        self.state.set(old, q_without);
+        let (new, index) = if threshold - own < others {
+            let index = start + self.state.four.index(threshold - own).min(length - 1);
+            (usize::from(self.state.lists.topics[index]), Some(index))
         } else {
-            let new = self.state.any_topic(simd, sums, self.totals.len(), self.rng);
+            let new = self.state.sample_from_prior(simd, sums, self.totals.len(), self.rng);
             (new, self.state.lists.find(document, new as u16))
         };
         if new == old {
             self.state.set(old, full);
             return old_topic;
         }
-        let place = self.state.lists.take(document, at, place);
-        self.state.lists.put(document, new as u16, place);
+        let index = self.state.lists.decrement(document, at, index);
+        self.state.lists.increment(document, new as u16, index);
         word.counts[old] -= 1;
         word.counts[new] += 1;
         self.totals[old] -= 1;
         self.totals[new] += 1;
-        let more_inverse = self.prior.inverse(self.totals[new]);
-        self.state.inverse.as_flattened_mut()[old] = less_inverse;
-        self.state.inverse.as_flattened_mut()[new] = more_inverse;
-        let more = (word.counts[new].max(0) as f32 + self.prior.beta) * more_inverse;
-        word.mass = mass + self.state.set(new, more);
+        let inverse_with = self.prior.inverse(self.totals[new]);
+        self.state.inverse.as_flattened_mut()[old] = inverse_without;
+        self.state.inverse.as_flattened_mut()[new] = inverse_with;
+        let q_with = (word.counts[new].max(0) as f32 + self.prior.beta) * inverse_with;
+        word.mass = mass + self.state.set(new, q_with);
         new as u16
     }
 }

@@ -14,7 +14,7 @@ use dunlin::train::Source;
 /// Documents as (word, count) lists.
 pub(crate) type Rows = Vec<Vec<(u32, u32)>>;
 
-/// Documents given as (word, count) lists, cut into `blocks` blocks.
+/// Splits documents, given as (word, count) lists, into `blocks` blocks.
 pub(crate) fn data(rows: &[Vec<(u32, u32)>], words: usize, blocks: usize) -> Data {
     let make = |id: usize| {
         let range = rows.len() * id / blocks..rows.len() * (id + 1) / blocks;
@@ -50,7 +50,7 @@ pub(crate) fn data(rows: &[Vec<(u32, u32)>], words: usize, blocks: usize) -> Dat
     Data { shape, names: Names::default(), blocks: (0..blocks).map(make).collect() }
 }
 
-/// Documents of up to 40 tokens about a few themes of neighbouring words; one is empty.
+/// Generates documents of up to 40 tokens from a few themes of adjacent word IDs. One document is empty.
 pub(crate) fn themes(documents: usize, words: usize, seed: u64) -> Rows {
     let mut rng = stream(seed, "lda-test-corpus", &[]);
     let mut rows = Vec::new();
@@ -81,7 +81,7 @@ fn usage_error(config: &Config, data: &Data) -> String {
     }
 }
 
-/// The tables hold exactly the counts of the assignments.
+/// Asserts that the tables hold exactly the counts of the assignments.
 fn assert_conserved(serial: &Serial<Lda>, topics: usize) {
     let counts = serial.params.table::<i32>(WORD_TOPIC);
     let mut expected = vec![vec![0; topics]; counts.rows()];
@@ -120,7 +120,7 @@ fn counts_are_conserved_on_any_number_of_lanes() {
 /// Goldens: `lda._lda._loglikelihood(nzw, ndz, nz, nd, alpha, eta)` of the Python package `lda` 3.0.2 with
 /// counts made from these documents and topics (`nzw` in Fortran order, all `numpy.intc`).
 #[test]
-fn the_complete_log_likelihood_is_that_of_the_python_package() {
+fn joint_log_likelihood_matches_python_lda_package() {
     let rows = [vec![(0, 2), (1, 1), (3, 1)], vec![(1, 1), (2, 3), (4, 1)], vec![], vec![(0, 1), (4, 2)]];
     let topics = [0, 1, 0, 2, 2, 2, 0, 1, 1, 0, 1, 1];
     for (alpha, beta, golden) in [(0.1, 0.01, -59.229_991_137_379_28), (0.5, 0.2, -39.448_922_103_583_7)] {
@@ -132,7 +132,7 @@ fn the_complete_log_likelihood_is_that_of_the_python_package() {
     }
 }
 
-/// The metrics of a model in which the tokens have `topics`.
+/// Returns the metrics of a model whose tokens are assigned to `topics`.
 fn fixed_metrics(data: Data, config: &Config, topics: &[u16]) -> Vec<(&'static str, f64)> {
     let mut serial = Serial::<Lda>::new(config, data, 1, 1, 1).unwrap();
     for (table, replica) in serial.algorithm.plan().tables.into_iter().zip(&mut serial.params.replicas) {
@@ -145,7 +145,7 @@ fn fixed_metrics(data: Data, config: &Config, topics: &[u16]) -> Vec<(&'static s
 }
 
 #[test]
-fn a_run_ends_at_its_plateau_or_says_that_it_was_not_there() {
+fn run_stops_at_plateau_or_reports_epoch_limit() {
     let ended = |model: &str, epochs: usize, least_gain: f64| {
         let source = Source::new(data(&themes(90, 60, 4), 60, 6), None);
         let mut run = crate::run(model, "documents").expect("known");
@@ -184,13 +184,13 @@ fn settings_are_checked() {
     let data = data(&themes(10, 20, 1), 20, 1);
     let error =
         |topics, alpha, beta| usage_error(&Config { topics, alpha, beta, ..Config::default() }, &data);
-    assert_eq!(error(0, 0.1, 0.01), "topics = 0; allowed are 1 to 65535");
-    assert_eq!(error(65_536, 0.1, 0.01), "topics = 65536; allowed are 1 to 65535");
-    assert_eq!(error(10, 0.0, 0.01), "alpha = 0; allowed are 1e-9 to 1e9");
-    assert_eq!(error(10, 0.1, f64::NAN), "beta = NaN; allowed are 1e-9 to 1e9");
+    assert_eq!(error(0, 0.1, 0.01), "topics = 0; expected 1 to 65535");
+    assert_eq!(error(65_536, 0.1, 0.01), "topics = 65536; expected 1 to 65535");
+    assert_eq!(error(10, 0.0, 0.01), "alpha = 0; expected 1e-9 to 1e9");
+    assert_eq!(error(10, 0.1, f64::NAN), "beta = NaN; expected 1e-9 to 1e9");
     let mut other = data.clone();
     other.shape.kind = Kind::Ratings;
-    assert!(usage_error(&Config::default(), &other).contains("the data are Ratings"));
+    assert!(usage_error(&Config::default(), &other).contains("got Ratings data"));
     let unknown = serde_json::from_str::<Config>(r#"{"topic": 5}"#).unwrap_err().to_string();
     assert!(unknown.contains("unknown field `topic`"), "{unknown}");
     let parsed: Config = serde_json::from_str(r#"{"topics": 5, "sampler": "sparse"}"#).unwrap();
@@ -204,7 +204,7 @@ fn a_word_outside_the_vocabulary_is_an_error() {
     let Contents::Documents(documents) = &mut data.blocks[0].contents else { panic!("documents") };
     documents.words[0] = 19;
     let error = Serial::<Lda>::new(&config(3, Sampler::Auto), data, 1, 1, 1).unwrap_err().to_string();
-    assert_eq!(error, "block 0: word 19; words are numbered 0 to 18");
+    assert_eq!(error, "block 0: word ID 19 is out of range; expected 0 to 18");
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn test_documents_are_completed_and_predicted() {
     predicted.unwrap();
     assert_eq!(seen, 50);
     assert!(metric(&serial.metrics(Some(&test)), "heldout_loglik_per_token").is_finite());
-    // Where no token is held out there is nothing to tell.
+    // Without held-out tokens, no held-out metric is reported.
     let empty = serial.metrics(Some(&data(&[vec![], vec![]], 50, 1)));
     assert!(empty.iter().all(|(name, _)| !name.starts_with("heldout")), "{empty:?}");
 }

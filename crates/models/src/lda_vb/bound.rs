@@ -1,32 +1,32 @@
 //! The variational bound: Hoffman, Blei, Bach 2010, equation 4, in double precision.
 
 use super::digamma::digamma;
-use super::document::Show;
+use super::document::InferDocuments;
 use super::{LAMBDA, LdaVb, TOTALS, WEIGHTS};
 use dunlin::data::Documents;
 use dunlin::{Params, Sums};
 use dunlin_math::isa;
 use libm::lgamma;
 
-/// A word whose Σ_k θ_k β_wk is below this is summed again from logarithms.
-const SMALL: f64 = 1e-9;
+/// The threshold for Σ_k θ_k β_wk below which the sum is recomputed in log space.
+const LOG_SPACE_THRESHOLD: f64 = 1e-9;
 
 impl LdaVb {
     /// Adds Σ_d Σ_w n_dw log Σ_k exp(E[log θ_dk] + E[log β_wk]) + E[log p(θ_d)] − E[log q(θ_d)] at the γ that the
-    /// E-step finds from `kept`.
+    /// E-step finds from `warm_gamma`.
     pub(super) fn add_documents(
         &self,
         documents: &Documents,
-        kept: &[f32],
+        warm_gamma: &[f32],
         params: &Params,
         sums: &mut Sums,
     ) {
         let terms = Terms::new(self, params);
         let mut bound = 0.0;
-        isa::run(Show {
+        isa::run(InferDocuments {
             documents,
             posterior: self.posterior(),
-            kept,
+            warm_gamma,
             weights: params.table(WEIGHTS),
             out: |document: usize, gamma: &[f32]| {
                 let range = documents.offsets[document] as usize..documents.offsets[document + 1] as usize;
@@ -37,15 +37,15 @@ impl LdaVb {
         sums.add("tokens", documents.counts.iter().map(|count| f64::from(*count)).sum());
     }
 
-    /// E[log p(β)] − E[log q(β)] of all topics.
+    /// Returns E[log p(β)] − E[log q(β)], summed over topics.
     pub(super) fn topics_bound(&self, params: &Params) -> f64 {
         let (prior, lambda) = (self.config.beta, params.table::<f32>(LAMBDA));
         let (totals, all) = (params.table::<f64>(TOTALS).row(0), self.words as f64 * prior);
-        let (least, log_prior) = (prior as f32, lgamma(prior));
+        let (prior_f32, log_prior) = (prior as f32, lgamma(prior));
         let logs: Vec<f64> = totals.iter().map(|total| digamma(*total)).collect();
         let mut bound: f64 = totals.iter().map(|total| lgamma(all) - lgamma(*total)).sum();
         for word in 0..lambda.rows() {
-            for (value, log) in lambda.row(word).iter().zip(&logs).filter(|(value, _)| **value != least) {
+            for (value, log) in lambda.row(word).iter().zip(&logs).filter(|(value, _)| **value != prior_f32) {
                 let value = f64::from(*value);
                 bound += (prior - value) * (digamma(value) - log) + lgamma(value) - log_prior;
             }
@@ -54,7 +54,7 @@ impl LdaVb {
     }
 }
 
-/// What the bound of a document needs of the topics.
+/// The topic-dependent values that a document's bound needs.
 struct Terms<'a> {
     params: &'a Params,
     alpha: f64,
@@ -87,7 +87,7 @@ impl<'a> Terms<'a> {
         for (word, count) in words.iter().zip(counts) {
             let (own, scale) = weights.row(*word as usize).split_at(theta.len());
             let sum: f64 = theta.iter().zip(own).map(|(theta, weight)| theta * f64::from(*weight)).sum();
-            let log = match sum > SMALL {
+            let log = match sum > LOG_SPACE_THRESHOLD {
                 true => sum.ln() + largest + f64::from(scale[0]),
                 false => self.exact(*word as usize, &logs),
             };
@@ -96,7 +96,7 @@ impl<'a> Terms<'a> {
         bound
     }
 
-    /// log Σ_k exp(E[log θ_k] + E[log β_wk]), summed from logarithms.
+    /// Returns log Σ_k exp(E[log θ_k] + E[log β_wk]), computed in log space.
     fn exact(&self, word: usize, theta: &[f64]) -> f64 {
         let lambda = self.params.table::<f32>(LAMBDA).row(word);
         let topics = lambda.iter().zip(&self.logs).zip(theta);

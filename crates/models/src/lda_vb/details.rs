@@ -1,4 +1,4 @@
-//! What the model tells about itself.
+//! Descriptions of the model's settings, tables and metrics.
 
 use crate::details::{metric, setting, table, test_metric};
 use dunlin::algorithm::StrategyKind;
@@ -14,54 +14,67 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         setting(
             "kappa",
             "above 0.5, at most 1",
-            "batch t (from 0) has weight ρ = (tau0 + t)^-kappa; all documents in one batch have 1",
+            "forgetting rate: batch t (from 0) has weight ρ = (tau0 + t)^-kappa, or 1 if it contains \
+             all documents",
         ),
-        setting("tau0", "1 to 1e9, batches", "slows the first batches down"),
+        setting("tau0", "1 to 1e9, batches", "reduces the weight of early batches"),
         setting(
             "batch",
             "at least 0, documents",
-            "documents of a batch over all lanes, made of whole blocks; 0 for all: batch variational Bayes",
+            "documents per batch over all lanes, rounded to whole blocks; 0 selects batch variational \
+             Bayes",
         ),
-        setting("e_step_rounds", "1 to 10000", "most rounds that fit a document"),
+        setting("e_step_rounds", "1 to 10000", "maximum number of E-step iterations per document"),
         setting(
             "tolerance",
             "at least 0, tokens",
-            "a document is fitted once its topics' weights change by at most this in the mean of a round",
+            "the E-step stops when the mean change of a document's topic weights is at most this",
         ),
         setting(
             "start",
             "cold or warm",
-            "a document's topics start all equal, or (documents x topics numbers are kept) as they were last",
+            "initialize a document's topic weights uniformly (cold) or from their previous values \
+             (warm, which stores documents x topics values)",
         ),
         setting(
             "least_gain",
-            "at least 0, nats a token",
-            "a run ends once words become likelier by less, last 5 epochs against the 5 before; 0 for all epochs",
+            "at least 0, nats per token",
+            "stop when the log-likelihood improves by less than this, comparing the last 5 epochs with \
+             the previous 5; 0 runs all epochs",
         )
         .before("0"),
     ],
     tables: &[
-        table("lambda", "words x topics", "topics' posterior Dirichlet, tokens and prior; shared"),
-        table("lambda_totals", "1 x topics", "its sums over words"),
+        table(
+            "lambda",
+            "words x topics",
+            "Dirichlet parameters of the topics' posterior (expected counts plus prior); shared",
+        ),
+        table("lambda_totals", "1 x topics", "sums of lambda over words"),
         table(
             "vb_statistics",
             "words x topics",
-            "expected tokens of a clock's documents; working memory, not saved",
+            "expected counts of the current clock's documents; working memory, not saved",
         ),
-        table("vb_weights", "words x (topics + 1)", "exp E[log p(word | topic)] and its scale; likewise"),
-        table("vb_state", "1 x 2", "likewise"),
+        table(
+            "vb_weights",
+            "words x (topics + 1)",
+            "exp E[log p(word | topic)] and its scale; working memory, not saved",
+        ),
+        table("vb_state", "1 x 2", "batch count and initialization flag; working memory, not saved"),
     ],
     metrics: &[
         metric(
             "train_bound_per_token",
-            "variational lower bound of log p(words) of the training documents, in nats, by token; rises",
+            "variational lower bound on log p(words) of the training documents, in nats per token; \
+             rises as the model improves",
         ),
         test_metric(
             "heldout_loglik_per_token",
-            "mean log p(token), in nats, of one half of every test document given the other half; rises",
+            "mean log p(token), in nats, of half of each test document given the other half; rises as the model improves",
         ),
     ],
-    predicts: "one number a topic: its share of the document; they add up to 1",
+    predicts: "one proportion per topic; they sum to 1",
     predicted: Predicted::Each("topic"),
     example: "dunlin train lda-vb --train sample:documents --test sample:documents-test --set topics=10 --epochs 20",
     ..ModelInfo::new(

@@ -1,6 +1,8 @@
-//! The digamma function ψ, and exp ψ for whole vectors.
+//! The digamma function ψ and a vectorizable exp ψ.
 
-/// ψ(x) for x > 0, to about 1e-13: ψ(x) = ψ(x + 1) − 1 / x up to x ≥ 8, and there
+/// Returns ψ(x) for x > 0, accurate to about 1e-13.
+///
+/// Applies ψ(x) = ψ(x + 1) − 1 / x until x ≥ 8, and then the series
 /// ln x − 1 / 2x − Σ B_2n / (2n x^2n) (Abramowitz and Stegun, 6.3.5 and 6.3.18).
 pub(super) fn digamma(x: f64) -> f64 {
     let (mut x, mut below) = (x, 0.0);
@@ -15,32 +17,34 @@ pub(super) fn digamma(x: f64) -> f64 {
     x.ln() - 0.5 / x - series - below
 }
 
-/// exp ψ(x) for 0 ≤ x ≤ 1e30, relative error below 3e-6 from x = 0.07 on and 2e-7 / x below; 0 where it is below
-/// 1e-37. Without a branch, so that a loop of them becomes vectors.
+/// Returns exp ψ(x) for 0 ≤ x ≤ 1e30, without branches so that loops vectorize.
 ///
-/// exp ψ(x) = exp ψ(x + 6) · exp(−Σ_{i<6} 1 / (x + i)), and with z = y − ½ exp ψ(y) is
-/// z + 1 / 24 z − 37 / 5760 z³ + 10313 / 2903040 z⁵ − …
+/// The relative error is below 3e-6 for x ≥ 0.07, and below 2e-7 / x otherwise. Results below 1e-37 are 0.
+///
+/// Uses exp ψ(x) = exp ψ(x + 6) · exp(−Σ_{i<6} 1 / (x + i)) and, with z = y − ½,
+/// exp ψ(y) = z + 1 / 24 z − 37 / 5760 z³ + 10313 / 2903040 z⁵ − …
 #[inline(always)]
 pub(super) fn exp_digamma(x: f32) -> f32 {
-    let one = 1.0 / (x + 5.5);
-    let square = one * one;
-    let above = x + 5.5 + one * (1.0 / 24.0 - square * (37.0 / 5760.0 - square * (10_313.0 / 2_903_040.0)));
-    // Two fractions in one division each.
+    let reciprocal = 1.0 / (x + 5.5);
+    let square = reciprocal * reciprocal;
+    let above =
+        x + 5.5 + reciprocal * (1.0 / 24.0 - square * (37.0 / 5760.0 - square * (10_313.0 / 2_903_040.0)));
+    // Sum two reciprocals with a single division.
     let pair = |a: f32, b: f32| (a + b) / (a * b);
     let below = pair(x, x + 1.0) + (pair(x + 2.0, x + 3.0) + pair(x + 4.0, x + 5.0));
     above * exp(-below)
 }
 
-/// e^x for x ≤ 0, relative error below 4e-7; 0 below −85.
+/// Returns e^x for x ≤ 0 with a relative error below 4e-7, or 0 for x < −85.
 #[inline(always)]
 fn exp(x: f32) -> f32 {
-    /// Adding this rounds to a whole number, which then is the low bits of the sum.
+    /// Adding this constant rounds to an integer, which ends up in the low bits of the sum.
     const ROUND: f32 = 12_582_912.0;
-    let kept = x.max(-86.0);
-    let shifted = kept * std::f32::consts::LOG2_E + ROUND;
-    let whole = shifted - ROUND;
+    let clamped = x.max(-86.0);
+    let shifted = clamped * std::f32::consts::LOG2_E + ROUND;
+    let exponent = shifted - ROUND;
     // ln 2 in two parts: the first has few bits, so that its product is exact.
-    let rest = (kept - whole * 0.693_359_4) + whole * 2.121_944_4e-4;
+    let rest = (clamped - exponent * 0.693_359_4) + exponent * 2.121_944_4e-4;
     let mut sum = 1.0 / 720.0;
     for term in [1.0 / 120.0, 1.0 / 24.0, 1.0 / 6.0, 0.5, 1.0, 1.0] {
         sum = sum * rest + term;
@@ -78,7 +82,7 @@ mod tests {
         while x < 1e7 {
             let exact = digamma(f64::from(x)).exp();
             let relative = f64::from(exp_digamma(x)) / exact - 1.0;
-            // exp multiplies the rounding of its argument, about −1 / x.
+            // exp amplifies the rounding error of its argument, which is about −1 / x.
             let allowed = 3e-6f64.max(2e-7 / f64::from(x));
             assert!(relative.abs() < allowed, "{x}: off by {relative}");
             x *= 1.013;

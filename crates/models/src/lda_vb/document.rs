@@ -1,54 +1,54 @@
-//! The E-step of a document: its posterior q(θ) = Dirichlet(γ) under given topics, by fixed-point rounds.
+//! The E-step: fixed-point iteration for a document's posterior q(θ) = Dirichlet(γ) under fixed topics.
 
 use super::digamma::{digamma, exp_digamma};
 use dunlin::data::Documents;
 use dunlin::{Table, TableMut};
 use dunlin_math::isa::Kernel;
 
-/// Numbers that an instruction takes together; sums are kept by so many.
+/// The SIMD width, which is also the number of accumulators.
 const LANES: usize = 8;
-/// Words that share a pass over the topics.
+/// The number of words processed in one pass over the topics.
 const GROUP: usize = 4;
-/// Where the largest of a document's exp E[log θ] is below this, all are scaled by it.
-const SMALL: f32 = 1e-6;
-/// The least exp E[log θ] and exp E[log β] that are told apart: a word is never without any topic.
+/// The threshold for the largest exp E[log θ] below which a document's values are rescaled.
+const RESCALE_THRESHOLD: f32 = 1e-6;
+/// The lower bound on exp E[log θ] and exp E[log β], which keeps every word's total weight positive.
 pub(super) const FLOOR: f32 = 1e-20;
 
-/// How the fixed point is found.
+/// The parameters of the fixed-point iteration.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rules {
+pub(super) struct EStepOptions {
     /// Prior weight of every topic.
     pub(super) alpha: f32,
-    /// Most rounds.
+    /// The maximum number of iterations.
     pub(super) rounds: usize,
-    /// Mean change of γ at which they end.
+    /// The mean change of γ at which the iteration stops.
     pub(super) tolerance: f32,
 }
 
-/// The posterior of one document after another.
+/// Reusable buffers for fitting one document's posterior at a time.
 pub(super) struct Posterior {
-    rules: Rules,
+    options: EStepOptions,
     topics: usize,
-    /// α for topics, 0 beyond: (topics up to whole vectors).
+    /// α for each topic, zero-padded to a multiple of the SIMD width.
     prior: Vec<f32>,
     gamma: Vec<f32>,
-    /// exp ψ(γ), times anything.
+    /// exp ψ(γ), up to a constant factor.
     theta: Vec<f32>,
     next: Vec<f32>,
     /// exp E[log β] of the document's words, padded with zeros to whole vectors and groups.
     words: Vec<f32>,
-    /// How often they occur.
+    /// The counts of those words.
     counts: Vec<f32>,
 }
 
 impl Posterior {
-    pub(super) fn new(rules: Rules, topics: usize) -> Posterior {
+    pub(super) fn new(options: EStepOptions, topics: usize) -> Posterior {
         let width = topics.next_multiple_of(LANES);
         let mut prior = vec![0.0; width];
-        prior[..topics].fill(rules.alpha);
+        prior[..topics].fill(options.alpha);
         let zeros = || vec![0.0; width];
         Posterior {
-            rules,
+            options,
             topics,
             prior,
             gamma: zeros(),
@@ -59,14 +59,14 @@ impl Posterior {
         }
     }
 
-    /// γ of the document that was fitted last.
+    /// Returns γ of the most recently fitted document.
     pub(super) fn gamma(&self) -> &[f32] {
         &self.gamma[..self.topics]
     }
 
-    /// Takes the words of a document; `weights` has exp E[log β] of a word, one number a topic first.
+    /// Loads a document. `weights` returns a word's row, which starts with exp E[log β] for each topic.
     #[inline(always)]
-    fn take<'a>(&mut self, words: &[u32], counts: &[u32], weights: impl Fn(usize) -> &'a [f32]) {
+    fn load<'a>(&mut self, words: &[u32], counts: &[u32], weights: impl Fn(usize) -> &'a [f32]) {
         let (width, padded) = (self.theta.len(), words.len().next_multiple_of(GROUP));
         self.words.clear();
         self.words.resize(padded * width, 0.0);
@@ -85,17 +85,17 @@ impl Posterior {
             Some(start) => self.gamma[..self.topics].copy_from_slice(start),
             None => self.gamma[..self.topics].fill(1.0),
         }
-        self.renew_theta();
-        for _ in 0..self.rules.rounds {
+        self.update_theta();
+        for _ in 0..self.options.rounds {
             let change = self.round();
-            self.renew_theta();
-            if change <= self.rules.tolerance * self.topics as f32 {
+            self.update_theta();
+            if change <= self.options.tolerance * self.topics as f32 {
                 break;
             }
         }
     }
 
-    /// γ_k = α + θ_k Σ_w x_w β_wk / Σ_j θ_j β_wj; returns Σ |change|.
+    /// Updates γ_k = α + θ_k Σ_w x_w β_wk / Σ_j θ_j β_wj and returns Σ |change|.
     #[inline(always)]
     fn round(&mut self) -> f32 {
         let width = self.theta.len();
@@ -127,19 +127,19 @@ impl Posterior {
         fold(change)
     }
 
-    /// θ = exp ψ(γ), scaled where all are small.
+    /// Computes θ = exp ψ(γ), rescaled if all values are small.
     #[inline(always)]
-    fn renew_theta(&mut self) {
-        let mut most = [0.0f32; LANES];
+    fn update_theta(&mut self) {
+        let mut largest = [0.0f32; LANES];
         let (gamma, _) = self.gamma.as_chunks::<LANES>();
         let (theta, _) = self.theta.as_chunks_mut::<LANES>();
         for (theta, gamma) in theta.iter_mut().zip(gamma) {
             for lane in 0..LANES {
                 theta[lane] = exp_digamma(gamma[lane]).max(FLOOR);
-                most[lane] = if theta[lane] > most[lane] { theta[lane] } else { most[lane] };
+                largest[lane] = if theta[lane] > largest[lane] { theta[lane] } else { largest[lane] };
             }
         }
-        if most.iter().all(|most| *most < SMALL) {
+        if largest.iter().all(|largest| *largest < RESCALE_THRESHOLD) {
             let exact: Vec<f64> = self.gamma().iter().map(|gamma| digamma(f64::from(*gamma))).collect();
             scaled_exp(&exact, &mut self.theta[..self.topics]);
         }
@@ -161,7 +161,7 @@ impl Posterior {
         }
     }
 
-    /// Σ_w x_w log(Σ_k γ_k β_wk / Σ_k γ_k), with exp E[log β] for β.
+    /// Returns Σ_w x_w log(Σ_k γ_k β_wk / Σ_k γ_k), with exp E[log β] in place of β.
     #[inline(always)]
     fn log_likelihood(&self) -> f64 {
         let groups =
@@ -179,7 +179,7 @@ impl Posterior {
     }
 }
 
-/// exp(values − the largest), at least [`FLOOR`]; returns the largest.
+/// Writes exp(value − maximum), clamped to at least [`FLOOR`], to `out` and returns the maximum.
 #[cold]
 pub(super) fn scaled_exp(values: &[f64], out: &mut [f32]) -> f64 {
     let largest = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
@@ -187,14 +187,14 @@ pub(super) fn scaled_exp(values: &[f64], out: &mut [f32]) -> f64 {
     largest
 }
 
-/// Four rows of `width`, each as vectors.
+/// Splits four rows of length `width` into vectors.
 #[inline(always)]
 fn split(rows: &[f32], width: usize) -> [&[[f32; LANES]]; GROUP] {
     let row = |at: usize| rows[at * width..][..width].as_chunks::<LANES>().0;
     [row(0), row(1), row(2), row(3)]
 }
 
-/// x_w / Σ_k θ_k β_wk of four words; 0 for a word that is padding.
+/// Returns x_w / Σ_k θ_k β_wk for four words, or 0 for padding.
 #[inline(always)]
 fn scales(rows: &[f32], counts: &[f32; GROUP], theta: &[f32]) -> [f32; GROUP] {
     let rows = split(rows, theta.len());
@@ -219,19 +219,20 @@ fn fold(sums: [f32; LANES]) -> f32 {
     ((a + e) + (c + g)) + ((b + f) + (d + h))
 }
 
-/// Of so many documents one says what its words are worth.
-const SAMPLED: usize = 8;
+/// The log-likelihood is estimated from one in this many documents.
+const SAMPLE_INTERVAL: usize = 8;
 
-/// Fits all documents of a block and adds their statistics; returns the log-likelihood of the words, about.
+/// A kernel that fits all documents of a block, adds their statistics and returns the estimated
+/// log-likelihood.
 pub(super) struct Step<'a> {
     pub(super) documents: &'a Documents,
     pub(super) posterior: Posterior,
-    /// γ of every document, if they are kept: read as the start and written.
-    pub(super) kept: &'a mut [f32],
-    /// True if `kept` holds a start.
+    /// Every document's γ for warm starts, updated in place. Empty for cold starts.
+    pub(super) warm_gamma: &'a mut [f32],
+    /// Whether `warm_gamma` has been initialized.
     pub(super) started: bool,
     pub(super) statistics: TableMut<'a, f32>,
-    /// exp E[log β]: (words, topics and more).
+    /// exp E[log β], with one row per word.
     pub(super) weights: TableMut<'a, f32>,
 }
 
@@ -240,48 +241,48 @@ impl Kernel for Step<'_> {
 
     #[inline(always)]
     fn run(self) -> f64 {
-        let Step { documents, mut posterior, kept, started, mut statistics, weights } = self;
-        let (topics, mut worth) = (posterior.topics, 0.0);
+        let Step { documents, mut posterior, warm_gamma, started, mut statistics, weights } = self;
+        let (topics, mut log_likelihood_sum) = (posterior.topics, 0.0);
         for (document, range) in documents.offsets.windows(2).enumerate() {
             let entries = range[0] as usize..range[1] as usize;
             let words = &documents.words[entries.clone()];
-            posterior.take(words, &documents.counts[entries], |word| weights.row(word));
-            let own = kept.get_mut(document * topics..(document + 1) * topics);
+            posterior.load(words, &documents.counts[entries], |word| weights.row(word));
+            let own = warm_gamma.get_mut(document * topics..(document + 1) * topics);
             posterior.fit(own.as_deref().filter(|_| started));
             if let Some(own) = own {
                 own.copy_from_slice(posterior.gamma());
             }
             posterior.add_statistics(words, &mut statistics);
-            if document % SAMPLED == 0 {
-                worth += SAMPLED as f64 * posterior.log_likelihood();
+            if document % SAMPLE_INTERVAL == 0 {
+                log_likelihood_sum += SAMPLE_INTERVAL as f64 * posterior.log_likelihood();
             }
         }
-        worth
+        log_likelihood_sum
     }
 }
 
-/// Fits the documents of a block one after another and shows γ of each: `out(document, γ)`.
-pub(super) struct Show<'a, F> {
+/// A kernel that fits each document of a block and calls `out(document, γ)`.
+pub(super) struct InferDocuments<'a, F> {
     pub(super) documents: &'a Documents,
     pub(super) posterior: Posterior,
-    /// γ to start from, of all documents, or nothing.
-    pub(super) kept: &'a [f32],
+    /// The initial γ of all documents. Empty for cold starts.
+    pub(super) warm_gamma: &'a [f32],
     pub(super) weights: Table<'a, f32>,
     pub(super) out: F,
 }
 
-impl<F: FnMut(usize, &[f32])> Kernel for Show<'_, F> {
+impl<F: FnMut(usize, &[f32])> Kernel for InferDocuments<'_, F> {
     type Out = ();
 
     #[inline(always)]
     fn run(self) {
-        let Show { documents, mut posterior, kept, weights, mut out } = self;
+        let InferDocuments { documents, mut posterior, warm_gamma, weights, mut out } = self;
         let topics = posterior.topics;
         for (document, range) in documents.offsets.windows(2).enumerate() {
             let entries = range[0] as usize..range[1] as usize;
             let words = &documents.words[entries.clone()];
-            posterior.take(words, &documents.counts[entries], |word| weights.row(word));
-            posterior.fit(kept.get(document * topics..(document + 1) * topics));
+            posterior.load(words, &documents.counts[entries], |word| weights.row(word));
+            posterior.fit(warm_gamma.get(document * topics..(document + 1) * topics));
             out(document, posterior.gamma());
         }
     }

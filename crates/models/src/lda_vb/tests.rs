@@ -1,4 +1,4 @@
-//! Tests of `lda-vb` against a plain loop in double precision, and of what a bound promises.
+//! Compares `lda-vb` with a double-precision reference and checks the properties of its bound.
 
 use super::digamma::digamma;
 use super::*;
@@ -26,7 +26,7 @@ fn batch(topics: usize) -> Config {
 
 fn serial(config: &Config, data: Data, lanes: usize) -> Serial<LdaVb> {
     let (model, _) = LdaVb::new(config, &at(&data.shape)).expect("valid");
-    let clocks = model.survey(lanes, 0, &mut |_, _| Ok(())).expect("no blocks are asked for");
+    let clocks = model.survey(lanes, 0, &mut |_, _| Ok(())).expect("survey reads no blocks");
     Serial::new(config, data, lanes, clocks, SEED).expect("valid")
 }
 
@@ -39,16 +39,16 @@ fn bound(run: &Serial<LdaVb>) -> f64 {
     metric(&run.metrics(None), "train_bound_per_token")
 }
 
-/// E[log β], words by topics.
-fn slow_logs(lambda: &[Vec<f64>]) -> Vec<Vec<f64>> {
+/// Returns E[log β], with shape (words, topics).
+fn reference_logs(lambda: &[Vec<f64>]) -> Vec<Vec<f64>> {
     let topics = lambda[0].len();
     let totals: Vec<f64> = (0..topics).map(|k| lambda.iter().map(|row| row[k]).sum()).collect();
     let row = |row: &Vec<f64>| (0..topics).map(|k| digamma(row[k]) - digamma(totals[k])).collect();
     lambda.iter().map(row).collect()
 }
 
-/// φ of every word of a document, and E[log θ].
-fn slow_phi(row: &[(u32, u32)], gamma: &[f64], logs: &[Vec<f64>]) -> (Vec<Vec<f64>>, Vec<f64>) {
+/// Returns φ for every word of a document, and E[log θ].
+fn reference_phi(row: &[(u32, u32)], gamma: &[f64], logs: &[Vec<f64>]) -> (Vec<Vec<f64>>, Vec<f64>) {
     let all = digamma(gamma.iter().sum());
     let theta: Vec<f64> = gamma.iter().map(|gamma| digamma(*gamma) - all).collect();
     let phi = |(word, _): &(u32, u32)| {
@@ -60,11 +60,11 @@ fn slow_phi(row: &[(u32, u32)], gamma: &[f64], logs: &[Vec<f64>]) -> (Vec<Vec<f6
     (row.iter().map(phi).collect(), theta)
 }
 
-/// γ after all rounds from all ones.
-fn slow_gamma(row: &[(u32, u32)], logs: &[Vec<f64>], config: &Config) -> Vec<f64> {
+/// Returns γ after all iterations, starting from ones.
+fn reference_gamma(row: &[(u32, u32)], logs: &[Vec<f64>], config: &Config) -> Vec<f64> {
     let mut gamma = vec![1.0; config.topics];
     for _ in 0..config.e_step_rounds {
-        let (phi, _) = slow_phi(row, &gamma, logs);
+        let (phi, _) = reference_phi(row, &gamma, logs);
         gamma.fill(config.alpha);
         for (phi, (_, count)) in phi.iter().zip(row) {
             gamma.iter_mut().zip(phi).for_each(|(gamma, phi)| *gamma += f64::from(*count) * phi);
@@ -73,13 +73,19 @@ fn slow_gamma(row: &[(u32, u32)], logs: &[Vec<f64>], config: &Config) -> Vec<f64
     gamma
 }
 
-/// One batch in double precision.
-fn slow_clock(rows: &[&Vec<(u32, u32)>], all: usize, lambda: &mut [Vec<f64>], config: &Config, rho: f64) {
-    let logs = slow_logs(lambda);
+/// Applies one batch in double precision.
+fn reference_clock(
+    rows: &[&Vec<(u32, u32)>],
+    all: usize,
+    lambda: &mut [Vec<f64>],
+    config: &Config,
+    rho: f64,
+) {
+    let logs = reference_logs(lambda);
     let scale = all as f64 / rows.len() as f64;
     lambda.iter_mut().flatten().for_each(|value| *value = (1.0 - rho) * *value + rho * config.beta);
     for row in rows {
-        let (phi, _) = slow_phi(row, &slow_gamma(row, &logs, config), &logs);
+        let (phi, _) = reference_phi(row, &reference_gamma(row, &logs, config), &logs);
         for (phi, (word, count)) in phi.iter().zip(*row) {
             let own = lambda[*word as usize].iter_mut().zip(phi);
             own.for_each(|(value, phi)| *value += rho * scale * f64::from(*count) * phi);
@@ -87,9 +93,9 @@ fn slow_clock(rows: &[&Vec<(u32, u32)>], all: usize, lambda: &mut [Vec<f64>], co
     }
 }
 
-/// The bound of equation 4, with φ written out.
-fn slow_bound(rows: &Rows, lambda: &[Vec<f64>], config: &Config) -> f64 {
-    let (logs, topics) = (slow_logs(lambda), config.topics);
+/// Returns the bound of equation 4, with explicit φ.
+fn reference_bound(rows: &Rows, lambda: &[Vec<f64>], config: &Config) -> f64 {
+    let (logs, topics) = (reference_logs(lambda), config.topics);
     let dirichlet = |own: &[f64], logs: &[f64], prior: f64| {
         let terms = own.iter().zip(logs).map(|(own, log)| (prior - own) * log + lgamma(*own) - lgamma(prior));
         terms.sum::<f64>() + lgamma(prior * own.len() as f64) - lgamma(own.iter().sum())
@@ -98,8 +104,8 @@ fn slow_bound(rows: &Rows, lambda: &[Vec<f64>], config: &Config) -> f64 {
     let topic = |k| dirichlet(&column(lambda, k), &column(&logs, k), config.beta);
     let mut bound: f64 = (0..topics).map(topic).sum();
     for row in rows {
-        let gamma = slow_gamma(row, &logs, config);
-        let (phi, theta) = slow_phi(row, &gamma, &logs);
+        let gamma = reference_gamma(row, &logs, config);
+        let (phi, theta) = reference_phi(row, &gamma, &logs);
         bound += dirichlet(&gamma, &theta, config.alpha);
         for (phi, (word, count)) in phi.iter().zip(row) {
             let terms = (0..topics).filter(|k| phi[*k] > 0.0);
@@ -114,27 +120,30 @@ fn tokens(rows: &Rows) -> f64 {
     rows.iter().flatten().map(|(_, count)| f64::from(*count)).sum()
 }
 
-fn assert_close(run: &Serial<LdaVb>, slow: &[Vec<f64>], what: &str) {
-    for (word, (own, slow)) in lambda(run).iter().zip(slow).enumerate() {
-        for (topic, (own, slow)) in own.iter().zip(slow).enumerate() {
-            let gap = (own - slow).abs();
-            assert!(gap < 2e-3 * slow + 1e-5, "{what}, word {word}, topic {topic}: {own} for {slow}");
+fn assert_close(run: &Serial<LdaVb>, reference: &[Vec<f64>], what: &str) {
+    for (word, (own, reference)) in lambda(run).iter().zip(reference).enumerate() {
+        for (topic, (own, reference)) in own.iter().zip(reference).enumerate() {
+            let gap = (own - reference).abs();
+            assert!(
+                gap < 2e-3 * reference + 1e-5,
+                "{what}, word {word}, topic {topic}: {own} for {reference}"
+            );
         }
     }
 }
 
 #[test]
-fn batches_are_those_of_a_slow_loop_in_double_precision() {
+fn full_batch_matches_double_precision_reference() {
     let rows = themes(40, 60, 1);
     for (topics, lanes) in [(1, 1), (3, 1), (9, 3), (20, 1)] {
         let settings = Config { batch: 0, e_step_rounds: 12, tolerance: 0.0, topics, ..Config::default() };
         let mut run = serial(&settings, data(&rows, 60, 6), lanes);
-        let mut slow = lambda(&run);
+        let mut reference = lambda(&run);
         for epoch in 0..4 {
             run.epoch().expect("finite");
-            slow_clock(&rows.iter().collect::<Vec<_>>(), 40, &mut slow, &settings, 1.0);
-            assert_close(&run, &slow, &format!("{topics} topics, {lanes} lanes, epoch {epoch}"));
-            let exact = slow_bound(&rows, &slow, &settings) / tokens(&rows);
+            reference_clock(&rows.iter().collect::<Vec<_>>(), 40, &mut reference, &settings, 1.0);
+            assert_close(&run, &reference, &format!("{topics} topics, {lanes} lanes, epoch {epoch}"));
+            let exact = reference_bound(&rows, &reference, &settings) / tokens(&rows);
             let got = bound(&run);
             assert!((got - exact).abs() < 1e-4, "{topics} topics, epoch {epoch}: {got} for {exact}");
         }
@@ -142,12 +151,12 @@ fn batches_are_those_of_a_slow_loop_in_double_precision() {
 }
 
 #[test]
-fn mini_batches_are_blended_as_the_paper_says() {
+fn mini_batch_updates_match_reference() {
     let rows = themes(48, 60, 2);
     let settings =
         Config { batch: 12, e_step_rounds: 10, tolerance: 0.0, tau0: 2.0, kappa: 0.8, ..config(7) };
     let mut run = serial(&settings, data(&rows, 60, 8), 1);
-    let mut slow = lambda(&run);
+    let mut reference = lambda(&run);
     let mut clock = 0.0;
     for epoch in 0..2 {
         run.epoch().expect("finite");
@@ -155,11 +164,11 @@ fn mini_batches_are_blended_as_the_paper_says() {
         for part in 0..4 {
             let blocks = order[share(8, 4, part)].iter();
             let rows: Vec<_> = blocks.flat_map(|block| &rows[share(48, 8, *block)]).collect();
-            slow_clock(&rows, 48, &mut slow, &settings, (2.0f64 + clock).powf(-0.8));
+            reference_clock(&rows, 48, &mut reference, &settings, (2.0f64 + clock).powf(-0.8));
             clock += 1.0;
         }
     }
-    assert_close(&run, &slow, "two passes");
+    assert_close(&run, &reference, "two passes");
 }
 
 #[test]
@@ -200,7 +209,7 @@ fn extreme_priors_stay_finite() {
                     "α {alpha}, β {beta}: {row:?}"
                 );
             }
-            // All tokens are somewhere.
+            // The token count is conserved.
             if batch == 0 {
                 let sum: f64 =
                     lambda(&run).iter().flatten().map(|value| value - f64::from(beta as f32)).sum();
@@ -227,7 +236,7 @@ fn held_out_documents_are_predicted_about_as_well_as_by_sampling() {
     let sampled = held_out("lda", serde_json::json!({"topics": 10}), 100);
     for set in [
         serde_json::json!({"topics": 10, "batch": 64}),
-        // From proportions of the epoch before, all documents at once would stay near where they began.
+        // With a warm start, full-batch training would stay near its initialization.
         serde_json::json!({"topics": 10, "batch": 0, "start": "cold"}),
     ]
     .into_iter()
@@ -239,7 +248,7 @@ fn held_out_documents_are_predicted_about_as_well_as_by_sampling() {
 }
 
 #[test]
-fn one_topic_is_the_share_of_every_word() {
+fn single_topic_equals_word_counts() {
     let rows = themes(30, 20, 6);
     let mut run = serial(&batch(1), data(&rows, 20, 2), 1);
     run.epoch().expect("finite");
@@ -251,7 +260,7 @@ fn one_topic_is_the_share_of_every_word() {
 }
 
 #[test]
-fn empty_documents_and_unknown_words_do_no_harm() {
+fn handles_empty_documents_and_unknown_words() {
     let mut rows: Rows = vec![vec![]; 4];
     rows.push(vec![(2, 3), (5, 1)]);
     rows.push(vec![]);
@@ -264,7 +273,7 @@ fn empty_documents_and_unknown_words_do_no_harm() {
         let metrics = run.metrics(Some(&test));
         assert!(metrics.iter().all(|(_, value)| value.is_finite()), "{metrics:?}");
         assert!(metrics.iter().any(|(name, _)| name.starts_with("heldout")), "{metrics:?}");
-        // Where no token is held out there is nothing to tell.
+        // Without held-out tokens, no held-out metric is reported.
         let none = run.metrics(Some(&data(&[vec![], vec![]], 7, 1)));
         assert!(none.iter().all(|(name, _)| !name.starts_with("heldout")), "{none:?}");
         let mut seen = 0;
@@ -282,50 +291,53 @@ fn empty_documents_and_unknown_words_do_no_harm() {
 }
 
 #[test]
-fn topics_are_told_by_their_words() {
+fn topics_file_lists_top_words() {
     let mut run = serial(&batch(2), data(&[vec![(0, 3), (1, 1), (2, 1)]], 3, 1), 1);
     let mut table = run.params.table_mut::<f32>(LAMBDA);
     for (word, row) in [[6.0, 0.01], [2.0, 1.0], [2.0, 3.0]].iter().enumerate() {
         table.row_mut(word).copy_from_slice(row);
     }
-    topics::renew(&mut run.params);
+    topics::refresh(&mut run.params);
     let names = Names { rows: vec![], columns: vec!["tea".into(), "cup".into()], ..Names::default() };
     let mut files = Vec::new();
     let mut out = |name: &str, text: String| files.push((name.to_string(), text));
     run.algorithm.readable(&data(&[vec![]], 3, 1).shape, &names, &run.params, &mut out);
-    let wanted =
+    let expected =
         "topic 0 (10 tokens): tea 0.6000, cup 0.2000, 2 0.2000\ntopic 1 (4 tokens): 2 0.7481, cup 0.2494\n";
-    assert_eq!(files, [("topics.txt".to_string(), wanted.to_string())]);
+    assert_eq!(files, [("topics.txt".to_string(), expected.to_string())]);
 }
 
 #[test]
-fn bad_settings_and_data_are_named() {
+fn errors_name_invalid_settings_and_data() {
     let good = data(&themes(10, 20, 1), 20, 1);
-    let refuse = |settings: Config, what: &str| {
-        let error = LdaVb::new(&settings, &at(&good.shape)).expect_err("refused").to_string();
+    let assert_rejected = |settings: Config, what: &str| {
+        let error = LdaVb::new(&settings, &at(&good.shape)).expect_err("rejected").to_string();
         assert!(error.contains(what), "{error}");
     };
-    refuse(config(0), "topics = 0; allowed are 1 to 65535");
-    refuse(Config { alpha: 0.0, ..config(2) }, "alpha = 0; allowed are 1e-6 to 1e6");
-    refuse(Config { beta: f64::NAN, ..config(2) }, "beta = NaN;");
-    refuse(Config { kappa: 0.5, ..config(2) }, "kappa = 0.5; allowed are numbers above 0.5, up to 1");
-    refuse(Config { tau0: 0.5, ..config(2) }, "tau0 = 0.5;");
-    refuse(Config { tolerance: -1.0, ..config(2) }, "tolerance = -1;");
-    refuse(Config { e_step_rounds: 0, ..config(2) }, "e_step_rounds = 0;");
+    assert_rejected(config(0), "topics = 0; expected 1 to 65535");
+    assert_rejected(Config { alpha: 0.0, ..config(2) }, "alpha = 0; expected 1e-6 to 1e6");
+    assert_rejected(Config { beta: f64::NAN, ..config(2) }, "beta = NaN;");
+    assert_rejected(
+        Config { kappa: 0.5, ..config(2) },
+        "kappa = 0.5; expected a number above 0.5 and at most 1",
+    );
+    assert_rejected(Config { tau0: 0.5, ..config(2) }, "tau0 = 0.5;");
+    assert_rejected(Config { tolerance: -1.0, ..config(2) }, "tolerance = -1;");
+    assert_rejected(Config { e_step_rounds: 0, ..config(2) }, "e_step_rounds = 0;");
     let mut labelled = good.shape.clone();
     labelled.kind = Kind::Labelled;
     assert!(LdaVb::new(&config(2), &at(&labelled)).is_err());
-    let mut wrong = data(&themes(10, 20, 1), 20, 1);
-    wrong.shape.columns = 19;
-    let Contents::Documents(documents) = &mut wrong.blocks[0].contents else { panic!("documents") };
+    let mut invalid = data(&themes(10, 20, 1), 20, 1);
+    invalid.shape.columns = 19;
+    let Contents::Documents(documents) = &mut invalid.blocks[0].contents else { panic!("documents") };
     documents.words[0] = 19;
-    let error = Serial::<LdaVb>::new(&config(3), wrong, 1, 1, 1).expect_err("refused").to_string();
-    assert_eq!(error, "block 0: word 19; words are numbered 0 to 18");
+    let error = Serial::<LdaVb>::new(&config(3), invalid, 1, 1, 1).expect_err("rejected").to_string();
+    assert_eq!(error, "block 0: word ID 19 is out of range; expected 0 to 18");
 }
 
 #[test]
-fn many_short_documents_of_random_words_stay_apart_from_trouble() {
-    // Single tokens and heavy ones, more topics than words: weights at both ends of what f32 can hold.
+fn extreme_counts_keep_the_bound_finite() {
+    // Single tokens, huge counts and more topics than words produce weights at both ends of the f32 range.
     let mut rng = stream(SEED, "short", &[]);
     let mut rows: Rows = (0..60).map(|_| vec![(rng.below(9) as u32, 1)]).collect();
     rows.push((0..9).map(|word| (word, 100_000)).collect());

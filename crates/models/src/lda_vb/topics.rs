@@ -1,4 +1,4 @@
-//! The M-step: the blend of the topics' posterior λ with a batch, and what the E-step needs of it.
+//! The M-step: updates the topics' posterior λ and the values that the E-step derives from it.
 
 use super::digamma::{digamma, exp_digamma};
 use super::document::scaled_exp;
@@ -6,10 +6,10 @@ use super::{LAMBDA, STATISTICS, TOTALS, WEIGHTS};
 use dunlin::{Params, TableMut};
 use dunlin_math::isa::{self, Kernel};
 
-/// A word whose largest exp E[log β] is below this has all scaled by it.
-const SMALL: f32 = 1e-9;
+/// The threshold for the largest exp E[log β] below which a word's values are rescaled.
+const RESCALE_THRESHOLD: f32 = 1e-9;
 
-/// λ = (1 − ρ) λ + ρ (β + scale · statistics), and the statistics are 0 again.
+/// A kernel that computes λ = (1 − ρ) λ + ρ (β + scale · statistics) and zeroes the statistics.
 struct Blend<'a> {
     lambda: TableMut<'a, f32>,
     statistics: TableMut<'a, f32>,
@@ -39,25 +39,25 @@ impl Kernel for Blend<'_> {
     }
 }
 
-/// Blends a batch into λ with weight `rho`; `scale` is documents over documents of the batch.
+/// Blends a batch into λ with weight `rho`. `scale` is the corpus size divided by the batch size.
 pub(super) fn blend(params: &mut Params, rho: f64, beta: f64, scale: f64) {
     let [lambda, statistics] = params.tables_mut([LAMBDA, STATISTICS]);
     let (keep, prior, scale) = ((1.0 - rho) as f32, (rho * beta) as f32, (rho * scale) as f32);
     isa::run(Blend { lambda, statistics, keep, prior, scale });
 }
 
-/// exp E[log β_wk] = exp ψ(λ_wk) / exp ψ(Σ_v λ_vk), scaled to a largest of 1 where all topics' are small; the logarithm
-/// of that scale is the last column.
-struct Weigh<'a> {
+/// A kernel that computes exp E[log β_wk] = exp ψ(λ_wk) / exp ψ(Σ_v λ_vk). A row of tiny values is rescaled
+/// to a maximum of 1, and the last column stores the logarithm of the scale.
+struct ComputeWeights<'a> {
     lambda: TableMut<'a, f32>,
     weights: TableMut<'a, f32>,
     /// ψ of the totals.
     logs: &'a [f64],
-    /// 1 / exp of it.
+    /// exp(−ψ) of the totals.
     inverse: &'a [f32],
 }
 
-impl Kernel for Weigh<'_> {
+impl Kernel for ComputeWeights<'_> {
     type Out = ();
 
     #[inline(always)]
@@ -71,14 +71,14 @@ impl Kernel for Weigh<'_> {
                 *weight = if value > super::document::FLOOR { value } else { super::document::FLOOR };
             }
             log_scale.fill(0.0);
-            if !finite || !own.iter().any(|weight| *weight >= SMALL) {
+            if !finite || !own.iter().any(|weight| *weight >= RESCALE_THRESHOLD) {
                 log_scale.fill(exact(lambda, self.logs, own) as f32);
             }
         }
     }
 }
 
-/// The weights of a word in double precision, scaled; returns the logarithm of the scale.
+/// Computes a word's rescaled weights in double precision and returns the logarithm of the scale.
 #[cold]
 fn exact(lambda: &[f32], logs: &[f64], own: &mut [f32]) -> f64 {
     let values: Vec<f64> =
@@ -86,8 +86,8 @@ fn exact(lambda: &[f32], logs: &[f64], own: &mut [f32]) -> f64 {
     scaled_exp(&values, own)
 }
 
-/// Renews the totals and exp E[log β] from λ.
-pub(super) fn renew(params: &mut Params) {
+/// Recomputes the totals and exp E[log β] from λ.
+pub(super) fn refresh(params: &mut Params) {
     let lambda = params.table::<f32>(LAMBDA);
     let mut totals = vec![0.0f64; params.table::<f64>(TOTALS).row(0).len()];
     for word in 0..lambda.rows() {
@@ -97,5 +97,5 @@ pub(super) fn renew(params: &mut Params) {
     let logs: Vec<f64> = totals.iter().map(|total| digamma(*total)).collect();
     let inverse: Vec<f32> = logs.iter().map(|log| (-log).exp() as f32).collect();
     let [lambda, weights] = params.tables_mut([LAMBDA, WEIGHTS]);
-    isa::run(Weigh { lambda, weights, logs: &logs, inverse: &inverse });
+    isa::run(ComputeWeights { lambda, weights, logs: &logs, inverse: &inverse });
 }

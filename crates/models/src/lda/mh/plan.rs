@@ -1,4 +1,4 @@
-//! The steps of tokens, as far as they are known ahead of them.
+//! The parts of a token's Metropolis-Hastings steps that can be computed in advance.
 
 use super::{BATCH, Order};
 use crate::lda::dense::Sweep;
@@ -6,68 +6,68 @@ use crate::lda::mh_counts::{NONE, Span};
 use dunlin::rng::Lanes;
 use dunlin::table::prefetch;
 
-/// A proposal: the topic of the token at `place`, or `topic` if that is one.
+/// A proposal: `topic`, or the topic of the token at `index` if `topic` is [`NONE`].
 #[derive(Clone, Copy, Default)]
 pub(super) struct Proposal {
-    place: u32,
+    index: u32,
     topic: u16,
 }
 
 impl Proposal {
     #[inline(always)]
     pub(super) fn topic(&self, topics: &[u16]) -> u16 {
-        let other = topics[self.place as usize];
+        let other = topics[self.index as usize];
         if self.topic == NONE { other } else { self.topic }
     }
 }
 
-/// What is known of a token's steps ahead of them.
+/// The precomputed inputs of a token's two steps.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Plan {
-    /// Position of the token and of its document.
+    /// The indices of the token and its document.
     pub(super) token: (u32, u32),
     pub(super) word: u32,
-    /// Number of the word's run.
+    /// The index of the word's run.
     pub(super) run: u32,
     pub(super) by_document: Proposal,
     pub(super) by_word: Proposal,
-    /// Uniform numbers in [0, 1) for the two acceptances.
-    pub(super) darts: [f32; 2],
+    /// Uniform numbers in [0, 1) for the two acceptance tests.
+    pub(super) uniforms: [f32; 2],
 }
 
-/// Draws from others, one each, and from all topics, `weight` each.
+/// A proposal distribution in which each other token has weight 1 and each topic has weight `weight`.
 pub(super) struct Source {
-    /// Of a topic.
+    /// The weight of one topic.
     pub(super) weight: f32,
     /// Weight of all topics, in units of 2⁻³².
     mass: u64,
-    /// Topics for every unit of `mass`, in units of 2⁻⁶⁴.
+    /// Topics per unit of `mass`, in units of 2⁻⁶⁴.
     per_mass: u64,
     topics: u32,
 }
 
 impl Source {
-    /// Weights below 2⁻³¹ are taken as that.
+    /// Creates the distribution. Weights below 2⁻³¹ are rounded up to it.
     pub(super) fn new(weight: f32, topics: usize) -> Source {
         let mass = ((f64::from(weight) * topics as f64 * 2f64.powi(32)) as u64).max(2 * topics as u64);
         let per_mass = ((topics as u128) << 64) / u128::from(mass);
         Source { weight, mass, per_mass: per_mass as u64, topics: topics as u32 }
     }
 
-    /// One of `others` + 1 that is not `own`, with [`NONE`], or 0 and a topic.
+    /// Returns (index, [`NONE`]) for one of `others` + 1 tokens other than `own`, or (0, topic).
     #[inline(always)]
     pub(super) fn draw(&self, bits: u32, others: u32, own: u32) -> (u32, u16) {
         let others = u64::from(others) << 32;
-        let dart = ((u128::from(others + self.mass) * u128::from(bits)) >> 32) as u64;
-        let place = (dart >> 32) as u32;
-        let beyond = dart.wrapping_sub(others);
+        let threshold = ((u128::from(others + self.mass) * u128::from(bits)) >> 32) as u64;
+        let index = (threshold >> 32) as u32;
+        let beyond = threshold.wrapping_sub(others);
         let topic = ((u128::from(beyond) * u128::from(self.per_mass)) >> 64) as u32;
         let topic = topic.min(self.topics - 1) as u16;
-        if dart < others { (place + u32::from(place >= own), NONE) } else { (0, topic) }
+        if threshold < others { (index + u32::from(index >= own), NONE) } else { (0, topic) }
     }
 }
 
-/// Plans the steps of tokens.
+/// A generator of [`Plan`]s for consecutive tokens.
 pub(super) struct Planner<'a> {
     order: &'a Order,
     /// The run of the token that was planned last.
@@ -81,7 +81,7 @@ impl<'a> Planner<'a> {
     pub(super) fn new(sweep: &mut Sweep, order: &'a Order) -> Planner<'a> {
         let topics = sweep.totals.len();
         let tokens: f64 = sweep.totals.iter().map(|total| f64::from(*total)).sum();
-        // Far too small a weight would be lost in rounding.
+        // A much smaller weight would be lost to rounding.
         let weight = (f64::from(sweep.prior.beta) * order.tokens.len() as f64 / tokens.max(1.0)).max(1e-6);
         Planner {
             order,
@@ -92,7 +92,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans the tokens from `first` on and asks for the topics of those that they will look at.
+    /// Plans a batch of tokens starting at `first` and prefetches the assignments that they will read.
     #[inline(always)]
     pub(super) fn plan(&mut self, first: usize, spans: &[Span], topics: &[u16], plans: &mut [Plan; BATCH]) {
         let Order { tokens, runs } = self.order;
@@ -104,7 +104,7 @@ impl<'a> Planner<'a> {
             }
             let (run, span) = (runs[self.run], spans[token.document as usize]);
             (plan.token, plan.word, plan.run) = ((token.token, token.document), run.word, self.run as u32);
-            (plan.by_document.place, plan.by_word.place) = (span.start, run.first);
+            (plan.by_document.index, plan.by_word.index) = (span.start, run.first);
             (others[0][i], own[0][i]) = (span.length - 1, token.token - span.start);
             (others[1][i], own[1][i]) = (run.end - run.first - 1, (first + i) as u32 - run.first);
         }
@@ -116,18 +116,18 @@ impl<'a> Planner<'a> {
         }
         for (i, plan) in plans.iter_mut().enumerate().take(tokens.len() - first) {
             plan.by_document =
-                Proposal { place: plan.by_document.place + drawn[0][i].0, topic: drawn[0][i].1 };
-            let occurrence = tokens[(plan.by_word.place + drawn[1][i].0) as usize];
-            plan.by_word = Proposal { place: occurrence.token, topic: drawn[1][i].1 };
-            plan.darts = [unit(bits[2][i]), unit(bits[3][i])];
-            for place in [plan.token.0, plan.by_document.place, plan.by_word.place] {
-                prefetch(&topics[place as usize..]);
+                Proposal { index: plan.by_document.index + drawn[0][i].0, topic: drawn[0][i].1 };
+            let occurrence = tokens[(plan.by_word.index + drawn[1][i].0) as usize];
+            plan.by_word = Proposal { index: occurrence.token, topic: drawn[1][i].1 };
+            plan.uniforms = [unit(bits[2][i]), unit(bits[3][i])];
+            for index in [plan.token.0, plan.by_document.index, plan.by_word.index] {
+                prefetch(&topics[index as usize..]);
             }
         }
     }
 }
 
-/// Uniform in [0, 1), 24 bits.
+/// Converts random bits to a uniform number in [0, 1) with 24 bits of precision.
 #[inline(always)]
 pub(super) fn unit(bits: u32) -> f32 {
     (bits >> 8) as f32 * (1.0 / (1u32 << 24) as f32)

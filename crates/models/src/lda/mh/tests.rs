@@ -19,7 +19,7 @@ fn documents(rows: &[Row]) -> Documents {
     documents
 }
 
-/// One block for every list of rows.
+/// Builds one block per list of rows.
 fn data(blocks: &[&[Row]], words: usize) -> Data {
     let rows: Vec<Row> = blocks.concat();
     let shape = Shape {
@@ -45,7 +45,7 @@ fn data(blocks: &[&[Row]], words: usize) -> Data {
     Data { shape, names: Names::default(), blocks: blocks.iter().enumerate().map(block).collect() }
 }
 
-/// log p(w, z) but for a constant, from the counts of `topics`.
+/// Returns log p(w, z) for the assignments `topics`, up to a constant.
 fn log_joint(rows: &[Row], words: usize, config: &Config, topics: &[u16]) -> f64 {
     let (alpha, beta, k) = (config.alpha, config.beta, config.topics);
     let (mut in_word, mut token, mut sum) = (vec![vec![0.0; k]; words], 0, 0.0);
@@ -68,7 +68,8 @@ fn log_joint(rows: &[Row], words: usize, config: &Config, topics: &[u16]) -> f64
     sum
 }
 
-/// The posterior of every assignment; assignment c has the topics that are the digits of c, lowest first.
+/// Returns the posterior of every assignment. Assignment c is encoded by the digits of c, least significant
+/// first.
 fn posterior(rows: &[Row], words: usize, config: &Config) -> Vec<f64> {
     let tokens: u32 = rows.concat().iter().map(|(_, count)| *count).sum();
     let cells = config.topics.pow(tokens);
@@ -80,8 +81,8 @@ fn posterior(rows: &[Row], words: usize, config: &Config) -> Vec<f64> {
     weights.into_iter().map(|weight| weight / all).collect()
 }
 
-/// Every assignment comes up as often as its posterior says, to five standard errors. These are found from the
-/// means of a hundred batches of sweeps, since neighbouring sweeps are much alike.
+/// Asserts that each assignment's frequency is within five standard errors of its posterior. The errors are
+/// estimated from 100 batch means, because consecutive sweeps are correlated.
 fn assert_exact(blocks: &[&[Row]], words: usize, config: &Config) {
     let (seed, batches, sweeps) = (3, 100, dunlin::rng::cases(800, 2_500) as u32);
     let exact = posterior(&blocks.concat(), words, config);
@@ -105,10 +106,15 @@ fn assert_exact(blocks: &[&[Row]], words: usize, config: &Config) {
     }
     for (cell, expected) in exact.into_iter().enumerate() {
         let variance = (squares[cell] - means[cell] * means[cell]) / f64::from(batches - 1);
-        // The batches of a rare assignment may happen to be too much alike: no less than independent draws.
+        // Batch means can underestimate a rare assignment's variance, so use at least that of independent
+        // samples.
         let error = variance.max(expected / f64::from(batches * sweeps)).sqrt();
-        let off = (means[cell] - expected) / error;
-        assert!(off.abs() < 5.0, "seed {seed}, cell {cell}: {} for {expected}, {off:.2} errors", means[cell]);
+        let z_score = (means[cell] - expected) / error;
+        assert!(
+            z_score.abs() < 5.0,
+            "seed {seed}, cell {cell}: {} for {expected}, {z_score:.2} errors",
+            means[cell]
+        );
     }
 }
 
@@ -117,20 +123,20 @@ fn config(topics: usize, alpha: f64, beta: f64) -> Config {
 }
 
 #[test]
-fn all_assignments_to_three_topics_have_their_posterior() {
+fn three_topic_frequencies_match_posterior() {
     let block: &[Row] = &[&[(0, 2), (1, 1)], &[(1, 1), (2, 1)], &[(0, 1)]];
     assert_exact(&[block], 3, &config(3, 0.5, 0.3));
 }
 
-/// With two blocks the counts by word within a block are not those of the table.
+/// With two blocks, a word's counts within a block differ from those in the table.
 #[test]
-fn all_assignments_of_two_blocks_have_their_posterior() {
+fn two_block_frequencies_match_posterior() {
     let blocks: [&[Row]; 2] = [&[&[(0, 2), (1, 1)], &[(0, 1), (1, 1)]], &[&[(0, 1), (1, 2)]]];
     assert_exact(&blocks, 2, &config(2, 0.4, 0.6));
 }
 
 #[test]
-fn counts_of_documents_of_any_length_are_those_of_a_plain_loop() {
+fn hashed_counts_match_reference_for_any_length() {
     for topics in [1u16, 5, 900, 65_535] {
         let lengths = [40, 0, 1, 1600, 65_540];
         let mut rng = stream(5, "counts-test", &[u64::from(topics)]);
@@ -140,7 +146,7 @@ fn counts_of_documents_of_any_length_are_those_of_a_plain_loop() {
         for (document, length) in lengths.into_iter().enumerate() {
             let span = counts.spans[document];
             assert_eq!((span.start as usize, span.length as usize), (start, length));
-            // As many moves as a sweep makes: one of each token.
+            // Move each token once, as a sweep does.
             for topic in assigned[start..start + length].iter_mut().take(1600) {
                 counts.take(span, *topic);
                 *topic = rng.below(usize::from(topics)) as u16;
@@ -157,7 +163,7 @@ fn counts_of_documents_of_any_length_are_those_of_a_plain_loop() {
 }
 
 #[test]
-fn a_source_draws_the_others_and_all_topics_by_weight() {
+fn proposals_follow_token_and_topic_weights() {
     let mut rng = stream(6, "source-test", &[]);
     for (others, own, weight) in [(0, 0, 0.1f32), (1, 1, 0.5), (7, 3, 2.0), (9, 0, 0.001)] {
         let source = plan::Source::new(weight, 5);
@@ -187,12 +193,12 @@ fn the_order_visits_every_token_by_its_word() {
     assert_eq!(runs, [(0, 0, 3), (1, 3, 4), (2, 4, 10)]);
     let tokens: Vec<u32> = order.tokens.iter().map(|token| token.token).collect();
     assert_eq!(tokens, [0, 1, 8, 9, 2, 3, 4, 7, 10, 11]);
-    assert!(order.is_of(10) && !order.is_of(0));
+    assert!(order.has_len(10) && !order.has_len(0));
 }
 
-/// What is not written to a checkpoint does not matter to the run.
+/// State that is omitted from checkpoints does not affect the result.
 #[test]
-fn a_state_that_was_written_and_read_goes_on_to_the_same_bits() {
+fn serialized_state_resumes_bitwise_identically() {
     let blocks: [&[Row]; 2] = [&[&[(0, 9), (1, 4), (3, 7)], &[(0, 5), (2, 8)]], &[&[(0, 6), (1, 7), (2, 3)]]];
     let run = |read: bool| {
         let mut serial = Serial::<Lda>::new(&config(40, 0.1, 0.01), data(&blocks, 4), 1, 1, 5).unwrap();

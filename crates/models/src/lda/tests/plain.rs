@@ -1,15 +1,16 @@
-//! The samplers against a plain loop.
+//! Compares the samplers with a scalar reference implementation.
 
 use super::*;
 
-/// Sixteen lanes as the dense sampler sums them, written plainly: weights are summed over k ≡ lane (mod 16) in
-/// ascending order by fours, then along the lanes in the network of `Simd::scan`. Nothing if what `grown` adds is hit.
-fn draw_dense(weights: &[f32], grown: f32, uniform: f32) -> Option<usize> {
+/// Reproduces the dense sampler's summation order in scalar code: weights are summed over k ≡ lane (mod 16)
+/// in groups of four, then across lanes as in `Simd::scan`. Returns `None` if the extra weight `delta` is
+/// selected.
+fn draw_dense(weights: &[f32], delta: f32, uniform: f32) -> Option<usize> {
     let lanes = weights.len().min(16);
     let (mut columns, mut parts) = (vec![Vec::new(); 16], Vec::new());
     for (topic, weight) in weights.iter().enumerate() {
         let column: &mut Vec<f32> = &mut columns[topic % 16];
-        // In fours: the sum within the four is added to the sum before the four.
+        // Add the partial sum within the group of four to the total before the group.
         let first = column.len() / 4 * 4;
         parts.push(if column.len() == first { *weight } else { parts[topic - 16] + weight });
         let part = parts[topic];
@@ -17,19 +18,19 @@ fn draw_dense(weights: &[f32], grown: f32, uniform: f32) -> Option<usize> {
         column.push(before.map_or(part, |before| before + part));
     }
     let own: Vec<f32> = columns.iter().map(|column| column.last().copied().unwrap_or(0.0)).collect();
-    let mut along = own.clone();
+    let mut inclusive = own.clone();
     for step in [1, 2, 4, 8] {
-        let before = along.clone();
+        let before = inclusive.clone();
         (0..16)
             .filter(|i| i & step != 0)
-            .for_each(|i| along[i] += before[(i / (2 * step)) * 2 * step + step - 1]);
+            .for_each(|i| inclusive[i] += before[(i / (2 * step)) * 2 * step + step - 1]);
     }
-    let dart = uniform * (along[15] + grown);
-    if dart >= along[15] {
+    let threshold = uniform * (inclusive[15] + delta);
+    if threshold >= inclusive[15] {
         return None;
     }
-    let lane = (0..lanes).find(|i| along[*i] > dart).unwrap_or(lanes - 1);
-    let rest = dart - (along[lane] - own[lane]);
+    let lane = (0..lanes).find(|i| inclusive[*i] > threshold).unwrap_or(lanes - 1);
+    let rest = threshold - (inclusive[lane] - own[lane]);
     let vector = columns[lane].iter().filter(|sum| **sum <= rest).count().min(columns[lane].len() - 1);
     Some(16 * vector + lane)
 }
@@ -54,7 +55,7 @@ impl Counts {
         self.all[topic] += by;
     }
 
-    /// What a topic's weight is made of.
+    /// Returns the document and word factors of a topic's weight.
     fn factors(&self, (document, word): (usize, usize), topic: usize) -> (f32, f32) {
         let factor =
             (self.in_document[document][topic] + self.alpha) * (1.0 / (self.all[topic] + self.words_beta));
@@ -62,8 +63,8 @@ impl Counts {
     }
 }
 
-/// Collapsed Gibbs sampling straight from the formula, one block, without vectors. As `ahead` does, it lays out weights
-/// while the token before has no topic; what that topic gains once it is given comes on top.
+/// Runs scalar collapsed Gibbs sampling on one block. For `ahead`, it computes the weights before the
+/// previous token is assigned, and adds that topic's gain as an extra outcome.
 fn plain_loop(rows: &[Vec<(u32, u32)>], words: usize, config: &Config, seed: u64, sweeps: u64) -> Vec<u16> {
     let topics = config.topics;
     let mut counts = Counts {
@@ -85,22 +86,22 @@ fn plain_loop(rows: &[Vec<(u32, u32)>], words: usize, config: &Config, seed: u64
     for sweep in 0..sweeps {
         let mut rng = stream(seed, "lda-sweep", &[0, sweep]);
         for (at, token) in tokens.iter().enumerate() {
-            let waits = at > 0 && tokens[at - 1].0 == token.0;
-            if waits && config.sampler == Sampler::Dense {
+            let previous_pending = at > 0 && tokens[at - 1].0 == token.0;
+            if previous_pending && config.sampler == Sampler::Dense {
                 counts.change(tokens[at - 1], z[at - 1], 1.0);
             }
             counts.change(*token, z[at], -1.0);
             let factors = (0..topics).map(|k| counts.factors(*token, k));
             let weights: Vec<f32> = factors.map(|(factor, in_word)| factor * in_word).collect();
-            let mut grown = 0.0;
-            if waits && config.sampler == Sampler::Ahead {
+            let mut delta = 0.0;
+            if previous_pending && config.sampler == Sampler::Ahead {
                 let last = z[at - 1];
                 let before = counts.factors(*token, last);
                 counts.change(tokens[at - 1], last, 1.0);
                 let after = counts.factors(*token, last);
-                grown = (after.0 - before.0) * before.1 + after.0 * (after.1 - before.1);
+                delta = (after.0 - before.0) * before.1 + after.0 * (after.1 - before.1);
             }
-            z[at] = draw_dense(&weights, grown, rng.unit_f32()).unwrap_or_else(|| z[at - 1]);
+            z[at] = draw_dense(&weights, delta, rng.unit_f32()).unwrap_or_else(|| z[at - 1]);
             if tokens.get(at + 1).is_none_or(|next| next.0 != token.0) {
                 counts.change(*token, z[at], 1.0);
             }
@@ -110,7 +111,7 @@ fn plain_loop(rows: &[Vec<(u32, u32)>], words: usize, config: &Config, seed: u64
 }
 
 #[test]
-fn one_lane_is_the_plain_loop_bit_for_bit() {
+fn one_lane_matches_scalar_reference_bitwise() {
     let rows = themes(40, 60, 1);
     for topics in [1, 2, 5, 16, 17, 20, 40, 100, 112, 130, 200] {
         for sampler in [Sampler::Ahead, Sampler::Dense] {
@@ -124,7 +125,7 @@ fn one_lane_is_the_plain_loop_bit_for_bit() {
 }
 
 #[test]
-fn every_instruction_level_gives_the_same_bits() {
+fn all_instruction_sets_are_bitwise_identical() {
     let rows = themes(60, 80, 2);
     for sampler in [Sampler::Ahead, Sampler::Dense, Sampler::Sparse, Sampler::Mh] {
         for topics in [1, 3, 17, 20, 36, 64, 100, 128, 300] {

@@ -1,10 +1,10 @@
-//! What is drawn is drawn from the posterior.
+//! Tests that the samplers draw from the posterior.
 
 use super::*;
 
-/// In the long run a state is as frequent as its probability, p(z) ∝ Π_d Γ(n_dk + α) Π_k Π_w Γ(n_wk + β) / Γ(n_k + Vβ):
-/// five tokens of two words in two documents, three topics, so that all 243 states can be listed. With a large α a topic
-/// loses weight by a token more, which `ahead` draws in another way.
+/// A state's long-run frequency equals its probability, p(z) ∝ Π_d Γ(n_dk + α) Π_k Π_w Γ(n_wk + β) / Γ(n_k +
+/// Vβ). Five tokens and three topics give 243 states, few enough to enumerate. With a large α, an extra token
+/// lowers a topic's weight, which exercises the fallback path of `ahead`.
 #[test]
 fn every_state_is_as_frequent_as_its_probability() {
     let rows = vec![vec![(0, 2), (1, 1)], vec![(0, 1), (1, 1)]];
@@ -48,13 +48,13 @@ fn every_state_is_as_frequent_as_its_probability() {
         let off =
             |state: usize| (f64::from(seen[state]) / f64::from(sweeps) - probability(state) / all).abs();
         let distance = (0..243).map(off).sum::<f64>() / 2.0;
-        // Independent draws would be about 0.025 off.
+        // Independent samples would have a distance of about 0.025.
         assert!(distance < 0.04, "{sampler:?}, alpha {alpha}: {distance}");
     }
 }
 
-/// Both samplers draw from the formula's distribution: word 0 occurs once, in document 0, so that its token comes
-/// first in either order and is drawn under the same counts in every trial.
+/// Word 0 occurs once, in document 0, so its token comes first in both traversal orders and is sampled under
+/// the same counts in every trial.
 #[test]
 fn both_samplers_draw_from_the_formula() {
     let mut rows = themes(30, 40, 8);
@@ -70,7 +70,7 @@ fn both_samplers_draw_from_the_formula() {
         let mut drawn = vec![0.0; topics];
         for epoch in 0..trials {
             let block = &serial.blocks()[0].clone();
-            let unit = Unit { epoch, clock: epoch, seed, ..Unit::alone(block) };
+            let unit = Unit { epoch, clock: epoch, seed, ..Unit::one_lane(block) };
             let (params, local) = (&mut serial.params, &mut serial.locals[0]);
             serial.algorithm.step(&unit, params, local, &mut Sums::default()).unwrap();
             drawn[usize::from(local.cells[0].topics[0])] += 1.0;
@@ -81,12 +81,12 @@ fn both_samplers_draw_from_the_formula() {
         let expected = weights.iter().map(|weight| weight / all * trials as f64);
         let chi_square: f64 =
             drawn.iter().zip(expected).map(|(seen, mean)| (seen - mean) * (seen - mean) / mean).sum();
-        // 19 degrees of freedom: 43.8 is passed once in a thousand.
+        // With 19 degrees of freedom, 43.8 is exceeded with probability 0.001.
         assert!(chi_square < 43.8, "{sampler:?}, seed {seed}: {chi_square}, {drawn:?}");
     }
 }
 
-/// The weights of the first token's topics, without that token.
+/// Returns the topic weights of the first token, excluding it from the counts.
 fn first_weights(serial: &Serial<Lda>, row: &[(u32, u32)], config: &Config) -> Vec<f64> {
     let local = &serial.locals[0].cells[0].topics;
     let length = row.iter().map(|(_, count)| *count as usize).sum();
@@ -102,7 +102,7 @@ fn first_weights(serial: &Serial<Lda>, row: &[(u32, u32)], config: &Config) -> V
     (0..config.topics).map(weight).collect()
 }
 
-/// A docword file of the shared data sets; `None`, said loudly, if they are not there.
+/// Reads a docword file from the shared data sets, or prints a notice and returns `None` if it is missing.
 fn shared(path: &str) -> Option<(Rows, usize)> {
     let path = format!("{}/../../../shared/data/{path}", env!("CARGO_MANIFEST_DIR"));
     let output = std::process::Command::new("gzip").args(["-dc", &path]).output().unwrap();
@@ -122,7 +122,7 @@ fn shared(path: &str) -> Option<(Rows, usize)> {
 }
 
 #[test]
-fn reuters_reaches_the_python_package_on_one_two_and_four_lanes() {
+fn reuters_likelihood_matches_python_package_on_one_two_and_four_lanes() {
     let Some((rows, words)) = shared("reuters-395/docword.reuters395.txt.gz") else { return };
     let config = config(20, Sampler::Auto);
     let sparse = Config { sampler: Sampler::Sparse, ..config.clone() };
@@ -132,7 +132,7 @@ fn reuters_reaches_the_python_package_on_one_two_and_four_lanes() {
     let start: Vec<u16> = (0..tokens).map(|token| (token % 20) as u16).collect();
     let loglik = metric(&fixed_metrics(data(&rows, words, 1), &config, &start), "train_loglik");
     assert!((loglik + 1_051_747.546_865_064_7).abs() < 1e-4, "{loglik}");
-    // A sweep of Metropolis-Hastings steps moves less than one of draws.
+    // A Metropolis-Hastings sweep mixes more slowly than a Gibbs sweep.
     for (config, lanes, sweeps, tolerance) in [
         (&config, 1, 100, 0.005),
         (&sparse, 1, 100, 0.005),
@@ -151,7 +151,7 @@ fn reuters_reaches_the_python_package_on_one_two_and_four_lanes() {
     }
 }
 
-/// A run under `rotation` with three lanes.
+/// Trains under `rotation` with three lanes.
 fn rotated(config: &Config, seed: u64) -> dunlin::run::event::Outcome {
     let source = Source::new(data(&themes(90, 60, 4), 60, 6), Some(data(&themes(20, 60, 5), 60, 2)));
     let run = crate::run("lda", "documents").expect("known");
@@ -162,7 +162,7 @@ fn rotated(config: &Config, seed: u64) -> dunlin::run::event::Outcome {
 }
 
 #[test]
-fn word_blocks_that_go_round_leave_the_posterior_as_it_is() {
+fn rotation_preserves_the_posterior() {
     for (topics, sampler) in
         [(20, Sampler::Ahead), (40, Sampler::Sparse), (40, Sampler::Mh)].into_iter().take(cases(1, 3))
     {
@@ -170,15 +170,16 @@ fn word_blocks_that_go_round_leave_the_posterior_as_it_is() {
         let first = rotated(&config, 1);
         let (error, count) = first.report.merge_error["totals"];
         assert!(error > 0.0 && error < 0.5 * count as f64, "{error} over {count} laps and lanes");
-        // The same collapsed posterior as with all words at hand: runs differ by 0.045, means of twelve by 0.018.
-        let (mut mean, mut alone) = (0.0, 0.0);
+        // The posterior must match single-lane training. Single runs differ by 0.045, and means of twelve by
+        // 0.018.
+        let (mut mean, mut one_lane) = (0.0, 0.0);
         for seed in 1..=12 {
             mean += rotated(&config, seed).metrics["train_loglik_per_token"] / 12.0;
             let mut serial =
                 Serial::<Lda>::new(&config, data(&themes(90, 60, 4), 60, 6), 1, 1, seed).unwrap();
             (0..60).for_each(|_| serial.epoch().expect("finite"));
-            alone += metric(&serial.metrics(None), "train_loglik_per_token") / 12.0;
+            one_lane += metric(&serial.metrics(None), "train_loglik_per_token") / 12.0;
         }
-        assert!((mean - alone).abs() < 0.06, "{sampler:?}: {mean}, alone {alone}");
+        assert!((mean - one_lane).abs() < 0.06, "{sampler:?}: {mean}, alone {one_lane}");
     }
 }
