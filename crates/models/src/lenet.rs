@@ -1,14 +1,16 @@
-//! `lenet`, a network for small images (LeCun et al. 1998, with 20, 50 and 500 as in Caffe's example): twice windows of 5 x 5 pixels and the
-//! largest of every 2 x 2, then two dense layers.
+//! `lenet`, a convolutional network for small images (LeCun et al. 1998).
+//!
+//! Two 5 x 5 convolutions, each followed by 2 x 2 max pooling, feed two dense layers. The widths 20, 50
+//! and 500 follow Caffe's example.
 
 use crate::details::setting;
-use crate::network::convolution::{Convolution, Image};
-use crate::network::dense::Dense;
-use crate::network::details::{about, before_training};
-use crate::network::layers::Layer;
-use crate::network::pool::Pool;
-use crate::network::settings::{self, Config, Training, text};
-use crate::network::{Architecture, Network};
+use crate::nn::convolution::{Convolution, Image};
+use crate::nn::dense::Dense;
+use crate::nn::details::{about, before_training};
+use crate::nn::layers::Layer;
+use crate::nn::pool::Pool;
+use crate::nn::settings::{self, Config, Training, text};
+use crate::nn::{Architecture, Network};
 use dunlin::algorithm::metadata::{ModelInfo, Setting};
 use dunlin::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -19,36 +21,37 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<LeNet>();
 /// The model.
 pub(crate) type LeNet = Network<Layers>;
 
-/// What is its own.
+/// The architecture of `lenet`.
 pub(crate) struct Layers;
 
-/// Settings that other networks have not.
+/// The settings specific to `lenet`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct Own {
-    /// Height and width of the images, and their colours if these are several: `28x28` or `32x32x3`. Default `auto`: square ones.
+pub(crate) struct ModelSettings {
+    /// Image height, width and optional channel count, such as `28x28` or `32x32x3`. Default `auto`: square
+    /// images.
     #[serde(deserialize_with = "text")]
     pub(crate) image: String,
 }
 
-impl settings::Own for Own {
-    const SHARED_FROM: Option<usize> = Some(5000);
+impl settings::ModelSettings for ModelSettings {
+    const MIN_PARALLEL_ROWS: Option<usize> = Some(5000);
 }
 
-impl Default for Own {
-    fn default() -> Own {
-        Own { image: "auto".into() }
+impl Default for ModelSettings {
+    fn default() -> ModelSettings {
+        ModelSettings { image: "auto".into() }
     }
 }
 
-/// Side of the windows.
-const SIDE: usize = 5;
-/// The smallest image of which something is left in the end.
-const LEAST: usize = 16;
+/// The side length of the convolution kernels.
+const KERNEL_SIZE: usize = 5;
+/// The smallest image side that leaves any output after both pooling layers.
+const MIN_IMAGE_SIDE: usize = 16;
 
-/// The image that `text` says, for rows of `columns` numbers.
+/// Parses the `image` setting and checks it against rows of `columns` values.
 fn image(text: &str, columns: usize) -> Result<Image> {
-    let wrong = |what: String| Err(Error::Usage(format!("lenet: image = {text}; {what}")));
+    let invalid = |reason: String| Err(Error::Usage(format!("lenet: image = {text}; {reason}")));
     let found = if text == "auto" {
         let square = |channels: usize| {
             let side = (columns / channels).isqrt();
@@ -57,8 +60,9 @@ fn image(text: &str, columns: usize) -> Result<Image> {
         match square(1).or(square(3)) {
             Some(image) => image,
             None => {
-                return wrong(format!(
-                    "the rows have {columns} numbers, which make no square; say height and width, such as image=28x28"
+                return invalid(format!(
+                    "rows of {columns} values do not form a square image; specify the height and width, \
+                     such as image=28x28"
                 ));
             }
         }
@@ -68,21 +72,22 @@ fn image(text: &str, columns: usize) -> Result<Image> {
             Some([height, width]) => Image { channels: 1, height: *height, width: *width },
             Some([height, width, channels]) => Image { channels: *channels, height: *height, width: *width },
             _ => {
-                return wrong(
-                    "allowed: auto, height x width or height x width x colours, such as 28x28".into(),
+                return invalid(
+                    "allowed: auto, height x width or height x width x channels, such as 28x28".into(),
                 );
             }
         }
     };
-    let numbers =
+    let value_count =
         [found.height, found.width].iter().try_fold(found.channels, |all, size| all.checked_mul(*size));
-    if numbers != Some(columns) {
-        return wrong(format!("that makes other images than rows of {columns} numbers"));
+    if value_count != Some(columns) {
+        return invalid(format!("this size does not match rows of {columns} values"));
     }
     match found.height.min(found.width) {
-        LEAST.. => Ok(found),
-        _ => wrong(format!(
-            "the images have {} x {} pixels; at least {LEAST} x {LEAST} are needed, and mlp takes any",
+        MIN_IMAGE_SIDE.. => Ok(found),
+        _ => invalid(format!(
+            "the images have {} x {} pixels; at least {MIN_IMAGE_SIDE} x {MIN_IMAGE_SIDE} are required (use mlp for \
+             smaller ones)",
             found.height, found.width
         )),
     }
@@ -91,7 +96,7 @@ fn image(text: &str, columns: usize) -> Result<Image> {
 const SETTINGS: &[Setting] = &before_training(setting(
     "image",
     "auto, HxW or HxWxC",
-    "height, width and colours of the images, whose colours come one after the other; auto: square ones",
+    "height, width and channels of the images, stored channel by channel; auto: square images",
 ));
 
 impl Architecture for Layers {
@@ -101,17 +106,17 @@ impl Architecture for Layers {
         example: "dunlin train lenet --train 'synth:softmax?n=2000&columns=256&classes=4' --epochs 2",
         ..about("lenet", "convolutional network for small images, 20-50-500, by stochastic gradients")
     };
-    type Config = Config<Own>;
+    type Config = Config<ModelSettings>;
     const IS_IMAGE: bool = true;
 
-    fn training(config: &Config<Own>) -> &Training {
+    fn training(config: &Config<ModelSettings>) -> &Training {
         &config.training
     }
 
-    fn layers(config: &Config<Own>, columns: usize, classes: usize) -> Result<Vec<Box<dyn Layer>>> {
-        let first = Convolution { from: image(&config.own.image, columns)?, outputs: 20, side: SIDE };
+    fn layers(config: &Config<ModelSettings>, columns: usize, classes: usize) -> Result<Vec<Box<dyn Layer>>> {
+        let first = Convolution { from: image(&config.own.image, columns)?, outputs: 20, side: KERNEL_SIZE };
         let first_pool = Pool { from: first.to() };
-        let second = Convolution { from: first_pool.to(), outputs: 50, side: SIDE };
+        let second = Convolution { from: first_pool.to(), outputs: 50, side: KERNEL_SIZE };
         let second_pool = Pool { from: second.to() };
         let inputs = second_pool.to().len();
         Ok(vec![
@@ -119,8 +124,8 @@ impl Architecture for Layers {
             Box::new(first_pool),
             Box::new(second),
             Box::new(second_pool),
-            Box::new(Dense { inputs, outputs: 500, rectified: true }),
-            Box::new(Dense { inputs: 500, outputs: classes, rectified: false }),
+            Box::new(Dense { inputs, outputs: 500, relu: true }),
+            Box::new(Dense { inputs: 500, outputs: classes, relu: false }),
         ])
     }
 }

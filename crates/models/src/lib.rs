@@ -1,6 +1,6 @@
-//! The algorithms of Dunlin, one file each.
+//! Dunlin's built-in models, one module each.
 //!
-//! A new model is a file here that implements [`dunlin::Algorithm`], and a line in [`MODELS`].
+//! To add a model, implement [`dunlin::Algorithm`] in a new module and register it in [`MODELS`].
 
 mod details;
 pub mod dml;
@@ -17,8 +17,8 @@ mod linear;
 pub mod logistic;
 pub mod mf;
 mod mlp;
-mod network;
 pub mod nmf;
+mod nn;
 mod penalty;
 mod plateau;
 pub mod proximal;
@@ -58,10 +58,11 @@ pub static MODELS: &[Model] = &[
     lenet::MODEL,
 ];
 
-/// The model called `name`.
+/// Returns the model called `name`.
 ///
 /// # Errors
-/// [`dunlin::Error::Usage`] with the models there are, and a near name.
+/// Returns [`dunlin::Error::Usage`] if there is no such model. The message lists the available models and
+/// suggests a similar name.
 ///
 /// # Examples
 /// ```
@@ -71,27 +72,30 @@ pub static MODELS: &[Model] = &[
 pub fn find(name: &str) -> dunlin::Result<&'static Model> {
     MODELS.iter().find(|model| model.name == name).ok_or_else(|| {
         let names: Vec<&str> = MODELS.iter().map(|model| model.name).collect();
-        let near = dunlin::util::humanize::did_you_mean(name, &names);
-        dunlin::Error::Usage(format!("there is no model {name}{near} (there is {})", names.join(", ")))
+        let suggestion = dunlin::util::humanize::did_you_mean(name, &names);
+        dunlin::Error::Usage(format!(
+            "unknown model {name}{suggestion} (available models: {})",
+            names.join(", ")
+        ))
     })
 }
 
-/// A run of the model called `name` on `train`: one worker, one lane, 20 epochs, the model's own settings and
-/// strategy.
+/// Returns a run of the model `name` on the data `train`, with one worker, one lane and the model's default
+/// epochs, settings and strategy.
 ///
 /// # Errors
-/// [`dunlin::Error::Usage`] if there is no such model.
+/// Returns [`dunlin::Error::Usage`] if there is no such model.
 pub fn run(name: &str, train: &str) -> dunlin::Result<Run> {
     find(name)?.run(train)
 }
 
-/// Trains `run` on a cluster within this process and returns what came out.
+/// Trains `run` on an in-process cluster and returns the outcome.
 ///
 /// # Blocking
-/// Until the run has ended.
+/// Blocks until the run ends.
 ///
 /// # Errors
-/// The first error of any rank.
+/// Returns the first error of any rank.
 ///
 /// # Examples
 /// ```
@@ -106,7 +110,7 @@ pub fn train(cluster: &Cluster, run: &Run, source: &Source) -> dunlin::Result<Ou
     find(&run.model)?.train_on(cluster, run, source)
 }
 
-/// The README's program.
+/// Runs the README's example as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
 struct Readme;

@@ -1,12 +1,12 @@
-//! `mlp`, a network of dense layers: every number of a layer hears all of the one before, and is cut off at 0.
+//! `mlp`, a multilayer perceptron: fully connected layers with ReLU activations.
 
 use crate::details::{metric, setting, test_metric};
-use crate::network::dense::Dense;
-use crate::network::details::{self, about, before_training};
-use crate::network::layers::Layer;
-use crate::network::settings::{self, Config, Training};
-use crate::network::task::Task;
-use crate::network::{Architecture, Network};
+use crate::nn::dense::Dense;
+use crate::nn::details::{self, about, before_training};
+use crate::nn::layers::Layer;
+use crate::nn::settings::{self, Config, Training};
+use crate::nn::task::Task;
+use crate::nn::{Architecture, Network};
 use dunlin::algorithm::metadata::{MetricNote, ModelInfo, Setting};
 use dunlin::data::ReadOptions;
 use dunlin::{Error, Result};
@@ -18,21 +18,21 @@ pub(crate) const MODEL: dunlin::model::Model = dunlin::model::model::<Mlp>();
 /// The model.
 pub(crate) type Mlp = Network<Layers>;
 
-/// What is its own.
+/// The architecture of `mlp`.
 pub(crate) struct Layers;
 
-/// Settings that other networks have not.
+/// The settings specific to `mlp`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(crate) struct Own {
-    /// Numbers of each layer between input and output, such as `512,512`. Default `256,128`.
+pub(crate) struct ModelSettings {
+    /// Widths of the hidden layers, such as `512,512`. Default `256,128`.
     pub(crate) hidden: Hidden,
     /// `auto`, `classification` or `regression`. Default `auto`.
     pub(crate) task: Task,
 }
 
-impl settings::Own for Own {
-    const SHARED_FROM: Option<usize> = None;
+impl settings::ModelSettings for ModelSettings {
+    const MIN_PARALLEL_ROWS: Option<usize> = None;
 
     fn reading(&self, options: &mut ReadOptions) {
         if self.task == Task::Regression {
@@ -41,13 +41,13 @@ impl settings::Own for Own {
     }
 }
 
-impl Default for Own {
-    fn default() -> Own {
-        Own { hidden: Hidden(vec![256, 128]), task: Task::Auto }
+impl Default for ModelSettings {
+    fn default() -> ModelSettings {
+        ModelSettings { hidden: Hidden(vec![256, 128]), task: Task::Auto }
     }
 }
 
-/// Sizes with commas between.
+/// A comma-separated list of layer widths.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "serde_json::Value", into = "String")]
 pub(crate) struct Hidden(pub(crate) Vec<usize>);
@@ -59,10 +59,9 @@ impl TryFrom<serde_json::Value> for Hidden {
         let text = value.as_str().map_or_else(|| value.to_string(), String::from);
         let size = |text: &str| text.trim().parse().ok().filter(|size| (1..=1_000_000).contains(size));
         let sizes: Option<Vec<usize>> = text.split(',').filter(|text| !text.is_empty()).map(size).collect();
-        sizes
-            .filter(|sizes| sizes.len() <= 100)
-            .map(Hidden)
-            .ok_or_else(|| format!("{text:?} is no list such as 512,512, of up to 100 sizes up to 1000000"))
+        sizes.filter(|sizes| sizes.len() <= 100).map(Hidden).ok_or_else(|| {
+            format!("{text:?} is not a list such as 512,512 of at most 100 sizes from 1 to 1000000")
+        })
     }
 }
 
@@ -86,14 +85,21 @@ const METRICS: &[MetricNote] = &{
         "train_rmse",
         "task=regression: root mean squared error during the epoch, in the target's unit",
     );
-    [a, b, c, d, train, test_metric("test_rmse", "task=regression: the same on test rows, after the epoch")]
+    [
+        a,
+        b,
+        c,
+        d,
+        train,
+        test_metric("test_rmse", "task=regression: root mean squared error on test rows, after the epoch"),
+    ]
 };
 
 const SETTINGS: &[Setting] = &{
     let [hidden, a, b, c, d, e, f, g, h, i, j] = before_training(setting(
         "hidden",
-        "sizes from 1, with commas between",
-        "numbers of each layer between input and output; empty for none",
+        "comma-separated sizes of at least 1",
+        "widths of the hidden layers; empty for none",
     ));
     [hidden, TASK, a, b, c, d, e, f, g, h, i, j]
 };
@@ -104,29 +110,29 @@ impl Architecture for Layers {
         metrics: METRICS,
         predicts: "the probability of each class, in the order of the labels; with task=regression, the target",
         example: "dunlin train mlp --train sample:digits --test sample:digits-test --epochs 10",
-        ..about("mlp", "network of dense layers for classification or regression, by stochastic gradients")
+        ..about("mlp", "multilayer perceptron for classification or regression, by stochastic gradients")
     };
-    type Config = Config<Own>;
+    type Config = Config<ModelSettings>;
     const IS_IMAGE: bool = false;
 
-    fn training(config: &Config<Own>) -> &Training {
+    fn training(config: &Config<ModelSettings>) -> &Training {
         &config.training
     }
 
-    fn task(config: &Config<Own>) -> Task {
+    fn task(config: &Config<ModelSettings>) -> Task {
         config.own.task
     }
 
-    fn layers(config: &Config<Own>, columns: usize, classes: usize) -> Result<Vec<Box<dyn Layer>>> {
+    fn layers(config: &Config<ModelSettings>, columns: usize, classes: usize) -> Result<Vec<Box<dyn Layer>>> {
         if columns == 0 {
-            return Err(Error::Data("mlp: the rows have no columns beside the label".into()));
+            return Err(Error::Data("mlp: the data has no feature columns besides the label".into()));
         }
         let (mut layers, mut inputs) = (Vec::<Box<dyn Layer>>::new(), columns);
         for outputs in &config.own.hidden.0 {
-            layers.push(Box::new(Dense { inputs, outputs: *outputs, rectified: true }));
+            layers.push(Box::new(Dense { inputs, outputs: *outputs, relu: true }));
             inputs = *outputs;
         }
-        layers.push(Box::new(Dense { inputs, outputs: classes, rectified: false }));
+        layers.push(Box::new(Dense { inputs, outputs: classes, relu: false }));
         Ok(layers)
     }
 }

@@ -1,8 +1,8 @@
-//! Networks against PyTorch, tensor by tensor and over ten steps, and what users see of them.
+//! Compares gradients and optimizer steps with PyTorch, and tests training end to end.
 
-use super::optimiser::Step;
+use super::optimizer::Step;
 use super::pass::Pass;
-use super::settings::{Choice, Config, Optimiser, Training};
+use super::settings::{AutoNumber, Config, Optimizer, Training};
 use super::{Architecture, GRADIENT, Network, PARAMETERS, layers};
 use crate::testing::{at, data};
 use crate::{lenet, mlp};
@@ -13,28 +13,28 @@ use dunlin::table::Replica;
 use dunlin::train::Source;
 use dunlin::{Algorithm, Block, Params};
 
-/// The numbers of `reference.py`.
+/// Generates the same pseudo-random values as `reference.py`.
 fn numbers(count: usize, seed: usize) -> Vec<f32> {
     (0..count).map(|at| ((7919 * at + 104_729 * seed) % 1009) as f32 / 1009.0 - 0.5).collect()
 }
 
-fn told(values: &[f32], seed: usize) -> f64 {
+fn checksum(values: &[f32], seed: usize) -> f64 {
     let weights = numbers(values.len(), seed);
     values.iter().zip(weights).map(|(value, weight)| f64::from(*value) * f64::from(weight)).sum()
 }
 
-fn start(count: usize) -> Vec<f32> {
+fn initial_parameters(count: usize) -> Vec<f32> {
     numbers(count, 5).into_iter().map(|number| 0.4 * number).collect()
 }
 
-/// Rows of these classes.
+/// Returns a block with the given class labels.
 fn block(classes: &[u32]) -> Block {
     let rows = DenseRows { classes: classes.to_vec(), ..DenseRows::default() };
     Block { id: 0, first_row: 0, end_row: classes.len(), contents: Contents::Dense(rows) }
 }
 
-/// What PyTorch says of `what` of `network`.
-fn wanted(network: &str, what: &str) -> f64 {
+/// Returns PyTorch's reference value `what` for `network`.
+fn expected(network: &str, what: &str) -> f64 {
     let lines = include_str!("tests/reference.tsv").lines();
     let line =
         lines.map(|line| line.split('\t').collect::<Vec<_>>()).find(|line| line[..2] == [network, what]);
@@ -42,51 +42,53 @@ fn wanted(network: &str, what: &str) -> f64 {
 }
 
 #[track_caller]
-fn is_near(found: f64, wanted: f64) {
-    assert!((found - wanted).abs() <= 2e-5 * wanted.abs().max(1.0), "{found}, PyTorch has {wanted}");
+fn assert_near(found: f64, expected: f64) {
+    assert!((found - expected).abs() <= 2e-5 * expected.abs().max(1.0), "{found}, PyTorch has {expected}");
 }
 
 #[test]
-fn every_tensor_of_lenet_has_the_gradient_that_pytorch_gives_it() {
-    let config = Config::<lenet::Own>::default();
+fn lenet_gradients_match_pytorch() {
+    let config = Config::<lenet::ModelSettings>::default();
     let layers = lenet::Layers::layers(&config, 256, 4).unwrap();
-    let parameters = start(layers::length(&layers));
+    let parameters = initial_parameters(layers::length(&layers));
     let mut pass = Pass::new(&layers);
     pass.input = numbers(3 * 256, 1);
     pass.forward(&layers, &parameters, 3);
     let found = pass.loss(&block(&[3, 2, 0]), [1, 2, 0].into_iter(), 4);
-    is_near(found.loss, wanted("lenet", "loss"));
+    assert_near(found.loss, expected("lenet", "loss"));
     let mut gradient = vec![0.0; parameters.len()];
     pass.backward(&layers, &parameters, &mut gradient, 3, |_, _| {});
     let mut rest = &gradient[..];
     for (number, (name, sizes)) in layers::parts(&layers).iter().enumerate() {
         let (own, others) = rest.split_at(sizes.iter().product());
         assert!(own.iter().any(|slope| *slope != 0.0), "{name}");
-        is_near(told(own, number), wanted("lenet", &number.to_string()));
+        assert_near(checksum(own, number), expected("lenet", &number.to_string()));
         rest = others;
     }
 }
 
 #[test]
-fn ten_steps_of_every_optimiser_end_where_pytorchs_do() {
+fn ten_steps_of_every_optimizer_match_pytorch() {
     for (name, optimiser) in
-        [("sgd", Optimiser::Sgd), ("rmsprop", Optimiser::RmsProp), ("adamw", Optimiser::AdamW)]
+        [("sgd", Optimizer::Sgd), ("rmsprop", Optimizer::RmsProp), ("adamw", Optimizer::AdamW)]
     {
         let training = Training {
             optimiser,
-            rate: Choice(Some(0.02)),
+            rate: AutoNumber(Some(0.02)),
             weight_decay: 0.01,
             schedule: "constant".into(),
             ..Training::default()
         };
-        let config =
-            Config { own: mlp::Own { hidden: mlp::Hidden(vec![5]), ..Default::default() }, training };
+        let config = Config {
+            own: mlp::ModelSettings { hidden: mlp::Hidden(vec![5]), ..Default::default() },
+            training,
+        };
         let rows = data(&vec![vec![0.0; 6]; 4], 1, true, &[0, 1, 2]);
         let (network, plan) = Network::<mlp::Layers>::new(&config, &at(&rows.shape)).unwrap();
         let replicas = plan.tables.into_iter().map(|spec| Replica::new(spec, false)).collect();
         let mut params = Params { replicas, lanes: 1 };
         let length = layers::length(&network.layers);
-        params.table_mut::<f32>(PARAMETERS).row_mut(0).copy_from_slice(&start(length));
+        params.table_mut::<f32>(PARAMETERS).row_mut(0).copy_from_slice(&initial_parameters(length));
         for step in 0..10 {
             network.with_pass(|pass| {
                 pass.input = numbers(4 * 6, step);
@@ -98,7 +100,7 @@ fn ten_steps_of_every_optimiser_end_where_pytorchs_do() {
             });
             Step { training: &config.training, epoch: 0.0, epochs: 1 }.take("mlp", &mut params).unwrap();
         }
-        is_near(told(params.table::<f32>(PARAMETERS).row(0), 9), wanted(name, "parameters"));
+        assert_near(checksum(params.table::<f32>(PARAMETERS).row(0), 9), expected(name, "parameters"));
     }
 }
 
@@ -140,31 +142,34 @@ fn digits_are_learned_under_every_strategy() {
 }
 
 #[test]
-fn what_cannot_be_learned_is_refused_with_what_is_allowed() {
-    let says = |model: &str, set: &[(&str, &str)], wanted: &str| {
+fn invalid_settings_report_allowed_values() {
+    let assert_error = |model: &str, set: &[(&str, &str)], expected: &str| {
         let text = train(model, set, "allreduce", 1, 1).unwrap_err().to_string();
-        assert!(text.contains(wanted), "{text}");
+        assert!(text.contains(expected), "{text}");
     };
-    says("lenet", &[], "8 x 8 pixels; at least 16 x 16");
-    says("lenet", &[("image", "28x28")], "that makes other images than rows of 64 numbers");
-    says("lenet", &[("image", "8")], "allowed: auto, height x width");
-    says("mlp", &[("batch", "100000")], "a whole number from 1 to the");
-    says("mlp", &[("batch", "2.5")], "a whole number from 1 to the");
-    says("mlp", &[("hidden", "0")], "is no list such as 512,512");
-    says("mlp", &[("momentum", "1")], "from 0 to below 1");
-    says("mlp", &[("schedule", "soon")], "allowed: linear, cosine, constant");
-    says("mlp", &[("rate", "-1")], "above 0 and below 1000");
-    says("mlp", &[("rates", "1")], "did you mean rate?");
+    assert_error("lenet", &[], "8 x 8 pixels; at least 16 x 16");
+    assert_error("lenet", &[("image", "28x28")], "this size does not match rows of 64 values");
+    assert_error("lenet", &[("image", "8")], "allowed: auto, height x width");
+    assert_error("mlp", &[("batch", "100000")], "an integer from 1 to the");
+    assert_error("mlp", &[("batch", "2.5")], "a whole number from 1 to the");
+    assert_error("mlp", &[("hidden", "0")], "is not a list such as 512,512");
+    assert_error("mlp", &[("momentum", "1")], "from 0 to below 1");
+    assert_error("mlp", &[("schedule", "soon")], "allowed: linear, cosine, constant");
+    assert_error("mlp", &[("rate", "-1")], "above 0 and below 1000");
+    assert_error("mlp", &[("rates", "1")], "did you mean rate?");
     let error =
         train("mlp", &[("rate", "900"), ("optimiser", "sgd")], "allreduce:every=4", 2, 3).unwrap_err();
     assert!(error.status() == 5 && error.to_string().contains("in lane"), "{error}");
 }
 
-/// Files of a network can be read by name, and predict as the run did.
+/// Parameter averaging changes the evaluation but not the training steps.
 #[test]
-fn the_mean_of_the_last_steps_is_told_and_saved() {
+fn parameter_averaging_affects_only_evaluation() {
     let plain = train("mlp", &[("hidden", "32")], "allreduce", 1, 3).unwrap();
     let mean = train("mlp", &[("hidden", "32"), ("average", "0.98")], "allreduce", 1, 3).unwrap();
-    assert_eq!(plain.metrics["train_objective"], mean.metrics["train_objective"], "the same steps");
+    assert_eq!(
+        plain.metrics["train_objective"], mean.metrics["train_objective"],
+        "averaging must not change the training steps"
+    );
     assert_ne!(plain.metrics["test_log_loss"], mean.metrics["test_log_loss"]);
 }

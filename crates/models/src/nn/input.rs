@@ -1,17 +1,19 @@
-//! What a network is given: rows of a block with every value stored, in units that suit it.
+//! Conversion of a block's rows to dense, standardized input batches.
 
 use dunlin::data::Rows;
 use dunlin::{Block, Table};
 
-/// What is taken from each column, and what it is multiplied by then, so that numbers are of about 1, as networks want them, whatever their
-/// unit. The mean is taken from a column and it is divided by its standard deviation; one that is mostly 0, such as a word or a pixel at
-/// the margin, keeps its 0 and is divided by the usual size of its other values. Pixels of an image have one scale together.
+/// Per-column offsets and multipliers that scale inputs to a magnitude of about 1.
+///
+/// A column is standardized to zero mean and unit variance. A column that is mostly 0, such as a word count
+/// or a border pixel, is not centered and is divided by the root mean square of its nonzero values. All
+/// pixels of an image share one scale.
 #[derive(Debug)]
 pub(super) struct Scale {
     pub(super) origins: Vec<f32>,
     pub(super) factors: Vec<f32>,
-    /// Of each column: values that are not 0, their sum, and that of their squares, by the weights of rows.
-    seen: Vec<[f64; 3]>,
+    /// Each column's weighted count, sum and sum of squares of nonzero values.
+    moments: Vec<[f64; 3]>,
     rows: f64,
 }
 
@@ -20,19 +22,20 @@ impl Scale {
         Scale {
             origins: vec![0.0; columns],
             factors: vec![1.0; columns],
-            seen: vec![[0.0; 3]; columns],
+            moments: vec![[0.0; 3]; columns],
             rows: 0.0,
         }
     }
 
-    /// Looks at the rows of a block.
+    /// Accumulates the statistics of a block.
     pub(super) fn add(&mut self, block: &Block) {
         let Some(rows) = Rows::of(block) else { return };
         for row in 0..rows.count() {
             let weight = block.weight(row);
             self.rows += weight;
             rows.each(row, |column, value| {
-                let Some([count, sum, squares]) = self.seen.get_mut(column).filter(|_| value != 0.0) else {
+                let Some([count, sum, squares]) = self.moments.get_mut(column).filter(|_| value != 0.0)
+                else {
                     return;
                 };
                 let value = f64::from(value);
@@ -42,58 +45,59 @@ impl Scale {
         }
     }
 
-    /// All rows have been looked at; `is_image` if their columns are pixels.
+    /// Computes the scales after all blocks have been added. `is_image` means that the columns are pixels.
     pub(super) fn finish(&mut self, is_image: bool) {
-        let seen = std::mem::take(&mut self.seen);
+        let moments = std::mem::take(&mut self.moments);
         let columns = self.origins.iter_mut().zip(&mut self.factors);
         if is_image {
-            let all = seen.iter().fold([0.0; 3], |all, one| std::array::from_fn(|at| all[at] + one[at]));
-            let scale = standard(all, self.rows * seen.len() as f64);
+            let all = moments.iter().fold([0.0; 3], |all, one| std::array::from_fn(|at| all[at] + one[at]));
+            let scale = standardization(all, self.rows * moments.len() as f64);
             columns.for_each(|(origin, factor)| (*origin, *factor) = scale);
             return;
         }
-        for ((origin, factor), [count, sum, squares]) in columns.zip(seen) {
+        for ((origin, factor), [count, sum, squares]) in columns.zip(moments) {
             (*origin, *factor) = match 2.0 * count < self.rows {
                 true if count > 0.0 => (0.0, (count / squares).sqrt() as f32),
                 true => (0.0, 0.0),
-                false => standard([count, sum, squares], self.rows),
+                false => standardization([count, sum, squares], self.rows),
             };
         }
     }
 }
 
-/// Mean, and 1 / standard deviation, of `rows` values with these sums.
-fn standard([_, sum, squares]: [f64; 3], rows: f64) -> (f32, f32) {
+/// Returns the mean and the reciprocal standard deviation of `rows` values with the given sums.
+fn standardization([_, sum, squares]: [f64; 3], rows: f64) -> (f32, f32) {
     let mean = sum / rows;
     let variance = squares / rows - mean * mean;
-    // What is always the same says nothing, and would say too much of the first row that differs.
+    // Zero out a constant column: it is uninformative, and any deviation would be hugely amplified.
     (mean as f32, if variance > 1e-12 * mean * mean { (1.0 / variance.sqrt()) as f32 } else { 0.0 })
 }
 
-/// The rows of a block, and how they are scaled.
+/// A block's rows together with their scaling.
 pub(super) struct Input<'a> {
     rows: Option<Rows<'a>>,
     origins: &'a [f32],
     factors: &'a [f32],
-    /// What a 0 becomes.
-    nothing: Vec<f32>,
+    /// The scaled value of 0 in each column.
+    scaled_zeros: Vec<f32>,
 }
 
 impl<'a> Input<'a> {
-    /// `scale` has the origins, then the factors.
+    /// Creates the input for `block`. Row 0 of `scale` holds the offsets and row 1 the multipliers.
     pub(super) fn new(block: &'a Block, scale: Table<'a, f32>, columns: usize) -> Input<'a> {
         let (origins, factors) = (&scale.row(0)[..columns], &scale.row(1)[..columns]);
-        let nothing = origins.iter().zip(factors).map(|(origin, factor)| (0.0 - origin) * factor).collect();
-        Input { rows: Rows::of(block), origins, factors, nothing }
+        let scaled_zeros =
+            origins.iter().zip(factors).map(|(origin, factor)| (0.0 - origin) * factor).collect();
+        Input { rows: Rows::of(block), origins, factors, scaled_zeros }
     }
 
-    /// Sets `to` to (rows, columns). Columns that training had not are left out.
+    /// Fills `to` with a (rows, columns) batch, ignoring columns that were absent in training.
     pub(super) fn fill(&self, to: &mut Vec<f32>, rows: impl Iterator<Item = usize>) {
         to.clear();
         let Some(block) = &self.rows else { return };
         for row in rows {
             let start = to.len();
-            to.extend_from_slice(&self.nothing);
+            to.extend_from_slice(&self.scaled_zeros);
             let numbers = &mut to[start..];
             block.each(row, |column, value| {
                 if let Some(number) = numbers.get_mut(column) {

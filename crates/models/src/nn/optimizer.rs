@@ -1,20 +1,21 @@
-//! How parameters follow from the gradient g, which is a sum over n samples, step by step:
+//! Optimizer update rules. The gradient g is a sum over n samples:
 //!
 //! ```text
 //! sgd       g ← g/n + λθ        v ← μ v + g              θ ← θ − η (g + μ v)
 //! rmsprop   g ← g/n + λθ        s ← 0.99 s + 0.01 g²     θ ← θ − η g / (√s + ε)
 //! adamw     g ← g/n   m ← 0.9 m + 0.1 g   s ← 0.999 s + 0.001 g²   θ ← (1 − ηλ) θ − η m̂ / (√ŝ + ε)
 //! ```
-//! m̂ = m / (1 − 0.9^t) and ŝ = s / (1 − 0.999^t) after t steps; ε = 1e-8. As PyTorch has them.
+//!
+//! After t steps, m̂ = m / (1 − 0.9^t) and ŝ = s / (1 − 0.999^t); ε = 1e-8. These rules match PyTorch.
 
-use super::settings::{Optimiser, Training};
+use super::settings::{Optimizer, Training};
 use super::{GRADIENT, MOMENTS, PARAMETERS, PROGRESS};
 use dunlin::{Error, Params, Result};
 use dunlin_math::isa::{self, Kernel};
 
 const EPSILON: f32 = 1e-8;
 
-/// A step of the optimiser.
+/// One optimizer step.
 pub(super) struct Step<'a> {
     pub(super) training: &'a Training,
     pub(super) epoch: f64,
@@ -22,10 +23,10 @@ pub(super) struct Step<'a> {
 }
 
 impl Step<'_> {
-    /// Changes the parameters, and sets the gradient to 0.
+    /// Updates the parameters and zeroes the gradient.
     ///
     /// # Errors
-    /// [`Error::Diverged`] if the gradient is to be clipped and has no length.
+    /// Returns [`Error::Diverged`] if clipping is enabled and the gradient norm is not finite.
     pub(super) fn take(&self, model: &str, params: &mut Params) -> Result<()> {
         let training = self.training;
         let steps = {
@@ -39,23 +40,21 @@ impl Step<'_> {
         let average = if training.average > 0.0 { params.replicas.len() - 1 } else { 0 };
         let mut scale = 1.0 / f64::from(params.table::<f32>(GRADIENT).row(0)[length]);
         if training.clip > 0.0 {
-            let size = scale * isa::run(Size(&params.table::<f32>(GRADIENT).row(0)[..length]));
-            if !size.is_finite() {
-                return Err(Error::Diverged(format!(
-                    "{model}: the gradient has the length {size}; lower `rate`"
-                )));
+            let norm = scale * isa::run(Norm(&params.table::<f32>(GRADIENT).row(0)[..length]));
+            if !norm.is_finite() {
+                return Err(Error::Diverged(format!("{model}: the gradient norm is {norm}; lower `rate`")));
             }
-            scale *= (training.clip / size.max(f64::MIN_POSITIVE)).min(1.0);
+            scale *= (training.clip / norm.max(f64::MIN_POSITIVE)).min(1.0);
         }
-        let numbers = Numbers {
+        let coefficients = Coefficients {
             scale: scale as f32,
             rate: rate as f32,
             momentum: training.momentum as f32,
             decay: training.weight_decay as f32,
             // 1 / (1 − 0.9^t) and 1 / (1 − 0.999^t).
-            corrections: [0.9, 0.999].map(|kept| (1.0 / (1.0 - libm::pow(kept, steps))) as f32),
+            corrections: [0.9, 0.999].map(|beta| (1.0 / (1.0 - libm::pow(beta, steps))) as f32),
         };
-        if training.optimiser == Optimiser::AdamW {
+        if training.optimiser == Optimizer::AdamW {
             let [mut parameters, mut gradient, mut first, mut second] =
                 params.tables_mut([PARAMETERS, GRADIENT, MOMENTS, MOMENTS + 1]);
             let (parameters, gradient) = (parameters.row_mut(0), &mut gradient.row_mut(0)[..length]);
@@ -64,7 +63,7 @@ impl Step<'_> {
                 gradient,
                 first: first.row_mut(0),
                 second: second.row_mut(0),
-                numbers,
+                coefficients,
             });
         } else {
             let [mut parameters, mut gradient, mut moment] =
@@ -72,23 +71,23 @@ impl Step<'_> {
             let (parameters, gradient) = (parameters.row_mut(0), &mut gradient.row_mut(0)[..length]);
             let moment = moment.row_mut(0);
             match training.optimiser {
-                Optimiser::RmsProp => isa::run(RmsProp { parameters, gradient, moment, numbers }),
-                _ => isa::run(Sgd { parameters, gradient, moment, numbers }),
+                Optimizer::RmsProp => isa::run(RmsProp { parameters, gradient, moment, coefficients }),
+                _ => isa::run(Sgd { parameters, gradient, moment, coefficients }),
             }
         }
         params.table_mut::<f32>(GRADIENT).row_mut(0)[length..].fill(0.0);
         if average > 0 {
             let [parameters, mut mean] = params.tables_mut::<f32, 2>([PARAMETERS, average]);
-            // From the start on the mean of all steps, until that is as long as what is asked for.
-            let new = (1.0 - training.average).max(1.0 / steps) as f32;
-            isa::run(Mean { parameters: parameters.row(0), mean: mean.row_mut(0), new });
+            // Use the plain mean of all steps until there are enough to fill the averaging window.
+            let weight = (1.0 - training.average).max(1.0 / steps) as f32;
+            isa::run(MovingAverage { parameters: parameters.row(0), mean: mean.row_mut(0), weight });
         }
         Ok(())
     }
 }
 
 #[derive(Clone, Copy)]
-struct Numbers {
+struct Coefficients {
     scale: f32,
     rate: f32,
     momentum: f32,
@@ -96,10 +95,10 @@ struct Numbers {
     corrections: [f32; 2],
 }
 
-/// |g|.
-struct Size<'a>(&'a [f32]);
+/// A kernel that computes the gradient norm |g|.
+struct Norm<'a>(&'a [f32]);
 
-impl Kernel for Size<'_> {
+impl Kernel for Norm<'_> {
     type Out = f64;
     #[inline(always)]
     fn run(self) -> f64 {
@@ -117,18 +116,20 @@ struct Sgd<'a> {
     parameters: &'a mut [f32],
     gradient: &'a mut [f32],
     moment: &'a mut [f32],
-    numbers: Numbers,
+    coefficients: Coefficients,
 }
 
 impl Kernel for Sgd<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Numbers { scale, rate, momentum, decay, .. } = self.numbers;
-        for ((parameter, gradient), speed) in self.parameters.iter_mut().zip(self.gradient).zip(self.moment) {
-            let slope = *gradient * scale + decay * *parameter;
-            *speed = momentum * *speed + slope;
-            *parameter -= rate * (slope + momentum * *speed);
+        let Coefficients { scale, rate, momentum, decay, .. } = self.coefficients;
+        for ((parameter, gradient), velocity) in
+            self.parameters.iter_mut().zip(self.gradient).zip(self.moment)
+        {
+            let grad = *gradient * scale + decay * *parameter;
+            *velocity = momentum * *velocity + grad;
+            *parameter -= rate * (grad + momentum * *velocity);
             *gradient = 0.0;
         }
     }
@@ -138,19 +139,19 @@ struct RmsProp<'a> {
     parameters: &'a mut [f32],
     gradient: &'a mut [f32],
     moment: &'a mut [f32],
-    numbers: Numbers,
+    coefficients: Coefficients,
 }
 
 impl Kernel for RmsProp<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Numbers { scale, rate, decay, .. } = self.numbers;
+        let Coefficients { scale, rate, decay, .. } = self.coefficients;
         for ((parameter, gradient), square) in self.parameters.iter_mut().zip(self.gradient).zip(self.moment)
         {
-            let slope = *gradient * scale + decay * *parameter;
-            *square = 0.99 * *square + 0.01 * slope * slope;
-            *parameter -= rate * slope / (square.sqrt() + EPSILON);
+            let grad = *gradient * scale + decay * *parameter;
+            *square = 0.99 * *square + 0.01 * grad * grad;
+            *parameter -= rate * grad / (square.sqrt() + EPSILON);
             *gradient = 0.0;
         }
     }
@@ -161,21 +162,21 @@ struct AdamW<'a> {
     gradient: &'a mut [f32],
     first: &'a mut [f32],
     second: &'a mut [f32],
-    numbers: Numbers,
+    coefficients: Coefficients,
 }
 
 impl Kernel for AdamW<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
-        let Numbers { scale, rate, decay, corrections: [mean, square], .. } = self.numbers;
+        let Coefficients { scale, rate, decay, corrections: [mean, square], .. } = self.coefficients;
         let moments = self.first.iter_mut().zip(self.second);
         for ((parameter, gradient), (first, second)) in
             self.parameters.iter_mut().zip(self.gradient).zip(moments)
         {
-            let slope = *gradient * scale;
-            *first = 0.9 * *first + 0.1 * slope;
-            *second = 0.999 * *second + 0.001 * slope * slope;
+            let grad = *gradient * scale;
+            *first = 0.9 * *first + 0.1 * grad;
+            *second = 0.999 * *second + 0.001 * grad * grad;
             let step = *first * mean / ((*second * square).sqrt() + EPSILON);
             *parameter = (1.0 - rate * decay) * *parameter - rate * step;
             *gradient = 0.0;
@@ -183,17 +184,17 @@ impl Kernel for AdamW<'_> {
     }
 }
 
-struct Mean<'a> {
+struct MovingAverage<'a> {
     parameters: &'a [f32],
     mean: &'a mut [f32],
-    new: f32,
+    weight: f32,
 }
 
-impl Kernel for Mean<'_> {
+impl Kernel for MovingAverage<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
         let pairs = self.mean.iter_mut().zip(self.parameters);
-        pairs.for_each(|(mean, parameter)| *mean += self.new * (parameter - *mean));
+        pairs.for_each(|(mean, parameter)| *mean += self.weight * (parameter - *mean));
     }
 }

@@ -1,19 +1,25 @@
-//! Networks of layers that go one after the other, trained on batches by the gradient of the loss:
+//! Sequential neural networks, trained by mini-batch gradient descent on the loss
 //!
 //! ```text
 //! f = mean over a batch of −ln p(class)        p = softmax(last layer)
 //! ```
-//! where a row of weight v counts like v rows. For regression, f is half the squared error of the standardized target (`task`).
-//! All parameters lie in one flat array, so that strategies, optimisers and files need know nothing of layers. A model is a list of
-//! layers ([`Architecture`]); the rest is here: `layers` (what a layer computes), `pass` (forward, loss, backward), `input` (batches, and the
-//! units of columns), `optimiser` (steps), `settings` (what users say of these).
+//!
+//! A row of weight v counts as v rows. For regression, f is half the squared error of the standardized
+//! target (see `task`).
+//!
+//! All parameters are stored in one flat table, so that synchronization strategies, optimizers and
+//! checkpoints need no knowledge of layers.
+//!
+//! A model only supplies its list of layers ([`Architecture`]). The rest is shared: `layers` defines the
+//! layer interface, `pass` runs the forward and backward passes, `input` builds and scales batches,
+//! `optimizer` applies updates, and `settings` holds the hyperparameters.
 
 pub(crate) mod convolution;
 pub(crate) mod dense;
 pub(crate) mod details;
 mod input;
 pub(crate) mod layers;
-mod optimiser;
+mod optimizer;
 mod pass;
 pub(crate) mod pool;
 pub(crate) mod settings;
@@ -29,39 +35,39 @@ use dunlin::placement::share;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use input::{Input, Scale};
 use layers::Layer;
-use optimiser::Step;
-use pass::{Found, Pass};
+use optimizer::Step;
+use pass::{BatchStats, Pass};
 use serde::{Deserialize, Serialize};
 use settings::Training;
 use std::marker::PhantomData;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use task::{TargetMoments, TargetScale, Task};
 
-/// Number of the table of parameters: one row, layer after layer.
+/// The index of the parameter table, a single row that concatenates all layers.
 pub(crate) const PARAMETERS: usize = 0;
-/// Number of the table of their gradient, of the samples that it is the sum over, and of the sum of their losses.
+/// The index of the table that holds the summed gradient, then the sample count and the summed loss.
 const GRADIENT: usize = 1;
-/// What is taken from each column, then what it is multiplied by. For regression, an extra column has the mean and the standard
-/// deviation of the target.
+/// The index of the input scaling table: row 0 is subtracted from each column, and row 1 is the multiplier.
+/// For regression, an extra column holds the target's mean and standard deviation.
 const INPUT: usize = 2;
-/// What the optimiser knows beside its moments: the steps done.
+/// The index of the table that counts optimizer steps.
 const PROGRESS: usize = 3;
-/// The first of the optimiser's tables; the last is the mean of parameters, if that is wanted.
+/// The index of the first optimizer state table. The averaged parameters, if enabled, are the last table.
 const MOMENTS: usize = 4;
 
-/// Rows that are evaluated at a time.
-const ROWS: usize = 128;
+/// The number of rows per evaluation batch.
+const EVAL_BATCH_ROWS: usize = 128;
 
-/// What makes a network another one than the next.
+/// The definition of a specific neural network.
 pub(crate) trait Architecture: Send + Sync + 'static {
-    /// What it tells of itself.
+    /// The model's metadata.
     const ABOUT: &'static ModelInfo;
-    /// Its settings.
+    /// The model's settings.
     type Config: Settings;
-    /// True if the columns are pixels.
+    /// Whether the columns are pixels.
     const IS_IMAGE: bool;
 
-    /// How it is trained.
+    /// Returns the training hyperparameters.
     fn training(config: &Self::Config) -> &Training;
 
     /// Returns what the network predicts.
@@ -69,36 +75,37 @@ pub(crate) trait Architecture: Send + Sync + 'static {
         Task::Classification
     }
 
-    /// Its layers, for rows of `columns` numbers and so many classes.
+    /// Builds the layers for `columns` inputs and `classes` outputs.
     ///
     /// # Errors
-    /// [`Error::Usage`] with the setting, what was given and what is allowed.
+    /// Returns [`Error::Usage`] if a setting is invalid.
     fn layers(config: &Self::Config, columns: usize, classes: usize) -> Result<Vec<Box<dyn Layer>>>;
 }
 
-/// A network as a model.
+/// The [`Algorithm`] that trains an [`Architecture`].
 pub(crate) struct Network<A> {
     layers: Vec<Box<dyn Layer>>,
     training: Training,
-    /// Samples of a step in all lanes together.
+    /// The global batch size, summed over all lanes.
     batch: usize,
     epochs: usize,
     /// The width of the last layer: the number of classes, or 1 for regression.
     outputs: usize,
     is_regression: bool,
     columns: usize,
-    /// How all begins: known once the data have been looked over.
+    /// The input scale, target scale and initialization seed, set by `survey`.
     start: OnceLock<(Scale, TargetScale, u64)>,
-    /// Memory of passes that are over.
-    spare: Mutex<Vec<Pass>>,
+    /// Reusable buffers from finished passes.
+    pass_pool: Mutex<Vec<Pass>>,
     architecture: PhantomData<A>,
 }
 
-/// What was found on a block while it was trained on in an epoch.
+/// The statistics accumulated while training on a block during one epoch.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Seen {
+pub(crate) struct EpochStats {
     epoch: usize,
-    found: Found,
+    #[serde(rename = "found")]
+    stats: BatchStats,
 }
 
 impl<A: Architecture> Network<A> {
@@ -132,16 +139,16 @@ impl<A: Architecture> Network<A> {
         block: &Block,
         rows: impl Iterator<Item = usize>,
         scale: Option<TargetScale>,
-    ) -> Found {
+    ) -> BatchStats {
         match scale {
             Some(scale) => pass.squared_loss(block, rows, scale),
             None => pass.loss(block, rows, self.outputs),
         }
     }
 
-    /// Has `work` done with memory of a pass.
+    /// Runs `work` with pass buffers from the pool.
     fn with_pass<T>(&self, work: impl FnOnce(&mut Pass) -> T) -> T {
-        let lock = || self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.pass_pool.lock().unwrap_or_else(PoisonError::into_inner);
         let free = lock().pop();
         let mut pass = free.unwrap_or_else(|| Pass::new(&self.layers));
         let out = work(&mut pass);
@@ -149,13 +156,13 @@ impl<A: Architecture> Network<A> {
         out
     }
 
-    /// The parameters that are measured and predict: their mean over the last steps, if there is one.
-    fn best<'a>(&self, params: &'a Params) -> &'a [f32] {
+    /// Returns the parameters used for evaluation and prediction: the moving average, if enabled.
+    fn eval_parameters<'a>(&self, params: &'a Params) -> &'a [f32] {
         let table = if self.training.average > 0.0 { params.replicas.len() - 1 } else { PARAMETERS };
         params.table::<f32>(table).row(0)
     }
 
-    /// Gives what the last layer makes of each row of `block` to `take`, some rows at a time.
+    /// Runs the forward pass over `block` in batches and calls `take` after each batch.
     fn evaluate(
         &self,
         block: &Block,
@@ -164,16 +171,16 @@ impl<A: Architecture> Network<A> {
     ) {
         let input = Input::new(block, params.table(INPUT), self.columns);
         self.with_pass(|pass| {
-            for start in (0..block.rows()).step_by(ROWS) {
-                let rows = start..(start + ROWS).min(block.rows());
+            for start in (0..block.rows()).step_by(EVAL_BATCH_ROWS) {
+                let rows = start..(start + EVAL_BATCH_ROWS).min(block.rows());
                 input.fill(&mut pass.input, rows.clone());
-                pass.forward(&self.layers, self.best(params), rows.len());
+                pass.forward(&self.layers, self.eval_parameters(params), rows.len());
                 take(pass, rows);
             }
         });
     }
 
-    /// The rows of a unit: of its block in an order that is drawn afresh for each epoch, the part that is due.
+    /// Returns the rows for this visit: a slice of the block's rows, which are reshuffled every epoch.
     fn batch(unit: &Unit) -> Vec<usize> {
         let mut order: Vec<usize> = (0..unit.block.rows()).collect();
         unit.rng("network batches").shuffle(&mut order);
@@ -184,15 +191,13 @@ impl<A: Architecture> Network<A> {
 impl<A: Architecture> Algorithm for Network<A> {
     const ABOUT: &'static ModelInfo = A::ABOUT;
     type Config = A::Config;
-    type Local = Seen;
+    type Local = EpochStats;
 
     fn new(config: &A::Config, at: &TrainingContext) -> Result<(Network<A>, Plan)> {
         let Shape { kind, rows, columns, .. } = at.shape;
         let name = A::ABOUT.name;
         if *kind != Kind::Labelled {
-            return Err(Error::Usage(format!(
-                "{name}: data of kind {kind:?}; needed: rows with a class each (Labelled)"
-            )));
+            return Err(Error::Usage(format!("{name}: requires labeled rows, but got {kind:?} data")));
         }
         let task = A::task(config);
         let outputs = task.outputs(name, at.shape)?;
@@ -205,14 +210,14 @@ impl<A: Architecture> Algorithm for Network<A> {
         }
         let network = Network {
             layers: A::layers(config, *columns, outputs)?,
-            batch: training.batch.of(name, *rows)?,
+            batch: training.batch.batch_size(name, *rows)?,
             training,
             epochs: at.epochs,
             outputs,
             is_regression: task == Task::Regression,
             columns: *columns,
             start: OnceLock::new(),
-            spare: Mutex::default(),
+            pass_pool: Mutex::default(),
             architecture: PhantomData,
         };
         let replicas = Some(Replicated { parameters: PARAMETERS, gradient: GRADIENT });
@@ -221,7 +226,7 @@ impl<A: Architecture> Algorithm for Network<A> {
     }
 
     fn survey(&self, lanes: usize, seed: u64, blocks: &mut LaneBlocks) -> Result<usize> {
-        let (mut scale, mut most) = (Scale::new(self.columns), 0);
+        let (mut scale, mut max_rows) = (Scale::new(self.columns), 0);
         let mut targets = TargetMoments::default();
         for lane in 0..lanes {
             let mut rows = 0;
@@ -231,14 +236,14 @@ impl<A: Architecture> Algorithm for Network<A> {
                 targets.add(block);
                 std::ops::ControlFlow::Continue(())
             })?;
-            most = most.max(rows);
+            max_rows = max_rows.max(rows);
         }
         scale.finish(A::IS_IMAGE);
-        let _ = self.start.set((scale, targets.scale(), seed)); // of another look at the same data
-        Ok(most.div_ceil((self.batch / lanes).max(1)))
+        let _ = self.start.set((scale, targets.scale(), seed)); // already set if the data was scanned before
+        Ok(max_rows.div_ceil((self.batch / lanes).max(1)))
     }
 
-    fn begin(&self, unit: &Unit, _: &mut Params, _: Option<Seen>) -> Result<Seen> {
+    fn begin(&self, unit: &Unit, _: &mut Params, _: Option<EpochStats>) -> Result<EpochStats> {
         crate::linear::check_rows(A::ABOUT.name, unit.block, self.columns, self.outputs)?;
         if self.is_regression && unit.block.targets().len() != unit.block.rows() {
             return Err(Error::Data(format!(
@@ -246,40 +251,46 @@ impl<A: Architecture> Algorithm for Network<A> {
                 A::ABOUT.name
             )));
         }
-        Ok(Seen::default())
+        Ok(EpochStats::default())
     }
 
-    fn step(&self, unit: &Unit, params: &mut Params, seen: &mut Seen, sums: &mut Sums) -> Result<()> {
+    fn step(
+        &self,
+        unit: &Unit,
+        params: &mut Params,
+        epoch_stats: &mut EpochStats,
+        sums: &mut Sums,
+    ) -> Result<()> {
         let rows = Self::batch(unit);
-        if seen.epoch != unit.epoch || unit.visit == 0 {
-            *seen = Seen { epoch: unit.epoch, found: Found::default() };
+        if epoch_stats.epoch != unit.epoch || unit.visit == 0 {
+            *epoch_stats = EpochStats { epoch: unit.epoch, stats: BatchStats::default() };
         }
         let scale = self.target_scale(params);
-        let found = self.with_pass(|pass| {
+        let stats = self.with_pass(|pass| {
             Input::new(unit.block, params.table(INPUT), self.columns)
                 .fill(&mut pass.input, rows.iter().copied());
             let [parameters, mut gradient] = params.tables_mut([PARAMETERS, GRADIENT]);
             let gradient = gradient.row_mut(0);
             pass.forward(&self.layers, parameters.row(0), rows.len());
-            let found = self.loss(pass, unit.block, rows.iter().copied(), scale);
+            let stats = self.loss(pass, unit.block, rows.iter().copied(), scale);
             if let [.., samples, loss] = gradient {
-                (*samples, *loss) = (*samples + found.rows as f32, *loss + found.loss as f32);
+                (*samples, *loss) = (*samples + stats.rows as f32, *loss + stats.loss as f32);
             }
-            let leave = |gradient: &[f32], start| {
+            let release_bucket = |gradient: &[f32], start| {
                 unit.leaving.into_iter().for_each(|leaving| leaving.is_final(gradient, start));
             };
-            pass.backward(&self.layers, parameters.row(0), gradient, rows.len(), leave);
-            found
+            pass.backward(&self.layers, parameters.row(0), gradient, rows.len(), release_bucket);
+            stats
         });
-        if !found.loss.is_finite() {
+        if !stats.loss.is_finite() {
             let (name, lane, epoch) = (A::ABOUT.name, unit.lane, unit.epoch);
             let (block, advice) = (unit.block.id, A::ABOUT.diverged_advice);
             return Err(Error::Diverged(format!(
                 "{name}: the loss of a batch is {} in lane {lane}, block {block}, epoch {epoch}; {advice}",
-                found.loss
+                stats.loss
             )));
         }
-        seen.found.add(&found);
+        epoch_stats.stats.add(&stats);
         sums.add("epoch", unit.epoch as f64);
         sums.add("units", 1.0);
         Ok(())
@@ -291,7 +302,7 @@ impl<A: Architecture> Algorithm for Network<A> {
             let epoch = sums.get("epoch") / sums.get("units").max(1.0);
             return Step { training: &self.training, epoch, epochs: self.epochs }.take(A::ABOUT.name, params);
         }
-        // Before the first step; a run that goes on from a checkpoint has all this.
+        // Initialize before the first step. A resumed run restores these tables from its checkpoint.
         if let Some((scale, target, seed)) =
             self.start.get().filter(|_| params.table::<f64>(PROGRESS).row(0)[0] == 0.0)
         {
@@ -302,7 +313,7 @@ impl<A: Architecture> Algorithm for Network<A> {
                 input.row_mut(0)[self.columns] = target.mean;
                 input.row_mut(1)[self.columns] = target.deviation;
             }
-            layers::start(
+            layers::initialize(
                 &self.layers,
                 *seed,
                 self.is_regression,
@@ -316,22 +327,22 @@ impl<A: Architecture> Algorithm for Network<A> {
         Ok(())
     }
 
-    fn measure(&self, unit: &Unit, params: &Params, local: Option<&Seen>, sums: &mut Sums) {
-        let mut found = Found::default();
+    fn measure(&self, unit: &Unit, params: &Params, local: Option<&EpochStats>, sums: &mut Sums) {
+        let mut stats = BatchStats::default();
         let is_first = unit.epoch + unit.clock == 0;
         match local {
-            // Of this epoch, or of the one that has ended just now; a block that was left out has nothing to tell.
-            Some(seen) if !is_first => {
+            // Use the statistics of the current or just-finished epoch. A skipped block contributes nothing.
+            Some(epoch_stats) if !is_first => {
                 let now = unit.epoch - usize::from(unit.clock == 0);
-                found.add(&if seen.epoch == now { seen.found } else { Found::default() });
+                stats.add(&if epoch_stats.epoch == now { epoch_stats.stats } else { BatchStats::default() });
             }
             _ => self.evaluate(unit.block, params, |pass, rows| {
-                found.add(&self.loss(pass, unit.block, rows, self.target_scale(params)));
+                stats.add(&self.loss(pass, unit.block, rows, self.target_scale(params)));
             }),
         }
         let score = if self.is_regression { "squares" } else { "correct" };
         for (name, value) in
-            [("rows", found.rows), ("known", found.known), (score, found.score), ("loss", found.loss)]
+            [("rows", stats.rows), ("known", stats.known), (score, stats.score), ("loss", stats.loss)]
         {
             sums.add(name, value);
         }
@@ -355,13 +366,14 @@ impl<A: Architecture> Algorithm for Network<A> {
             if let Some(scale) = self.target_scale(params) {
                 return rows.zip(pass.output()).for_each(|(row, output)| out(row, &[scale.restore(*output)]));
             }
-            let chances = pass.chances(self.outputs);
-            rows.zip(chances.chunks(self.outputs)).for_each(|(row, chances)| out(row, chances));
+            let probabilities = pass.probabilities(self.outputs);
+            rows.zip(probabilities.chunks(self.outputs))
+                .for_each(|(row, probabilities)| out(row, probabilities));
         });
         Ok(())
     }
 
     fn readable(&self, _: &Shape, _: &Names, _: &Params, out: &mut dyn FnMut(&str, String)) {
-        out("layers.txt", layers::told(&self.layers));
+        out("layers.txt", layers::summary(&self.layers));
     }
 }

@@ -1,17 +1,17 @@
-//! A layer that takes the largest of every 2 x 2 pixels, or 0 if all are below.
+//! 2 x 2 max pooling, fused with ReLU.
 
 use super::convolution::Image;
-use super::layers::{Layer, Room, Tensor};
+use super::layers::{Layer, Tensor, Workspace};
 use dunlin_math::isa::{self, Kernel};
 
-/// The layer. A last row or column without a neighbour is left out.
+/// A pooling layer. A trailing odd row or column is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Pool {
     pub(crate) from: Image,
 }
 
 impl Pool {
-    /// What comes out.
+    /// Returns the output shape.
     pub(crate) fn to(&self) -> Image {
         Image { height: self.from.height / 2, width: self.from.width / 2, ..self.from }
     }
@@ -30,35 +30,36 @@ impl Layer for Pool {
         [self.from.len(), self.to().len()]
     }
 
-    fn forward(&self, _: &mut Room, _: &[f32], input: &[f32], output: &mut [f32]) {
-        isa::run(Largest { from: self.from, input, output });
+    fn forward(&self, _: &mut Workspace, _: &[f32], input: &[f32], output: &mut [f32]) {
+        isa::run(MaxPool { from: self.from, input, output });
     }
 
     fn backward(
         &self,
-        _: &mut Room,
+        _: &mut Workspace,
         _: &[f32],
         [input, output]: [&[f32]; 2],
-        slope: &mut [f32],
+        grad_output: &mut [f32],
         _: &mut [f32],
-        back: Option<&mut [f32]>,
+        grad_input: Option<&mut [f32]>,
     ) {
-        let Some(back) = back else { return };
-        back.fill(0.0);
+        let Some(grad_input) = grad_input else { return };
+        grad_input.fill(0.0);
         let (from, to) = (self.from, self.to());
-        let planes =
-            input.chunks_exact(from.height * from.width).zip(back.chunks_exact_mut(from.height * from.width));
-        let rows = output.chunks_exact(to.width).zip(slope.chunks_exact(to.width));
+        let planes = input
+            .chunks_exact(from.height * from.width)
+            .zip(grad_input.chunks_exact_mut(from.height * from.width));
+        let rows = output.chunks_exact(to.width).zip(grad_output.chunks_exact(to.width));
         let mut rows = rows.into_iter();
-        for (plane, back) in planes {
+        for (plane, grad_input) in planes {
             for y in 0..to.height {
-                let Some((largest, slope)) = rows.next() else { return };
+                let Some((largest, grad_output)) = rows.next() else { return };
                 for x in (0..to.width).filter(|x| largest[*x] > 0.0) {
                     let corner = 2 * y * from.width + 2 * x;
-                    let places = [corner, corner + 1, corner + from.width, corner + from.width + 1];
-                    // Of equal ones the first, as others do it.
-                    if let Some(place) = places.into_iter().find(|place| plane[*place] == largest[x]) {
-                        back[place] = slope[x];
+                    let indices = [corner, corner + 1, corner + from.width, corner + from.width + 1];
+                    // Ties go to the first element, as in other frameworks.
+                    if let Some(index) = indices.into_iter().find(|index| plane[*index] == largest[x]) {
+                        grad_input[index] = grad_output[x];
                     }
                 }
             }
@@ -66,21 +67,22 @@ impl Layer for Pool {
     }
 }
 
-struct Largest<'a> {
+struct MaxPool<'a> {
     from: Image,
     input: &'a [f32],
     output: &'a mut [f32],
 }
 
-impl Kernel for Largest<'_> {
+impl Kernel for MaxPool<'_> {
     type Out = ();
     #[inline(always)]
     fn run(self) {
         let Image { height, width, .. } = self.from;
-        let (tall, wide) = (height / 2, width / 2);
-        let planes = self.input.chunks_exact(height * width).zip(self.output.chunks_exact_mut(tall * wide));
+        let (out_height, out_width) = (height / 2, width / 2);
+        let planes =
+            self.input.chunks_exact(height * width).zip(self.output.chunks_exact_mut(out_height * out_width));
         for (plane, output) in planes {
-            for (pair, output) in plane.chunks_exact(2 * width).zip(output.chunks_exact_mut(wide)) {
+            for (pair, output) in plane.chunks_exact(2 * width).zip(output.chunks_exact_mut(out_width)) {
                 let (upper, lower) = pair.split_at(width);
                 let columns = upper.as_chunks::<2>().0.iter().zip(lower.as_chunks::<2>().0);
                 for (output, ([a, b], [c, d])) in output.iter_mut().zip(columns) {

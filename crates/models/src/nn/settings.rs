@@ -1,4 +1,4 @@
-//! What users say of how a network is trained; every network has these settings, and its own.
+//! Training hyperparameters that all neural networks share.
 
 use dunlin::algorithm::Settings;
 use dunlin::data::{ClassWeights, ReadOptions, Units};
@@ -7,27 +7,29 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-/// Settings of a network: its own, and how it is trained.
+/// The settings of a neural network.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Config<O> {
-    /// Its own.
+    /// The model-specific settings.
     #[serde(flatten)]
     pub(crate) own: O,
-    /// Those of all networks.
+    /// The shared training settings.
     #[serde(flatten)]
     pub(crate) training: Training,
 }
 
-/// What a network says of its own settings.
-pub(crate) trait Own: Serialize + DeserializeOwned + Default + Clone + Send + Sync {
-    /// Rows from which on several workers on one machine are faster; `None` if a step is too short for that.
-    const SHARED_FROM: Option<usize>;
+/// The model-specific settings of a neural network.
+pub(crate) trait ModelSettings: Serialize + DeserializeOwned + Default + Clone + Send + Sync {
+    /// The minimum number of rows at which several workers on one machine are faster, or `None` if steps are
+    /// too short to benefit.
+    const MIN_PARALLEL_ROWS: Option<usize>;
 
     /// Adds the reading options that these settings imply.
     fn reading(&self, _options: &mut ReadOptions) {}
 }
 
-/// `deny_unknown_fields` and `flatten` do not go together: names are dealt to those who know them, and the rest is refused.
+/// Serde cannot combine `deny_unknown_fields` with `flatten`, so this routes each key to the struct that
+/// defines it and rejects unknown keys.
 impl<'de, O: DeserializeOwned> Deserialize<'de> for Config<O> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Config<O>, D::Error> {
         let all = Map::deserialize(deserializer)?;
@@ -41,8 +43,8 @@ impl<'de, O: DeserializeOwned> Deserialize<'de> for Config<O> {
     }
 }
 
-impl<O: Own> Settings for Config<O> {
-    /// Columns are scaled, so that none needs to keep its place or its unit.
+impl<O: ModelSettings> Settings for Config<O> {
+    /// Allows columns to be shifted and to have any units, because the network standardizes its inputs.
     fn reading(&self, options: &mut ReadOptions) {
         options.from_origins = true;
         options.units = Units::NoMatter;
@@ -51,35 +53,35 @@ impl<O: Own> Settings for Config<O> {
     }
 
     fn gains_from_workers(&self, shape: Option<&Shape>) -> bool {
-        O::SHARED_FROM.is_some_and(|rows| shape.is_none_or(|shape| shape.rows >= rows))
+        O::MIN_PARALLEL_ROWS.is_some_and(|rows| shape.is_none_or(|shape| shape.rows >= rows))
     }
 }
 
-/// A text that may look like a number.
+/// Deserializes a string that may have been parsed as a number.
 pub(crate) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<String, D::Error> {
     let value = Value::deserialize(deserializer)?;
     Ok(value.as_str().map_or_else(|| value.to_string(), String::from))
 }
 
-/// A number, or `auto` for one that suits the rest.
+/// A number, or `auto` (`None`) to choose one automatically.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Value", into = "Value")]
-pub(crate) struct Choice(pub(crate) Option<f64>);
+pub(crate) struct AutoNumber(pub(crate) Option<f64>);
 
-impl TryFrom<Value> for Choice {
+impl TryFrom<Value> for AutoNumber {
     type Error = String;
 
-    fn try_from(value: Value) -> std::result::Result<Choice, String> {
+    fn try_from(value: Value) -> std::result::Result<AutoNumber, String> {
         match (&value, value.as_f64()) {
-            (_, Some(number)) => Ok(Choice(Some(number))),
-            (Value::String(word), _) if word == "auto" => Ok(Choice(None)),
+            (_, Some(number)) => Ok(AutoNumber(Some(number))),
+            (Value::String(name), _) if name == "auto" => Ok(AutoNumber(None)),
             _ => Err(format!("{value}; allowed: auto or a number")),
         }
     }
 }
 
-impl From<Choice> for Value {
-    fn from(choice: Choice) -> Value {
+impl From<AutoNumber> for Value {
+    fn from(choice: AutoNumber) -> Value {
         match choice.0 {
             None => "auto".into(),
             Some(number) if number.fract() == 0.0 && number.abs() < 1e15 => (number as i64).into(),
@@ -88,67 +90,68 @@ impl From<Choice> for Value {
     }
 }
 
-impl Choice {
-    /// Samples of a step, of `rows` in all: a hundredth of them if nobody says, from 8 to 64.
+impl AutoNumber {
+    /// Returns the batch size for `rows` training rows. `auto` is 1% of the rows, clamped to 8 to 64.
     ///
     /// # Errors
-    /// [`Error::Usage`] for a batch that is larger than the data.
-    pub(super) fn of(self, model: &str, rows: usize) -> Result<usize> {
+    /// Returns [`Error::Usage`] unless the batch size is an integer from 1 to `rows`.
+    pub(super) fn batch_size(self, model: &str, rows: usize) -> Result<usize> {
         match self.0 {
             None => Ok((rows / 100).clamp(8, 64).min(rows.max(1))),
             Some(batch) if batch >= 1.0 && batch.fract() == 0.0 && batch <= rows as f64 => Ok(batch as usize),
             Some(batch) => Err(Error::Usage(format!(
-                "{model}: batch = {batch}; allowed: auto, or a whole number from 1 to the {rows} rows of the training data"
+                "{model}: batch = {batch}; allowed: auto, or an integer from 1 to the {rows} rows of \
+                 the training data"
             ))),
         }
     }
 }
 
-/// How a step follows from the gradient.
+/// The update rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Optimiser {
+pub(crate) enum Optimizer {
     /// Adam with decoupled weight decay (Loshchilov and Hutter 2019).
     AdamW,
-    /// Gradient descent with Nesterov's momentum.
+    /// Stochastic gradient descent with Nesterov momentum.
     Sgd,
-    /// Steps divided by the running size of the gradient (Tieleman and Hinton 2012).
+    /// Gradients divided by their running root mean square (Tieleman and Hinton 2012).
     RmsProp,
 }
 
-/// How a network is trained.
+/// Training hyperparameters.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Training {
-    /// Samples of a step, in all lanes together. Default `auto`.
-    pub(crate) batch: Choice,
+    /// Global batch size over all lanes. Default `auto`.
+    pub(crate) batch: AutoNumber,
     /// `adamw`, `sgd` or `rmsprop`. Default `adamw`.
-    pub(crate) optimiser: Optimiser,
-    /// Length of steps. Above 0. Default `auto`: 0.001, for `sgd` 0.05.
-    pub(crate) rate: Choice,
-    /// How the rate goes on. Default `linear`.
+    pub(crate) optimiser: Optimizer,
+    /// Learning rate, above 0. Default `auto`: 0.001, or 0.05 for `sgd`.
+    pub(crate) rate: AutoNumber,
+    /// Learning-rate schedule. Default `linear`.
     #[serde(deserialize_with = "text")]
     pub(crate) schedule: String,
-    /// Steps in which the rate grows from 0. Default 0.
+    /// Number of steps over which the learning rate rises from 0. Default 0.
     pub(crate) warmup: u64,
-    /// For `sgd`: how much of a step the next one keeps, from 0 to below 1. Default 0.9.
+    /// Momentum of `sgd`, in [0, 1). Default 0.9.
     pub(crate) momentum: f64,
-    /// How fast weights shrink. At least 0. Default 0.0001.
+    /// Weight decay, at least 0. Default 0.0001.
     pub(crate) weight_decay: f64,
-    /// The longest gradient of a mean loss that is taken whole; 0 for any. Default 0.
+    /// Maximum norm of the mean loss's gradient; 0 disables clipping. Default 0.
     pub(crate) clip: f64,
-    /// How much of the mean parameters a step leaves, from 0 (no mean is kept) to below 1. Default 0.
+    /// Decay of the parameters' moving average, in [0, 1); 0 disables averaging. Default 0.
     pub(crate) average: f64,
-    /// `none`, `balanced` or `a=2,b=1`: what the rows of each class count. Default `none`.
+    /// Class weights: `none`, `balanced` or a list such as `a=2,b=1`. Default `none`.
     pub(crate) class_weight: ClassWeights,
 }
 
 impl Default for Training {
     fn default() -> Training {
         Training {
-            batch: Choice(None),
-            optimiser: Optimiser::AdamW,
-            rate: Choice(None),
+            batch: AutoNumber(None),
+            optimiser: Optimizer::AdamW,
+            rate: AutoNumber(None),
             schedule: "linear".into(),
             warmup: 0,
             momentum: 0.9,
@@ -161,63 +164,69 @@ impl Default for Training {
 }
 
 impl Training {
+    /// Validates the settings.
+    ///
     /// # Errors
-    /// [`Error::Usage`] with the setting, what was given and what is allowed.
+    /// Returns [`Error::Usage`] with the invalid setting, its value and the allowed values.
     pub(super) fn check(&self, model: &str) -> Result<()> {
-        let wrong = |text: String| Err(Error::Usage(format!("{model}: {text}")));
+        let invalid = |text: String| Err(Error::Usage(format!("{model}: {text}")));
         let below_1 = [("momentum", self.momentum), ("average", self.average)];
         if let Some((name, value)) = below_1.iter().find(|(_, value)| !(0.0..1.0).contains(value)) {
-            return wrong(format!("{name} = {value}; allowed: from 0 to below 1"));
+            return invalid(format!("{name} = {value}; allowed: from 0 to below 1"));
         }
         let sizes = [("weight_decay", self.weight_decay), ("clip", self.clip)];
         if let Some((name, value)) = sizes.iter().find(|(_, value)| !(0.0..1e9).contains(value)) {
-            return wrong(format!("{name} = {value}; allowed: from 0 to below 1e9"));
+            return invalid(format!("{name} = {value}; allowed: from 0 to below 1e9"));
         }
         if let Some(rate) = self.rate.0.filter(|rate| !(*rate > 0.0 && *rate < 1e3)) {
-            return wrong(format!("rate = {rate}; allowed: auto, or above 0 and below 1000"));
+            return invalid(format!("rate = {rate}; allowed: auto, or above 0 and below 1000"));
         }
-        if self.momentum != Training::default().momentum && self.optimiser != Optimiser::Sgd {
-            return wrong(format!(
-                "momentum = {}; it is for optimiser = sgd, and adamw has its own",
+        if self.momentum != Training::default().momentum && self.optimiser != Optimizer::Sgd {
+            return invalid(format!(
+                "momentum = {}; this setting applies only to optimiser = sgd",
                 self.momentum
             ));
         }
         match self.schedule_at(0.0, 1) {
             Some(_) => Ok(()),
-            None => wrong(format!(
-                "schedule = {}; allowed: linear, cosine, constant, or epochs such as 10,15 after each of which the rate is a \
-                 tenth of what it was",
+            None => invalid(format!(
+                "schedule = {}; allowed: linear, cosine, constant, or a list of epochs such as 10,15 \
+                 after which the rate is divided by 10",
                 self.schedule
             )),
         }
     }
 
-    /// The optimiser's tables, as long as the parameters.
+    /// Returns the names of the optimizer's state tables, each as long as the parameters.
     pub(super) fn moments(&self) -> &'static [&'static str] {
         match self.optimiser {
-            Optimiser::AdamW => &["first_moment", "second_moment"],
-            Optimiser::RmsProp => &["second_moment"],
-            Optimiser::Sgd => &["velocity"],
+            Optimizer::AdamW => &["first_moment", "second_moment"],
+            Optimizer::RmsProp => &["second_moment"],
+            Optimizer::Sgd => &["velocity"],
         }
     }
 
-    /// The rate in `epoch` of `epochs`, after so many steps.
+    /// Returns the learning rate in `epoch` of `epochs`, after `steps` steps.
     pub(super) fn rate_at(&self, epoch: f64, epochs: usize, steps: f64) -> f64 {
-        let usual = if self.optimiser == Optimiser::Sgd { 0.05 } else { 1e-3 };
+        let default_rate = if self.optimiser == Optimizer::Sgd { 0.05 } else { 1e-3 };
         let warm = if self.warmup == 0 { 1.0 } else { (steps / self.warmup as f64).min(1.0) };
-        self.rate.0.unwrap_or(usual) * warm * self.schedule_at(epoch, epochs).unwrap_or(1.0)
+        self.rate.0.unwrap_or(default_rate) * warm * self.schedule_at(epoch, epochs).unwrap_or(1.0)
     }
 
     fn schedule_at(&self, epoch: f64, epochs: usize) -> Option<f64> {
         let done = (epoch / epochs.max(1) as f64).min(1.0);
         match self.schedule.as_str() {
             "constant" => Some(1.0),
-            // The last epoch has a rate, and a run that ends within it too.
+            // The floor keeps the rate positive throughout the last epoch.
             "linear" => Some((1.0 - done).max(0.01)),
             "cosine" => Some((0.5 + 0.5 * libm::cos(std::f64::consts::PI * done)).max(0.01)),
             list => {
-                let cuts: Option<Vec<f64>> = list.split(',').map(|text| text.trim().parse().ok()).collect();
-                Some(libm::pow(0.1, cuts?.iter().filter(|cut| **cut <= epoch).count() as f64))
+                let milestones: Option<Vec<f64>> =
+                    list.split(',').map(|text| text.trim().parse().ok()).collect();
+                Some(libm::pow(
+                    0.1,
+                    milestones?.iter().filter(|milestone| **milestone <= epoch).count() as f64,
+                ))
             }
         }
     }

@@ -1,6 +1,6 @@
-"""What PyTorch makes of the networks in `tests.rs`; prints the lines of `reference.tsv`.
+"""Prints `reference.tsv`, PyTorch's results for the networks in `tests.rs`.
 
-usage: reference.py > reference.tsv        (any PyTorch from 1.13 on)
+usage: reference.py > reference.tsv        (PyTorch 1.13 or later)
 """
 
 import torch
@@ -9,18 +9,18 @@ from torch.nn import functional
 
 
 def numbers(count: int, seed: int) -> torch.Tensor:
-    """Numbers from -0.5 to 0.5 that are the same everywhere."""
-    whole = [(7919 * at + 104729 * seed) % 1009 for at in range(count)]
-    return torch.tensor(whole, dtype=torch.float32) / 1009 - 0.5
+    """Returns reproducible pseudo-random values from -0.5 to 0.5."""
+    integers = [(7919 * at + 104729 * seed) % 1009 for at in range(count)]
+    return torch.tensor(integers, dtype=torch.float32) / 1009 - 0.5
 
 
-def told(tensor: torch.Tensor, seed: int) -> float:
-    """All of a tensor in one number."""
+def checksum(tensor: torch.Tensor, seed: int) -> float:
+    """Reduces a tensor to one number with pseudo-random weights."""
     return float((tensor.flatten().double() * numbers(tensor.numel(), seed).double()).sum())
 
 
-def start(net: nn.Module) -> None:
-    """Sets the parameters, which lie one after the other."""
+def initialize(net: nn.Module) -> None:
+    """Initializes the parameters from one flat array."""
     parameters = list(net.parameters())
     values = 0.4 * numbers(sum(each.numel() for each in parameters), 5)
     for each in parameters:
@@ -29,30 +29,30 @@ def start(net: nn.Module) -> None:
 
 
 def lenet() -> None:
-    """One batch forward and back, tensor by tensor."""
+    """Prints the loss and each tensor's gradient checksum for one batch."""
     net = nn.Sequential(
         nn.Conv2d(1, 20, 5), nn.ReLU(), nn.MaxPool2d(2), nn.Conv2d(20, 50, 5), nn.ReLU(), nn.MaxPool2d(2),
         nn.Flatten(), nn.Linear(50, 500), nn.ReLU(), nn.Linear(500, 4),
     )
-    start(net)
+    initialize(net)
     loss = functional.cross_entropy(net(numbers(3 * 256, 1).reshape(3, 1, 16, 16)), torch.tensor([2, 0, 3]), reduction="sum")
     loss.backward()
     print(f"lenet\tloss\t{float(loss):.9g}")
     for number, each in enumerate(net.parameters()):
-        print(f"lenet\t{number}\t{told(each.grad, number):.9g}")
+        print(f"lenet\t{number}\t{checksum(each.grad, number):.9g}")
 
 
-def steps(name: str, optimiser: type[torch.optim.Optimizer], **settings: float) -> None:
-    """Ten steps of an optimiser."""
+def steps(name: str, optimizer_class: type[torch.optim.Optimizer], **settings: float) -> None:
+    """Prints the parameter checksum after ten optimizer steps."""
     net = nn.Sequential(nn.Linear(6, 5), nn.ReLU(), nn.Linear(5, 3))
-    start(net)
-    rule = optimiser(net.parameters(), lr=0.02, weight_decay=0.01, **settings)
+    initialize(net)
+    optimizer = optimizer_class(net.parameters(), lr=0.02, weight_decay=0.01, **settings)
     for step in range(10):
-        rule.zero_grad()
+        optimizer.zero_grad()
         functional.cross_entropy(net(numbers(4 * 6, step).reshape(4, 6)), torch.tensor([0, 1, 2, 1])).backward()
-        rule.step()
+        optimizer.step()
     after = torch.cat([each.data.flatten() for each in net.parameters()])
-    print(f"{name}\tparameters\t{told(after, 9):.9g}")
+    print(f"{name}\tparameters\t{checksum(after, 9):.9g}")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,100 @@
+//! Fully connected layer, y = W x + b, with optional ReLU.
+
+use super::layers::{Layer, Tensor, Workspace};
+use dunlin_math::isa::{self, Kernel};
+
+/// A dense layer. Its parameters are W, with shape (outputs, inputs), followed by b.
+#[derive(Clone, Debug)]
+pub(crate) struct Dense {
+    pub(crate) inputs: usize,
+    pub(crate) outputs: usize,
+    /// Whether to apply ReLU.
+    pub(crate) relu: bool,
+}
+
+impl Layer for Dense {
+    fn name(&self) -> &'static str {
+        "dense"
+    }
+
+    /// Uses He initialization (He et al. 2015) with ReLU. The last layer starts small, so that no class is
+    /// favored.
+    fn tensors(&self) -> Vec<Tensor> {
+        let inputs = self.inputs as f64;
+        let init_bound = if self.relu { (6.0 / inputs).sqrt() } else { 1.0 / inputs.sqrt() };
+        vec![
+            Tensor { name: "weight", sizes: vec![self.outputs, self.inputs], init_bound },
+            Tensor { name: "bias", sizes: vec![self.outputs], init_bound: 0.0 },
+        ]
+    }
+
+    fn widths(&self) -> [usize; 2] {
+        [self.inputs, self.outputs]
+    }
+
+    fn forward(&self, workspace: &mut Workspace, parameters: &[f32], input: &[f32], output: &mut [f32]) {
+        let &Dense { inputs, outputs, relu } = self;
+        let (weights, bias) = parameters.split_at(inputs * outputs);
+        output.chunks_exact_mut(outputs).for_each(|row| row.copy_from_slice(bias));
+        let product = workspace.products[0].left(input, [inputs, 1], input.len() / inputs, inputs);
+        product.right(weights, [inputs, 1], outputs, inputs).add_to(output, outputs);
+        if relu {
+            isa::run(Relu(output));
+        }
+    }
+
+    fn backward(
+        &self,
+        workspace: &mut Workspace,
+        parameters: &[f32],
+        [input, output]: [&[f32]; 2],
+        grad_output: &mut [f32],
+        gradient: &mut [f32],
+        grad_input: Option<&mut [f32]>,
+    ) {
+        let &Dense { inputs, outputs, relu } = self;
+        let rows = input.len() / inputs;
+        if relu {
+            isa::run(ReluBackward { grad_output, output });
+        }
+        let (grad_weights, grad_bias) = gradient.split_at_mut(inputs * outputs);
+        for row in grad_output.chunks_exact(outputs) {
+            grad_bias.iter_mut().zip(row).for_each(|(sum, grad_output)| *sum += grad_output);
+        }
+        let product = workspace.products[0].left(grad_output, [1, outputs], outputs, rows);
+        product.right(input, [1, inputs], inputs, rows).add_to(grad_weights, inputs);
+        if let Some(grad_input) = grad_input {
+            grad_input.fill(0.0);
+            let product = workspace.products[0].left(grad_output, [outputs, 1], rows, outputs);
+            product.right(parameters, [1, inputs], inputs, outputs).add_to(grad_input, inputs);
+        }
+    }
+}
+
+/// The ReLU kernel, max(0, x).
+pub(super) struct Relu<'a>(pub(super) &'a mut [f32]);
+
+impl Kernel for Relu<'_> {
+    type Out = ();
+    #[inline(always)]
+    fn run(self) {
+        // Preserve NaN so that divergence is detected.
+        self.0.iter_mut().for_each(|value| *value = if *value < 0.0 { 0.0 } else { *value });
+    }
+}
+
+/// The ReLU backward kernel, which zeroes the gradient where the output is 0.
+pub(super) struct ReluBackward<'a> {
+    pub(super) grad_output: &'a mut [f32],
+    pub(super) output: &'a [f32],
+}
+
+impl Kernel for ReluBackward<'_> {
+    type Out = ();
+    #[inline(always)]
+    fn run(self) {
+        let pairs = self.grad_output.iter_mut().zip(self.output);
+        pairs
+            .for_each(|(grad_output, output)| *grad_output = if *output == 0.0 { 0.0 } else { *grad_output });
+    }
+}

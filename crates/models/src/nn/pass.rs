@@ -1,0 +1,176 @@
+//! The forward pass, loss and backward pass for one batch.
+
+use super::layers::{Layer, Workspace, parameters};
+use super::task::TargetScale;
+use dunlin::Block;
+use dunlin_math::isa::{self, Kernel};
+use dunlin_math::loops::{exp, greatest};
+use serde::{Deserialize, Serialize};
+
+/// Weighted sums of evaluation statistics over a set of rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct BatchStats {
+    pub(super) rows: f64,
+    /// Rows whose class occurred in training.
+    pub(super) known: f64,
+    /// Correctly classified rows, or for regression the squared errors in the target's unit.
+    pub(super) score: f64,
+    pub(super) loss: f64,
+}
+
+impl BatchStats {
+    pub(super) fn add(&mut self, other: &BatchStats) {
+        self.rows += other.rows;
+        self.known += other.known;
+        self.score += other.score;
+        self.loss += other.loss;
+    }
+}
+
+/// The buffers of a forward and backward pass.
+#[derive(Debug)]
+pub(super) struct Pass {
+    /// The input batch, with shape (rows, columns).
+    pub(super) input: Vec<f32>,
+    outputs: Vec<Vec<f32>>,
+    /// The loss gradients with respect to the current layer's output and input.
+    grads: [Vec<f32>; 2],
+    workspace: Workspace,
+}
+
+impl Pass {
+    pub(super) fn new(layers: &[Box<dyn Layer>]) -> Pass {
+        let outputs = layers.iter().map(|_| Vec::new()).collect();
+        Pass { input: Vec::new(), outputs, grads: [Vec::new(), Vec::new()], workspace: Workspace::new() }
+    }
+
+    /// Runs all layers on `rows` input rows.
+    pub(super) fn forward(&mut self, layers: &[Box<dyn Layer>], mut all: &[f32], rows: usize) {
+        for (at, layer) in layers.iter().enumerate() {
+            let (before, rest) = self.outputs.split_at_mut(at);
+            let (own, others) = all.split_at(parameters(&**layer));
+            rest[0].resize(rows * layer.widths()[1], 0.0);
+            layer.forward(&mut self.workspace, own, before.last().unwrap_or(&self.input), &mut rest[0]);
+            all = others;
+        }
+    }
+
+    /// Returns the class probabilities, with shape (rows, classes).
+    pub(super) fn probabilities(&mut self, classes: usize) -> &[f32] {
+        let [grads, _] = &mut self.grads;
+        grads.clear();
+        grads.extend_from_slice(self.outputs.last().map_or(&[], |output| output));
+        isa::run(Softmax { values: grads, classes });
+        grads
+    }
+
+    /// Computes the cross-entropy loss and its gradient for `rows` of `block`, given in batch order.
+    pub(super) fn loss(
+        &mut self,
+        block: &Block,
+        rows: impl Iterator<Item = usize>,
+        classes: usize,
+    ) -> BatchStats {
+        let (mut stats, known) = (BatchStats::default(), block.classes());
+        self.probabilities(classes);
+        for (row, probabilities) in rows.zip(self.grads[0].chunks_exact_mut(classes)) {
+            let weight = block.weight(row);
+            stats.rows += weight;
+            let Some(probability) = probabilities.get(known[row] as usize).copied() else { continue }; // `UNKNOWN`
+            stats.known += weight;
+            // Ties go to the first class.
+            let max_probability = greatest(probabilities);
+            let predicted = probabilities.iter().position(|probability| *probability == max_probability);
+            stats.score += weight * f64::from(predicted == Some(known[row] as usize));
+            stats.loss -= weight * libm::log(f64::from(probability).max(f64::from(f32::MIN_POSITIVE)));
+            if probability.is_nan() {
+                stats.loss = f64::NAN;
+            }
+            probabilities[known[row] as usize] -= 1.0;
+            if weight != 1.0 {
+                probabilities.iter_mut().for_each(|grad_output| *grad_output *= weight as f32);
+            }
+        }
+        stats
+    }
+
+    /// Returns the output of the last layer.
+    pub(super) fn output(&self) -> &[f32] {
+        self.outputs.last().map_or(&[], |output| output)
+    }
+
+    /// Compares the outputs for `rows` of `block` with their targets; the regression counterpart of [`Pass::loss`].
+    pub(super) fn squared_loss(
+        &mut self,
+        block: &Block,
+        rows: impl Iterator<Item = usize>,
+        scale: TargetScale,
+    ) -> BatchStats {
+        let mut stats = BatchStats::default();
+        self.grads[0].clear();
+        for (row, output) in rows.zip(self.outputs.last().into_iter().flatten()) {
+            let (weight, target) = (block.weight(row), block.targets().get(row).copied().unwrap_or(f32::NAN));
+            let error = f64::from(output - scale.standardize(target));
+            stats.rows += weight;
+            stats.loss += 0.5 * weight * error * error;
+            stats.score += weight * f64::from(scale.restore(*output) - target).powi(2);
+            self.grads[0].push((weight * error) as f32);
+        }
+        stats
+    }
+
+    /// Adds the loss gradient to `gradient`. Must follow [`Pass::loss`]. After each layer, calls `done` with
+    /// the offset from which the gradient is final.
+    pub(super) fn backward(
+        &mut self,
+        layers: &[Box<dyn Layer>],
+        all: &[f32],
+        gradient: &mut [f32],
+        rows: usize,
+        done: impl Fn(&[f32], usize),
+    ) {
+        let mut end = layers.iter().map(|layer| parameters(&**layer)).sum::<usize>();
+        for (at, layer) in layers.iter().enumerate().rev() {
+            let start = end - parameters(&**layer);
+            let (before, rest) = self.outputs.split_at(at);
+            let input = before.last().unwrap_or(&self.input);
+            let [grad_output, grad_input] = &mut self.grads;
+            grad_input.resize(rows * layer.widths()[0], 0.0);
+            let needed_gradient = (at > 0).then_some(&mut grad_input[..]);
+            let (own, layer_gradient) = (&all[start..end], &mut gradient[start..end]);
+            layer.backward(
+                &mut self.workspace,
+                own,
+                [input, &rest[0]],
+                grad_output,
+                layer_gradient,
+                needed_gradient,
+            );
+            std::mem::swap(grad_output, grad_input);
+            done(gradient, start);
+            end = start;
+        }
+    }
+}
+
+/// A row-wise softmax kernel: p_k = exp(x_k) / Σ_j exp(x_j).
+struct Softmax<'a> {
+    values: &'a mut [f32],
+    classes: usize,
+}
+
+impl Kernel for Softmax<'_> {
+    type Out = ();
+    #[inline(always)]
+    fn run(self) {
+        for row in self.values.chunks_exact_mut(self.classes) {
+            let top = greatest(row);
+            let mut sum = 0.0;
+            for value in row.iter_mut() {
+                *value = exp(*value - top);
+                sum += *value;
+            }
+            row.iter_mut().for_each(|value| *value /= sum);
+        }
+    }
+}
