@@ -1,9 +1,11 @@
-//! The lasso on correlated columns, on 1 to 64 simulated machines: how many rounds and how much virtual time each policy
-//! takes to come within 1e-4 of the optimum, if the variables of a round grow with the machines.
+//! Compares scheduling policies for the lasso on correlated columns, on 1 to 64 simulated machines.
 //!
-//! `cargo run --release -p dunlin-models --example correlated_lasso -- [key=value ...]`; keys are `data` (the source),
-//! `each` (variables of a round for each machine), `machines` (the most), `epochs` (the most), `compute_ns` (virtual cost
-//! of a row with all its columns), `seed`, and `plot` (a file for the picture). Prints a table in Markdown.
+//! Prints a Markdown table of the rounds and virtual time needed to come within 1e-4 of the optimum. The
+//! number of variables per round grows with the number of machines.
+//!
+//! Run `cargo run --release -p dunlin-models --example correlated_lasso -- [key=value ...]`. The keys are
+//! `data` (the source), `each` (variables per round and machine), `machines` (maximum), `epochs` (maximum),
+//! `compute_ns` (virtual cost of a full row), `seed` and `plot` (path of an SVG chart).
 
 #![allow(clippy::print_stdout, reason = "a program that prints a table")]
 
@@ -15,10 +17,10 @@ use dunlin::train::Source;
 use std::error::Error;
 use std::fmt::Write as _;
 
-/// The first four look at no correlations.
+/// The scheduling policies. The first four ignore correlations.
 const POLICIES: [&str; 6] = ["all", "random", "roundrobin", "priority", "dependency", "workingset"];
-/// How near to the optimum, as a share of it.
-const NEAR: f64 = 1e-4;
+/// The target distance from the optimum, relative to it.
+const TARGET_EXCESS: f64 = 1e-4;
 
 struct Setup {
     data: String,
@@ -43,7 +45,7 @@ fn setup() -> Result<Setup, Box<dyn Error>> {
             ("compute_ns", value) => setup.compute_ns = value.parse()?,
             ("seed", value) => setup.seed = value.parse()?,
             ("plot", value) => setup.plot = Some(value.into()),
-            (key, _) => return Err(format!("no key {key}").into()),
+            (key, _) => return Err(format!("unknown key {key}").into()),
         }
     }
     Ok(setup)
@@ -63,28 +65,28 @@ fn train(setup: &Setup, strategy: &str, machines: usize, until: Option<f64>) -> 
     dunlin_models::train(&Cluster::Sim(SimConfig::new(machines, setup.seed)), &run, &source)
 }
 
-/// What came of a policy on a number of machines: rounds and seconds until it was near enough.
+/// The result of one policy and machine count: the rounds and seconds needed to reach the target.
 struct Cell {
     machines: usize,
     reached: Option<[f64; 2]>,
 }
 
-/// Trains, prints a row of the table.
+/// Trains one configuration and prints its table row.
 fn measure(setup: &Setup, policy: &str, machines: usize, optimum: f64) -> Cell {
     let want = setup.each * machines;
-    let words = match policy {
+    let strategy_spec = match policy {
         "all" => "scheduled:all".to_string(),
         _ => format!("scheduled:{policy},want={want}"),
     };
     let want = if policy == "all" { "all".to_string() } else { want.to_string() };
-    let outcome = train(setup, &words, machines, Some(optimum * (1.0 + NEAR)));
+    let outcome = train(setup, &strategy_spec, machines, Some(optimum * (1.0 + TARGET_EXCESS)));
     let (text, reached) = match outcome {
         Ok(outcome) => {
             let excess = outcome.metrics["train_objective"] / optimum - 1.0;
             let rounds = (outcome.epochs * outcome.clocks_per_epoch) as f64;
-            let reached = (excess <= NEAR).then_some([rounds, outcome.seconds]);
-            let more = if reached.is_some() { "" } else { "> " };
-            (format!("{more}{rounds} | {more}{:.3} | {excess:.1e}", outcome.seconds), reached)
+            let reached = (excess <= TARGET_EXCESS).then_some([rounds, outcome.seconds]);
+            let prefix = if reached.is_some() { "" } else { "> " };
+            (format!("{prefix}{rounds} | {prefix}{:.3} | {excess:.1e}", outcome.seconds), reached)
         }
         Err(error) if error.to_string().contains("diverged") => ("diverges | | ".to_string(), None),
         Err(error) => (format!("{error} | | "), None),
@@ -97,7 +99,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let setup = setup()?;
     let optimum = train(&setup, "allreduce", 1, None)?.metrics["train_objective"];
     println!(
-        "`{}`, optimum {optimum}, {} variables a round and machine, {} ns a row\n",
+        "`{}`, optimum {optimum}, {} variables per round and machine, {} ns per row\n",
         setup.data, setup.each, setup.compute_ns
     );
     println!("| policy | machines | variables a round | rounds | virtual seconds | above the optimum |");
@@ -111,26 +113,26 @@ fn main() -> Result<(), Box<dyn Error>> {
         })
         .collect();
     if let Some(path) = &setup.plot {
-        std::fs::write(path, picture(&lines))?;
+        std::fs::write(path, chart(&lines))?;
     }
     Ok(())
 }
 
-const COLOURS: [&str; 6] = ["#8c8c8c", "#c0392b", "#e08e0b", "#8e44ad", "#1f6fb2", "#1e8449"];
-/// Of a panel: left edge of the second, width, top and height of its frame.
-const SECOND: f64 = 420.0;
+const COLORS: [&str; 6] = ["#8c8c8c", "#c0392b", "#e08e0b", "#8e44ad", "#1f6fb2", "#1e8449"];
+/// Chart geometry: the second panel's horizontal offset, then each panel's width, top and height.
+const PANEL_OFFSET: f64 = 420.0;
 const WIDTH: f64 = 320.0;
 const TOP: f64 = 50.0;
 const HEIGHT: f64 = 260.0;
 
-/// Rounds and seconds over machines, both on logarithmic axes, as SVG.
-fn picture(lines: &[(&str, Vec<Cell>)]) -> String {
+/// Renders rounds and seconds against the machine count as a log-log SVG chart.
+fn chart(lines: &[(&str, Vec<Cell>)]) -> String {
     let mut svg = String::from(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 900 390\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"900\" height=\"390\" fill=\"white\"/>\n",
     );
     panel(&mut svg, lines, 0, 70.0, "rounds to 1e-4 of the optimum");
-    panel(&mut svg, lines, 1, 70.0 + SECOND, "virtual seconds");
+    panel(&mut svg, lines, 1, 70.0 + PANEL_OFFSET, "virtual seconds");
     for (number, (policy, _)) in lines.iter().enumerate() {
         let x = 70.0 + 130.0 * number as f64;
         // Writing to a String cannot fail, here and below.
@@ -139,7 +141,7 @@ fn picture(lines: &[(&str, Vec<Cell>)]) -> String {
             "<line x1=\"{x}\" x2=\"{}\" y1=\"372\" y2=\"372\" stroke=\"{}\" stroke-width=\"3\"/>\
              <text x=\"{}\" y=\"376\">{policy}</text>",
             x + 22.0,
-            COLOURS[number % 6],
+            COLORS[number % 6],
             x + 28.0
         );
     }
@@ -151,8 +153,8 @@ fn panel(svg: &mut String, lines: &[(&str, Vec<Cell>)], which: usize, left: f64,
     let values = || cells().filter_map(|cell| cell.reached).map(|reached| reached[which].max(1e-9).log10());
     let low = values().fold(f64::INFINITY, f64::min).floor();
     let high = values().fold(f64::NEG_INFINITY, f64::max).ceil().max(low + 1.0);
-    let most = cells().map(|cell| cell.machines).max().unwrap_or(1).max(2) as f64;
-    let x = |machines: usize| left + WIDTH * (machines as f64).log2() / most.log2();
+    let max_machines = cells().map(|cell| cell.machines).max().unwrap_or(1).max(2) as f64;
+    let x = |machines: usize| left + WIDTH * (machines as f64).log2() / max_machines.log2();
     let y = |value: f64| TOP + HEIGHT * (high - value.max(1e-9).log10()) / (high - low);
     let _ = writeln!(svg, "<text x=\"{left}\" y=\"{}\" font-weight=\"bold\">{title}</text>", TOP - 22.0);
     if low.is_finite() {
@@ -182,7 +184,7 @@ fn panel(svg: &mut String, lines: &[(&str, Vec<Cell>)], which: usize, left: f64,
         line(
             svg,
             cells,
-            COLOURS[number % 6],
+            COLORS[number % 6],
             &x,
             &|cell| cell.reached.map(|reached| y(reached[which])),
             number,
@@ -190,11 +192,11 @@ fn panel(svg: &mut String, lines: &[(&str, Vec<Cell>)], which: usize, left: f64,
     }
 }
 
-/// A policy's line; where it did not come near, a cross above the frame.
+/// Draws one policy's line, with a cross above the frame where it missed the target.
 fn line(
     svg: &mut String,
     cells: &[Cell],
-    colour: &str,
+    color: &str,
     x: &dyn Fn(usize) -> f64,
     y: &dyn Fn(&Cell) -> Option<f64>,
     number: usize,
@@ -203,10 +205,10 @@ fn line(
     for cell in cells {
         let at = x(cell.machines);
         let Some(height) = y(cell) else {
-            let at = at - 10.0 + 4.0 * number as f64; // so that crosses of several policies stand side by side
+            let at = at - 10.0 + 4.0 * number as f64; // offset the crosses of different policies
             let _ = writeln!(
                 svg,
-                "<text x=\"{at:.1}\" y=\"{}\" fill=\"{colour}\" text-anchor=\"middle\">×</text>",
+                "<text x=\"{at:.1}\" y=\"{}\" fill=\"{color}\" text-anchor=\"middle\">×</text>",
                 TOP - 6.0
             );
             pen = 'M';
@@ -214,7 +216,7 @@ fn line(
         };
         let _ = write!(path, "{pen}{at:.1} {height:.1}");
         pen = 'L';
-        let _ = writeln!(svg, "<circle cx=\"{at:.1}\" cy=\"{height:.1}\" r=\"3\" fill=\"{colour}\"/>");
+        let _ = writeln!(svg, "<circle cx=\"{at:.1}\" cy=\"{height:.1}\" r=\"3\" fill=\"{color}\"/>");
     }
-    let _ = writeln!(svg, "<path d=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\"/>");
+    let _ = writeln!(svg, "<path d=\"{path}\" fill=\"none\" stroke=\"{color}\" stroke-width=\"2\"/>");
 }

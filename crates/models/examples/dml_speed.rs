@@ -1,10 +1,10 @@
-//! Trains `dml` in one thread and prints one JSON line per data set and one of means: seconds and the error of
-//! three nearest neighbours.
+//! Trains `dml` in one thread and prints the time and 3-nearest-neighbor error of each data set as a JSON
+//! line, followed by their means.
 //!
-//! `cargo run --release --example dml_speed -- EPOCHS PREFIX [PREFIX ...] [key=value ...]` reads PREFIX.train and
-//! PREFIX.test (`class value value ...` per line) and PREFIX.pairs (`row row` of the training file per line).
-//! Trains at most EPOCHS; stops sooner once the loss on the pairs held out no longer falls. Keys are the
-//! model's settings and `seed`.
+//! `cargo run --release --example dml_speed -- EPOCHS PREFIX [PREFIX ...] [key=value ...]` reads
+//! PREFIX.train and PREFIX.test (`class value value ...` per line) and PREFIX.pairs (two training row
+//! indices per line). Training stops after EPOCHS, or when the held-out pair loss stops decreasing. The
+//! keys are the model's settings and `seed`.
 
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::time::Clock;
@@ -53,12 +53,13 @@ fn metric(model: &Serial<Dml>, name: &str) -> f64 {
 
 #[allow(clippy::print_stdout)]
 fn main() -> Result<(), Box<dyn Error>> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [epochs, rest @ ..] = words.as_slice() else {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [epochs, rest @ ..] = arguments.as_slice() else {
         return Err("usage: dml_speed EPOCHS PREFIX [PREFIX ...] [key=value ...]".into());
     };
     let epochs: usize = epochs.parse()?;
-    let (settings, prefixes): (Vec<&String>, Vec<&String>) = rest.iter().partition(|word| word.contains('='));
+    let (settings, prefixes): (Vec<&String>, Vec<&String>) =
+        rest.iter().partition(|argument| argument.contains('='));
     let mut config = serde_json::to_value(Config::default())?;
     config["source"] = "adjacent".into();
     let mut seed = 1;
@@ -80,13 +81,13 @@ fn main() -> Result<(), Box<dyn Error>> {
 
         let clock = Clock::start();
         let mut model = Serial::<Dml>::new(&config, listed, 1, 1, seed)?;
-        let (mut before, mut taken) = (f64::INFINITY, 0);
+        let (mut before, mut epochs_run) = (f64::INFINITY, 0);
         let (start, mut in_epochs) = (clock.now().seconds(), 0.0);
-        while taken < epochs {
-            let begun = clock.now().seconds();
+        while epochs_run < epochs {
+            let epoch_start = clock.now().seconds();
             model.epoch()?;
-            in_epochs += clock.now().seconds() - begun;
-            taken += 1;
+            in_epochs += clock.now().seconds() - epoch_start;
+            epochs_run += 1;
             let held_out = metric(&model, "heldout_pair_loss");
             if held_out >= before {
                 break;
@@ -101,7 +102,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!(
             "{}",
             serde_json::json!({"peer": "dunlin", "task": "dml", "seconds": seconds, "start_ms": start * 1e3,
-                "ms_per_epoch": in_epochs * 1e3 / taken as f64, "epochs": taken,
+                "ms_per_epoch": in_epochs * 1e3 / epochs_run as f64, "epochs": epochs_run,
                 "error": error, "objective": objective, "pair_loss": loss, "data": prefix})
         );
     }

@@ -4,9 +4,10 @@
 //! kmeans_speed --clusters 100 --workers 2 rows.svm
 //! ```
 //!
-//! Options: `--epochs N` (default 20), `--blocks N` (default 64), `--start random|plusplus`, `--layout
-//! auto|sparse|dense`, `--fill X` (zeros of dense rows become X, so that none can be left out). Iterations are the
-//! difference between a run of N epochs and one of a single epoch; reading and measuring are left out.
+//! Options: `--epochs N` (default 20), `--blocks N` (default 64), `--start random|plusplus`,
+//! `--layout auto|sparse|dense`, and `--fill X` (replaces zeros in dense rows, so that none are skipped).
+//! The time per iteration is derived from the difference between an N-epoch run and a one-epoch run, and
+//! excludes loading and evaluation.
 
 use dunlin::comm::Cluster;
 use dunlin::data::{Contents, Layout, ReadOptions, read};
@@ -22,13 +23,13 @@ fn main() -> Result<(), Failure> {
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         match argument.strip_prefix("--") {
-            Some(name) => {
-                drop(options.insert(name.to_owned(), arguments.next().ok_or("an option without value")?))
-            }
+            Some(name) => drop(
+                options.insert(name.to_owned(), arguments.next().ok_or("an option is missing its value")?),
+            ),
             None => file = Some(argument),
         }
     }
-    let file = file.ok_or("give an svmlight file")?;
+    let file = file.ok_or("expected an svmlight file")?;
     let option = |name: &str, default: &str| options.get(name).map_or(default.to_owned(), String::clone);
     let number = |name: &str, default: &str| option(name, default).parse::<usize>();
     let layout = match &*option("layout", "auto") {
@@ -59,10 +60,10 @@ fn main() -> Result<(), Failure> {
         println!("{} epochs, {:.3} s: {:?}", outcome.epochs, outcome.seconds, outcome.metrics);
         seconds.push(outcome.seconds);
     }
-    let each = (seconds[1] - seconds[0]) / (epochs - 1) as f64;
+    let per_iteration = (seconds[1] - seconds[0]) / (epochs - 1) as f64;
     println!(
-        "{workers} workers: {:.2} ms an iteration, {:.3} s for the start and the first",
-        1e3 * each,
+        "{workers} workers: {:.2} ms per iteration, {:.3} s for initialization and the first iteration",
+        1e3 * per_iteration,
         seconds[0]
     );
     Ok(())

@@ -1,10 +1,10 @@
-//! Tokens per second and log-likelihood of `lda` on a UCI docword file, in one thread.
+//! Measures the single-threaded throughput and log-likelihood of `lda` on a UCI docword file.
 //!
 //! `cargo run --release --example lda_speed -- FILE [topics=100] [sweeps=20] [every=10] [lanes=1] [blocks=1]
-//! [sampler=auto] [isa=LEVEL] [seed=1] [phi=OUT.npy]`. FILE may be `-` for standard input, so that
-//! `zcat FILE.gz |` does. LEVEL is portable, avx2 or avx512; without it the machine's best is used.
-//! With `phi` the topics (topics x words, rows sum to 1) are saved for the peers' scoring script after every
-//! `every` sweeps, as OUT.SWEEPS.npy.
+//! [sampler=auto] [isa=LEVEL] [seed=1] [phi=OUT.npy]`. FILE may be `-` to read standard input. LEVEL is
+//! portable, avx2 or avx512, and defaults to the best that the CPU supports. With `phi`, the topics
+//! (topics x words, rows sum to 1) are saved as OUT.SWEEPS.npy every `every` sweeps, for the script that
+//! scores them against other libraries.
 
 #![allow(clippy::print_stdout, clippy::disallowed_methods, reason = "a timing program")]
 
@@ -63,7 +63,7 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// The topics as a NumPy file: f64, (topics, words).
+/// Saves the topics as a NumPy array of f64 with shape (topics, words).
 fn save_phi(serial: &Serial<Lda>, beta: f64, path: &str) -> Result<(), Failure> {
     let counts = serial.params.table::<i32>(WORD_TOPIC);
     let totals = serial.params.table::<i32>(TOTALS).row(0);
@@ -83,7 +83,7 @@ fn save_phi(serial: &Serial<Lda>, beta: f64, path: &str) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Reads a docword file and cuts it into `blocks` blocks of about as many documents each.
+/// Reads a docword file and splits it into `blocks` blocks with about equal numbers of documents.
 fn read(file: &str, blocks: usize) -> Result<Data, Failure> {
     let mut text = String::new();
     if file == "-" {
@@ -92,12 +92,13 @@ fn read(file: &str, blocks: usize) -> Result<Data, Failure> {
         std::fs::File::open(file)?.read_to_string(&mut text)?
     };
     let mut numbers = text.split_ascii_whitespace().map(str::parse::<u32>);
-    let mut next = || numbers.next().ok_or("the file ends early")?.map_err(|e| Failure::from(e.to_string()));
+    let mut next =
+        || numbers.next().ok_or("unexpected end of file")?.map_err(|e| Failure::from(e.to_string()));
     let (rows, columns, entries) = (next()? as usize, next()? as usize, next()? as usize);
     let mut by_row: Vec<Vec<(u32, u32)>> = vec![Vec::new(); rows];
     for _ in 0..entries {
         let (row, word, count) = (next()?, next()?, next()?);
-        by_row.get_mut(row as usize - 1).ok_or("document number")?.push((word - 1, count));
+        by_row.get_mut(row as usize - 1).ok_or("document index out of range")?.push((word - 1, count));
     }
     let samples = by_row.iter().flatten().map(|(_, count)| *count as usize).sum();
     let make = |id: usize| {

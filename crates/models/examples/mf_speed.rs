@@ -32,7 +32,7 @@ fn index(ids: impl Iterator<Item = u64>) -> HashMap<u64, u32> {
     ids.into_iter().zip(0..).collect()
 }
 
-/// Blocks of about equal numbers of ratings, cut between users.
+/// Partitions the ratings into blocks of about equal size, at user boundaries.
 fn data(rows: &[Row], names: [&HashMap<u64, u32>; 2], shape: Shape, blocks: usize) -> Data {
     let id = |side: usize, name: u64| names[side].get(&name).copied().unwrap_or(UNKNOWN);
     let mut rows: Vec<(u32, u32, f32)> = rows.iter().map(|r| (id(0, r.0), id(1, r.1), r.2)).collect();
@@ -46,7 +46,7 @@ fn data(rows: &[Row], names: [&HashMap<u64, u32>; 2], shape: Shape, blocks: usiz
             if at == blocks { rows.len() } else { start }
         })
         .collect();
-    let cut = |at: usize| rows.get(starts[at]).map_or(shape.rows, |row| row.0 as usize);
+    let first_user = |at: usize| rows.get(starts[at]).map_or(shape.rows, |row| row.0 as usize);
     let block = |at: usize| {
         let part = &rows[starts[at]..starts[at + 1]];
         let contents = Contents::Ratings(Ratings {
@@ -54,8 +54,8 @@ fn data(rows: &[Row], names: [&HashMap<u64, u32>; 2], shape: Shape, blocks: usiz
             items: part.iter().map(|row| row.1).collect(),
             ratings: part.iter().map(|row| row.2).collect(),
         });
-        let first_row = if at == 0 { 0 } else { cut(at) };
-        Block { id: at as u32, first_row, end_row: cut(at + 1), contents }
+        let first_row = if at == 0 { 0 } else { first_user(at) };
+        Block { id: at as u32, first_row, end_row: first_user(at + 1), contents }
     };
     Data { blocks: (0..blocks).map(block).collect(), names: Names::default(), shape }
 }
@@ -79,17 +79,17 @@ fn shape(rows: &[Row], users: usize, items: usize) -> Shape {
 
 #[allow(clippy::print_stdout)]
 fn main() -> Result<(), Box<dyn Error>> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [train, test, epochs, target, settings @ ..] = words.as_slice() else {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [train, test, epochs, target, settings @ ..] = arguments.as_slice() else {
         return Err("usage: mf_speed TRAIN TEST EPOCHS TARGET [key=value ...]".into());
     };
     let (epochs, target): (usize, f64) = (epochs.parse()?, target.parse()?);
     let mut config = serde_json::to_value(Config::default())?;
-    let mut own = HashMap::from([("lanes", 1), ("clocks", 1), ("blocks", 1), ("seed", 1), ("curve", 0)]);
+    let mut options = HashMap::from([("lanes", 1), ("clocks", 1), ("blocks", 1), ("seed", 1), ("curve", 0)]);
     for setting in settings {
         let (key, value) = setting.split_once('=').ok_or("key=value expected")?;
-        match own.get_mut(key) {
-            Some(own) => *own = value.parse()?,
+        match options.get_mut(key) {
+            Some(options) => *options = value.parse()?,
             None => config[key] = serde_json::from_str(value).unwrap_or(value.into()),
         }
     }
@@ -99,11 +99,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     let shape = shape(&train, users.len(), items.len());
     let names = [&users, &items];
     let test = data(&test, names, shape.clone(), 1);
-    let train = data(&train, names, shape, own["blocks"]);
+    let train = data(&train, names, shape, options["blocks"]);
     let ratings = train.shape.samples as f64;
 
     let clock = Clock::start();
-    let mut model = Serial::<Mf>::new(&config, train, own["lanes"], own["clocks"], own["seed"] as u64)?;
+    let mut model =
+        Serial::<Mf>::new(&config, train, options["lanes"], options["clocks"], options["seed"] as u64)?;
     let start = clock.now().seconds();
     let (mut seconds, mut reached, mut best, mut last, mut fastest) = (start, None, f64::MAX, 0.0, f64::MAX);
     for epoch in 1..=epochs {
@@ -115,7 +116,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         if let Some((_, rmse)) = model.metrics(Some(&test)).into_iter().find(|m| m.0 == "test_rmse") {
             last = rmse;
             best = rmse.min(best);
-            if own["curve"] > 0 {
+            if options["curve"] > 0 {
                 println!("{epoch} {rmse:.5}");
             }
             if rmse <= target && reached.is_none() {

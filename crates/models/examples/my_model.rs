@@ -1,4 +1,4 @@
-//! A whole model of one's own: least squares by stochastic gradient steps. CONTRIBUTING.md walks through it.
+//! A complete custom model: least squares by stochastic gradient descent. CONTRIBUTING.md walks through it.
 //!
 //! ```text
 //! F(w) = 1/(2n) Σ_i (x_i·w − y_i)²        w ← w − rate (x_i·w − y_i) x_i
@@ -15,11 +15,11 @@ use dunlin::train::Source;
 use dunlin::{Algorithm, Axis, Block, Error, Merge, Params, Result, Sums, TableSpec, Unit};
 use serde::{Deserialize, Serialize};
 
-/// What `--set` can change.
+/// The settings that `--set` can change.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
-    /// Length of a step, above 0. Default 0.01.
+    /// Learning rate, above 0. Default 0.01.
     pub rate: f64,
 }
 
@@ -40,7 +40,7 @@ pub struct LeastSquares {
     rate: f32,
 }
 
-/// x·w of row `row`.
+/// Returns x·w for `row`.
 fn score(rows: &Rows, row: usize, weights: &[f32]) -> f32 {
     let mut sum = 0.0;
     rows.each(row, |column, value| sum += value * weights[column]);
@@ -55,14 +55,14 @@ impl Algorithm for LeastSquares {
         ANY_TABLE_STRATEGY,
     );
     type Config = Config;
-    type Local = (); // nothing to remember of a block
+    type Local = (); // no per-block state
 
     fn new(config: &Config, at: &TrainingContext) -> Result<(LeastSquares, Plan)> {
-        // What the data cannot be is refused here too: `at.shape` has their size, classes and the range of the targets.
+        // Validate the data here too: `at.shape` has its size, classes and target range.
         if !(config.rate > 0.0 && config.rate.is_finite()) {
             return Err(Error::Usage(format!("rate = {}; allowed: above 0", config.rate)));
         }
-        // One table that all lanes read and write; the mean of what they make of it in a clock goes on.
+        // All lanes read and write one table, and their results are averaged after each clock.
         let weights = TableSpec::new("weights", 1, at.shape.columns).axis(Axis::Whole).merge(Merge::Mean);
         Ok((LeastSquares { rate: config.rate as f32 }, Plan::new(vec![weights])))
     }

@@ -1,13 +1,14 @@
-//! Times softmax regression, one thread, against a known optimum.
+//! Times single-threaded softmax regression against a known optimum.
 //!
 //! ```text
 //! softmax_speed --c 10 --optimum F rows.svm             svmlight, indices from 1
-//! softmax_speed --c .01 --optimum F images labels       IDX, unpacked; pixels / 255
+//! softmax_speed --c .01 --optimum F images labels       uncompressed IDX; pixels / 255
 //! ```
 //!
-//! Options: `--blocks N` (default: blocks of about 2 million entries), `--lanes N`, `--epochs N` (default 30),
-//! `--solver dual|lbfgs`, `--within R` (default 0.001: stop at F ≤ (1 + R) optimum; 0: never), `--seed N`,
-//! `--bias true`, `--shuffle true` (the order of rows in the file). Training time leaves out reading and measuring.
+//! Options: `--blocks N` (default: about 2 million entries per block), `--lanes N`, `--epochs N` (default
+//! 30), `--solver dual|lbfgs`, `--within R` (stop at F ≤ (1 + R) optimum; default 0.001, 0 never stops),
+//! `--seed N`, `--bias true` and `--shuffle true` (shuffles the rows). Training time excludes loading and
+//! evaluation.
 
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::time::Clock;
@@ -27,14 +28,14 @@ fn main() -> Result<(), Failure> {
     let (mut rows, labels) = match files.as_slice() {
         [file] => svmlight(&std::fs::read_to_string(file)?)?,
         [images, labels] => idx(&std::fs::read(images)?, &std::fs::read(labels)?)?,
-        _ => return Err("give one svmlight file, or images and labels".into()),
+        _ => return Err("expected one svmlight file, or an image file and a label file".into()),
     };
     let mut order: Vec<usize> = (0..labels.len()).collect();
     if option("shuffle", "false") == "true" {
         dunlin::rng::stream(1, "example", &[]).shuffle(&mut order);
     }
     let blocks = number("blocks", &rows.columns.len().div_ceil(2_000_000).to_string())? as usize;
-    let data = cut(&mut rows, &labels, &order, blocks.max(1));
+    let data = partition(&mut rows, &labels, &order, blocks.max(1));
     drop(rows);
     let (optimum, within) = (number("optimum", "0")?, number("within", "1e-3")?);
     let solver = if option("solver", "dual") == "lbfgs" { Solver::Lbfgs } else { Solver::Dual };
@@ -80,30 +81,30 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Options by name, and files.
+/// Parses the command line into named options and file paths.
 fn arguments() -> Result<(BTreeMap<String, String>, Vec<String>), Failure> {
     let (mut options, mut files) = (BTreeMap::new(), Vec::new());
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
         match argument.strip_prefix("--") {
-            Some(name) => {
-                drop(options.insert(name.to_owned(), arguments.next().ok_or("an option without value")?))
-            }
+            Some(name) => drop(
+                options.insert(name.to_owned(), arguments.next().ok_or("an option is missing its value")?),
+            ),
             None => files.push(argument),
         }
     }
     Ok((options, files))
 }
 
-/// Rows and labels of an svmlight file.
+/// Parses the rows and labels of an svmlight file.
 fn svmlight(text: &str) -> Result<(SparseRows, Vec<i64>), Failure> {
     let (mut rows, mut labels) = (SparseRows { offsets: vec![0], ..SparseRows::default() }, Vec::new());
     for line in text.lines() {
-        let mut words = line.split('#').next().unwrap_or_default().split_ascii_whitespace();
-        let Some(label) = words.next() else { continue };
+        let mut fields = line.split('#').next().unwrap_or_default().split_ascii_whitespace();
+        let Some(label) = fields.next() else { continue };
         labels.push(label.parse::<f64>()? as i64);
-        for word in words {
-            let (column, value) = word.split_once(':').ok_or("an entry without ':'")?;
+        for field in fields {
+            let (column, value) = field.split_once(':').ok_or("an entry is missing its ':'")?;
             rows.columns.push(column.parse::<u32>()?.checked_sub(1).ok_or("indices start at 1")?);
             rows.values.push(value.parse()?);
         }
@@ -112,11 +113,11 @@ fn svmlight(text: &str) -> Result<(SparseRows, Vec<i64>), Failure> {
     Ok((rows, labels))
 }
 
-/// Rows and labels of a pair of IDX files; zero pixels are left out.
+/// Parses the rows and labels of a pair of IDX files, omitting zero pixels.
 fn idx(images: &[u8], labels: &[u8]) -> Result<(SparseRows, Vec<i64>), Failure> {
     let size =
         |at: usize| images.get(at..at + 4).map(|b| u32::from_be_bytes([b[0], b[1], b[2], b[3]]) as usize);
-    let width = size(8).zip(size(12)).map(|(height, width)| height * width).ok_or("no IDX images")?;
+    let width = size(8).zip(size(12)).map(|(height, width)| height * width).ok_or("not an IDX image file")?;
     let mut rows = SparseRows { offsets: vec![0], ..SparseRows::default() };
     for image in images[16..].chunks_exact(width) {
         for (column, pixel) in image.iter().enumerate().filter(|(_, pixel)| **pixel > 0) {
@@ -128,8 +129,8 @@ fn idx(images: &[u8], labels: &[u8]) -> Result<(SparseRows, Vec<i64>), Failure> 
     Ok((rows, labels[8..].iter().map(|label| i64::from(*label)).collect()))
 }
 
-/// Cuts rows into blocks of as many rows each.
-fn cut(rows: &mut SparseRows, labels: &[i64], order: &[usize], blocks: usize) -> Data {
+/// Partitions the rows into blocks of equal size.
+fn partition(rows: &mut SparseRows, labels: &[i64], order: &[usize], blocks: usize) -> Data {
     let classes: Vec<i64> = labels.iter().copied().collect::<BTreeSet<i64>>().into_iter().collect();
     let part = |id: usize| {
         let range = share(labels.len(), blocks, id);

@@ -1,5 +1,8 @@
-//! What the models tell about themselves, each in its `details.rs`, is written with these. Tests compare every list with what the
-//! model really has.
+//! Constructors for the metadata in each model's `details.rs`. Tests check the lists against the models'
+//! actual settings, tables and metrics.
+//!
+//! A metric's description must contain the word "rises" if and only if higher values are better, because
+//! [`MetricNote::rises`] looks for it.
 
 use dunlin::algorithm::metadata::{MetricNote, Setting, TableNote};
 

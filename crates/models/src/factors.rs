@@ -1,9 +1,9 @@
-//! What models that write rows as x ≈ H a share: rows however they are stored, and the loops over them.
+//! Kernels shared by the models that approximate rows as x ≈ H a.
 //!
-//! The factors H lie feature by feature, (features, K), so that both products of a row take its stored entries
-//! alone, whether dense or sparse, and run along K: b = Hᵀx adds up rows of H, and XᵀA adds x·a to rows of a
-//! table. K is worked in panels of a width known to the compiler. Products are
-//! single precision, added up in an order that the instruction level does not change; totals over rows are double.
+//! The factors H are stored feature-major, with shape (features, K). Both products therefore touch only
+//! a row's stored entries, dense or sparse, and vectorize along K: b = Hᵀx sums rows of H, and XᵀA adds
+//! x·a to rows of a table. K is processed in panels of compile-time width. Products use single precision
+//! and the same summation order on every instruction set; totals over rows use double precision.
 
 mod seed;
 
@@ -13,41 +13,42 @@ use dunlin::{Error, Result, Shape, Table, TableMut};
 use dunlin_math::isa::{self, Kernel};
 pub(crate) use seed::{Seed, worst};
 
-/// Dense rows of which a smaller share is not zero are worked as sparse ones: about as fast there.
-const SPARSE_BELOW: f64 = 0.4;
+/// The density below which dense rows are converted to sparse rows. Both are about equally fast here.
+const SPARSE_DENSITY_THRESHOLD: f64 = 0.4;
 
-/// True if several workers on one machine find `factors` factors faster than one: they share out the entries, but each goes over
-/// all features' sums, which also travel.
+/// Returns whether several workers on one machine are faster than one for `factors` factors. Workers split
+/// the entries, but each must process and exchange the sums of all features.
 pub(crate) fn gains_from_workers(shape: &Shape, factors: usize) -> bool {
     shape.entries * factors >= 5_000_000 && shape.entries >= 500 * shape.columns
 }
 
-/// Refuses columns beyond `features`, and values that `is_fine` does not take (`allowed` in words).
+/// Checks that all columns are below `features` and all values satisfy `is_valid`, which `allowed` describes
+/// for the error message.
 pub(crate) fn check_rows(
     block: &Block,
     model: &str,
     features: usize,
-    is_fine: impl Fn(f32) -> bool,
+    is_valid: impl Fn(f32) -> bool,
     allowed: &str,
 ) -> Result<()> {
     let Some(rows) = Rows::of(block) else {
         let (id, first, end) = (block.id, block.first_row, block.end_row);
         return Err(Error::Data(format!(
-            "{model}: block {id} (rows {first}..{end}) holds no rows of features"
+            "{model}: block {id} (rows {first}..{end}) contains no feature rows"
         )));
     };
     for row in 0..rows.count() {
         let mut bad = None;
         rows.each(row, |column, value| {
-            if bad.is_none() && (column >= features || !is_fine(value)) {
+            if bad.is_none() && (column >= features || !is_valid(value)) {
                 bad = Some((column, value));
             }
         });
         if let Some((column, value)) = bad {
             let row = block.first_row + row;
             return Err(Error::Data(format!(
-                "{model}: row {row}, column {column} of {features} (from 0): value {value}; {allowed} in \
-                 columns that are there are allowed"
+                "{model}: row {row}, column {column} of {features} (from 0): value {value}; expected \
+                 {allowed} in columns within range"
             )));
         }
     }
@@ -71,13 +72,13 @@ pub(crate) fn check_initial(
 /// Stores dense rows that are mostly zeros as sparse ones.
 pub(crate) fn without_zeros(block: &mut Block) {
     let Contents::Dense(rows) = &mut block.contents else { return };
-    let filled = rows.values.iter().filter(|value| **value != 0.0).count();
-    if filled as f64 >= SPARSE_BELOW * rows.values.len() as f64 {
+    let nonzeros = rows.values.iter().filter(|value| **value != 0.0).count();
+    if nonzeros as f64 >= SPARSE_DENSITY_THRESHOLD * rows.values.len() as f64 {
         return;
     }
     let mut sparse = SparseRows { offsets: vec![0], ..SparseRows::default() };
-    sparse.columns.reserve_exact(filled);
-    sparse.values.reserve_exact(filled);
+    sparse.columns.reserve_exact(nonzeros);
+    sparse.values.reserve_exact(nonzeros);
     for row in rows.values.chunks_exact(rows.width) {
         for (column, value) in row.iter().enumerate().filter(|(_, value)| **value != 0.0) {
             sparse.columns.push(column as u32);
@@ -91,8 +92,8 @@ pub(crate) fn without_zeros(block: &mut Block) {
     block.contents = Contents::Sparse(sparse);
 }
 
-/// Runs a body for every (column, value) of row `$row`: as [`Rows::each`], but a loop and no closure, which the
-/// compiler would leave out of the vectorised function; so it does with `for_each`.
+/// Runs a body for every (column, value) of row `$row`. Unlike [`Rows::each`] or `for_each`, this expands to
+/// a plain loop: a closure would be compiled outside the vectorized function.
 macro_rules! each {
     ($rows:expr, $row:expr, |$column:ident, $value:ident| $body:block) => {
         match $rows {
@@ -107,7 +108,8 @@ macro_rules! each {
     };
 }
 
-/// Cuts `width` columns into panels of 32, 16, 8, 4, 2 and 1, and calls `$work::<P>` with the first column of each.
+/// Splits `width` columns into panels of 32, 16, 8, 4, 2 and 1, and calls `$work::<P>` with the first column
+/// of each.
 macro_rules! panels {
     ($width:expr, $self:ident . $work:ident) => {{
         let mut at = 0;
@@ -124,7 +126,7 @@ macro_rules! panels {
     }};
 }
 
-/// Hᵀx of all rows: (rows, stride), the padding of `factors` included, which stays 0.
+/// Returns Hᵀx for all rows, with shape (rows, stride). The padding columns are 0.
 pub(crate) fn products(rows: Rows, factors: Table<f32>) -> Vec<f32> {
     let stride = factors.stride();
     let mut out = vec![0.0; rows.count() * stride];
@@ -148,7 +150,7 @@ impl Kernel for Products<'_> {
 }
 
 impl Products<'_> {
-    /// Columns `at` to `at + P` of the products; returns P.
+    /// Computes columns `at..at + P` of the products and returns P.
     #[inline(always)]
     fn panel<const P: usize>(&mut self, at: usize) -> usize {
         let (factors, stride) = (&self.factors[at..], self.stride);
@@ -168,7 +170,7 @@ impl Products<'_> {
     }
 }
 
-/// totals += Xᵀ A, (features, K), for the coefficients A: (rows, K).
+/// Computes totals += Xᵀ A, with shape (features, K), for coefficients A of shape (rows, K).
 pub(crate) fn add_products(rows: Rows, coefficients: &[f32], totals: &mut TableMut<f64>) {
     let stride = totals.stride();
     let width = coefficients.len() / rows.count().max(1);
@@ -219,7 +221,8 @@ impl AddProducts<'_, '_, '_> {
     }
 }
 
-/// AᵀA of coefficients: rows of `width` numbers, one every `stride`. (width, width), in double precision.
+/// Returns AᵀA, with shape (width, width), in double precision. The rows of A have `width` values and are
+/// `stride` apart.
 pub(crate) fn gram(coefficients: &[f32], stride: usize, width: usize) -> Vec<f64> {
     isa::run(Gram { coefficients, stride, width })
 }
@@ -253,7 +256,7 @@ impl Kernel for Gram<'_> {
     }
 }
 
-/// The rows of a table of doubles one after another, without padding.
+/// Returns an `f64` table in row-major order without padding.
 pub(crate) fn flat(table: Table<f64>) -> Vec<f64> {
     (0..table.rows()).flat_map(|row| table.row(row)).copied().collect()
 }

@@ -1,11 +1,12 @@
-//! Rows of features times rows of weights, the inner loop of the linear models: for some widths with the sums in registers.
+//! The inner loop of the linear models: products of feature rows and weight rows, specialized for common
+//! widths so that the sums stay in registers.
 
 use dunlin::data::{Block, Contents};
 use dunlin::{Table, TableMut};
 use dunlin_math::isa::{Isa, Kernel, run_at, run_narrow, run_vectorised};
 
-/// The rows of a block as (columns, values), whatever way it stores them; zeros of dense rows are left out,
-/// so that dense and sparse input give the same bits.
+/// A view of a block's rows as (columns, values). Zeros of dense rows are skipped, so dense and sparse input
+/// give bitwise identical results.
 #[derive(Debug)]
 pub(crate) struct Rows<'a> {
     block: &'a Block,
@@ -15,7 +16,7 @@ pub(crate) struct Rows<'a> {
 }
 
 impl<'a> Rows<'a> {
-    /// The rows of `block` and their classes; `None` if it holds no labelled rows.
+    /// Returns the rows and classes of `block`, or `None` if it has no labeled rows.
     pub(crate) fn new(block: &'a Block) -> Option<(Rows<'a>, &'a [u32])> {
         let classes = match &block.contents {
             Contents::Sparse(rows) => &rows.classes,
@@ -25,13 +26,13 @@ impl<'a> Rows<'a> {
         Some((Rows { block, weights: block.weights(), columns: Vec::new(), values: Vec::new() }, classes))
     }
 
-    /// What row `row` counts: 1 where all count alike.
+    /// Returns the sample weight of `row`, or 1 if the data is unweighted.
     #[inline(always)]
     pub(crate) fn weight(&self, row: usize) -> f32 {
         self.weights.get(row).copied().unwrap_or(1.0)
     }
 
-    /// Row `row` of the block, from 0.
+    /// Returns the columns and values of the zero-based `row`.
     #[inline(always)]
     pub(crate) fn row(&mut self, row: usize) -> (&[u32], &[f32]) {
         match &self.block.contents {
@@ -54,7 +55,8 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// True if a quarter of (rows, `width`) or more is stored: then rows are best spread out.
+    /// Returns whether at least a quarter of the (rows, `width`) matrix is stored, so that dense processing
+    /// is faster.
     pub(crate) fn is_filled(&self, width: usize) -> bool {
         match &self.block.contents {
             Contents::Sparse(rows) => 4 * rows.columns.len() >= rows.classes.len() * width,
@@ -62,7 +64,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Writes row `row` to `to`, which is zero, column by column.
+    /// Scatters `row` into the dense buffer `to`, which must be zeroed.
     #[inline(always)]
     pub(crate) fn spread(&self, row: usize, to: &mut [f64]) {
         match &self.block.contents {
@@ -80,7 +82,8 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// The columns of row `row`, if they are stored; none beyond the last row.
+    /// Returns the column indices of a sparse row. The result is empty for dense blocks and past the last
+    /// row.
     #[inline(always)]
     pub(crate) fn stored_columns(&self, row: usize) -> &'a [u32] {
         match &self.block.contents {
@@ -92,7 +95,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Asks the processor to fetch the place of row `row`.
+    /// Prefetches the offset of `row`.
     #[inline(always)]
     pub(crate) fn prefetch_offset(&self, row: usize) {
         if let Contents::Sparse(rows) = &self.block.contents {
@@ -100,7 +103,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Asks the processor to fetch row `row`, which is read soon.
+    /// Prefetches the columns and values of `row`.
     #[inline(always)]
     pub(crate) fn prefetch(&self, row: usize) {
         if let Contents::Sparse(rows) = &self.block.contents {
@@ -114,9 +117,9 @@ impl<'a> Rows<'a> {
     }
 }
 
-/// Rows of weights that can be read: a table lent to read or to write.
+/// Read access to the rows of a weight table, whether it is borrowed mutably or not.
 pub(crate) trait Weights {
-    /// Row `row` with its padding.
+    /// Returns `row` with its padding.
     fn padded(&self, row: usize) -> &[f32];
 }
 impl Weights for Table<'_, f32> {
@@ -132,29 +135,29 @@ impl Weights for TableMut<'_, f32> {
     }
 }
 
-/// The width of a padded row of weights: a constant that the compiler knows, or one known at run time.
+/// The width of a padded weight row, known at compile time or at run time.
 pub(crate) trait Width: Copy {
-    /// A row of that many elements.
+    /// A buffer of this width.
     type Row: AsMut<[f32]>;
-    /// Elements.
+    /// Returns the number of elements.
     fn get(self) -> usize;
-    /// A row of zeros.
+    /// Returns a row of zeros.
     fn zeros(self) -> Self::Row;
-    /// scores = Σ_e values_e x weights[columns_e]; (width) = (entries) x (entries, width).
+    /// Computes scores = Σ_e values_e · weights[columns_e] over the entries e.
     fn dot(self, weights: &impl Weights, columns: &[u32], values: &[f32], scores: &mut [f32]);
-    /// weights[columns_e] += values_e x step for each entry e.
+    /// Computes weights[columns_e] += values_e · step for each entry e.
     fn add(self, weights: &mut TableMut<f32>, columns: &[u32], values: &[f32], step: &[f32]);
 }
 
-/// A width that the compiler knows: the sums stay in registers.
+/// A compile-time width, for which the sums stay in registers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fixed<const W: usize>;
 
-/// The greatest width with a body of its own.
-const LONGEST: usize = 32;
+/// The largest width with a specialized loop.
+const MAX_FIXED_WIDTH: usize = 32;
 
-/// Any width: the sums stay in memory. With `PAIRS` every other entry is summed apart, as [`Fixed`] does, for widths up to
-/// [`LONGEST`].
+/// A run-time width, for which the sums stay in memory. With `PAIRS`, even and odd entries are summed
+/// separately, as in [`Fixed`]; this requires a width of at most [`MAX_FIXED_WIDTH`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Any<const PAIRS: bool>(pub(crate) usize);
 
@@ -193,7 +196,7 @@ impl<const W: usize> Width for Fixed<W> {
         let Some(step) = step.first_chunk::<W>() else { return };
         let step = *step;
         for (column, value) in columns.iter().zip(values) {
-            // Copies tell the compiler that nothing overlaps, which it needs for vector instructions.
+            // Local copies prove to the compiler that nothing aliases, which allows vectorization.
             let value = *value;
             let row = weights.array_mut::<W>(*column as usize);
             let mut sums = *row;
@@ -228,7 +231,7 @@ impl<const PAIRS: bool> Width for Any<PAIRS> {
 
     #[inline(always)]
     fn dot(self, weights: &impl Weights, columns: &[u32], values: &[f32], scores: &mut [f32]) {
-        let mut odd = [0.0f32; LONGEST];
+        let mut odd = [0.0f32; MAX_FIXED_WIDTH];
         scores.fill(0.0);
         for (at, (column, value)) in columns.iter().zip(values).enumerate() {
             let sums = if PAIRS && at % 2 == 1 { &mut odd[..] } else { &mut *scores };
@@ -252,19 +255,19 @@ impl<const PAIRS: bool> Width for Any<PAIRS> {
     }
 }
 
-/// Is told a row and what was found for it.
+/// A callback that receives a row index and the row's output.
 pub(crate) type Each<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
-/// Work that wants the width as a constant.
+/// A computation that can be specialized for a compile-time width.
 pub(crate) trait WidthWork {
-    /// What it gives.
+    /// The result type.
     type Out;
-    /// Does it for rows of `width`; must be `#[inline(always)]`.
+    /// Runs the computation for rows of `width`. Implementations must be `#[inline(always)]`.
     fn run(self, width: impl Width) -> Self::Out;
 }
 
-struct With<N, W>(N, W);
-impl<N: Width, W: WidthWork> Kernel for With<N, W> {
+struct WithWidth<N, W>(N, W);
+impl<N: Width, W: WidthWork> Kernel for WithWidth<N, W> {
     type Out = W::Out;
     #[inline(always)]
     fn run(self) -> W::Out {
@@ -272,7 +275,7 @@ impl<N: Width, W: WidthWork> Kernel for With<N, W> {
     }
 }
 
-/// Does `work` with the instructions of `isa` for rows of `stride` elements.
+/// Runs `work` with the instruction set `isa` for rows of `stride` elements.
 pub(crate) fn dispatch_width<W: WidthWork>(isa: Isa, stride: usize, work: W) -> W::Out {
     let known = match stride {
         1 => narrow::<1, W>(isa, work),
@@ -281,17 +284,17 @@ pub(crate) fn dispatch_width<W: WidthWork>(isa: Isa, stride: usize, work: W) -> 
         8 => narrow::<8, W>(isa, work),
         16 => fixed::<16, W>(isa, work),
         24 => fixed::<24, W>(isa, work),
-        LONGEST => fixed::<LONGEST, W>(isa, work),
-        other => return run_at(isa, With(Any::<false>(other), work)),
+        MAX_FIXED_WIDTH => fixed::<MAX_FIXED_WIDTH, W>(isa, work),
+        other => return run_at(isa, WithWidth(Any::<false>(other), work)),
     };
-    // Hardly any processor has no vectors: one body for all widths does.
+    // CPUs without SIMD are rare, so one generic loop serves all their widths.
     known.unwrap_or_else(|work| work.run(Any::<true>(stride)))
 }
 
 fn narrow<const N: usize, W: WidthWork>(isa: Isa, work: W) -> Result<W::Out, W> {
-    run_narrow(isa, With(Fixed::<N>, work)).map_err(|With(_, work)| work)
+    run_narrow(isa, WithWidth(Fixed::<N>, work)).map_err(|WithWidth(_, work)| work)
 }
 
 fn fixed<const N: usize, W: WidthWork>(isa: Isa, work: W) -> Result<W::Out, W> {
-    run_vectorised(isa, With(Fixed::<N>, work)).map_err(|With(_, work)| work)
+    run_vectorised(isa, WithWidth(Fixed::<N>, work)).map_err(|WithWidth(_, work)| work)
 }

@@ -1,42 +1,43 @@
-//! The price of weights: l1 |w| + l2/2 w² for each.
+//! The elastic-net penalty, l1 |w| + l2/2 w² per weight.
 
-/// The weights of the two norms.
+/// The coefficients of the L1 and L2 penalties.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Penalty {
-    /// Of Σ |w|.
+    /// The coefficient of Σ |w|.
     pub l1: f64,
-    /// Of ½ Σ w².
+    /// The coefficient of ½ Σ w².
     pub l2: f64,
 }
 
 impl Penalty {
-    /// Of strength `lambda`, of which the share `l1_ratio` goes to the absolute values.
+    /// Creates a penalty of strength `lambda`, of which the fraction `l1_ratio` is L1.
     pub fn new(lambda: f64, l1_ratio: f64) -> Penalty {
         Penalty { l1: lambda * l1_ratio, l2: lambda * (1.0 - l1_ratio) }
     }
 
-    /// What it adds to the objective for one coefficient.
+    /// Returns the penalty of one weight.
     #[inline(always)]
     pub fn of(&self, weight: f64) -> f64 {
         self.l1 * weight.abs() + 0.5 * self.l2 * weight * weight
     }
 
-    /// The coefficient that minimises ½ square w² − pull w + penalty(w), with `square` = ‖x̃‖²/n and `pull` the
-    /// correlation of the column with the residual of all others; 0 for a column without length.
+    /// Returns the w that minimizes ½ square w² − pull w + penalty(w), or 0 if the curvature is 0.
+    ///
+    /// `squared_norm` is ‖x̃‖²/n, and `correlation` is the column's correlation with the residual of all other columns.
     #[inline(always)]
-    pub fn best(&self, pull: f64, square: f64) -> f64 {
-        let curvature = square + self.l2;
-        if curvature > 0.0 { soft(pull, self.l1) / curvature } else { 0.0 }
+    pub fn best(&self, correlation: f64, squared_norm: f64) -> f64 {
+        let curvature = squared_norm + self.l2;
+        if curvature > 0.0 { soft(correlation, self.l1) / curvature } else { 0.0 }
     }
 }
 
-/// `value` moved towards 0 by `by`, and not beyond.
+/// Returns the soft threshold of `value`: it moves toward 0 by `threshold`, stopping at 0.
 #[inline(always)]
-pub(crate) fn soft(value: f64, by: f64) -> f64 {
-    if value > by {
-        value - by
-    } else if value < -by {
-        value + by
+pub(crate) fn soft(value: f64, threshold: f64) -> f64 {
+    if value > threshold {
+        value - threshold
+    } else if value < -threshold {
+        value + threshold
     } else {
         0.0
     }

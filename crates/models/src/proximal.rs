@@ -1,28 +1,34 @@
-//! Proximal gradient on shared tables, for a sum of losses of rows and a penalty of each weight by itself: what
-//! `solver=proximal` of [`lasso`](crate::lasso) and [`logistic`](crate::logistic) is under `bsp`, `ssp:S`, `essp:S`, `asp`.
+//! Proximal gradient descent on shared tables, for a sum of row losses and a separable penalty.
+//!
+//! This implements `solver=proximal` of [`lasso`](crate::lasso) and [`logistic`](crate::logistic) under
+//! `bsp`, `ssp:S`, `essp:S` and `asp`.
 //!
 //! ```text
 //! F(w) = f Σ_i loss_i(x_i·w) + Σ_j (l1 |w_j| + l2/2 w_j²)
-//! w_j ← prox(w_j + g_j / L'),   g = −f Σ_i loss_i'(x_i·w) x_i,   prox(v) = soft(v, l1 / L') / (1 + l2 / L'),   L' = L (1 + τ)
+//! w_j ← prox(w_j + g_j / L'),   g = −f Σ_i loss_i'(x_i·w) x_i
+//! prox(v) = soft(v, l1 / L') / (1 + l2 / L'),   L' = L (1 + τ)
 //! ```
-//! The rows are cut. Each clock a lane works out its rows' part of g at the weights it sees and puts the *difference* from
-//! what it said last into a shared table, which so holds the sum of the lanes' latest gradients (the proximal
-//! incremental aggregated gradient: Vanli, Gurbuzbalaban and Ozdaglar 2016; Aytekin, Feyzmahdavian and Johansson 2016).
 //!
-//! **Where the prox is applied.** It is not linear, so the sum of the lanes' proximal steps is no proximal step of the sum,
-//! and a lane that took one on its rows alone would come to another point. A table knows sums only. So each lane owns a
-//! part of the weights: it alone applies the prox to them, at the gradient of all lanes, and writes what changes.
-//! Weights have one writer, gradients are sums, and the only point at rest is the optimum, however old the reads.
+//! Rows are partitioned over lanes. In each clock, a lane computes its part of g at the weights it reads
+//! and adds the *difference* from its previous part to a shared table. The table therefore holds the sum of
+//! the lanes' latest gradients (the proximal incremental aggregated gradient method: Vanli, Gurbuzbalaban
+//! and Ozdaglar 2016; Aytekin, Feyzmahdavian and Johansson 2016).
 //!
-//! **The step.** A read may lack the last S clocks and a gradient in it was worked out from such a read: the oldest weights
-//! behind a step are τ = 2 S + 1 clocks old (0 with one lane). Aggregated gradients converge for steps below
-//! 2 / (L (2τ + 1)) (Feyzmahdavian and Johansson 2023); 1 / (L (τ + 1)) is below that. L is f times the greatest loss'' times the
-//! greatest eigenvalue of XᵀX, which is found by the power method in clocks of `begin`, which wait for all lanes under
-//! every strategy; what its last vector is off by is added, so that a rough L is too great rather than too small. `asp`
-//! knows no S: [`ASSUMED`] is taken.
+//! **Applying the prox.** Tables can only sum updates, but the prox is nonlinear: summing per-lane
+//! proximal steps would converge to the wrong point. Each lane therefore owns a range of the weights and
+//! is the only one to apply the prox to them, using the aggregated gradient. With one writer per weight,
+//! the only fixed point is the optimum, however stale the reads are.
 //!
-//! **The gap.** A lower bound may be taken at any duals: at those of the gradients the lanes saw last, whose sum is in
-//! the table. So the gap costs nothing, and closes as the lanes agree.
+//! **Step size.** A read may miss the last S clocks, and its gradients were computed from equally stale
+//! reads, so a step can depend on weights that are τ = 2 S + 1 clocks old (0 with one lane). Aggregated
+//! gradients converge for steps below 2 / (L (2τ + 1)) (Feyzmahdavian and Johansson 2023), which
+//! 1 / (L (τ + 1)) satisfies. L is f times the maximum loss'' times the largest eigenvalue of XᵀX. The
+//! power method estimates that eigenvalue in the clocks of `begin`, which are synchronous under every
+//! strategy; the residual norm is added so that L errs on the large side. `asp` has no staleness bound and
+//! uses S = [`ASSUMED`].
+//!
+//! **Duality gap.** Any dual point gives a lower bound. Using the duals of the lanes' latest gradients,
+//! whose sum is already in the table, makes the gap free to compute. It closes as the lanes converge.
 
 use crate::penalty::Penalty;
 use dunlin::placement::share;
@@ -30,90 +36,91 @@ use dunlin::rng::stream;
 use dunlin::{Params, Unit};
 use serde::{Deserialize, Serialize};
 
-/// Clocks that a read is taken to be old where there is no bound.
+/// The staleness, in clocks, that is assumed when the strategy has no bound.
 pub const ASSUMED: u64 = 8;
-/// Clocks of the power method.
+/// The number of power-method iterations, one per clock.
 pub(crate) const POWER: usize = 16;
-/// Vectors that the table of products holds meanwhile: one is read, the one before it kept, one written, one cleared. So
-/// none is read and written in one clock, and lanes that see each other's writes at once learn nothing else.
+/// The number of vectors in the power method's ring buffer: current, previous, next and being cleared. No
+/// vector is read and written in the same clock, so results do not depend on when other lanes' writes become
+/// visible.
 pub(crate) const VECTORS: usize = 4;
-/// Numbers that a lane adds up for the lower bound.
+/// The number of sums that each lane contributes to the lower bound.
 pub(crate) const NUMBERS: usize = 2;
 
-/// Clocks that the weights behind a step may be old, if reads lack at most `staleness` clocks.
+/// Returns the maximum age τ, in clocks, of the weights behind a step, given the staleness bound.
 pub(crate) fn delay(staleness: Option<u64>) -> u64 {
     2 * staleness.unwrap_or(ASSUMED).min(1 << 20) + 1
 }
 
-/// Numbers of the tables that it needs, all in double precision.
+/// The indices of the solver's `f64` tables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tables {
-    /// (weights, 1): Σ over rows of −loss' x.
+    /// Σ −loss' x over all rows, with shape (weights, 1).
     pub(crate) gradient: usize,
-    /// (weights, [`VECTORS`]).
+    /// The power method's vectors, with shape (weights, [`VECTORS`]).
     pub(crate) products: usize,
-    /// (1, at least `first` + [`NUMBERS`]), and the first of the numbers of all lanes in it.
+    /// The single-row table that holds the [`NUMBERS`] lower-bound sums of all lanes, and their first column.
     pub(crate) numbers: (usize, usize),
 }
 
-/// What is minimised, apart from the rows.
+/// The parts of the optimization problem that do not depend on the rows.
 pub(crate) trait Problem {
-    /// Number of weights.
+    /// Returns the number of weights.
     fn weights(&self) -> usize;
 
-    /// What the sum of the rows' losses is multiplied by.
+    /// Returns the factor f that multiplies the sum of the row losses.
     fn share(&self) -> f64;
 
-    /// What each weight costs by itself.
+    /// Returns the per-weight penalty.
     fn penalty(&self, params: &Params) -> Penalty;
 
-    /// Clocks that the weights behind a step may be old where there are several lanes.
+    /// Returns the maximum age τ, in clocks, of the weights behind a step with several lanes.
     fn delay(&self) -> u64;
 
-    /// Where it keeps what.
+    /// Returns the indices of the solver's tables.
     fn tables(&self) -> Tables;
 
-    /// Weight number `at`.
+    /// Returns the weight at index `at`.
     fn weight(&self, params: &Params, at: usize) -> f64;
 
-    /// Sets weight number `at`, unless that is what it is.
+    /// Sets the weight at index `at`, skipping the write if it is unchanged.
     fn set(&self, params: &mut Params, at: usize, weight: f64);
 }
 
 /// The rows of a lane, and their losses.
 pub(crate) trait Rows {
-    /// The greatest second derivative of a row's loss.
+    /// The maximum second derivative of a row's loss.
     const BEND: f64;
 
-    /// What the loss of row `row` is multiplied by.
+    /// Returns the sample weight of `row`.
     fn weight(&self, _row: usize) -> f64 {
         1.0
     }
 
-    /// x·w of every row.
+    /// Returns x·w for every row.
     fn scores(&mut self, weights: &[f64]) -> Vec<f64>;
 
-    /// Turns scores into −loss' and gives what the lower bound needs of them.
+    /// Replaces each score by −loss' and returns the sums needed for the lower bound.
     fn pulls(&self, scores: &mut [f64]) -> [f64; NUMBERS];
 
-    /// Σ v x over the rows; `out` has zeros.
+    /// Writes Σ v x over the rows to `out`, which must be zeroed.
     fn products(&mut self, vector: Vec<f64>, out: &mut [f64]);
 }
 
-/// What a lane's block has put into the shared tables.
+/// The values that a lane's block last contributed to the shared tables.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Published {
     /// The gradient of its rows; empty before the first clock.
     gradient: Vec<f64>,
     numbers: [f64; NUMBERS],
-    /// One over the step.
+    /// The reciprocal of the step size, L'.
     steepness: f64,
-    /// The weights it owns, to double precision: a step that is too small for a table in single precision is not lost.
+    /// The lane's own weights in double precision, so that steps too small for an `f32` table are not lost.
     own: Vec<f64>,
 }
 
 impl Published {
-    /// One clock of one lane: its gradient into the table, then the proximal step of the weights it owns.
+    /// Runs one clock of one lane: publishes its gradient, then takes a proximal step on the weights it owns.
     pub(crate) fn take<R: Rows>(
         &mut self,
         problem: &impl Problem,
@@ -143,9 +150,9 @@ impl Published {
         for (at, (new, old)) in gradient.iter().zip(&self.gradient).enumerate() {
             table.row_mut(at)[0] += new - old;
         }
-        let (table, place) = tables.numbers;
+        let (table, column) = tables.numbers;
         let mut table = params.table_mut::<f64>(table);
-        let sums = &mut table.row_mut(0)[place..place + NUMBERS];
+        let sums = &mut table.row_mut(0)[column..column + NUMBERS];
         sums.iter_mut()
             .zip(numbers.iter().zip(&self.numbers))
             .for_each(|(sum, (new, old))| *sum += new - old);
@@ -155,7 +162,7 @@ impl Published {
     fn descend(&mut self, problem: &impl Problem, unit: &Unit, params: &mut Params) {
         let (steepness, table) = (self.steepness, problem.tables().gradient);
         if steepness <= 0.0 {
-            return; // no column has any length
+            return; // all columns are zero
         }
         let (penalty, owned) = (problem.penalty(params), share(problem.weights(), unit.lanes, unit.lane));
         if self.own.is_empty() {
@@ -169,7 +176,7 @@ impl Published {
     }
 }
 
-/// v / ‖v‖; zeros if there is nothing to scale.
+/// Returns v / ‖v‖, or zeros if the norm is 0.
 fn unit_vector(mut vector: Vec<f64>) -> Vec<f64> {
     let norm = inner(&vector, &vector).sqrt();
     vector.iter_mut().for_each(|value| *value = if norm > 0.0 { *value / norm } else { 0.0 });
@@ -180,14 +187,14 @@ fn inner(a: &[f64], b: &[f64]) -> f64 {
     a.iter().zip(b).map(|(a, b)| a * b).sum()
 }
 
-/// Vector number `number` of the power method.
+/// Returns the power method's iterate `number`.
 fn vector(params: &Params, table: usize, number: usize) -> Vec<f64> {
     let table = params.table::<f64>(table);
     (0..table.rows()).map(|at| table.row(at)[number % VECTORS]).collect()
 }
 
-/// A clock of the power method by one lane: the next vector is the sum over lanes of Xᵀ X v, each row by its weight. Clock `first` of `begin` writes
-/// the first one; there are [`POWER`] of them.
+/// Runs one lane's part of a power iteration. The next vector is the sum over lanes of Xᵀ X v, with rows
+/// weighted by their sample weights. The [`POWER`] iterations start in clock `first` of `begin`.
 pub(crate) fn power(
     problem: &impl Problem,
     unit: &Unit,
@@ -216,12 +223,14 @@ pub(crate) fn power(
     }
 }
 
-/// The greatest eigenvalue of XᵀX: with u = A v and v of length 1, θ = vᵀu lies within ‖u − θ v‖ of an eigenvalue; of the
-/// greatest once v is nearer to its vector than to others.
+/// Returns an upper estimate of the largest eigenvalue of XᵀX.
+///
+/// For a unit vector v and u = A v, θ = vᵀu lies within ‖u − θ v‖ of an eigenvalue. That eigenvalue is the
+/// largest one once v is closest to the top eigenvector.
 pub(crate) fn greatest(params: &Params, table: usize, first: usize) -> f64 {
     let last = first + POWER;
     let (before, image) = (unit_vector(vector(params, table, last - 1)), vector(params, table, last));
     let value = inner(&before, &image);
-    let off = before.iter().zip(&image).map(|(v, u)| (u - value * v).powi(2)).sum::<f64>().sqrt();
-    value + off
+    let residual_norm = before.iter().zip(&image).map(|(v, u)| (u - value * v).powi(2)).sum::<f64>().sqrt();
+    value + residual_norm
 }

@@ -1,10 +1,11 @@
-//! What an evaluation has found out about a block, kept for the step after it: it need not look again at the same model.
+//! A cache of a block's evaluation results, which the next step reuses if the model has not changed.
 
 use dunlin::Params;
 use dunlin::table::io::checksum;
 use std::sync::{Mutex, PoisonError};
 
-/// What was found, and the checksums of the tables that it was found with. Not stored: it can be found again.
+/// A cached result and the checksums of the tables it was computed from. It is not serialized, because it can
+/// be recomputed.
 #[derive(Debug)]
 pub(crate) struct Seen<T>(Mutex<Option<(Vec<String>, T)>>);
 
@@ -15,15 +16,17 @@ impl<T> Default for Seen<T> {
 }
 
 impl<T> Seen<T> {
-    /// Keeps what was found with `tables` as they are.
-    pub(crate) fn put(&self, params: &Params, tables: &[usize], found: T) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((checksums(params, tables), found));
+    /// Caches a result computed from the current contents of `tables`.
+    pub(crate) fn put(&self, params: &Params, tables: &[usize], result: T) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((checksums(params, tables), result));
     }
 
-    /// What was found, if `tables` are still the same.
+    /// Removes the cached result and returns it if `tables` have not changed.
     pub(crate) fn take(&mut self, params: &Params, tables: &[usize]) -> Option<T> {
-        let seen = self.0.get_mut().unwrap_or_else(PoisonError::into_inner).take();
-        seen.filter(|(under, _)| *under == checksums(params, tables)).map(|(_, found)| found)
+        let entry = self.0.get_mut().unwrap_or_else(PoisonError::into_inner).take();
+        entry
+            .filter(|(cached_checksums, _)| *cached_checksums == checksums(params, tables))
+            .map(|(_, result)| result)
     }
 }
 

@@ -1,10 +1,10 @@
-//! Data for tests of models that take rows of features.
+//! Test fixtures for models that take feature rows.
 
 use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{Block, Contents, Data, DenseRows, Kind, Shape, SparseRows};
 use dunlin::placement::share;
 
-/// `rows` as a block stores them: every value, or those that are not zero.
+/// Converts `rows` to dense or sparse block contents.
 pub(crate) fn contents(rows: &[Vec<f32>], dense: bool) -> Contents {
     let classes = vec![0; rows.len()];
     if dense {
@@ -26,7 +26,7 @@ pub(crate) fn contents(rows: &[Vec<f32>], dense: bool) -> Contents {
     Contents::Sparse(sparse)
 }
 
-/// `rows` cut into `blocks` blocks, of data whose labels are `classes`.
+/// Splits `rows` into `blocks` blocks of a data set with the labels `classes`.
 pub(crate) fn data(rows: &[Vec<f32>], blocks: usize, dense: bool, classes: &[i64]) -> Data {
     let blocks = (0..blocks).map(|id| {
         let range = share(rows.len(), blocks, id);
@@ -49,7 +49,7 @@ pub(crate) fn data(rows: &[Vec<f32>], blocks: usize, dense: bool, classes: &[i64
     Data { shape, names: Default::default(), blocks: blocks.collect() }
 }
 
-/// One lane under `allreduce`.
+/// Returns the context of a single lane under `allreduce`.
 pub(crate) fn at(shape: &Shape) -> TrainingContext<'_> {
     TrainingContext::alone(StrategyKind::AllReduce, shape)
 }

@@ -1,4 +1,4 @@
-//! What models tell of themselves is what they have.
+//! Checks that each model's metadata matches its actual settings, metrics and tables.
 
 mod fit;
 mod validation;
@@ -38,24 +38,24 @@ fn default_metrics(model: &Model) -> impl Iterator<Item = &'static MetricNote> +
 }
 
 #[test]
-fn every_setting_is_told_and_no_other() {
+fn documented_settings_match_actual_settings() {
     for model in MODELS {
         let defaults = (model.defaults)();
         let fields: BTreeSet<&str> = defaults.as_object().unwrap().keys().map(String::as_str).collect();
-        let told: Vec<&str> = model.details.settings.iter().map(|setting| setting.name).collect();
-        assert_eq!(told.iter().copied().collect::<BTreeSet<_>>(), fields, "{}", model.name);
-        assert_eq!(told.len(), fields.len(), "{}: one is told twice", model.name);
+        let documented: Vec<&str> = model.details.settings.iter().map(|setting| setting.name).collect();
+        assert_eq!(documented.iter().copied().collect::<BTreeSet<_>>(), fields, "{}", model.name);
+        assert_eq!(documented.len(), fields.len(), "{}: a setting is documented twice", model.name);
     }
 }
 
 #[test]
-fn every_metric_is_told_and_no_other() {
+fn documented_metrics_match_reported_metrics() {
     for model in MODELS {
         let (run, source) = run(model.name, 1);
         let outcome = crate::train(&Cluster::Threads(1), &run, &source).unwrap();
-        let seen: BTreeSet<&str> = outcome.metrics.keys().map(String::as_str).collect();
-        let told: BTreeSet<&str> = default_metrics(model).map(|metric| metric.name).collect();
-        assert_eq!(told, seen, "{}", model.name);
+        let reported: BTreeSet<&str> = outcome.metrics.keys().map(String::as_str).collect();
+        let documented: BTreeSet<&str> = default_metrics(model).map(|metric| metric.name).collect();
+        assert_eq!(documented, reported, "{}", model.name);
         let train = Source::new(read(&run.train, &run.read, None).unwrap(), None);
         let outcome = crate::train(&Cluster::Threads(1), &run, &train).unwrap();
         for metric in default_metrics(model) {
@@ -65,10 +65,10 @@ fn every_metric_is_told_and_no_other() {
 }
 
 #[test]
-fn every_table_is_told_and_no_other() {
+fn documented_tables_match_actual_tables() {
     for model in MODELS {
         let shape = run(model.name, 1).1.shape().clone();
-        // Settings that bring tables which the defaults lack.
+        // Settings that add tables beyond the default ones.
         let sets: &[&[(&str, &str)]] = match model.name {
             "dml" => &[&[("solver", "closed")], &[("solver", "nca")]],
             "logistic" => {
@@ -80,16 +80,16 @@ fn every_table_is_told_and_no_other() {
             "mlp" | "lenet" => &[&[], &[("optimiser", "sgd"), ("average", "0.9")]],
             _ => &[&[]],
         };
-        let mut real: Vec<String> = Vec::new();
+        let mut actual: Vec<String> = Vec::new();
         for set in sets {
             let settings = model.settings(set.iter().copied()).unwrap();
             for table in model.tables(&settings, &shape).unwrap() {
-                if !real.contains(&table.name) {
-                    real.push(table.name);
+                if !actual.contains(&table.name) {
+                    actual.push(table.name);
                 }
             }
         }
-        let told: Vec<&str> = model.details.tables.iter().map(|table| table.name).collect();
-        assert_eq!(told, real, "{}", model.name);
+        let documented: Vec<&str> = model.details.tables.iter().map(|table| table.name).collect();
+        assert_eq!(documented, actual, "{}", model.name);
     }
 }

@@ -1,4 +1,4 @@
-//! Models in memory: trained, used, put away and taken out again.
+//! Tests of in-memory models: fitting, prediction, saving and loading.
 
 use super::{run, samples};
 use crate::{MODELS, find};
@@ -15,35 +15,35 @@ fn predictions(model: &SavedModel, data: &Data) -> Vec<f32> {
 }
 
 #[test]
-fn a_model_in_memory_is_the_one_that_is_saved() {
+fn saved_model_matches_in_memory_model() {
     for name in ["softmax", "mf", "lda", "mlp"] {
         let (run, source) = run(name, 2);
-        let mut told = 0;
+        let mut ended_events = 0;
         let fitted = find(name).unwrap().fit(&Cluster::Threads(1), &run, &source, &mut |event| {
-            told += usize::from(matches!(event, Event::Ended { .. }));
+            ended_events += usize::from(matches!(event, Event::Ended { .. }));
         });
         let (outcome, model) = fitted.unwrap();
-        assert_eq!((outcome.epochs, told), (1, 1), "{name}");
+        assert_eq!((outcome.epochs, ended_events), (1, 1), "{name}");
         let test = read(samples(name)[1], &run.read, Some(&model.like())).unwrap();
         let (metrics, expected) = (model.evaluate(&test).unwrap(), predictions(&model, &test));
         assert!(!metrics.is_empty() && expected.len() >= test.shape.rows.min(10), "{name}");
 
-        let folder = std::env::temp_dir().join(format!("dunlin-fit-{name}-{}", std::process::id()));
-        model.save(&folder).unwrap();
-        let loaded = SavedModel::load(&folder, MODELS).unwrap();
-        std::fs::remove_dir_all(&folder).unwrap();
+        let directory = std::env::temp_dir().join(format!("dunlin-fit-{name}-{}", std::process::id()));
+        model.save(&directory).unwrap();
+        let loaded = SavedModel::load(&directory, MODELS).unwrap();
+        std::fs::remove_dir_all(&directory).unwrap();
         assert_eq!(predictions(&loaded, &test), expected, "{name}");
         assert_eq!(loaded.evaluate(&test).unwrap(), metrics, "{name}");
 
         let files = loaded.files().unwrap();
         let find = |name: &str| Ok(files.iter().find(|(file, _)| *file == name).unwrap().1.clone());
-        let again = SavedModel::from_files("memory", &find, MODELS).unwrap();
-        assert_eq!(predictions(&again, &test), expected, "{name}");
+        let restored = SavedModel::from_files("memory", &find, MODELS).unwrap();
+        assert_eq!(predictions(&restored, &test), expected, "{name}");
     }
 }
 
 #[test]
-fn of_two_runs_at_once_one_is_stopped() {
+fn stop_token_affects_only_its_own_run() {
     let train = |token: &StopToken, last: usize| {
         let (mut run, source) = run("mf", 1);
         run.stop.epochs = 30;
@@ -55,11 +55,11 @@ fn of_two_runs_at_once_one_is_stopped() {
         };
         find("mf").unwrap().fit(&Cluster::Threads(1), &run, &source, &mut watch).unwrap()
     };
-    let (stopped, whole) = std::thread::scope(|scope| {
+    let (stopped, completed) = std::thread::scope(|scope| {
         let stopped = scope.spawn(|| train(&StopToken::default(), 3));
-        let whole = train(&StopToken::default(), 31);
-        (stopped.join().unwrap(), whole)
+        let completed = train(&StopToken::default(), 31);
+        (stopped.join().unwrap(), completed)
     });
     assert_eq!((stopped.0.reason.as_str(), stopped.0.epochs), ("interrupted", 3));
-    assert_eq!((whole.0.reason.as_str(), whole.0.epochs), ("epochs", 30));
+    assert_eq!((completed.0.reason.as_str(), completed.0.epochs), ("epochs", 30));
 }

@@ -1,4 +1,4 @@
-//! Data that are held out: measured as test data are, and what follows from it.
+//! Tests of validation splits and early stopping.
 
 use super::samples;
 use crate::{MODELS, find};
@@ -18,7 +18,8 @@ fn run(model: &str, workers: usize) -> (Run, Data) {
     (run, train)
 }
 
-/// Rows that are held out give as validation data the metrics that they give as test data, beside others that are tested on.
+/// Held-out rows give the same metrics as validation data and as test data, even alongside a separate test
+/// set.
 #[test]
 fn validation_data_are_measured_as_test_data_are() {
     for model in MODELS {
@@ -43,31 +44,41 @@ fn validation_data_are_measured_as_test_data_are() {
                 model.name,
                 note.name
             );
-            assert_ne!(expected, validated[note.name], "{} {}: of other rows", model.name, note.name);
+            assert_ne!(
+                expected, validated[note.name],
+                "{} {}: the test set has different rows",
+                model.name, note.name
+            );
         }
         assert!(notes.count() > 0 && validated == metrics(4, false), "{}: on 4 workers", model.name);
     }
 }
 
-/// The epoch and the value of the best by `metric`, and the epoch at which somebody loses patience who waits for `patience` evaluations.
-fn count(history: &[(usize, BTreeMap<String, f64>)], metric: &str, patience: usize) -> (usize, f64, usize) {
-    let (mut best, mut left) = ((0, f64::INFINITY), patience);
+/// Simulates early stopping. Returns the best epoch, its value of `metric`, and the epoch at which `patience`
+/// evaluations have passed without improvement.
+fn simulate_early_stopping(
+    history: &[(usize, BTreeMap<String, f64>)],
+    metric: &str,
+    patience: usize,
+) -> (usize, f64, usize) {
+    let (mut best, mut remaining) = ((0, f64::INFINITY), patience);
     for (epochs, metrics) in history {
         if metrics[metric] < best.1 {
-            (best, left) = ((*epochs, metrics[metric]), patience);
+            (best, remaining) = ((*epochs, metrics[metric]), patience);
         } else {
-            left -= 1;
+            remaining -= 1;
         }
-        if left == 0 {
+        if remaining == 0 {
             return (best.0, best.1, *epochs);
         }
     }
-    panic!("it got better until the end: {best:?}");
+    panic!("the metric never stopped improving: {best:?}");
 }
 
 type Trained = (Outcome, Vec<(usize, BTreeMap<String, f64>)>, BTreeMap<&'static str, f64>);
 
-/// Trains until `change` says and gives what came out, every evaluation, and the metrics of the model on the rows that were held out.
+/// Trains with the run modified by `change`. Returns the outcome, all evaluations and the final model's
+/// metrics on the held-out rows.
 fn trained(model: &str, set: &[(&str, &str)], change: impl FnOnce(&mut Run)) -> Trained {
     let (mut run, _) = run(model, 2);
     run.settings = find(model).unwrap().settings(set.iter().copied()).unwrap();
@@ -88,15 +99,15 @@ fn trained(model: &str, set: &[(&str, &str)], change: impl FnOnce(&mut Run)) -> 
     (outcome, history, metrics)
 }
 
-/// Model, settings, strategy, and the metric that tells.
+/// A model, its settings, a strategy and the monitored metric.
 type Case = (&'static str, &'static [(&'static str, &'static str)], &'static str, &'static str);
 
 const OVERFITS: &[(&str, &str)] = &[("rank", "32"), ("regularisation", "0")];
 const LEARNS: &[(&str, &str)] = &[("rate", "0.02"), ("hidden", "64")];
 
-/// Under every kind of strategy a run ends where an independent count says, with the model of the best evaluation.
+/// Under every kind of strategy, a run stops where the reference simulation does and keeps the best model.
 #[test]
-fn patience_ends_a_run_and_the_best_model_is_left() {
+fn early_stopping_keeps_the_best_model() {
     let cases: [Case; 9] = [
         ("mf", OVERFITS, "rotation", "test_rmse"),
         ("mf", OVERFITS, "rotation:async", "test_rmse"),
@@ -109,24 +120,28 @@ fn patience_ends_a_run_and_the_best_model_is_left() {
         ("softmax", &[("solver", "dual"), ("c", "1000"), ("tolerance", "1e-9")], "bsp", "test_log_loss"),
     ];
     for (model, set, strategy, metric) in cases {
-        let told = format!("{model} under {strategy}");
+        let context = format!("{model} under {strategy}");
         let (outcome, history, metrics) = trained(model, set, |run| {
             run.strategy = strategy.parse().unwrap();
             run.stop.epochs = 300;
             run.patience = Some("2".parse().unwrap());
         });
-        let (best, value, end) = count(&history, &validation_name(metric), 2);
-        assert_eq!((outcome.reason.as_str(), outcome.epochs), ("patience", end), "{told}");
+        let (best, value, end) = simulate_early_stopping(&history, &validation_name(metric), 2);
+        assert_eq!((outcome.reason.as_str(), outcome.epochs), ("patience", end), "{context}");
         let kept = outcome.kept.unwrap();
-        assert_eq!((kept.epochs, kept.metric), (best, validation_name(metric)), "{told}");
-        assert_eq!(outcome.metrics, history.iter().find(|(epochs, _)| *epochs == best).unwrap().1, "{told}");
-        assert!(best < end && history.last().unwrap().1[&validation_name(metric)] > value, "{told}");
-        assert!((metrics[metric] / value - 1.0).abs() < 1e-6, "{told}: {} for {value}", metrics[metric]);
+        assert_eq!((kept.epochs, kept.metric), (best, validation_name(metric)), "{context}");
+        assert_eq!(
+            outcome.metrics,
+            history.iter().find(|(epochs, _)| *epochs == best).unwrap().1,
+            "{context}"
+        );
+        assert!(best < end && history.last().unwrap().1[&validation_name(metric)] > value, "{context}");
+        assert!((metrics[metric] / value - 1.0).abs() < 1e-6, "{context}: {} for {value}", metrics[metric]);
     }
 }
 
 #[test]
-fn the_last_model_is_left_to_who_asks_for_it() {
+fn keep_last_returns_the_final_model() {
     let (outcome, history, metrics) = trained("mf", OVERFITS, |run| {
         (run.stop.epochs, run.patience, run.keep) =
             (300, Some("2,train_objective".parse().unwrap()), Some(Keep::Last));
@@ -138,18 +153,18 @@ fn the_last_model_is_left_to_who_asks_for_it() {
 }
 
 #[test]
-fn where_nothing_tells_patience_is_refused() {
-    let refused = |patience: &str| {
+fn patience_without_a_monitored_metric_is_rejected() {
+    let error_for = |patience: &str| {
         let (mut run, train) = run("mf", 1);
         run.patience = Some(patience.parse().unwrap());
         crate::train(&Cluster::Threads(1), &run, &Source::new(train, None)).unwrap_err().to_string()
     };
-    let error = refused("3");
+    let error = error_for("3");
     assert!(
         error.contains("--patience 3: there are no data") && error.contains("--validation 0.1"),
         "{error}"
     );
-    let error = refused("3,validation_rmse");
+    let error = error_for("3,validation_rmse");
     assert!(
         error.contains("no such metric here") && error.contains("validation data --validation"),
         "{error}"

@@ -1,4 +1,4 @@
-//! A row of weight w counts like w rows, whatever the model, the solver, the layout and the cut.
+//! Checks that a row of weight w equals w copies of it, for every model, solver, layout and partition.
 
 use crate::{MODELS, find};
 use dunlin::comm::Cluster;
@@ -27,8 +27,8 @@ impl Rows {
             let class = rng.below(classes);
             let mut target = 2.0 + rng.normal();
             for column in 0..COLUMNS {
-                let own = if column == class { 2.0 } else { 0.0 };
-                let value = if rng.below(3) == 0 { (rng.normal() + own + 0.5) as f32 } else { 0.0 };
+                let shift = if column == class { 2.0 } else { 0.0 };
+                let value = if rng.below(3) == 0 { (rng.normal() + shift + 0.5) as f32 } else { 0.0 };
                 target += f64::from(value) * (column as f64 - 2.0);
                 rows.values.push(value);
             }
@@ -39,7 +39,7 @@ impl Rows {
         rows
     }
 
-    /// As many copies of each row as its weight says.
+    /// Returns the rows with each one repeated according to its weight.
     fn repeated(&self) -> Rows {
         let mut rows = Rows { values: vec![], classes: vec![], targets: vec![], weights: vec![] };
         for row in 0..self.classes.len() {
@@ -84,63 +84,73 @@ fn predictions(model: &SavedModel, rows: &Rows) -> Vec<f32> {
     all
 }
 
-/// Weights and copies end in the same optimum, by its value and by what it predicts.
+/// Asserts that weighted and repeated rows reach the same objective and predictions.
 #[track_caller]
-fn same(case: &Case, rows: &Rows, tolerance: f32) {
+fn assert_weights_match_copies(case: &Case, rows: &Rows, tolerance: f32) {
     for layout in [Layout::Dense, Layout::Sparse] {
         let (by_weight, model) = train(case, rows, true, layout);
         let (by_copies, other) = train(case, &rows.repeated(), false, layout);
         let metrics = ["train_objective", "train_accuracy", "train_rmse"];
         for metric in metrics.iter().filter(|metric| by_copies.metrics.contains_key(**metric)) {
-            let [own, wanted] = [&by_weight, &by_copies].map(|outcome| outcome.metrics[*metric]);
-            assert!((own / wanted - 1.0).abs() < 2e-3, "{case:?}, {layout:?}: {metric} {own} for {wanted}");
+            let [actual, expected] = [&by_weight, &by_copies].map(|outcome| outcome.metrics[*metric]);
+            assert!(
+                (actual / expected - 1.0).abs() < 2e-3,
+                "{case:?}, {layout:?}: {metric} {actual} for {expected}"
+            );
         }
-        let (own, wanted) = (predictions(&model, rows), predictions(&other, rows));
-        let most = wanted.iter().fold(0.0f32, |most, value| most.max(value.abs()));
-        let off = own.iter().zip(&wanted).map(|(own, wanted)| (own - wanted).abs()).fold(0.0, f32::max);
-        assert!(off < tolerance * most, "{case:?}, {layout:?}: predictions differ by {off} of {most}");
+        let (actual, expected) = (predictions(&model, rows), predictions(&other, rows));
+        let max_abs = expected.iter().fold(0.0f32, |max_abs, value| max_abs.max(value.abs()));
+        let max_error = actual
+            .iter()
+            .zip(&expected)
+            .map(|(actual, expected)| (actual - expected).abs())
+            .fold(0.0, f32::max);
+        assert!(
+            max_error < tolerance * max_abs,
+            "{case:?}, {layout:?}: predictions differ by {max_error} of {max_abs}"
+        );
     }
 }
 
-const FINE: (&str, &str) = ("tolerance", "1e-5");
+const TIGHT_TOLERANCE: (&str, &str) = ("tolerance", "1e-5");
 
 #[test]
 fn logistic() {
     let rows = Rows::new(150, 2);
     let solvers: [Case; 8] = [
-        ("logistic", &[FINE], "allreduce", 1),
-        ("logistic", &[FINE, ("bias", "free"), ("class_weight", "1=0.25")], "allreduce", 2),
-        ("logistic", &[FINE, ("solver", "newton"), ("bias", "true")], "allreduce", 1),
-        ("logistic", &[FINE, ("penalty", "l1"), ("bias", "true")], "allreduce", 2),
-        ("logistic", &[FINE, ("solver", "dual"), ("bias", "true")], "bsp", 1),
-        ("logistic", &[FINE, ("solver", "dual")], "allreduce", 2),
+        ("logistic", &[TIGHT_TOLERANCE], "allreduce", 1),
+        ("logistic", &[TIGHT_TOLERANCE, ("bias", "free"), ("class_weight", "1=0.25")], "allreduce", 2),
+        ("logistic", &[TIGHT_TOLERANCE, ("solver", "newton"), ("bias", "true")], "allreduce", 1),
+        ("logistic", &[TIGHT_TOLERANCE, ("penalty", "l1"), ("bias", "true")], "allreduce", 2),
+        ("logistic", &[TIGHT_TOLERANCE, ("solver", "dual"), ("bias", "true")], "bsp", 1),
+        ("logistic", &[TIGHT_TOLERANCE, ("solver", "dual")], "allreduce", 2),
         ("logistic", &[("tolerance", "1e-4"), ("solver", "proximal"), ("bias", "true")], "bsp", 2),
-        ("logistic", &[FINE, ("bias", "true")], "scheduled", 2),
+        ("logistic", &[TIGHT_TOLERANCE, ("bias", "true")], "scheduled", 2),
     ];
-    solvers.iter().for_each(|case| same(case, &rows, 0.02));
+    solvers.iter().for_each(|case| assert_weights_match_copies(case, &rows, 0.02));
 }
 
 #[test]
 fn softmax() {
     let rows = Rows::new(150, 3);
     let solvers: [Case; 4] = [
-        ("softmax", &[FINE], "allreduce", 2),
-        ("softmax", &[FINE, ("class_weight", "balanced")], "allreduce", 1),
-        ("softmax", &[FINE, ("solver", "dual")], "allreduce", 2),
-        ("softmax", &[FINE, ("solver", "lbfgs")], "allreduce", 1),
+        ("softmax", &[TIGHT_TOLERANCE], "allreduce", 2),
+        ("softmax", &[TIGHT_TOLERANCE, ("class_weight", "balanced")], "allreduce", 1),
+        ("softmax", &[TIGHT_TOLERANCE, ("solver", "dual")], "allreduce", 2),
+        ("softmax", &[TIGHT_TOLERANCE, ("solver", "lbfgs")], "allreduce", 1),
     ];
-    solvers.iter().for_each(|case| same(case, &rows, 0.02));
+    solvers.iter().for_each(|case| assert_weights_match_copies(case, &rows, 0.02));
 }
 
 #[test]
 fn svm() {
     let rows = Rows::new(150, 3);
     let solvers: [Case; 3] = [
-        ("svm", &[FINE], "allreduce", 2),
-        ("svm", &[FINE, ("solver", "dual")], "allreduce", 1),
-        ("svm", &[FINE, ("loss", "hinge"), ("c", "0.1")], "allreduce", 2),
+        ("svm", &[TIGHT_TOLERANCE], "allreduce", 2),
+        ("svm", &[TIGHT_TOLERANCE, ("solver", "dual")], "allreduce", 1),
+        ("svm", &[TIGHT_TOLERANCE, ("loss", "hinge"), ("c", "0.1")], "allreduce", 2),
     ];
-    solvers.iter().for_each(|case| same(case, &rows, 0.02));
+    solvers.iter().for_each(|case| assert_weights_match_copies(case, &rows, 0.02));
 }
 
 #[test]
@@ -158,10 +168,10 @@ fn lasso() {
         ("lasso", &[("screening", "gap-safe"), ("lambda_fraction", "0.01")], "allreduce", 1),
         ("lasso", &[FRACTION, ("tolerance", "1e-5")], "bsp", 2),
     ];
-    solvers.iter().for_each(|case| same(case, &rows, 0.002));
+    solvers.iter().for_each(|case| assert_weights_match_copies(case, &rows, 0.002));
 }
 
-/// With all rows in a batch there is nothing left to chance but the start, which is the same.
+/// With full batches, the only randomness is the initialization, which is identical.
 #[test]
 fn mlp() {
     let rows = Rows::new(150, 3);
@@ -173,13 +183,13 @@ fn mlp() {
         let (outcome, model) = train(&("mlp", &settings, "allreduce", 1), rows, weighted, Layout::Dense);
         (outcome.metrics["train_objective"], model)
     };
-    let (own, wanted) = (train(&rows, &few, true), train(&rows.repeated(), &many, false));
-    assert!((own.0 / wanted.0 - 1.0).abs() < 1e-4, "{} for {}", own.0, wanted.0);
-    let pairs = predictions(&own.1, &rows).into_iter().zip(predictions(&wanted.1, &rows));
-    assert!(pairs.into_iter().all(|(own, wanted)| (own - wanted).abs() < 1e-3));
+    let (actual, expected) = (train(&rows, &few, true), train(&rows.repeated(), &many, false));
+    assert!((actual.0 / expected.0 - 1.0).abs() < 1e-4, "{} for {}", actual.0, expected.0);
+    let pairs = predictions(&actual.1, &rows).into_iter().zip(predictions(&expected.1, &rows));
+    assert!(pairs.into_iter().all(|(actual, expected)| (actual - expected).abs() < 1e-3));
 }
 
-/// Clusters far apart are found from any start; their centres are weighted means.
+/// Well-separated clusters are found from any initialization, and their centers are weighted means.
 #[test]
 fn kmeans() {
     let mut rows = Rows::new(90, 3);
@@ -196,21 +206,21 @@ fn kmeans() {
             all.sort_by(|a, b| a.1.partial_cmp(&b.1).unwrap());
             (outcome.metrics["train_objective"], all)
         });
-        let [(own, centres), (wanted, others)] = found;
-        if start == "random" && (own / wanted - 1.0).abs() > 0.1 {
+        let [(actual, centres), (expected, others)] = found;
+        if start == "random" && (actual / expected - 1.0).abs() > 0.1 {
             continue; // two of the three started in one cluster
         }
-        assert!((own / wanted - 1.0).abs() < 1e-5, "{start}: {own} for {wanted}");
+        assert!((actual / expected - 1.0).abs() < 1e-5, "{start}: {actual} for {expected}");
         for ((size, centre), (count, other)) in centres.iter().zip(&others) {
             assert_eq!(size, count);
-            assert!(centre.iter().zip(other).all(|(own, wanted)| (own - wanted).abs() < 1e-4));
+            assert!(centre.iter().zip(other).all(|(actual, expected)| (actual - expected).abs() < 1e-4));
         }
     }
 }
 
-/// Weights are heeded, or refused.
+/// A model must either honor sample weights or reject them.
 #[test]
-fn models_that_know_no_weights_say_so() {
+fn models_without_weight_support_reject_weights() {
     let rows = Rows::new(40, 2);
     let positive: Vec<f32> = rows.values.iter().map(|value| value.abs()).collect();
     for model in MODELS.iter().filter(|model| model.data == Kind::Labelled && !model.details.takes_weights) {
