@@ -277,7 +277,7 @@ impl<A: Architecture> Algorithm for Network<A> {
                 (*samples, *loss) = (*samples + stats.rows as f32, *loss + stats.loss as f32);
             }
             let release_bucket = |gradient: &[f32], start| {
-                unit.leaving.into_iter().for_each(|leaving| leaving.is_final(gradient, start));
+                unit.leaving.into_iter().for_each(|leaving| leaving.release_from(gradient, start));
             };
             pass.backward(&self.layers, parameters.row(0), gradient, rows.len(), release_bucket);
             stats

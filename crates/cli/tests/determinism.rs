@@ -1,0 +1,87 @@
+//! Tests that equal lane counts give bitwise identical models. They cover every model under every
+//! deterministic strategy, across worker counts, cluster backends and instruction sets, and after resuming
+//! from a checkpoint.
+
+use crate::common::{TestDir, dunlin};
+
+/// Trains with the arguments in `line` and compares the saved models byte by byte. All `strategies` must give
+/// the same model.
+fn assert_deterministic(line: &str, strategies: &[&str]) {
+    let dir = TestDir::new();
+    let model = |out: &str, arguments: &str| {
+        dunlin(&dir, &format!("train {arguments} --quiet --out {out}")).assert_exit(0);
+        std::fs::read(dir.path(&format!("{out}/model.safetensors"))).unwrap()
+    };
+    let train = |strategy: &str, out: &str, more: &str| {
+        model(out, &format!("{line} --lanes 3 --strategy {strategy} {more}"))
+    };
+    let first = train(strategies[0], "one", "--epochs 4 --workers 1");
+    let clusters =
+        ["--workers 2", "--workers 3 --isa portable", "--workers 2 --cluster processes", "--cluster sim:3"];
+    for (number, cluster_flags) in clusters.iter().enumerate() {
+        let other = train(strategies[0], &format!("place-{number}"), &format!("--epochs 4 {cluster_flags}"));
+        assert!(first == other, "{line}, {}: {cluster_flags} differs from --workers 1", strategies[0]);
+    }
+    for (number, strategy) in strategies.iter().enumerate() {
+        let out = format!("resumed-{number}");
+        train(strategy, &out, "--epochs 2 --workers 2 --checkpoint-epochs 1");
+        let resumed = model(&out, "--resume --epochs 4 --workers 3");
+        assert!(first == resumed, "{line}, {strategy}: the resumed run differs");
+    }
+}
+
+macro_rules! determinism_tests {
+    ($($name:ident: $line:literal, $strategies:expr;)*) => {
+        $(#[test]
+        fn $name() {
+            assert_deterministic($line, &$strategies);
+        })*
+    };
+}
+
+determinism_tests! {
+    mf: "mf --train sample:ratings --set rank=8", ["rotation"];
+    mf_parameter_server: "mf --train sample:ratings --set rank=8", ["bsp", "allreduce"];
+    mf_als: "mf --train sample:ratings --set rank=5 --set solver=als", ["rotation"];
+    implicit: "implicit --train sample:ratings --set rank=9", ["allreduce", "bsp"];
+    lda: "lda --train sample:documents --set topics=20 --set sampler=ahead", ["rotation"];
+    lda_sparse: "lda --train sample:documents --set topics=20 --set sampler=sparse", ["bsp", "allreduce"];
+    lda_metropolis_hastings: "lda --train sample:documents --set topics=20 --set sampler=mh", ["rotation"];
+    lda_vb: "lda-vb --train sample:documents --set topics=9", ["allreduce", "bsp"];
+    lda_vb_in_batches: "lda-vb --train sample:documents --set topics=9 --set batch=30 --set start=warm", ["allreduce"];
+    kmeans: "kmeans --train sample:digits --set clusters=7", ["allreduce", "bsp"];
+    kmeans_in_batches: "kmeans --train sample:digits --set clusters=7 --set batch=300", ["allreduce"];
+    nmf: "nmf --train sample:digits --set components=5", ["allreduce", "bsp"];
+    nmf_multiplicative: "nmf --train sample:digits --set components=5 --set solver=multiplicative --set l1=0.1", ["allreduce"];
+    sparse_coding: "sparse-coding --train sample:digits --set atoms=10", ["allreduce", "bsp"];
+    sparse_coding_full_batch: "sparse-coding --train sample:digits --set atoms=10 --set batch=0", ["allreduce"];
+    softmax: "softmax --train sample:digits --set solver=newton", ["allreduce", "bsp"];
+    softmax_dual: "softmax --train sample:digits --set solver=dual", ["allreduce", "bsp"];
+    softmax_lbfgs: "softmax --train sample:digits --set solver=lbfgs", ["allreduce"];
+    svm: "svm --train sample:digits --set loss=squared_hinge", ["allreduce", "bsp"];
+    svm_hinge: "svm --train sample:digits --set loss=hinge", ["allreduce"];
+    ds_softmax: "ds-softmax --train sample:digits --set solver=dual", ["rotation"];
+    ds_softmax_stochastic: "ds-softmax --train sample:digits --set solver=stochastic --set bias=true", ["rotation"];
+    dml: "dml --train sample:digits --set solver=descent", ["bsp", "allreduce"];
+    dml_closed: "dml --train sample:digits --set solver=closed", ["bsp", "allreduce"];
+    dml_nca: "dml --train sample:digits --set references=300", ["bsp", "allreduce"];
+    logistic: "logistic --train synth:softmax?classes=2 --set solver=newton", ["allreduce", "bsp"];
+    logistic_dual: "logistic --train synth:softmax?classes=2 --set solver=dual", ["allreduce"];
+    logistic_proximal: "logistic --train synth:softmax?classes=2 --set solver=proximal --set penalty=l1", ["bsp"];
+    logistic_scheduled: "logistic --train synth:softmax?classes=2 --set penalty=l1", ["scheduled:dependency,want=6,depth=2"];
+    lasso: "lasso --train synth:lasso --set lambda_fraction=0.1", ["allreduce"];
+    lasso_cross_validated: "lasso --train synth:lasso?n=100&columns=40", ["allreduce", "bsp"];
+    lasso_cross_validated_wide: "lasso --train synth:lasso?n=100&columns=600", ["allreduce", "bsp"];
+    lasso_cross_validated_scheduled: "lasso --train synth:lasso?n=100&columns=40", ["scheduled:dependency,want=8"];
+    lasso_path: "lasso --train synth:lasso --set lambda_fraction=0.1 --set path=4", ["allreduce"];
+    lasso_by_columns: "lasso --train synth:lasso --set lambda_fraction=0.1 --set cut=columns", ["allreduce"];
+    lasso_proximal: "lasso --train synth:lasso --set lambda_fraction=0.1 --set solver=proximal", ["bsp"];
+    lasso_scheduled: "lasso --train synth:lasso --set lambda_fraction=0.1", ["scheduled:dependency,want=8"];
+    lasso_scheduled_by_columns: "lasso --train synth:lasso --set lambda_fraction=0.1 --set cut=columns", ["scheduled:dependency,want=8,depth=2"];
+    mlp: "mlp --train sample:digits --set schedule=constant", ["allreduce", "bsp"];
+    mlp_regression: "mlp --train synth:lasso?n=200&columns=20 --set task=regression --set hidden=16 --set schedule=constant", ["allreduce"];
+    mlp_local_sgd: "mlp --train sample:digits --set schedule=constant", ["allreduce:every=3"];
+    mlp_gossip_pairs: "mlp --train sample:digits --set schedule=constant --set optimiser=sgd --set average=0.9", ["gossip:pairs"];
+    mlp_int8: "mlp --train sample:digits --set schedule=constant --transfer int8", ["allreduce"];
+    lenet: "lenet --train synth:softmax?columns=256&n=300 --set schedule=constant --set average=0.9", ["allreduce"];
+}

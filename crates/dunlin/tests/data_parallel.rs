@@ -1,0 +1,228 @@
+//! Tests of [`DataParallel`] in user-written training loops. Each rank is a thread with its own connections,
+//! like a separate process.
+
+use dunlin::Result;
+use dunlin::codec::quantization::Format;
+use dunlin::comm::Hosts;
+use dunlin::comm::time::sleep;
+use dunlin::data_parallel::{DataParallel, View};
+use dunlin::replica::overlap::BUCKET_LEN;
+use std::net::TcpListener;
+use std::sync::{Arc, Mutex};
+use std::thread::spawn;
+use std::time::Duration;
+
+/// The number of parameters. It exceeds the number of ranks, so that each rank owns a shard of the center
+/// variable.
+const LENGTH: usize = 301;
+
+/// The target of each rank, repeated along the parameters.
+const GOALS: [[f32; 3]; 4] = [[1.0, 0.0, 2.0], [3.0, 1.0, 2.0], [-10.0, 50.0, 7.0], [5.0, 2.0, -1.0]];
+
+/// Runs gradient descent on the mean of |θ − goal|² / 2 over the ranks. Rank 2 fails after `fail_after` steps.
+fn train(hosts: Hosts, strategy: &str, (steps, fail_after): (u64, u64)) -> Result<(Vec<f32>, Vec<View>)> {
+    let goal = GOALS[hosts.rank.unwrap()];
+    let mut member = DataParallel::join(hosts, &strategy.parse().unwrap(), Format::F32, 3)?;
+    let rank = member.id();
+    let mut parameters = vec![if rank == 0 { 7.0 } else { 0.0 }; LENGTH];
+    member.begin(&mut parameters)?;
+    assert_eq!(parameters, [7.0; LENGTH], "all ranks must start with the parameters of rank 0");
+    for step in 0..steps {
+        if rank == 2 && step == fail_after {
+            return Ok(Default::default()); // dropping the member closes its connections
+        }
+        let mut gradient: Vec<f32> = (0..LENGTH).map(|at| parameters[at] - goal[at % 3]).collect();
+        member.gradients(&mut parameters, &mut gradient, 8.0)?;
+        parameters.iter_mut().zip(gradient).for_each(|(own, derivative)| *own -= 0.1 * derivative);
+        member.stepped(&mut parameters)?;
+        sleep(Duration::from_micros(200)); // give messages time to arrive
+    }
+    let mean = member.mean(&mut parameters)?;
+    let views = member.views().to_vec();
+    member.leave()?;
+    Ok((mean, views))
+}
+
+/// Runs `work` on four ranks at the given addresses and returns their results.
+fn ranks<T: Send + 'static>(
+    addresses: [&str; 4],
+    work: impl Fn(Hosts) -> Result<T> + Copy + Send + 'static,
+) -> Vec<T> {
+    let listeners = addresses.map(|address| TcpListener::bind((address, 0)).unwrap());
+    let addresses: Vec<String> = listeners.iter().map(|at| at.local_addr().unwrap().to_string()).collect();
+    drop(listeners);
+    let start = |rank| {
+        let hosts = Hosts { rank: Some(rank), token: "grey plover".into(), ..Hosts::new(addresses.clone()) };
+        spawn(move || work(hosts).unwrap())
+    };
+    let ranks: Vec<_> = (0..4).map(start).collect();
+    ranks.into_iter().map(|rank| rank.join().unwrap()).collect()
+}
+
+fn run(strategy: &'static str, steps: u64, fail_after: u64) -> Vec<(Vec<f32>, Vec<View>)> {
+    ranks(["127.0.0.1"; 4], move |hosts| train(hosts, strategy, (steps, fail_after)))
+}
+
+/// Returns whether `mean` is within `tolerance` of the mean target of `ranks`.
+fn is_near(mean: &[f32], ranks: &[usize], tolerance: f32) -> bool {
+    let distances = mean.iter().zip(goal(ranks).into_iter().cycle()).map(|(own, goal)| (own - goal).abs());
+    distances.fold(0.0, f32::max) < tolerance
+}
+
+/// Returns the mean target of `ranks`.
+fn goal(ranks: &[usize]) -> [f32; 3] {
+    [0, 1, 2].map(|at| ranks.iter().map(|rank| GOALS[*rank][at]).sum::<f32>() / ranks.len() as f32)
+}
+
+#[test]
+fn ranks_converge_under_every_strategy() {
+    for (strategy, tolerance) in [
+        ("allreduce", 1e-4),
+        ("allreduce:every=4", 1.0),
+        ("gossip:pairs", 3.0),
+        ("gossip", 20.0),
+        ("easgd:2", 20.0),
+        ("downpour", 20.0),
+    ] {
+        let ranks = run(strategy, 200, 200);
+        for (mean, views) in &ranks {
+            assert_eq!((mean, views.len()), (&ranks[0].0, 1), "{strategy}");
+            assert!(is_near(mean, &[0, 1, 2, 3], tolerance), "{strategy}: {mean:?}");
+        }
+    }
+}
+
+#[test]
+fn surviving_ranks_continue() {
+    for (strategy, tolerance) in [
+        ("allreduce", 1e-4),
+        ("allreduce:every=4", 1.0),
+        ("gossip:pairs", 3.0),
+        ("gossip", 20.0),
+        ("easgd:2", 20.0),
+        ("downpour", 20.0),
+    ] {
+        let mut ranks = run(strategy, 300, 30);
+        ranks.remove(2);
+        for (mean, views) in &ranks {
+            assert_eq!(mean, &ranks[0].0, "{strategy}");
+            assert!(is_near(mean, &[0, 1, 3], tolerance), "{strategy}: {mean:?}");
+            assert_eq!((&views[1].members[..], views.len()), (&[0, 1, 3][..], 2));
+            if strategy == "allreduce" {
+                assert_eq!(views[1].from, 31, "step 30 must lack the gradient of the failed rank");
+            }
+        }
+    }
+}
+
+/// Trains for six steps, and returns the parameter bits and whether overlap is still enabled.
+///
+/// `overlaps` overlaps the gradient reduction, `changes` makes rank 1 modify a gradient that it has already
+/// released, and `fails` makes rank 2 fail in step 3.
+fn train_with_overlap(
+    hosts: Hosts,
+    (overlaps, changes, fails): (bool, bool, bool),
+) -> Result<(Vec<u32>, bool)> {
+    let length = 2 * BUCKET_LEN + 7;
+    let mut member = DataParallel::join(hosts, &"allreduce".parse()?, Format::F32, 3)?;
+    let (rank, mut parameters) = (member.id(), vec![0.0f32; length]);
+    member.begin(&mut parameters)?;
+    for step in 0..6 {
+        let derivative = |at: usize| parameters[at] - ((at * (rank + 3) + step) % 11) as f32 / 7.0;
+        let mut gradient: Vec<f32> = (0..length).map(derivative).collect();
+        for start in [length - 9, BUCKET_LEN + 3, 7, 0] {
+            if overlaps {
+                member.reduce_finished(&gradient, start, 3.0)?;
+            }
+            if (rank, step, start, fails) == (2, 3, 7, true) {
+                return Ok(Default::default());
+            }
+        }
+        if changes && rank == 1 {
+            gradient[length - 2] += 1.0;
+        }
+        let samples = member.gradients(&mut parameters, &mut gradient, 3.0)?;
+        assert_eq!(samples, if fails && step >= 3 { 9.0 } else { 12.0 }, "step {step}");
+        parameters.iter_mut().zip(gradient).for_each(|(own, derivative)| *own -= 0.1 * derivative);
+        member.stepped(&mut parameters)?;
+    }
+    let goes_ahead = member.can_overlap(length);
+    member.leave()?;
+    Ok((parameters.into_iter().map(f32::to_bits).collect(), goes_ahead))
+}
+
+#[test]
+fn gradient_overlap_gives_identical_results() {
+    // they look remote, since connections come from 127.0.0.1
+    let remote = ["127.0.0.2", "127.0.0.3", "127.0.0.4", "127.0.0.5"];
+    for changes in [false, true] {
+        let plain = ranks(["127.0.0.1"; 4], move |hosts| train_with_overlap(hosts, (false, changes, false)));
+        let ahead = ranks(remote, move |hosts| train_with_overlap(hosts, (true, changes, false)));
+        assert!(ahead.iter().all(|rank| rank.0 == plain[0].0), "gradient modified: {changes}");
+        assert_eq!(ahead.iter().map(|rank| rank.1).collect::<Vec<_>>(), [!changes; 4]);
+    }
+    let [plain, ahead] = [(["127.0.0.1"; 4], false), (remote, true)].map(|(addresses, overlaps)| {
+        ranks(addresses, move |hosts| train_with_overlap(hosts, (overlaps, false, true)))
+    });
+    for rank in [0, 1, 3] {
+        assert!(ahead[rank].0 == plain[0].0 && plain[rank].0 == plain[0].0 && ahead[rank].1);
+    }
+}
+
+/// Like [`train`], but rank 2 fails after 20 steps and rejoins without any state. All ranks then train for
+/// 150 more steps.
+fn train_with_rejoin(hosts: Hosts, strategy: &str) -> Result<(Vec<f32>, Vec<View>)> {
+    let rank = hosts.rank.unwrap();
+    let shared = Arc::new(Mutex::new(vec![7.0; LENGTH]));
+    let mut is_new = true;
+    loop {
+        let own =
+            Hosts { rank: Some(rank), token: hosts.token.clone(), ..Hosts::new(hosts.addresses.clone()) };
+        let own = Hosts { knocked: Some(|| {}), ..own };
+        let member = DataParallel::join(own, &strategy.parse()?, Format::F32, 3)?;
+        let state = shared.clone();
+        let mut member = member.with_state_provider(move || {
+            Ok(state.lock().unwrap().iter().flat_map(|number: &f32| number.to_le_bytes()).collect())
+        });
+        let mut parameters = match member.take_received_state() {
+            None => vec![7.0; LENGTH],
+            Some(state) => state.as_chunks().0.iter().map(|bytes| f32::from_le_bytes(*bytes)).collect(),
+        };
+        assert_eq!(parameters.len(), LENGTH);
+        loop {
+            let now = member.views().last().unwrap();
+            if now.members.len() == 4 && now.from > 0 && member.steps() >= now.from + 150 {
+                let mean = member.mean(&mut parameters)?;
+                let views = member.views().to_vec();
+                member.leave()?;
+                return Ok((mean, views));
+            }
+            if (rank, is_new, member.steps()) == (2, true, 20) {
+                break;
+            }
+            shared.lock().unwrap().clone_from(&parameters);
+            let mut gradient: Vec<f32> = (0..LENGTH).map(|at| parameters[at] - GOALS[rank][at % 3]).collect();
+            member.gradients(&mut parameters, &mut gradient, 8.0)?;
+            parameters.iter_mut().zip(gradient).for_each(|(own, derivative)| *own -= 0.1 * derivative);
+            member.stepped(&mut parameters)?;
+            sleep(Duration::from_micros(200));
+        }
+        is_new = false;
+    }
+}
+
+#[test]
+fn late_rank_joins_the_group() {
+    for (strategy, tolerance) in
+        [("allreduce", 1e-4), ("allreduce:every=4", 1.0), ("gossip", 20.0), ("easgd:2", 20.0), ("auto", 20.0)]
+    {
+        let ranks = ranks(["127.0.0.1"; 4], move |hosts| train_with_rejoin(hosts, strategy));
+        for (mean, views) in &ranks {
+            assert_eq!(mean, &ranks[0].0, "{strategy}");
+            assert!(is_near(mean, &[0, 1, 2, 3], tolerance), "{strategy}: {mean:?}");
+            let mut members = views.last().unwrap().members.clone();
+            members.sort_unstable();
+            assert!(members.len() == 4 && members.starts_with(&[0, 1, 3]) && members[3] > 3, "{members:?}");
+        }
+    }
+}

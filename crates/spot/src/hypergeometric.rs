@@ -1,0 +1,90 @@
+//! Exact probabilities for sampling machines without replacement.
+
+/// A calculator of hypergeometric probabilities. It uses log-factorials to avoid overflow.
+#[derive(Clone, Debug)]
+#[doc(alias = "Hypergeometric")]
+pub struct Chances {
+    ln_factorial: Vec<f64>,
+}
+
+impl Chances {
+    /// Creates a calculator for up to `machines` machines.
+    pub fn new(machines: u32) -> Chances {
+        let mut ln_factorial = vec![0.0; machines as usize + 1];
+        for n in 1..ln_factorial.len() {
+            ln_factorial[n] = ln_factorial[n - 1] + (n as f64).ln();
+        }
+        Chances { ln_factorial }
+    }
+
+    fn ln_choose(&self, n: u32, k: u32) -> f64 {
+        let at = |n: u32| self.ln_factorial[n as usize];
+        at(n) - at(k) - at(n - k)
+    }
+
+    /// Returns the probability that exactly `hit` of `drawn` machines, sampled uniformly from `total`, are
+    /// among `marked` given machines: C(marked, hit) C(total - marked, drawn - hit) / C(total, drawn).
+    ///
+    /// # Examples
+    /// ```
+    /// let table = dunlin_spot::hypergeometric::Chances::new(10);
+    /// assert!((table.hit(4, 2, 1, 1) - 0.5).abs() < 1e-12); // One draw from four, two of them marked.
+    /// assert_eq!(table.hit(4, 2, 1, 2), 0.0);
+    /// ```
+    pub fn hit(&self, total: u32, marked: u32, drawn: u32, hit: u32) -> f64 {
+        if hit > marked || hit > drawn || drawn > total || marked > total || drawn - hit > total - marked {
+            return 0.0;
+        }
+        let ln = self.ln_choose(marked, hit) + self.ln_choose(total - marked, drawn - hit)
+            - self.ln_choose(total, drawn);
+        ln.exp()
+    }
+
+    /// Returns the probability that uniform preemptions among `stages` stages of `size` machines follow the
+    /// pattern `parts`: any one stage loses `parts[0]` machines, another `parts[1]`, and so on, and the rest
+    /// lose none.
+    ///
+    /// With m_j the number of stages that lose j machines, this is stages! / (product of m_j! over j = 0, 1,
+    /// ...) x product of C(size, part) / C(all, drawn).
+    ///
+    /// # Examples
+    /// ```
+    /// let table = dunlin_spot::hypergeometric::Chances::new(10);
+    /// assert!((table.falls(2, 2, &[1, 1]) - 2.0 / 3.0).abs() < 1e-12); // Two of four, in different stages.
+    /// ```
+    pub fn falls(&self, size: u32, stages: u32, parts: &[u32]) -> f64 {
+        let drawn: u32 = parts.iter().sum();
+        if parts.len() > stages as usize || parts.iter().any(|&part| part > size) {
+            return 0.0;
+        }
+        let same = |j: u32| parts.iter().filter(|&&part| part == j).count();
+        let zero = stages as usize - parts.iter().filter(|&&part| part > 0).count();
+        let ways = (1..=drawn).map(|j| self.ln_factorial[same(j)]).sum::<f64>() + self.ln_factorial[zero];
+        let within: f64 = parts.iter().map(|&part| self.ln_choose(size, part)).sum();
+        (self.ln_factorial[stages as usize] - ways + within - self.ln_choose(size * stages, drawn)).exp()
+    }
+
+    /// Returns the probability that no stage exceeds its limit when `drawn` of `total` machines are preempted
+    /// uniformly. `stages` yields (machines in the stage, maximum it may lose); the remaining machines have
+    /// no limit.
+    ///
+    /// Conditional on the earlier stages, the number of preemptions in each stage is hypergeometric.
+    pub fn all_within(&self, total: u32, drawn: u32, stages: impl Iterator<Item = (u32, u32)>) -> f64 {
+        let mut left = total; // Machines not yet visited.
+        // Distribution of the number of preemptions in the stages visited so far.
+        let mut by_used = vec![0.0; drawn as usize + 1];
+        by_used[0] = 1.0;
+        for (size, limit) in stages {
+            let mut next = vec![0.0; drawn as usize + 1];
+            for (used, &probability) in by_used.iter().enumerate().filter(|(_, p)| **p > 0.0) {
+                let remaining = drawn - used as u32;
+                for lost in 0..=limit.min(size).min(remaining) {
+                    next[used + lost as usize] += probability * self.hit(left, size, remaining, lost);
+                }
+            }
+            by_used = next;
+            left -= size;
+        }
+        by_used.iter().sum()
+    }
+}

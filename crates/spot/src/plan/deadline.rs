@@ -1,0 +1,295 @@
+//! The probability of meeting a deadline, tabulated by machine count, remaining samples and remaining time.
+//!
+//! The machine count follows a bounded first-order autoregression ([`Drift`]). Let K be its transition kernel
+//! for one time step, n the number of machines used, and r(n) the samples trained in half a step:
+//!
+//! ```text
+//! Z_h(m, s) = E_{m' ~ K(m)} [ max_{n fits m'} V_{h-1}(m', s − r(n)) − money(n) ]
+//! V_h(m, s) = max_{n fits m} Z_h(m, s − r(n)) − money(n),      V(m, s <= 0) = 1,   V_0(m, s > 0) = 0
+//! ```
+//!
+//! The second half of each step thus trains on the new machine count. Remaining samples lie on a grid with
+//! linear interpolation. The probability of finishing is tracked alongside the value, under the same
+//! decisions.
+
+/// Maximum number of time steps.
+const MAX_STEPS: usize = 32;
+/// Grid points per half step of training.
+const POINTS_PER_HALF_STEP: f64 = 5.0;
+/// Maximum number of grid points.
+const MAX_POINTS: usize = 1024;
+/// Maximum number of distinct machine counts. Larger ranges are bucketed.
+const MAX_ROWS: u32 = 48;
+
+/// An AR(1) model of the machine count per interval: m' − mean = keeps (m − mean) + noise.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Drift {
+    /// The long-run mean count.
+    pub mean: f64,
+    /// The autoregressive coefficient, from 0 to 1.
+    pub keeps: f64,
+    /// Variance of the noise, machines squared.
+    pub variance: f64,
+    /// The minimum count.
+    pub lowest: u32,
+    /// The maximum count.
+    pub highest: u32,
+}
+
+impl Drift {
+    /// Returns the distribution over the counts in `rows`, `intervals` after the count was `machines`. The
+    /// end rows absorb the tails.
+    fn chances(&self, rows: &[u32], machines: u32, intervals: f64) -> Vec<f64> {
+        let left = self.keeps.powf(intervals);
+        let mean = self.mean + (f64::from(machines) - self.mean) * left;
+        let steps =
+            if self.keeps < 1.0 { (1.0 - left * left) / (1.0 - self.keeps * self.keeps) } else { intervals };
+        let deviation = (self.variance * steps).sqrt();
+        let mut below = 0.0;
+        let each = rows.iter().enumerate().map(|(row, &here)| {
+            let upto = match rows.get(row + 1) {
+                None => 1.0,
+                Some(&next) if deviation < 1e-3 => {
+                    // Without noise, split the mass between the two adjacent counts.
+                    ((f64::from(next) - mean) / f64::from(next - here)).clamp(0.0, 1.0)
+                }
+                Some(&next) => normal_cdf((f64::from(here + next) / 2.0 - mean) / deviation),
+            };
+            let chance = (upto - below).max(0.0);
+            below = upto.max(below);
+            chance
+        });
+        each.collect()
+    }
+}
+
+/// Returns the probability that a standard normal variable is below `z`: Abramowitz and Stegun 7.1.26, to 1.5e-7.
+fn normal_cdf(z: f64) -> f64 {
+    let x = z.abs() / std::f64::consts::SQRT_2;
+    let t = 1.0 / (1.0 + 0.327_591_1 * x);
+    let series = t
+        * (0.254_829_592
+            + t * (-0.284_496_736 + t * (1.421_413_741 + t * (-1.453_152_027 + t * 1.061_405_429))));
+    let tail = 0.5 * series * (-x * x).exp();
+    if z > 0.0 { 1.0 - tail } else { tail }
+}
+
+/// One option for using machines, with its output and cost per interval.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Use {
+    /// Machines.
+    pub machines: u32,
+    /// Samples of an interval.
+    pub samples: f64,
+    /// Cost per interval, in units of probability.
+    pub money: f64,
+}
+
+/// The value of a state and its probability of meeting the deadline.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Odd {
+    /// The probability minus the cost term.
+    pub value: f64,
+    /// The probability of meeting the deadline.
+    pub chance: f64,
+}
+
+/// A table of values and probabilities of meeting a deadline.
+#[derive(Clone, Debug)]
+#[doc(alias = "DeadlineTable")]
+pub struct Odds {
+    rows: Vec<u32>,
+    points: usize,
+    /// Samples between two points.
+    grid: f64,
+    /// Intervals of a step.
+    step: f64,
+    /// `levels[h][row * points + j]` is the entry with h time steps and j grid steps of samples remaining.
+    levels: Vec<Vec<Odd>>,
+}
+
+impl Odds {
+    /// Builds the table for up to `intervals` intervals and `samples` samples, in O(steps x points x (rows² +
+    /// rows x uses)). `uses` must increase in both machines and samples. Idling is always allowed and free.
+    pub fn new(drift: Drift, uses: &[Use], samples: f64, intervals: f64) -> Odds {
+        let steps = (intervals.ceil() as usize).clamp(1, MAX_STEPS);
+        let step = (intervals / steps as f64).max(f64::MIN_POSITIVE);
+        let width = ((drift.highest - drift.lowest) / MAX_ROWS + 1) as usize;
+        let mut rows: Vec<u32> = (drift.lowest..=drift.highest).step_by(width).collect();
+        if rows.last() != Some(&drift.highest) {
+            rows.push(drift.highest);
+        }
+        let max_samples = uses.last().map_or(0.0, |max_samples| max_samples.samples) * step / 2.0;
+        // Align the grid with the throughput at the long-run mean count.
+        let typical = uses.iter().rev().find(|found| f64::from(found.machines) <= drift.mean.ceil());
+        let typical = typical.map_or(max_samples, |typical| typical.samples * step / 2.0);
+        let due = samples.min(2.0 * steps as f64 * max_samples).max(0.0);
+        let grid = (typical / POINTS_PER_HALF_STEP).max(due / MAX_POINTS as f64).max(f64::MIN_POSITIVE);
+        let points = (due / grid).ceil().min(MAX_POINTS as f64) as usize + 2;
+        let mut odds = Odds { rows, points, grid, step, levels: Vec::with_capacity(steps + 1) };
+        odds.levels.push(odds.last());
+        let kernel: Vec<Vec<f64>> =
+            odds.rows.iter().map(|&row| drift.chances(&odds.rows, row, step)).collect();
+        for h in 0..steps {
+            let second = odds.best(&odds.levels[h], uses);
+            let first = odds.best(&odds.mean(&kernel, &second), uses);
+            odds.levels.push(first);
+        }
+        odds
+    }
+
+    /// Returns the values at the deadline: 1 if no samples remain, otherwise 0.
+    fn last(&self) -> Vec<Odd> {
+        let odd = |at: usize| if at.is_multiple_of(self.points) { DONE } else { Odd::default() };
+        (0..self.rows.len() * self.points).map(odd).collect()
+    }
+
+    /// Returns the expectation over the next machine count.
+    fn mean(&self, kernel: &[Vec<f64>], values: &[Odd]) -> Vec<Odd> {
+        let mut means = vec![Odd::default(); values.len()];
+        for (chances, mean) in kernel.iter().zip(means.chunks_mut(self.points)) {
+            for (&chance, row) in
+                chances.iter().zip(values.chunks(self.points)).filter(|(chance, _)| **chance > 1e-6)
+            {
+                for (mean, value) in mean.iter_mut().zip(row) {
+                    mean.value += chance * value.value;
+                    mean.chance += chance * value.chance;
+                }
+            }
+            // Renormalize for the dropped terms so that certain outcomes keep probability 1.
+            let total = mean[0].chance;
+            if total > 0.0 {
+                mean.iter_mut()
+                    .for_each(|odd| *odd = Odd { value: odd.value / total, chance: odd.chance / total });
+            }
+        }
+        means
+    }
+
+    /// Maximizes over `uses` for half a step, for every machine count and grid point.
+    fn best(&self, values: &[Odd], uses: &[Use]) -> Vec<Odd> {
+        let mut best = values.to_vec(); // Start from the value of idling.
+        let rows = self.rows.iter().zip(values.chunks(self.points)).zip(best.chunks_mut(self.points));
+        for ((&machines, row), best) in rows {
+            for used in uses.iter().take_while(|used| used.machines <= machines) {
+                let shift = used.samples * self.step / 2.0 / self.grid;
+                let money = used.money * self.step / 2.0;
+                for (due, best) in best.iter_mut().enumerate().skip(1) {
+                    let then = interpolate(row, due as f64 - shift);
+                    if then.value - money > best.value {
+                        *best = Odd { value: then.value - money, chance: then.chance };
+                    }
+                }
+            }
+        }
+        best
+    }
+
+    /// Returns the interpolated entry for `samples` remaining in `intervals` on `machines`.
+    pub fn at(&self, intervals: f64, machines: u32, samples: f64) -> Odd {
+        if samples <= 0.0 {
+            return DONE;
+        }
+        if intervals <= 0.0 {
+            return Odd::default();
+        }
+        let row = self.rows.partition_point(|&row| row < machines).min(self.rows.len() - 1);
+        let due = samples / self.grid;
+        let at_level =
+            |level: usize| interpolate(&self.levels[level][row * self.points..][..self.points], due);
+        let level = (intervals / self.step).min((self.levels.len() - 1) as f64);
+        let (low, share) = (level.floor() as usize, level.fract());
+        if share == 0.0 { at_level(low) } else { lerp(at_level(low), at_level(low + 1), share) }
+    }
+}
+
+/// The entry for a finished run.
+const DONE: Odd = Odd { value: 1.0, chance: 1.0 };
+
+fn lerp(a: Odd, b: Odd, share: f64) -> Odd {
+    let mix = |a: f64, b: f64| a + share * (b - a);
+    Odd { value: mix(a.value, b.value), chance: mix(a.chance, b.chance) }
+}
+
+/// Interpolates linearly at `due` grid steps. A positive remainder below one step rounds up so that it never
+/// counts as finished. Beyond the last point, the probability is 0.
+fn interpolate(row: &[Odd], due: f64) -> Odd {
+    if due <= 0.0 {
+        return DONE;
+    }
+    let due = due.max(1.0);
+    let low = due.floor() as usize;
+    match (row.get(low), row.get(low + 1)) {
+        (Some(&a), Some(&b)) => lerp(a, b, due - low as f64),
+        (Some(&last), None) if due == low as f64 => last,
+        _ => Odd::default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CONSTANT: Drift = Drift { mean: 4.0, keeps: 1.0, variance: 0.0, lowest: 0, highest: 8 };
+
+    fn uses(money: f64) -> Vec<Use> {
+        (1..=8)
+            .map(|n| Use { machines: n, samples: 10.0 * f64::from(n), money: money * f64::from(n) })
+            .collect()
+    }
+
+    #[test]
+    fn constant_supply_gives_probability_zero_or_one() {
+        let odds = Odds::new(CONSTANT, &uses(0.0), 4000.0, 100.0);
+        assert_eq!(odds.at(100.0, 4, 4000.0), DONE, "four machines, 40 samples an interval");
+        assert_eq!(odds.at(100.0, 4, 4100.0).chance, 0.0);
+        assert_eq!((odds.at(100.0, 3, 4000.0).chance, odds.at(100.0, 5, 4000.0).chance), (0.0, 1.0));
+        assert_eq!((odds.at(0.0, 4, 1.0).chance, odds.at(0.0, 4, 0.0).chance), (0.0, 1.0));
+        assert_eq!(odds.at(100.0, 0, 1.0).chance, 0.0);
+    }
+
+    #[test]
+    fn probabilities_match_monte_carlo() {
+        let drift = Drift { mean: 4.0, keeps: 0.95, variance: 0.3, lowest: 0, highest: 8 };
+        let odds = Odds::new(drift, &uses(0.0), 3200.0, 60.0);
+        let mut stream = dunlin_rng::stream(5, "odds", &[]);
+        let mut normal = || (0..12).map(|_| stream.unit()).sum::<f64>() - 6.0;
+        const PATHS: usize = 4000;
+        let mut totals = Vec::new();
+        for _ in 0..PATHS {
+            let (mut now, mut total) = (4.0_f64, 0.0);
+            for _ in 0..60 {
+                let before = now.round();
+                now = (4.0 + 0.95 * (now - 4.0) + 0.3_f64.sqrt() * normal()).clamp(0.0, 8.0);
+                total += 5.0 * (before + now.round());
+            }
+            totals.push(total);
+        }
+        for due in [1800.0, 2200.0, 2400.0, 2600.0, 3000.0] {
+            let drawn = totals.iter().filter(|total| **total >= due).count() as f64 / PATHS as f64;
+            let chance = odds.at(60.0, 4, due).chance;
+            assert!((chance - drawn).abs() < 0.05, "{due}: {chance}, drawn {drawn}");
+        }
+    }
+
+    #[test]
+    fn cost_breaks_probability_ties() {
+        // Two machines are enough for 1500 samples in 100 intervals; eight cost four times as much.
+        let odds = Odds::new(Drift { mean: 8.0, ..CONSTANT }, &uses(1e-5), 1500.0, 100.0);
+        let found = odds.at(100.0, 8, 1500.0);
+        assert!(found.chance > 0.999, "{found:?}");
+        assert!((1.0 - found.value - 150.0 * 1e-5).abs() < 1e-4, "150 machine-intervals are paid: {found:?}");
+        // Nothing is spent on an unreachable deadline.
+        assert_eq!(odds.at(10.0, 1, 1500.0), Odd::default());
+    }
+
+    #[test]
+    fn large_machine_counts_are_bucketed() {
+        let drift = Drift { mean: 500.0, keeps: 0.99, variance: 9.0, lowest: 0, highest: 1000 };
+        let uses: Vec<Use> =
+            [100, 500, 900].map(|n| Use { machines: n, samples: f64::from(n), money: 0.0 }).to_vec();
+        let odds = Odds::new(drift, &uses, 20_000.0, 60.0);
+        assert!(odds.rows.len() <= 50);
+        assert!(odds.at(60.0, 600, 6000.0).chance > 0.99);
+    }
+}

@@ -1,0 +1,102 @@
+//! Online estimation of long-run availability, for deadlines that are hours away.
+
+use crate::plan::Drift;
+
+/// Prior time constant of mean reversion, in minutes.
+const REVERSION_MINUTES: f64 = 120.0;
+/// Weight of that prior, as a sum of squared deviations.
+const REVERSION_WEIGHT: f64 = 1000.0;
+/// Weight of the first count in the mean, in minutes.
+const FIRST_MINUTES: f64 = 60.0;
+/// Prior variance of the change per minute, and its weight in observations.
+const VARIANCE_PRIOR: (f64, f64) = (1.0, 10.0);
+/// Headroom above the highest observed count.
+const HEADROOM: u32 = 8;
+
+/// An estimator of [`Drift`] from running sums.
+#[derive(Clone, Debug)]
+#[doc(alias = "DriftEstimator")]
+pub struct Walk {
+    on_demand: u32,
+    minutes: f64,
+    first: Option<f64>,
+    last: f64,
+    highest: u32,
+    count: f64,
+    /// Sums of x, d, x², x d and d², where x is the previous count and d its change.
+    sums: [f64; 5],
+}
+
+impl Walk {
+    /// Creates an estimator for a cluster with `on_demand` on-demand machines.
+    pub fn new(on_demand: u32, interval_s: f64) -> Walk {
+        Walk {
+            on_demand,
+            minutes: interval_s / 60.0,
+            first: None,
+            last: 0.0,
+            highest: 0,
+            count: 0.0,
+            sums: [0.0; 5],
+        }
+    }
+
+    /// Records the machine count at the end of an interval.
+    pub fn observe(&mut self, machines: u32) {
+        let now = f64::from(machines);
+        if self.first.is_some() {
+            let (x, d) = (self.last, now - self.last);
+            self.count += 1.0;
+            self.sums.iter_mut().zip([x, d, x * x, x * d, d * d]).for_each(|(sum, value)| *sum += value);
+        }
+        self.first.get_or_insert(now);
+        self.last = now;
+        self.highest = self.highest.max(machines);
+    }
+
+    /// Returns the least-squares estimate, combined with the priors, given the current count `machines`.
+    pub fn drift(&self, machines: u32) -> Drift {
+        let [x, d, xx, xd, dd] = self.sums;
+        let weight = FIRST_MINUTES / self.minutes;
+        let mean = (weight * self.first.unwrap_or(f64::from(machines)) + x) / (weight + self.count);
+        let squares = xx - 2.0 * mean * x + mean * mean * self.count;
+        let products = xd - mean * d;
+        let reversion = self.minutes / REVERSION_MINUTES;
+        let slope =
+            ((products - reversion * REVERSION_WEIGHT) / (squares + REVERSION_WEIGHT)).clamp(-1.0, -1e-4);
+        let noise = dd - 2.0 * slope * products + slope * slope * squares;
+        let variance = (noise.max(0.0) + VARIANCE_PRIOR.0 * self.minutes * VARIANCE_PRIOR.1)
+            / (self.count + VARIANCE_PRIOR.1);
+        let highest = self.highest.max(machines) + HEADROOM;
+        Drift { mean, keeps: 1.0 + slope, variance, lowest: self.on_demand.min(highest), highest }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovers_parameters_of_a_simulated_process() {
+        let mut stream = dunlin_rng::stream(3, "walk", &[]);
+        let (mut walk, mut now) = (Walk::new(2, 60.0), 20.0);
+        for _ in 0..5000 {
+            walk.observe(now as u32);
+            now = (20.0 + 0.95 * (now - 20.0) + stream.normal()).clamp(0.0, 40.0).round();
+        }
+        let drift = walk.drift(20);
+        assert!((drift.mean - 20.0).abs() < 1.5, "{drift:?}");
+        assert!((drift.keeps - 0.95).abs() < 0.02, "{drift:?}");
+        assert!((drift.variance - 1.08).abs() < 0.15, "rounding adds a twelfth: {drift:?}");
+        assert_eq!((drift.lowest, drift.highest), (2, walk.highest + 8));
+    }
+
+    #[test]
+    fn starts_at_the_prior_and_learns_a_constant_count() {
+        let mut walk = Walk::new(0, 60.0);
+        let drift = walk.drift(16);
+        assert_eq!((drift.mean, drift.variance), (16.0, 1.0));
+        (0..600).for_each(|_| walk.observe(16));
+        assert!(walk.drift(16).variance < 0.02);
+    }
+}

@@ -1,0 +1,101 @@
+//! The `dunlin` policy, which plans with a probabilistic forecast.
+
+use super::{Decider, Decision, Notice, Sight};
+use crate::account::{Standing, adapt};
+use crate::cost::CostModel;
+use crate::forecast::Forecaster;
+use crate::plan::{Candidate, Planner, Prices, Stochastic, Timing};
+use crate::{Interval, Layout};
+
+/// Planning horizon, in intervals.
+const HORIZON: usize = 12;
+
+/// With preemption notices, the seconds of training by which a plan must beat the plan for a constant machine
+/// count. The two are then nearly equal, and smaller predicted gains are noise. Without notices, there is no
+/// margin.
+const MARGIN_S: f64 = 6.0;
+
+/// A policy that plans with preemption and arrival probabilities learned online.
+pub struct Chances<'a> {
+    costs: &'a CostModel,
+    forecaster: Box<dyn Forecaster>,
+    planner: Stochastic<'a>,
+    /// The constant-count planner used for comparison when the margin applies.
+    baseline: Option<Planner<'a>>,
+}
+
+impl<'a> Chances<'a> {
+    /// Creates a policy that uses the outlooks of `forecaster`.
+    pub fn new(
+        forecaster: Box<dyn Forecaster>,
+        costs: &'a CostModel,
+        interval_s: f64,
+        notice: Notice,
+    ) -> Chances<'a> {
+        let timing = if notice == Notice::None { Timing::BeforeDraw } else { Timing::AfterDraw };
+        Chances {
+            costs,
+            forecaster,
+            baseline: (notice != Notice::None).then(|| Planner::new(costs, interval_s)),
+            planner: Stochastic::new(Prices::new(costs), interval_s, HORIZON, timing),
+        }
+    }
+}
+
+impl Chances<'_> {
+    /// Returns the constant-count plan if it is within the margin of the best candidate, and otherwise the
+    /// best candidate.
+    fn chosen(&mut self, candidates: &[Candidate], standing: Standing, sight: Sight<'_>) -> Candidate {
+        let best = candidates[0];
+        let Some(baseline) = &mut self.baseline else { return best };
+        let before = sight.known_machines();
+        let mut path = sight.certain.to_vec();
+        path.resize(HORIZON.max(path.len()), Interval { before, added: 0, removed: 0 });
+        let baseline = baseline.plan(standing, &path).layout;
+        let margin = MARGIN_S * self.costs.profile().samples_per_second(best.layout);
+        let near = |other: &&Candidate| other.layout == baseline && best.samples - other.samples < margin;
+        candidates.iter().find(near).copied().unwrap_or(best)
+    }
+}
+
+impl Decider for Chances<'_> {
+    fn observe(&mut self, interval: Interval) {
+        self.forecaster.observe(interval);
+    }
+
+    fn decide(&mut self, standing: Standing, sight: Sight<'_>) -> Decision {
+        let outlooks = self.forecaster.outlook(sight.known_machines(), HORIZON);
+        let candidates = self.planner.candidates(standing, sight.machines, sight.certain, &outlooks);
+        let first = sight.certain.first().map_or(sight.machines, Interval::after);
+        let kept = adapt(self.costs, standing.layout, first);
+        let best = self.chosen(&candidates, standing, sight);
+        if best.samples <= 0.0 && kept.is_idle() {
+            let why = format!("nothing fits on {} machines: waits", sight.known_machines());
+            return Decision { layout: Layout::IDLE, why, forecast: Vec::new() };
+        }
+        let rate = self.costs.profile().samples_per_second(best.layout).max(f64::MIN_POSITIVE);
+        let candidate_for = |other: Layout| candidates.iter().find(|candidate| candidate.layout == other);
+        let why = match candidate_for(kept) {
+            _ if best.layout != candidates[0].layout => format!(
+                "{} would train {:.1} s more in {HORIZON} intervals, {MARGIN_S} s are wanted: as if the machines stay",
+                candidates[0].layout,
+                (candidates[0].samples - best.samples) / rate
+            ),
+            _ if best.layout == kept => match candidates.get(1) {
+                Some(next) => format!(
+                    "{} would train {:.1} s less in {HORIZON} intervals",
+                    next.layout,
+                    (best.samples - next.samples) / rate
+                ),
+                None => "nothing else fits".to_string(),
+            },
+            Some(kept) => format!(
+                "trains {:.1} s more than {} in {HORIZON} intervals",
+                (best.samples - kept.samples) / rate,
+                kept.layout
+            ),
+            None => format!("{kept} no longer trains"),
+        };
+        Decision { layout: best.layout, why, forecast: Vec::new() }
+    }
+}

@@ -1,0 +1,94 @@
+//! Perfect-foresight bounds against which policies are compared.
+
+use super::{Turn, summary};
+use crate::account::Account;
+use crate::cost::CostModel;
+use crate::plan::{Planner, Prices};
+use crate::trace::Availability;
+use crate::{Error, Interval, Result};
+
+/// Number of future intervals given to the published planner.
+const LOOKAHEAD: usize = 12;
+
+/// Replays the published planner with the next 12 intervals known.
+pub(super) fn planned(trace: &Availability, costs: &CostModel, interval_s: f64) -> Vec<Turn> {
+    let mut planner = Planner::new(costs, interval_s);
+    let mut account = Account::new(costs, interval_s);
+    let each = (0..trace.intervals.len()).map(|now| {
+        let path = &trace.intervals[now..trace.intervals.len().min(now + LOOKAHEAD)];
+        let planned = planner.plan(account.standing(), path);
+        let forecast = path.iter().map(Interval::after).collect();
+        let spent = account.migrate(path[0], planned.layout);
+        Turn { interval: path[0], spent, why: "the future is known".into(), forecast }
+    });
+    each.collect()
+}
+
+/// Returns the throughput of `parcae-truth` with all layouts of the cost model, in samples per second.
+///
+/// # Errors
+/// Returns [`Error::Data`] if the trace is empty.
+pub fn told_the_future(trace: &Availability, costs: &CostModel) -> Result<f64> {
+    check(trace)?;
+    let interval_s = trace.interval_ms as f64 / 1000.0;
+    let turns = planned(trace, costs, interval_s);
+    Ok(summary("parcae-truth", turns, costs, interval_s).samples_per_second)
+}
+
+/// Returns an upper bound on the samples per second of any plan under `costs`, even one that knows the whole
+/// trace.
+///
+/// Dynamic programming finds the best sequence of selectable layouts in O(intervals x layouts^2):
+///
+/// ```text
+/// V_t(b) = max over a of  V_{t-1}(a) + rate(b) (interval - min(interval, cost of a to b)),   b fits the machines of interval t,
+///                         or rate(b) interval for a first start
+/// ```
+///
+/// The result is a bound because it ignores migration time beyond an interval and the restart that an
+/// interrupted migration adds. Costs are averaged over the sets of victims.
+///
+/// # Errors
+/// Returns [`Error::Data`] if the trace is empty.
+///
+/// # Examples
+/// ```
+/// use dunlin_spot::{cost::CostModel, policy::Notice, profile::Profile, replay, trace::Availability};
+/// let trace = Availability::from_counts(60_000, &[16, 14, 14, 20, 16, 16, 12, 18]);
+/// let costs = CostModel::new(&Profile::built_in("bert").unwrap());
+/// let rate = |policy| replay::replay(policy, &trace, &costs, Notice::None).unwrap().samples_per_second;
+/// let bound = replay::ceiling(&trace, &costs).unwrap();
+/// assert!(rate("parcae-truth") <= bound && bound < rate("ideal"));
+/// ```
+pub fn ceiling(trace: &Availability, costs: &CostModel) -> Result<f64> {
+    check(trace)?;
+    let interval_s = trace.interval_ms as f64 / 1000.0;
+    let mut prices = Prices::new(costs);
+    let count = prices.layouts().len();
+    // The best sample count for each layout, among plans that have started. The first start is free at any
+    // time.
+    let mut values = vec![f64::NEG_INFINITY; count];
+    for &interval in &trace.intervals {
+        let fitting = prices.fitting(interval.after());
+        let wanted: Vec<usize> = (0..fitting.end).collect(); // Includes idle.
+        let mut next = vec![f64::NEG_INFINITY; count];
+        fitting.for_each(|to| next[to] = prices.rate(to) * interval_s);
+        for from in (0..count).filter(|&from| values[from] > f64::NEG_INFINITY) {
+            let row = prices.of(interval.before, interval.removed, from, &wanted);
+            for (&to, cost_ms) in wanted.iter().zip(row) {
+                let trains_s = (interval_s - cost_ms / 1000.0).max(0.0);
+                next[to] = next[to].max(values[from] + prices.rate(to) * trains_s);
+            }
+        }
+        values = next;
+    }
+    let best = values.into_iter().fold(0.0, f64::max);
+    Ok(best / (interval_s * trace.intervals.len() as f64))
+}
+
+fn check(trace: &Availability) -> Result<()> {
+    if trace.intervals.is_empty() {
+        return Err(Error::data("the trace has no intervals; at least one is required"));
+    }
+    Ok(())
+}
