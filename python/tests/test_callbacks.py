@@ -37,7 +37,7 @@ def test_arrays_are_held_out_too() -> None:
     assert run.metrics["validation_accuracy"] > 0.9
     with pytest.raises(ValueError, match="above 0 and below 1"):
         dunlin.train("softmax", (X, X[:, 0] > 0), validation=20)
-    with pytest.raises(ValueError, match="no data to see by"):
+    with pytest.raises(ValueError, match="no held-out data to measure improvement on"):
         dunlin.train("softmax", (X, X[:, 0] > 0), patience=2)
 
 
