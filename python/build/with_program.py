@@ -1,6 +1,6 @@
-"""Builds the package as maturin does, with the program `dunlin` beside the module.
+"""A build backend that wraps maturin and adds the `dunlin` executable to the wheel.
 
-With ``-C manylinux=2014`` both run on Linux systems from 2014 on, whatever the one is on which they are built.
+With ``-C manylinux=2014``, the module and the executable run on any manylinux2014 system, regardless of the build host.
 """
 
 import json
@@ -18,57 +18,57 @@ from maturin import (  # noqa: F401
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ROOT / "python" / "data" / "scripts"
-# Maturin wants it to be there before anything is built.
+# Maturin requires this directory to exist before any build step.
 SCRIPTS.mkdir(parents=True, exist_ok=True)
-#: The C library of manylinux2014.
+#: The glibc version of manylinux2014.
 GLIBC = "2.17"
 
 
 class UnsupportedOperation(Exception):
-    """Says to who asks for a package of sources that there is none: it would lack the program's."""
+    """The PEP 517 error for an unsupported source distribution, which would lack the sources of the CLI."""
 
 
 def build_sdist(sdist_directory, config_settings=None):
-    """For `python -m build --sdist`."""
-    raise UnsupportedOperation("make a wheel of a checkout: pip wheel --no-deps .")
+    """Rejects `python -m build --sdist`."""
+    raise UnsupportedOperation("source distributions are not supported; in a checkout, run: pip wheel --no-deps .")
 
 
-def is_for_all(config_settings):
-    """True if the wheel is for other systems than this one too."""
-    wanted = (config_settings or {}).get("manylinux")
-    if wanted not in (None, "2014"):
-        raise ValueError(f"-C manylinux={wanted}: there is 2014")
-    return wanted is not None
+def is_manylinux(config_settings):
+    """Returns whether a portable manylinux wheel was requested."""
+    requested = (config_settings or {}).get("manylinux")
+    if requested not in (None, "2014"):
+        raise ValueError(f"-C manylinux={requested}: only 2014 is supported")
+    return requested is not None
 
 
 def get_requires_for_build_wheel(config_settings=None):
-    """Zig links with old versions of the C library."""
-    zig = ["cargo-zigbuild", "ziglang"] if is_for_all(config_settings) else []
+    """Returns the build requirements. Manylinux wheels need Zig, which can link against old glibc versions."""
+    zig = ["cargo-zigbuild", "ziglang"] if is_manylinux(config_settings) else []
     return maturin.get_requires_for_build_wheel(config_settings) + zig
 
 
-def add_program(target=None) -> None:
-    """Has cargo build the program, and puts it where maturin looks for what is to be on the PATH."""
+def add_cli(target=None) -> None:
+    """Builds the CLI with cargo and copies it to the directory of scripts that maturin installs on the PATH."""
     build = ["build"] if target is None else ["zigbuild", "--target", f"{target}.{GLIBC}"]
     subprocess.run(["cargo", *build, "--release", "--package", "dunlin-cli"], cwd=ROOT, check=True)
     metadata = ["cargo", "metadata", "--no-deps", "--format-version", "1"]
-    found = json.loads(subprocess.run(metadata, cwd=ROOT, check=True, capture_output=True).stdout)
-    shutil.copy2(Path(found["target_directory"], target or "", "release", "dunlin"), SCRIPTS)
+    workspace = json.loads(subprocess.run(metadata, cwd=ROOT, check=True, capture_output=True).stdout)
+    shutil.copy2(Path(workspace["target_directory"], target or "", "release", "dunlin"), SCRIPTS)
 
 
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
-    """For `pip install` and `pip wheel`."""
-    if not is_for_all(config_settings):
-        add_program()
+    """Builds a wheel, for `pip install` and `pip wheel`."""
+    if not is_manylinux(config_settings):
+        add_cli()
         return maturin.build_wheel(wheel_directory, config_settings, metadata_directory)
     target = f"{platform.machine()}-unknown-linux-gnu"
-    add_program(target)
-    # Maturin refuses a module that needs more than manylinux2014 has.
+    add_cli(target)
+    # Maturin rejects a module that is not compatible with manylinux2014.
     arguments = ["--zig", "--target", target, "--compatibility", "manylinux2014"]
     return maturin.build_wheel(wheel_directory, {"build-args": arguments}, metadata_directory)
 
 
 def build_editable(wheel_directory, config_settings=None, metadata_directory=None):
-    """For `pip install --editable`."""
-    add_program()
+    """Builds an editable wheel, for `pip install --editable`."""
+    add_cli()
     return maturin.build_editable(wheel_directory, config_settings, metadata_directory)

@@ -1,7 +1,8 @@
-"""Dunlin trains machine-learning models on one machine or on many.
+"""Dunlin trains machine learning models on one machine or on a cluster.
 
-`train` trains any model, on any number of machines, `Recommender` is made for ratings, `dunlin.sklearn` has estimators,
-and with `join` several processes train a PyTorch model. Only warnings are printed unless `verbose` is set.
+`train` trains any built-in model, `Recommender` learns from ratings or implicit feedback, `dunlin.sklearn` provides
+scikit-learn estimators, and `join` trains a PyTorch model across several processes. Only warnings are printed unless
+`verbose` is set.
 """
 
 from ._callbacks import EarlyStopping, TensorBoard

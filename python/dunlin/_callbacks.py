@@ -1,4 +1,4 @@
-"""What `train` can be given as callbacks beside functions."""
+"""Built-in callbacks for `train`."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from typing import Any
 
 
 class EarlyStopping:
-    """Ends a run that gets no better, with the model of its best evaluation: `patience` of `train` as a callback.
+    """A callback that stops training when a metric stops improving, and keeps the best model.
 
-    `metric` is one of those that `Model.history` has, such as `test_rmse`; without it, the model's loss on validation
-    data tells, or on test data. `patience` is the number of evaluations that may be no better than the best.
+    It is equivalent to the `patience` argument of `train`. `metric` is a metric in `Model.history`, such as
+    `test_rmse`; the default is the model's loss on the validation data, or else on the test data. `patience` is the
+    number of evaluations without improvement after which training stops.
 
     >>> import dunlin
     >>> stop = EarlyStopping("validation_rmse", patience=2)
@@ -29,50 +30,50 @@ class EarlyStopping:
         return f"EarlyStopping({self.metric!r}, patience={self.patience})"
 
     def __call__(self, evaluation: dict[str, Any]) -> None:
-        """Does nothing: the run itself counts, and keeps the best model."""
+        """Does nothing, because the trainer itself tracks the metric and keeps the best model."""
 
     @property
     def word(self) -> str:
-        """What `patience` of `train` says for it."""
+        """The equivalent value of the `patience` argument of `train`."""
         return str(self.patience) if self.metric is None else f"{self.patience},{self.metric}"
 
 
-def patience_of(patience: int | str | None, callbacks: Iterable[object]) -> str | None:
-    """The patience of a run that is told it, or has it as a callback."""
-    words = [callback.word for callback in callbacks if isinstance(callback, EarlyStopping)]
+def resolve_patience(patience: int | str | None, callbacks: Iterable[object]) -> str | None:
+    """Returns the early stopping setting from `patience` or from an `EarlyStopping` callback."""
+    values = [callback.word for callback in callbacks if isinstance(callback, EarlyStopping)]
     if patience is not None:
-        words.append(str(patience))
-    if len(words) > 1:
-        raise ValueError(f"one patience is enough; these are {len(words)}: {'; '.join(words)}")
-    return words[0] if words else None
+        values.append(str(patience))
+    if len(values) > 1:
+        raise ValueError(f"early stopping is set {len(values)} times ({'; '.join(values)}); set it only once")
+    return values[0] if values else None
 
 
 class TensorBoard:
-    """Writes the metrics of every evaluation into `folder`, where `tensorboard --logdir` shows them as curves.
+    """A callback that logs the metrics of every evaluation to the directory `folder`, for `tensorboard --logdir`.
 
-    Needs the package `tensorboard` or `tensorboardX`. A folder for each run keeps their curves apart:
-    `dunlin.train(..., callbacks=[dunlin.TensorBoard("logs/first")])`.
+    Requires the `tensorboard` or `tensorboardX` package. Use a separate directory for each run: `dunlin.train(...,
+    callbacks=[dunlin.TensorBoard("logs/first")])`.
     """
 
     def __init__(self, folder: str | os.PathLike[str]) -> None:
         self._write = _writer(os.fspath(folder))
 
     def __call__(self, evaluation: dict[str, Any]) -> None:
-        """Writes one evaluation."""
+        """Logs the metrics of one evaluation."""
         self._write(evaluation["metrics"], evaluation["epochs"])
 
 
 def _writer(folder: str) -> Callable[[dict[str, float], int], None]:
-    """What writes metrics after so many epochs, with whatever package is there.
+    """Returns a function that logs the metrics of an epoch, using `tensorboard` or else `tensorboardX`.
 
-    PyTorch's own writer needs `tensorboard` too.
+    PyTorch's writer is not an alternative, because it also requires `tensorboard`.
     """
     try:
         from tensorboard.compat.proto.event_pb2 import Event
         from tensorboard.compat.proto.summary_pb2 import Summary
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
     except ImportError:
-        return _other_writer(folder)
+        return _tensorboardx_writer(folder)
     events = EventFileWriter(folder)
 
     def write(metrics: dict[str, float], epochs: int) -> None:
@@ -83,16 +84,16 @@ def _writer(folder: str) -> Callable[[dict[str, float], int], None]:
     return write
 
 
-def _other_writer(folder: str) -> Callable[[dict[str, float], int], None]:
+def _tensorboardx_writer(folder: str) -> Callable[[dict[str, float], int], None]:
     try:
         from tensorboardX import SummaryWriter
     except ImportError:
-        text = "dunlin.TensorBoard needs the package tensorboard or tensorboardX: pip install tensorboard"
+        text = "dunlin.TensorBoard requires tensorboard or tensorboardX; run pip install tensorboard"
         raise ImportError(text) from None
-    scalars = SummaryWriter(folder, flush_secs=1)
+    writer = SummaryWriter(folder, flush_secs=1)
 
     def write(metrics: dict[str, float], epochs: int) -> None:
         for name, value in metrics.items():
-            scalars.add_scalar(name, value, epochs)
+            writer.add_scalar(name, value, epochs)
 
     return write

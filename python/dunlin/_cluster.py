@@ -1,4 +1,4 @@
-"""Where `train` has its workers, if not in threads of this process."""
+"""Cluster backends, which run the workers of `train` outside the calling process."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from ._core import Labelled, TestData
-#: Is told of every evaluation, as JSON; true ends the run.
+#: A function that receives each evaluation as JSON and returns true to stop training.
 Watch = Callable[[str], bool]
 
-#: All ranks have the data of the first.
-_ELSEWHERE = "--train=as-rank-0"
-#: Seconds that processes have to come for the model, or to hear that there is none.
-_PATIENCE = 120.0
-#: The same where the first may have the end of an epoch to train before.
-_LONG = 3600.0
+#: Makes a rank use the training data of rank 0.
+_USE_RANK_0_DATA = "--train=as-rank-0"
+#: The time in seconds that rank 0 waits for the other ranks to fetch the result.
+_SEND_TIMEOUT = 120.0
+#: The time in seconds that the other ranks wait for rank 0, which may first have to finish an epoch.
+_RECEIVE_TIMEOUT = 3600.0
 
 
 class Cluster:
-    """Where `train` has its workers; `processes`, `ssh`, `slurm`, `from_env` and `ray` make one."""
+    """A cluster backend for `train`. Create one with `processes`, `ssh`, `slurm`, `from_env` or `ray`."""
 
-    #: Where the folder for data and run is made; `None` for that of temporary files.
+    #: The parent of the temporary directory for the data and the run, or `None` for the system default.
     scratch: str | None = None
 
     def __init__(self, workers: int, out: str | PathLike[str] | None, resume: bool) -> None:
         if workers < 1:
-            raise ValueError(f"workers: {workers}; 1 or more")
+            raise ValueError(f"workers={workers}: expected at least 1")
         if resume and out is None:
-            raise ValueError("resume: name by `out` the folder of the run to go on with")
+            raise ValueError("resume=True requires `out`, the directory of the run to resume")
         self.workers = workers
         self.out = None if out is None else local_path(out, "out")
         self.resume = resume
@@ -46,54 +46,54 @@ class Cluster:
 
     @contextmanager
     def launched(self, words: list[str], folder: Path) -> Iterator[tuple[list[str], dict[str, str]]]:
-        """The command that runs `dunlin` with these `words` on all ranks, and its variables."""
+        """Yields the command and environment variables that run `dunlin` with the arguments `words` on all ranks."""
         raise NotImplementedError
 
     def again(self) -> Cluster:
-        """Where the end of a run is trained that was broken off."""
+        """Returns the cluster on which to finish a run that was stopped in the middle of an epoch."""
         return self
 
     def fit(
         self, options: _core.Options, train: Labelled, test: TestData | None, watch: Watch | None, verbose: bool
     ) -> _core.Trained:
-        """`_core.train` there."""
-        from . import _program  # which takes long to import, and is for few
+        """Trains on this cluster, like `_core.train`."""
+        from . import _subprocess  # Imported lazily, because it is slow to import and rarely needed.
 
         if options["workers"] not in (1, self.workers):
             raise ValueError(f"workers={options['workers']}, but the cluster has {self.workers}")
-        return _program.fit(self, {**options, "workers": self.workers}, train, test, watch, verbose)
+        return _subprocess.fit(self, {**options, "workers": self.workers}, train, test, watch, verbose)
 
 
-def _program() -> str:
-    from ._program import program
+def _find_cli() -> str:
+    from ._subprocess import find_cli
 
-    return program()
+    return find_cli()
 
 
-def _rank(words: list[str], variables: dict[str, str]) -> int:
-    """Another rank than the first, wherever Ray has put it."""
+def _run_rank(arguments: list[str], variables: dict[str, str]) -> int:
+    """Runs a rank other than 0 as a Ray task and returns its exit code."""
     import subprocess
 
-    return subprocess.run([_program(), *words], env={**os.environ, **variables}, capture_output=True).returncode
+    return subprocess.run([_find_cli(), *arguments], env={**os.environ, **variables}, capture_output=True).returncode
 
 
 class _Processes(Cluster):
     @contextmanager
     def launched(self, words: list[str], folder: Path) -> Iterator[tuple[list[str], dict[str, str]]]:
-        yield [_program(), *words, "--cluster=processes", f"--workers={self.workers}"], {}
+        yield [_find_cli(), *words, "--cluster=processes", f"--workers={self.workers}"], {}
 
 
 def processes(workers: int, *, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:
-    """So many processes on this machine, of which each holds its part of the data; for `train`.
+    """Returns a cluster of local processes for `train`, each of which holds one shard of the data.
 
     Parameters
     ----------
     workers
-        How many there are.
+        The number of workers.
     out
-        Keeps the run in this folder, as ``dunlin train --out`` does. Without it nothing is left but the model.
+        The run directory, as for ``dunlin train --out``. By default, only the returned model is kept.
     resume
-        Goes on with the run in `out`, which was interrupted.
+        Whether to resume the interrupted run in `out`.
 
     >>> import dunlin
     >>> dunlin.train("softmax", "sample:digits", epochs=2, cluster=dunlin.processes(2)).epochs
@@ -112,7 +112,7 @@ class _Ssh(Cluster):
         hosts = folder / "hosts.txt"
         hosts.write_text("\n".join(self._hosts) + "\n")
         ssh = [] if self._ssh is None else [f"--ssh={self._ssh}"]
-        yield [_program(), "run", f"--hosts={hosts}", *ssh, "--", *words], {}
+        yield [_find_cli(), "run", f"--hosts={hosts}", *ssh, "--", *words], {}
 
 
 def ssh(
@@ -122,15 +122,15 @@ def ssh(
     out: str | PathLike[str] | None = None,
     resume: bool = False,
 ) -> Cluster:
-    """Machines that `ssh` reaches without a password, a worker on each; nothing needs to be installed there.
+    """Returns a cluster with one worker per host, started over passwordless SSH. The hosts need no installation.
 
     Parameters
     ----------
     hosts
-        ``NAME``, ``USER@NAME`` or either with ``:PORT``, at which they reach each other; or a file with one a line.
-        A machine that is named several times has as many workers.
+        A list of hosts, or a file with one host per line. A host is ``NAME`` or ``USER@NAME``, optionally followed by
+        ``:PORT``, the port on which the workers connect to each other. Repeat a host to run several workers on it.
     ssh
-        Another command to log in, such as ``ssh -p 2222``.
+        A custom login command, such as ``ssh -p 2222``.
     out, resume
         As for `processes`.
     """
@@ -139,45 +139,45 @@ def ssh(
             hosts = file.read().splitlines()
     names = [name for host in hosts if (name := host.split("#")[0].strip())]
     if not names:
-        raise ValueError("hosts: there is none; one name for each worker is wanted")
+        raise ValueError("hosts is empty; pass one host name for each worker")
     return _Ssh(names, ssh, out, resume)
 
 
 def _token() -> dict[str, str]:
-    """The word that the ranks of a run share."""
+    """Returns the environment variable with the authentication token that the ranks of a run share."""
     import secrets
 
     return {"DUNLIN_TOKEN": os.environ.get("DUNLIN_TOKEN") or secrets.token_hex(16)}
 
 
 class _Slurm(Cluster):
-    scratch = "."  # the other nodes have temporary files of their own
+    scratch = "."  # The temporary directory is not shared between nodes.
 
     @contextmanager
     def launched(self, words: list[str], folder: Path) -> Iterator[tuple[list[str], dict[str, str]]]:
-        # Those that are left go on after a loss, and srun is to let them.
+        # The surviving workers continue after a failure, so srun must not kill them.
         srun = ["srun", "--overlap", f"--ntasks={self.workers}", "--kill-on-bad-exit=0", "--wait=0"]
-        yield [*srun, _program(), *words, "--cluster=env"], _token()
+        yield [*srun, _find_cli(), *words, "--cluster=env"], _token()
 
 
 def slurm(workers: int | None = None, *, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:
-    """The nodes that Slurm has given: for a script that ``sbatch`` or ``salloc`` has started.
+    """Returns a cluster on the current Slurm allocation, for a script started by ``sbatch`` or ``salloc``.
 
-    The current folder, where data and model lie meanwhile, is one that all nodes see.
+    The working directory holds the data and the model during training, so it must be shared by all nodes.
 
     Parameters
     ----------
     workers
-        How many there are; otherwise as many as the tasks that were asked for, or one a node.
+        The number of workers. The default is the number of allocated tasks, or else one per node.
     out, resume
         As for `processes`.
     """
     if _core.started() is not None:
-        return from_env(out=out, resume=resume)  # srun has started this script several times
-    asked = workers or os.environ.get("SLURM_NTASKS") or os.environ.get("SLURM_JOB_NUM_NODES")
-    if "SLURM_JOB_ID" not in os.environ or asked is None:
-        raise ValueError("slurm: this is no job of Slurm; start the script by sbatch, or in salloc")
-    return _Slurm(int(asked), out, resume)
+        return from_env(out=out, resume=resume)  # srun started one copy of this script per task.
+    count = workers or os.environ.get("SLURM_NTASKS") or os.environ.get("SLURM_JOB_NUM_NODES")
+    if "SLURM_JOB_ID" not in os.environ or count is None:
+        raise ValueError("slurm: not running in a Slurm job; start the script with sbatch or inside salloc")
+    return _Slurm(int(count), out, resume)
 
 
 class _Env(Cluster):
@@ -187,10 +187,10 @@ class _Env(Cluster):
 
     @contextmanager
     def launched(self, words: list[str], folder: Path) -> Iterator[tuple[list[str], dict[str, str]]]:
-        yield [_program(), *words, "--cluster=env"], {}
+        yield [_find_cli(), *words, "--cluster=env"], {}
 
     def again(self) -> Cluster:
-        return _Processes(self.workers, None, False)  # the others have ended theirs
+        return _Processes(self.workers, None, False)  # The other ranks have already exited.
 
     def fit(
         self, options: _core.Options, train: Labelled, test: TestData | None, watch: Watch | None, verbose: bool
@@ -199,41 +199,44 @@ class _Env(Cluster):
             try:
                 trained = super().fit(options, train, test, watch, verbose)
             except BaseException:
-                with suppress(Exception):  # others may have gone already
+                with suppress(Exception):  # The other ranks may already have exited.
                     _core.share(None, 1.0)
                 raise
-            _core.share(trained, _PATIENCE)
+            _core.share(trained, _SEND_TIMEOUT)
             return trained
-        # All do what rank 0 was told, with its data.
-        from . import _program
+        # The other ranks use the options and the data of rank 0.
+        from . import _subprocess
 
-        run = _program.Run(
-            [_program.program(), "train", options["model"], _ELSEWHERE, "--cluster=env", "--quiet"], {}, [], verbose
+        run = _subprocess.CliProcess(
+            [_subprocess.find_cli(), "train", options["model"], _USE_RANK_0_DATA, "--cluster=env", "--quiet"],
+            {},
+            [],
+            verbose,
         )
-        run.follow(None)
-        if run.code not in (0, _program.INTERRUPTED):
+        run.wait(None)
+        if run.exit_code not in (0, _subprocess.INTERRUPTED):
             raise run.error()
-        shared = _core.share(None, _LONG)
+        shared = _core.share(None, _RECEIVE_TIMEOUT)
         if shared is None:
-            raise KeyboardInterrupt("the run was interrupted; the first process says why")
+            raise KeyboardInterrupt("the run was interrupted; see the output of rank 0 for the reason")
         return shared
 
 
 def from_env(*, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:
-    """The processes that torchrun, Kubernetes, MPI, ``srun`` or ``dunlin run -n`` have started, of which this is one.
+    """Returns the cluster of processes started by torchrun, Kubernetes, MPI, ``srun`` or ``dunlin run -n``.
 
-    All call `train`, and all get the model. What counts are the arguments and data of the first; callbacks are told
-    there. On several machines ``DUNLIN_TOKEN`` has a word of 16 characters or more that they share.
+    Every process calls `train` and receives the model. The arguments and data of rank 0 are used, and callbacks run
+    only there. On several machines, set ``DUNLIN_TOKEN`` to a shared secret of at least 16 characters.
 
     Parameters
     ----------
     out, resume
-        As for `processes`; the folder is on the machine of the first.
+        As for `processes`; the directory is on the machine of rank 0.
     """
     started = _core.started()
     if started is None:
-        text = "set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT, or start it by torchrun, srun or mpirun"
-        raise ValueError(f"from_env: no launcher has started this process; {text}")
+        text = "set RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT, or start it with torchrun, srun or mpirun"
+        raise ValueError(f"from_env: this process was not started by a launcher; {text}")
     return _Env(*started, out, resume)
 
 
@@ -246,30 +249,33 @@ class _Ray(Cluster):
 
         if not ray.is_initialized():
             ray.init()
-        here = ray.util.get_node_ip_address()
-        with socket.create_server((here, 0)) as free:
-            port = free.getsockname()[1]
-        variables = {"WORLD_SIZE": str(self.workers), "MASTER_ADDR": here, "MASTER_PORT": str(port), **_token()}
+        address = ray.util.get_node_ip_address()
+        with socket.create_server((address, 0)) as server:
+            port = server.getsockname()[1]
+        variables = {"WORLD_SIZE": str(self.workers), "MASTER_ADDR": address, "MASTER_PORT": str(port), **_token()}
         spread = ray.remote(num_cpus=1, max_retries=3, scheduling_strategy="SPREAD")
-        ray.get(spread(_program).remote())  # says at once if the package is not there
-        words_there = ["train", words[1], _ELSEWHERE, "--cluster=env", "--quiet"]
-        ranks = [spread(_rank).remote(words_there, {**variables, "RANK": str(rank)}) for rank in range(1, self.workers)]
+        ray.get(spread(_find_cli).remote())  # Fails early if the package is not installed there.
+        remote_arguments = ["train", words[1], _USE_RANK_0_DATA, "--cluster=env", "--quiet"]
+        ranks = [
+            spread(_run_rank).remote(remote_arguments, {**variables, "RANK": str(rank)})
+            for rank in range(1, self.workers)
+        ]
         try:
-            yield [_program(), *words, "--cluster=env"], {**variables, "RANK": "0"}
+            yield [_find_cli(), *words, "--cluster=env"], {**variables, "RANK": "0"}
         finally:
             for rank in ranks:
-                ray.cancel(rank)  # one that has not begun
+                ray.cancel(rank)  # The task may not have started yet.
 
 
 def ray(workers: int, *, out: str | PathLike[str] | None = None, resume: bool = False) -> Cluster:
-    """Workers on the nodes of a Ray cluster, to which this process belongs; the first is on this machine.
+    """Returns a cluster on the Ray cluster that this process belongs to. Rank 0 runs on this machine.
 
-    The package is installed on all nodes. Ray starts the others as tasks of one processor each.
+    The package must be installed on all nodes. The other ranks run as Ray tasks with one CPU each.
 
     Parameters
     ----------
     workers
-        How many there are.
+        The number of workers.
     out, resume
         As for `processes`.
     """

@@ -1,4 +1,4 @@
-"""What the compiled module has; `crates/python` in the repository is its source."""
+"""Type stubs for the extension module, whose source is in `crates/python`."""
 
 from collections.abc import Callable
 from datetime import timedelta
@@ -26,7 +26,7 @@ class Table(TypedDict):
     flags: Flags
 
 Input = str | NDArray[Any] | Sparse | Ratings | Table
-#: Data, their labels, and the weights of their rows.
+#: Data with optional labels and sample weights.
 Labelled = tuple[Input, Labels, Weights]
 #: Test data, or a function that makes them from the row, column and class names of the training data.
 TestData = Labelled | Callable[[list[str], list[str], list[str]], Labelled]

@@ -18,8 +18,8 @@ from ._tables import Column, column_names, to_text
 _COLUMN_OPTIONS = {"label", "weight", "ignore", "categorical", "numeric", "missing", "columns"}
 
 
-def files_of(data: object) -> str | None:
-    """The names of files, one a line, if that is what `data` are."""
+def file_list(data: object) -> str | None:
+    """Returns the paths in `data`, one per line, or `None` if `data` is not a path or a list of paths."""
     if isinstance(data, str | os.PathLike):
         return os.fspath(data) if isinstance(data, str) else str(os.fspath(data))
     if isinstance(data, list) and data and all(isinstance(name, str | os.PathLike) for name in data):
@@ -29,7 +29,7 @@ def files_of(data: object) -> str | None:
 
 def describe(data: Any, prefix: str = "") -> Any:
     """Returns the stand-in for `data` in a suggested call."""
-    if files_of(data) is not None:
+    if file_list(data) is not None:
         return data
     if isinstance(data, tuple):
         names = ["None" if part is None else prefix + name for part, name in zip(data, "Xyw", strict=False)]
@@ -38,22 +38,22 @@ def describe(data: Any, prefix: str = "") -> Any:
 
 
 def sparse(data: Any) -> _core.Sparse:
-    """Compressed sparse rows whose columns ascend, each once."""
+    """Converts a sparse matrix to CSR format with sorted, unique column indices."""
     rows = data.tocsr()
     if not rows.has_canonical_format:
-        rows = rows.copy()  # what the caller has stays as it is
+        rows = rows.copy()  # Do not modify the caller's matrix.
         rows.sum_duplicates()
     values = rows.data if rows.data.dtype == np.float32 else rows.data.astype(np.float64)
     return rows.indptr.astype(np.int64), rows.indices.astype(np.int32), values, rows.shape[1]
 
 
 def counts(data: Any) -> _core.Sparse:
-    """Documents as compressed sparse rows."""
+    """Converts a matrix of word counts to CSR format."""
     if hasattr(data, "tocsr"):
         return sparse(data)
     array = np.asarray(data, dtype=np.float64)
     if array.ndim != 2:
-        raise ValueError(f"counts have a row for each document; these have the shape {array.shape}")
+        raise ValueError(f"expected a matrix of word counts with one row per document, got shape {array.shape}")
     rows, words = np.nonzero(array)
     offsets = np.searchsorted(rows, np.arange(len(array) + 1)).astype(np.int64)
     return offsets, words.astype(np.int32), array[rows, words], array.shape[1]
@@ -118,18 +118,18 @@ class Reader:
 
     def prediction_data(self, data: Any, flags: _core.Flags) -> _core.Input:
         """Converts data to predict on."""
-        if files_of(data) is None and not column_names(data):
+        if file_list(data) is None and not column_names(data):
             if self.kind != "ratings":
                 data = (data, None)
             elif len(data) == 2:
                 data = (*data, np.zeros(len(as_ids(data[0]))))
             else:
-                raise ValueError("a recommender predicts on (users, items), a table or a file")
+                raise ValueError("expected (users, items), a table or a file as the input of a recommender")
         return self.test_data(data, flags, False, "data")[0]
 
     def _direct(self, data: Any, flags: _core.Flags, needs_labels: bool) -> _core.Labelled | None:
         """Converts files and numeric data; returns `None` for a table that needs the table reader."""
-        if (files := files_of(data)) is not None:
+        if (files := file_list(data)) is not None:
             return files, None, None
         if file_only := sorted(flags.keys() - _COLUMN_OPTIONS - {"blocks", "decimal"}):
             raise ValueError(f"`{file_only[0]}` applies only to files; remove it for data in memory")
@@ -138,7 +138,7 @@ class Reader:
             if column_names(data):
                 return None
             if not isinstance(data, tuple | list) or len(data) not in (2, 3):
-                raise ValueError("ratings are a table or three lists: (users, items, ratings)")
+                raise ValueError("ratings must be a table or three sequences: (users, items, ratings)")
             return None if options or len(data) == 2 else (self.ratings(*data), None, None)
         rows, labels, weights = _split(data)
         features: _core.Input | None
@@ -264,13 +264,15 @@ class Reader:
         if not isinstance(weights, Mapping):
             return "none" if weights is None else weights
         # True and 1.0 are the class 1, as in the labels.
-        whole = (bool, np.bool_, float, np.floating)
-        weights = {int(k) if isinstance(k, whole) and k == int(k) else k: weight for k, weight in weights.items()}
+        integer_like = (bool, np.bool_, float, np.floating)
+        weights = {
+            int(k) if isinstance(k, integer_like) and k == int(k) else k: weight for k, weight in weights.items()
+        }
         texts = {value: to_text(value) for value in self.label_values}
-        numbers = {word: number for number, word in enumerate(self.classes or [])}
+        numbers = {label: number for number, label in enumerate(self.classes or [])}
         for name in weights:
             if numbers and str(name) not in numbers:
-                raise ValueError(f"class_weight: there is no class {name} (there is {', '.join(numbers)})")
+                raise ValueError(f"class_weight: unknown class {name} (available: {', '.join(numbers)})")
         return ",".join(f"{numbers.get(str(name), texts.get(name, name))}={weight}" for name, weight in weights.items())
 
 
@@ -284,7 +286,7 @@ def _split(data: Any) -> tuple[Any, Any, Any]:
     if not isinstance(data, tuple):
         return data, None, None
     if len(data) not in (2, 3):
-        raise ValueError("rows and their labels are (X, y), with weights (X, y, weights)")
+        raise ValueError("expected the tuple (X, y) or, with weights, (X, y, weights)")
     return data[0], data[1], data[2] if len(data) == 3 else None
 
 
@@ -309,8 +311,9 @@ def _check_labels(labels: Column, table: list[Column] | None = None) -> None:
 
 
 def settings(pairs: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Settings as the program has them: words, numbers, `true`, `false` and `null`."""
-    words = {True: "true", False: "false", None: "null"}
+    """Formats settings as the CLI expects them: names, numbers, `true`, `false` and `null`."""
+    literals = {True: "true", False: "false", None: "null"}
     return [
-        (key, words[value] if value is None or isinstance(value, bool) else str(value)) for key, value in pairs.items()
+        (key, literals[value] if value is None or isinstance(value, bool) else str(value))
+        for key, value in pairs.items()
     ]

@@ -61,16 +61,16 @@ class Ids:
         """Returns the index of each value, or `UNKNOWN`. As in files, `7`, `7.0` and `"7"` are the same ID."""
         array = as_ids(values)
         if self._is_sorted and array.dtype.kind == self.known.dtype.kind:
-            places = np.searchsorted(self.known, array).clip(max=len(self.known) - 1)
-            return np.where(self.known[places] == array, places, UNKNOWN).astype(np.uint32)
+            positions = np.searchsorted(self.known, array).clip(max=len(self.known) - 1)
+            return np.where(self.known[positions] == array, positions, UNKNOWN).astype(np.uint32)
         if self._numbers is None:
             self._numbers = {name: number for number, name in enumerate(self.known.tolist())}
-        wanted = array.tolist()
-        found = {value: self._numbers.get(value) for value in set(wanted)}
+        queries = array.tolist()
+        found = {value: self._numbers.get(value) for value in set(queries)}
         if others := [value for value, number in found.items() if number is None and not is_missing(value)]:
             found.update(zip(others, self._find_texts(list(map(to_text, others))), strict=True))
         numbers = {value: UNKNOWN if number is None else number for value, number in found.items()}
-        return np.fromiter(map(numbers.__getitem__, wanted), np.uint32, len(wanted))
+        return np.fromiter(map(numbers.__getitem__, queries), np.uint32, len(queries))
 
     def numbers_or_warn(self, values: Any, noun: str) -> NDArray[np.uint32]:
         """Returns the same as `numbers`, and warns about unknown IDs."""
@@ -97,5 +97,5 @@ def as_ids(values: Any) -> NDArray[Any]:
     """Returns IDs as a one-dimensional array."""
     array = np.asarray(values)
     if array.ndim > 1:
-        raise ValueError(f"ids are a list; these have the shape {array.shape}")
+        raise ValueError(f"expected a one-dimensional sequence of IDs, got shape {array.shape}")
     return np.atleast_1d(array)

@@ -1,4 +1,4 @@
-"""Recommendations from ratings, or from what users did."""
+"""A recommender for ratings and implicit feedback."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from typing_extensions import Self
 
-#: What `save` adds to the files of a model.
+#: The files that `save` writes in addition to the model.
 _FILE = "recommender.npz"
 _SETTINGS_FILE = "recommender.json"
 _SETTINGS = ("factors", "implicit", "alpha", "regularization", "epochs", "n_jobs", "random_state", "verbose")
 
-#: Weight of the squared factors for ratings.
+#: The default L2 penalty on the factors for explicit ratings.
 _REGULARIZATION = 0.06
 
 
 class Recommender:
-    """Learns from ratings what users would like, or, with `implicit=True`, from what they clicked, played or bought.
+    """A matrix factorization recommender for ratings or, with `implicit=True`, for clicks, plays or purchases.
 
-    Users and items are known by ids of any kind that can be sorted: words, numbers, dates.
+    User and item IDs can have any sortable type, such as strings, numbers or dates.
 
     >>> users = ["ann", "ann", "bo", "bo", "cleo", "cleo"]
     >>> films = ["Alien", "Heat", "Alien", "Big", "Heat", "Big"]
-    >>> films_for = Recommender(factors=4, random_state=1).fit(users, films, [5, 4, 5, 1, 4, 2])
-    >>> titles, scores = films_for.recommend("ann", n=1)
+    >>> recommender = Recommender(factors=4, random_state=1).fit(users, films, [5, 4, 5, 1, 4, 2])
+    >>> titles, scores = recommender.recommend("ann", n=1)
     >>> titles.tolist()
     ['Big']
     """
@@ -56,9 +56,10 @@ class Recommender:
         random_state: int = 1,
         verbose: bool = False,
     ) -> None:
-        """`factors` numbers describe a user or an item; `regularization` keeps them small; None suits the data.
+        """Creates a recommender with `factors` latent factors per user and item.
 
-        With `implicit`, an item that a user took c times weighs 1 + `alpha` c, and one that it did not take weighs 1.
+        `regularization` is the L2 penalty on the factors; `None` selects a suitable default. With `implicit`, an item
+        that a user interacted with c times has the weight 1 + `alpha` * c, and any other item has the weight 1.
         """
         self.factors = factors
         self.implicit = implicit
@@ -70,26 +71,26 @@ class Recommender:
         self.verbose = verbose
 
     def fit(self, users: Any, items: Any, ratings: Any = None) -> Self:
-        """Learns from lists of equal length: who has given what which rating, or who has taken what how often.
+        """Trains on equal-length sequences of users, items and ratings (or interaction counts, with `implicit`).
 
-        Without `ratings`, which `implicit` allows, each pair counts 1.
+        With `implicit`, `ratings` is optional and defaults to 1 for each pair.
         """
         if ratings is None:
             if not self.implicit:
-                raise ValueError("there are no ratings; Recommender(implicit=True) learns from users and items alone")
+                raise ValueError("ratings are required; use Recommender(implicit=True) to train without ratings")
             ratings = np.ones(len(as_ids(users)))
         reader = _data.Reader("ratings")
-        numbered = reader.ratings(users, items, ratings)
+        indexed = reader.ratings(users, items, ratings)
         settings: dict[str, Any] = {"rank": self.factors}
         if self.implicit:
-            # 0 has the program choose.
-            own = 0.0 if self.regularization is None else max(self.regularization, 1e-9)
-            settings |= {"alpha": self.alpha, "regularisation": own}
+            # A penalty of 0 selects the automatic value.
+            penalty = 0.0 if self.regularization is None else max(self.regularization, 1e-9)
+            settings |= {"alpha": self.alpha, "regularisation": penalty}
         else:
             settings["regularisation"] = _REGULARIZATION if self.regularization is None else self.regularization
         self._model = fit_ratings(
             "implicit" if self.implicit else "mf",
-            numbered,
+            indexed,
             reader,
             self.verbose,
             settings=_data.settings(settings),
@@ -98,95 +99,97 @@ class Recommender:
             seed=self.random_state,
             eval_every=1 if self.verbose else max(1, self.epochs),
         )
-        self._set_seen(numbered[0], numbered[1])
+        self._set_seen(indexed[0], indexed[1])
         return self
 
     def recommend(
         self, user: Any, n: int = 10, *, exclude_seen: bool = True
     ) -> tuple[NDArray[Any], NDArray[np.float32]]:
-        """The `n` items that a user would like best, the best first, and the ratings to expect, or scores.
+        """Returns the top `n` items for a user, best first, and their predicted ratings or scores.
 
-        For a list of users, arrays with a row for each. Items that a user has had are left out, unless `exclude_seen`
-        is false; if fewer than `n` are left, there are fewer, or, for several users, the last have the score -inf.
-        Ratings may lie beyond the scale, so that the best of them keep their order; `predict` keeps to the scale.
+        For a list of users, the arrays have one row per user. Items that a user has already seen are excluded unless
+        `exclude_seen` is false. If fewer than `n` items remain, the result is shorter or, for a list of users, padded
+        with items whose score is -inf. Unlike `predict`, this method does not clip ratings to the rating scale, so that
+        the best items keep their order.
         """
         known, items = self._ids()
         rows = known.numbers(user)
         if (rows == UNKNOWN).any():
             missing = as_ids(user)[rows == UNKNOWN][:1].tolist()[0]
-            raise KeyError(f"user {missing!r} was not there in training; recommend_for is for new ones")
+            raise KeyError(f"user {missing!r} was not seen in training; use recommend_for for new users")
         best, scores = self._best(rows, n, exclude_seen)
         if np.ndim(user) > 0:
             return items.known[best], scores
-        left = scores[0] > -np.inf
-        return items.known[best[0, left]], scores[0, left]
+        is_valid = scores[0] > -np.inf
+        return items.known[best[0, is_valid]], scores[0, is_valid]
 
     def recommend_for(self, items: Any, ratings: Any = None, n: int = 10) -> tuple[NDArray[Any], NDArray[np.float32]]:
-        """The same for a new user, of whom these ratings are known, or, if the model is `implicit`, these items.
+        """Returns the top `n` items and their scores for a new user, given the user's items and ratings.
 
-        Nothing is trained again. Items that were not there in training are passed over.
+        `ratings` is optional for an `implicit` model. The model is not retrained, and items that were not seen in
+        training are ignored.
         """
         _, ids = self._ids()
         if ratings is None and not self.implicit:
-            raise ValueError("ratings are wanted, one for each item")
+            raise ValueError("ratings are required; pass one for each item")
         numbers = ids.numbers_or_warn(items, "item")
         values = np.ones(len(numbers)) if ratings is None else np.ravel(ratings)
         if len(values) != len(numbers):
-            raise ValueError(f"{len(numbers)} items and {len(values)} ratings; there must be as many of each")
-        there = numbers != UNKNOWN
-        if len(numbers) > 0 and not there.any():
-            raise KeyError(f"none of these items was there in training: {as_ids(items)[:10].tolist()}")
-        pairs = list(zip(numbers[there].tolist(), values[there].astype(np.float32).tolist(), strict=True))
+            raise ValueError(f"got {len(numbers)} items but {len(values)} ratings; pass one rating for each item")
+        is_known = numbers != UNKNOWN
+        if len(numbers) > 0 and not is_known.any():
+            raise KeyError(f"none of these items was seen in training: {as_ids(items)[:10].tolist()}")
+        pairs = list(zip(numbers[is_known].tolist(), values[is_known].astype(np.float32).tolist(), strict=True))
         # As in `dunlin recommend --new`, counts add up and the last of several ratings counts.
         best, scores = self._model._core.recommend_for(pairs if self.implicit else list(dict(pairs).items()), _count(n))
         return ids.known[best], scores
 
     def evaluate(self, users: Any, items: Any, k: int = 10) -> dict[str, float]:
-        """How good the `k` best items are for users who then liked or took these items: lists of equal length.
+        """Returns ranking metrics for the top `k` items, given held-out pairs as equal-length sequences.
 
-        Gives `precision`, `recall`, `ndcg` and `map`, means over users, all from 0 to 1. Pairs from training, and users
-        and items that were not there, are passed over. Of ratings give those that are good.
+        The metrics are `precision`, `recall`, `ndcg` and `map`, each averaged over users and between 0 and 1. Training
+        pairs and unknown users and items are ignored. For explicit ratings, pass only the highly rated pairs.
         """
         if k < 1:
-            raise ValueError(f"k = {k}; it must be 1 or more")
+            raise ValueError(f"k={k}: expected at least 1")
         known, ids = self._ids()
         count = len(ids.known)
         rows, columns = known.numbers_or_warn(users, "user"), ids.numbers_or_warn(items, "item")
-        there = (rows != UNKNOWN) & (columns != UNKNOWN)
-        pairs = np.unique(rows[there].astype(np.int64) * count + columns[there])
+        is_known = (rows != UNKNOWN) & (columns != UNKNOWN)
+        pairs = np.unique(rows[is_known].astype(np.int64) * count + columns[is_known])
         starts, seen = self._seen_items()
-        had = np.repeat(np.arange(len(known.known)), np.diff(starts)) * count + seen
-        pairs = pairs[~np.isin(pairs, had)]
+        training_pairs = np.repeat(np.arange(len(known.known)), np.diff(starts)) * count + seen
+        pairs = pairs[~np.isin(pairs, training_pairs)]
         if len(pairs) == 0:
-            raise ValueError("no user of these has an item that is new to it and was there in training")
-        asked, wanted = np.unique(pairs // count, return_counts=True)
-        best, scores = self._best(asked.astype(np.uint32), k, True)
-        hits = np.isin(asked[:, None] * count + best, pairs) & (scores > -np.inf)
-        places = np.arange(1, hits.shape[1] + 1)
-        gains, most = 1 / np.log2(np.arange(2, k + 2)), np.minimum(wanted, k)
-        found = {
+            raise ValueError("nothing to evaluate: every pair is a training pair or has an unknown user or item")
+        test_users, relevant = np.unique(pairs // count, return_counts=True)
+        best, scores = self._best(test_users.astype(np.uint32), k, True)
+        hits = np.isin(test_users[:, None] * count + best, pairs) & (scores > -np.inf)
+        ranks = np.arange(1, hits.shape[1] + 1)
+        gains, max_hits = 1 / np.log2(np.arange(2, k + 2)), np.minimum(relevant, k)
+        metrics = {
             "precision": hits.sum(axis=1) / k,
-            "recall": hits.sum(axis=1) / wanted,
-            "ndcg": hits @ gains[: hits.shape[1]] / np.cumsum(gains)[most - 1],
-            "map": (hits * np.cumsum(hits, axis=1) / places).sum(axis=1) / most,
+            "recall": hits.sum(axis=1) / relevant,
+            "ndcg": hits @ gains[: hits.shape[1]] / np.cumsum(gains)[max_hits - 1],
+            "map": (hits * np.cumsum(hits, axis=1) / ranks).sum(axis=1) / max_hits,
         }
-        return {name: float(values.mean()) for name, values in found.items()}
+        return {name: float(values.mean()) for name, values in metrics.items()}
 
     def similar(self, item: Any, n: int = 10) -> tuple[NDArray[Any], NDArray[np.float32]]:
-        """The `n` items most like this one, and how alike they are: 1 at most."""
+        """Returns the `n` items most similar to `item` and their similarities, which are at most 1."""
         _, items = self._ids()
         number = int(items.numbers(item)[0])
         if number == UNKNOWN:
-            raise KeyError(f"item {item!r} was not there in training")
+            raise KeyError(f"item {item!r} was not seen in training")
         best, scores = self._model._core.similar(number, _count(n))
         return items.known[best], scores
 
     def predict(self, users: Any, items: Any) -> NDArray[np.float32]:
-        """The rating to expect of each pair, also for users and items that nothing is known of."""
+        """Returns the predicted rating of each pair, including pairs with unknown users or items."""
         return self._model.predict((users, items)).astype(np.float32, copy=False)
 
     def save(self, path: str | PathLike[str]) -> None:
-        """Writes everything into a folder, for `load`; the program `dunlin` reads the model in it."""
+        """Saves the recommender to a directory for `load`. The CLI can also read the model in it."""
         path = local_path(path, "path")
         (users, items), (starts, seen) = self._ids(), self._seen_items()
         self._model.save(path)
@@ -206,7 +209,7 @@ class Recommender:
         """
         is_saved = os.path.exists(os.path.join(path, _SETTINGS_FILE))
         loaded = cls._load_saved(path) if is_saved else cls._load_run(path)
-        if (files := _data.files_of(seen)) is not None:
+        if (files := _data.file_list(seen)) is not None:
             loaded._set_seen(*loaded._model._core.seen_pairs(path, files))
         elif seen is not None:
             if not isinstance(seen, tuple) or len(seen) not in (2, 3) or len(seen[0]) != len(seen[1]):
@@ -247,9 +250,9 @@ class Recommender:
 
     def _ids(self) -> tuple[Ids, Ids]:
         if not hasattr(self, "_model"):
-            raise RuntimeError("there is nothing to recommend yet; call fit(users, items, ratings) first")
+            raise RuntimeError("this recommender is not trained; call fit(users, items, ratings) first")
         ids = self._model._reader.ids
-        assert ids is not None, "a recommender knows its ids"
+        assert ids is not None, "a trained recommender must have IDs"
         return ids
 
     def _set_seen(self, users: NDArray[np.uint32], items: NDArray[np.uint32]) -> None:

@@ -141,7 +141,7 @@ def matrix(data: Any) -> NDArray[Any]:
     """Converts data to a two-dimensional array."""
     array = np.asarray(data)
     if array.ndim != 2:
-        raise ValueError(f"a table has rows and columns; this has the shape {array.shape}")
+        raise ValueError(f"expected a two-dimensional array or a table, got shape {array.shape}")
     return array
 
 
@@ -162,19 +162,19 @@ def find(columns: list[Column], name: str) -> Column | None:
     return found[0] if found else None
 
 
-def numeric_matrix(data: Any, wanted: list[str]) -> NDArray[Any] | None:
-    """Returns the `wanted` columns (all by default) as a matrix, or `None` if the data need the table reader."""
+def numeric_matrix(data: Any, selected: list[str]) -> NDArray[Any] | None:
+    """Returns the `selected` columns (all by default) as a matrix, or `None` if the data need the table reader."""
     if names := column_names(data):
         series = _series(data)
-        if wanted and wanted != names:
+        if selected and selected != names:
             by_name = dict(zip(names, series, strict=True))
-            if len(by_name) < len(names) or not all(name in by_name for name in wanted):
+            if len(by_name) < len(names) or not all(name in by_name for name in selected):
                 return None
-            series = [by_name[name] for name in wanted]
+            series = [by_name[name] for name in selected]
         arrays = []
         for source in series:
             array = np.asarray(source)
-            if array.dtype.kind not in "biuf" or np.isnan(array).any() or (not wanted and _is_categorical(source)):
+            if array.dtype.kind not in "biuf" or np.isnan(array).any() or (not selected and _is_categorical(source)):
                 return None
             arrays.append(array)
         data = np.array(arrays).T

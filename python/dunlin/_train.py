@@ -1,4 +1,4 @@
-"""Training any model, and what comes out of it."""
+"""The `train` function and the models that it returns."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from . import _core, _data, _tables
-from ._callbacks import patience_of
+from ._callbacks import resolve_patience
 from ._cluster import Cluster
 from ._messages import Code, ConvergenceWarning, python_errors, warn
 from ._options import ReadOptions, to_flags
@@ -22,49 +22,49 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
     from typing_extensions import Unpack
 
-#: Is told of every evaluation; something true ends the run.
+#: A function that is called after each evaluation. A truthy return value stops training.
 Callback = Callable[[dict[str, Any]], object]
 
 
 def models() -> dict[str, str]:
-    """Every model that `train` knows, with a line about it.
+    """Returns the name and a one-line description of every model that `train` supports.
 
     >>> "mf" in models()
     True
     """
-    return {name: about for name, about, _ in _core.models()}
+    return {name: description for name, description, _ in _core.models()}
 
 
 def _kind(model: str) -> str:
-    """What kind of data a model learns from; `features` for one that there is not, which the module refuses."""
+    """Returns the kind of data that a model trains on, or `features` for an unknown model, which is rejected later."""
     return {name: kind for name, _, kind in _core.models()}.get(model, "features")
 
 
 class Model:
-    """A trained model; `train` and `load` make them."""
+    """A trained model, as returned by `train` and `load`."""
 
     def __init__(self, core: _core.Trained, reader: _data.Reader) -> None:
         self._core = core
         self._reader = reader
         record = json.loads(core.record)
         outcome = record.get("outcome", {})
-        #: Which model it is.
+        #: The name of the model, as passed to `train`.
         self.name: str = core.model
         #: All settings by name.
         self.settings: dict[str, Any] = json.loads(core.settings)
-        #: Its metrics by name; empty if the model was loaded.
+        #: The final metrics by name; empty for a loaded model.
         self.metrics: dict[str, float] = outcome.get("metrics", {})
-        #: Every evaluation: `epochs`, `seconds` of training, `metrics`.
+        #: One dict per evaluation, with the keys `epochs`, `seconds` (training time) and `metrics`.
         self.history: list[dict[str, Any]] = record.get("history", [])
-        #: Why training ended: `converged`, `epochs` (all are done), `epochs_used_up` (the same, but it had not
-        #: converged), `until`, `seconds`, `patience` (it got no better), or `interrupted` by a callback.
+        #: Why training stopped: `converged`, `epochs` (all epochs completed), `epochs_used_up` (all epochs completed
+        #: without converging), `until`, `seconds`, `patience` (early stopping), or `interrupted` (by a callback).
         self.reason: str = outcome.get("reason", "")
-        #: Whole epochs done.
+        #: The number of completed epochs.
         self.epochs: int = outcome.get("epochs", 0)
-        kept = outcome.get("kept") or {}
-        #: After how many epochs the model was the best, if that is the one that was kept; else `None`.
-        self.best_epoch: int | None = kept.get("epochs")
-        #: Seconds of training.
+        best = outcome.get("kept") or {}
+        #: The epoch of the best model if that model was kept, or else `None`.
+        self.best_epoch: int | None = best.get("epochs")
+        #: The training time in seconds.
         self.seconds: float = outcome.get("seconds", 0.0)
 
     def __repr__(self) -> str:
@@ -78,16 +78,16 @@ class Model:
 
     @property
     def classes(self) -> NDArray[Any]:
-        """The labels, in the order of the columns that `predict` gives."""
+        """The class labels, in the order of the columns that `predict` returns."""
         return np.array(self._reader.typed_classes(self._core.class_names() or self._core.labels()))
 
     @property
     def tables(self) -> list[str]:
-        """The names of what was learned, for `table`."""
+        """The names of the learned parameter tables, for `table`."""
         return self._core.tables()
 
     def table(self, name: str) -> NDArray[Any]:
-        """What was learned, as an array; `dunlin models NAME` says what its rows and columns are."""
+        """Returns a parameter table as an array. `dunlin models NAME` describes its rows and columns."""
         return self._core.table(name)
 
     def predict(self, data: Any, **options: Unpack[ReadOptions]) -> NDArray[np.floating[Any]]:
@@ -147,29 +147,29 @@ def train(
 ) -> Model:
     """Trains a model on data in memory or in files.
 
-    Data are a file or a list of files in any format that the program reads, or
+    `train` and `test` are a file or a list of files in any format that the CLI reads, or
 
     - a pandas, Polars or Arrow table, whose label column is named by `label`;
-    - rows with labels, `(X, y)`, or `X` alone for models that need none; or with weights, how much each row counts:
-      `(X, y, weights)`, `(X, None, weights)`;
-    - ratings, `(users, items, ratings)`, with ids of any kind;
-    - counts of words, a document a row.
+    - features and labels, `(X, y)`, or `X` alone for unsupervised models; with sample weights, `(X, y, weights)` or
+      `(X, None, weights)`;
+    - ratings, `(users, items, ratings)`, with IDs of any type;
+    - a matrix of word counts with one row per document.
 
     `options` are the CLI's reading options: `label`, `weight`, `ignore`, `categorical`, `numeric`, `missing`,
     `columns`, `header`, `decimal`, `encoding`, `format`, `zero_based`, `vocabulary` and `blocks`. In a table in memory,
     text columns are one-hot encoded and missing values are imputed by default. A `DataWarning` reports what was
     skipped or imputed, and a `ConvergenceWarning` that the solver needs more `epochs`.
 
-    `set` has the model's settings, `class_weight` also as a dict; the other arguments mean what the flags of `dunlin
-    train` mean. `callbacks` are told of every evaluation, as in `Model.history`, and end the run by returning something
-    true.
+    `set` holds the model's settings, where `class_weight` may be a dict. The other arguments correspond to the flags of
+    `dunlin train`. Each of the `callbacks` is called after every evaluation with an entry of `Model.history`, and can
+    stop training by returning a truthy value.
 
-    `validation` is a share of the training data, such as 0.1, that is held out and measured as `validation_...`. With
-    `patience=3` a run ends after three evaluations that are no better than the best, and the model is that of the best
-    one; `patience="3,test_rmse"` names what tells.
+    `validation` is the fraction of the training data to hold out, such as 0.1; its metrics are named `validation_...`.
+    With `patience=3`, training stops after three evaluations without improvement and returns the best model;
+    `patience="3,test_rmse"` also selects the metric to monitor.
 
-    `cluster` says where the workers live, if not in threads of this process: `processes`, `ssh`, `slurm`, `from_env` or
-    `ray`.
+    `cluster` selects where the workers run: `processes`, `ssh`, `slurm`, `from_env` or `ray`. By default, they are
+    threads of this process.
 
     >>> run = train("softmax", "sample:digits", test="sample:digits-test", set={"c": 0.1})
     >>> run.reason, run.metrics["test_accuracy"] > 0.9
@@ -238,7 +238,7 @@ def fit(
     rows, flags = reader.training_data(train, flags, needs_labels)
     if "class_weight" in settings:
         settings = {**settings, "class_weight": reader.class_weight(settings["class_weight"])}
-    arguments["patience"] = patience_of(arguments.get("patience"), callbacks)
+    arguments["patience"] = resolve_patience(arguments.get("patience"), callbacks)
     options = _options(
         model,
         settings=_data.settings(settings),
@@ -255,35 +255,40 @@ def fit(
             reader.use_names(row_names, columns, classes)
         return reader.test_data(test, {}, needs_labels or "weight" in flags, "test")
 
-    tested: _core.TestData | None = None
+    test_data: _core.TestData | None = None
     if test is not None:
-        tested = convert_test if (files := _data.files_of(test)) is None else (files, None, None)
-    watch = _watch([*callbacks, _tell] if verbose else callbacks)
+        test_data = convert_test if (files := _data.file_list(test)) is None else (files, None, None)
+    watch = _combine_callbacks([*callbacks, _print_evaluation] if verbose else callbacks)
     if cluster is None:
-        core = _core.train(options, rows, tested, watch)
+        core = _core.train(options, rows, test_data, watch)
     else:
-        core = cluster.fit(options, rows, tested, watch, verbose)
-    if is_parsed or (cluster is not None and not _fits(reader, core)):
+        core = cluster.fit(options, rows, test_data, watch, verbose)
+    if is_parsed or (cluster is not None and not _matches_reader(reader, core)):
         reader.use_names(core.row_names(), core.column_names(), core.class_names())
     for message in json.loads(core.record).get("warnings", []):
         warn(message, RuntimeWarning)
     return Model(core, reader)
 
 
-def _fits(reader: _data.Reader, core: _core.Trained) -> bool:
-    """Whether the model was trained on what `reader` has read, and not on what another process had."""
+def _matches_reader(reader: _data.Reader, core: _core.Trained) -> bool:
+    """Returns whether the model was trained on the data of `reader`, rather than on those of another process."""
     names = [] if reader.ids is None else [each.names() for each in reader.ids]
     return names in ([], [core.row_names(), core.column_names()]) and (reader.classes or []) == core.class_names()
 
 
 def fit_ratings(model: str, ratings: _core.Ratings, reader: _data.Reader, verbose: bool, **options: Any) -> Model:
-    """Trains a recommender on ratings whose ids `reader` has numbered."""
-    core = _core.train(_options(model, **options), (ratings, None, None), None, _watch([_tell] if verbose else []))
+    """Trains a recommender on ratings whose IDs `reader` has converted to indices."""
+    core = _core.train(
+        _options(model, **options),
+        (ratings, None, None),
+        None,
+        _combine_callbacks([_print_evaluation] if verbose else []),
+    )
     return Model(core, reader)
 
 
-def _options(model: str, **given: Any) -> _core.Options:
-    """All options of a run."""
+def _options(model: str, **overrides: Any) -> _core.Options:
+    """Returns the default options of a run, updated with `overrides`."""
     options: _core.Options = {
         "model": model,
         "settings": [],
@@ -304,17 +309,17 @@ def _options(model: str, **given: Any) -> _core.Options:
         "flags": {},
         "warn": warn,
     }
-    options.update(given)  # type: ignore[typeddict-item]
+    options.update(overrides)  # type: ignore[typeddict-item]
     return options
 
 
-def _watch(callbacks: list[Callback]) -> Callable[[str], bool] | None:
-    """Tells all callbacks of an evaluation; true if one of them wants the run to end."""
+def _combine_callbacks(callbacks: list[Callback]) -> Callable[[str], bool] | None:
+    """Returns a function that calls every callback with an evaluation and returns whether any asks to stop."""
     if not callbacks:
         return None
     return lambda evaluation: any([callback(json.loads(evaluation)) for callback in callbacks])
 
 
-def _tell(evaluation: dict[str, Any]) -> None:
+def _print_evaluation(evaluation: dict[str, Any]) -> None:
     metrics = "  ".join(f"{name} {value:.6g}" for name, value in evaluation["metrics"].items())
     print(f"epoch {evaluation['epochs']}  {metrics}", file=sys.stderr)

@@ -1,4 +1,4 @@
-"""Validation, patience and what else is a callback."""
+"""Validation, early stopping and the TensorBoard callback."""
 
 import sys
 from types import SimpleNamespace
@@ -8,11 +8,11 @@ import dunlin
 import numpy as np
 import pytest
 
-# Too many factors for so few ratings: it gets better, then worse.
+# The rank is too high for so few ratings, so the validation error falls and then rises.
 OVERFITS: dict[str, Any] = {"set": {"rank": 32, "regularisation": 0}, "validation": 0.2, "epochs": 200}
 
 
-def test_patience_ends_a_run_and_the_best_model_is_left() -> None:
+def test_early_stopping_returns_the_best_model() -> None:
     run = dunlin.train("mf", "sample:ratings", test="sample:ratings-test", patience=3, **OVERFITS)
     losses = [evaluation["metrics"]["validation_rmse"] for evaluation in run.history]
     best = int(np.argmin(losses))
@@ -27,11 +27,11 @@ def test_patience_ends_a_run_and_the_best_model_is_left() -> None:
     last = dunlin.train("mf", "sample:ratings", patience="3,validation_rmse", keep="last", **OVERFITS)
     assert last.best_epoch is None
     assert last.metrics["validation_rmse"] == losses[-1]
-    with pytest.raises(ValueError, match="one patience is enough"):
+    with pytest.raises(ValueError, match="early stopping is set 2 times"):
         dunlin.train("mf", "sample:ratings", callbacks=[stop], patience=2, **OVERFITS)
 
 
-def test_arrays_are_held_out_too() -> None:
+def test_validation_split_works_for_arrays() -> None:
     X = np.random.default_rng(2).normal(size=(500, 4))
     run = dunlin.train("softmax", (X, X[:, 0] > 0), validation=0.2)
     assert run.metrics["validation_accuracy"] > 0.9
@@ -42,7 +42,7 @@ def test_arrays_are_held_out_too() -> None:
 
 
 class Scalars(list[tuple[str, float, int]]):
-    """Stands for a writer of `tensorboardX`."""
+    """A stub for the `tensorboardX` writer."""
 
     def __init__(self, folder: str, **_: Any) -> None:
         super().__init__()
@@ -50,14 +50,14 @@ class Scalars(list[tuple[str, float, int]]):
         written.append(self)
 
     def add_scalar(self, name: str, value: float, step: int) -> None:
-        """Takes one number."""
+        """Records one scalar."""
         self.append((name, value, step))
 
 
 written: list[Scalars] = []
 
 
-def test_tensorboard_gets_every_metric_of_every_evaluation(tmp_path: Any, monkeypatch: Any) -> None:
+def test_tensorboard_logs_every_metric_of_every_evaluation(tmp_path: Any, monkeypatch: Any) -> None:
     monkeypatch.setitem(sys.modules, "tensorboard.compat.proto.event_pb2", None)
     monkeypatch.setitem(sys.modules, "tensorboardX", None)
     with pytest.raises(ImportError, match="pip install tensorboard"):
@@ -65,15 +65,15 @@ def test_tensorboard_gets_every_metric_of_every_evaluation(tmp_path: Any, monkey
     monkeypatch.setitem(sys.modules, "tensorboardX", SimpleNamespace(SummaryWriter=Scalars))
     board = dunlin.TensorBoard(tmp_path)
     run = dunlin.train("mf", "sample:ratings", epochs=3, callbacks=[board])
-    told = [(name, value, at["epochs"]) for at in run.history for name, value in at["metrics"].items()]
-    assert (written[0].folder, list(written[0])) == (str(tmp_path), told)
+    expected = [(name, value, entry["epochs"]) for entry in run.history for name, value in entry["metrics"].items()]
+    assert (written[0].folder, list(written[0])) == (str(tmp_path), expected)
     assert run.epochs == 3
 
 
-def test_tensorboard_reads_what_was_written(tmp_path: Any) -> None:
-    reading = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
+def test_tensorboard_can_read_the_logs(tmp_path: Any) -> None:
+    accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     run = dunlin.train("mf", "sample:ratings", epochs=3, callbacks=[dunlin.TensorBoard(tmp_path)])
-    events = reading.EventAccumulator(str(tmp_path))
+    events = accumulator.EventAccumulator(str(tmp_path))
     events.Reload()
     found = [(scalar.step, scalar.value) for scalar in events.Scalars("train_rmse")]
-    assert found == [(at["epochs"], pytest.approx(at["metrics"]["train_rmse"])) for at in run.history]
+    assert found == [(entry["epochs"], pytest.approx(entry["metrics"]["train_rmse"])) for entry in run.history]

@@ -1,4 +1,4 @@
-"""Training in other processes: here, on machines that a script stands for, and under launchers."""
+"""Cluster backends: local processes, a mock SSH command, and external launchers."""
 
 import json
 import os
@@ -14,12 +14,12 @@ import numpy as np
 import pytest
 import scipy.sparse
 
-#: Stands for ssh: the machine NAME is the folder home-NAME beside it.
+#: A mock ssh command. The host NAME is the directory home-NAME next to the script.
 LOGIN = 'cd "$(dirname "$0")" && mkdir -p "home-$1" && cd "home-$1" && HOME=$PWD exec sh -c "$2"\n'
 
 
-def made(kind: str) -> Any:
-    """Data of one kind, and what to train on them."""
+def make_case(kind: str) -> Any:
+    """Returns a model name, synthetic data of the given kind, and settings."""
     random = np.random.default_rng(3)
     labels = random.integers(0, 3, 400)
     rows = random.normal(size=(400, 6)) + labels[:, None]
@@ -37,52 +37,52 @@ def made(kind: str) -> Any:
     return "mf", (users, np.array([f"film {at}" for at in range(30)])[items], 1.0 + (users + items) % 5), {"rank": 4}
 
 
-def same(run: dunlin.Model, wanted: dunlin.Model) -> None:
-    """The same model, to the last bit, and the same way to it."""
-    assert run.tables == wanted.tables
+def assert_same_run(run: dunlin.Model, expected: dunlin.Model) -> None:
+    """Asserts that two runs have bitwise identical models and the same history."""
+    assert run.tables == expected.tables
     for table in run.tables:
-        np.testing.assert_array_equal(run.table(table), wanted.table(table))
-    assert (run.metrics, run.reason, run.epochs) == (wanted.metrics, wanted.reason, wanted.epochs)
-    ways = [[(entry["epochs"], entry["metrics"]) for entry in each.history] for each in (run, wanted)]
-    assert ways[0] == ways[1]
+        np.testing.assert_array_equal(run.table(table), expected.table(table))
+    assert (run.metrics, run.reason, run.epochs) == (expected.metrics, expected.reason, expected.epochs)
+    histories = [[(entry["epochs"], entry["metrics"]) for entry in each.history] for each in (run, expected)]
+    assert histories[0] == histories[1]
 
 
 @pytest.mark.parametrize("kind", ["words", "sparse", "columns", "pairs", "counts", "ratings"])
-def test_arrays_train_the_same_in_processes_as_in_threads(kind: str) -> None:
-    model, data, settings = made(kind)
+def test_processes_match_threads_on_arrays(kind: str) -> None:
+    model, data, settings = make_case(kind)
     test = None if kind == "pairs" else data
-    wanted = dunlin.train(model, data, test=test, workers=2, lanes=2, epochs=3, set=settings)
+    expected = dunlin.train(model, data, test=test, workers=2, lanes=2, epochs=3, set=settings)
     run = dunlin.train(model, data, test=test, epochs=3, set=settings, cluster=dunlin.processes(2))
-    same(run, wanted)
-    assert run.classes.tolist() == wanted.classes.tolist()
+    assert_same_run(run, expected)
+    assert run.classes.tolist() == expected.classes.tolist()
     rows = data[:2] if kind == "ratings" else data if kind == "counts" else data[0]
-    np.testing.assert_array_equal(run.predict(rows), wanted.predict(rows))
+    np.testing.assert_array_equal(run.predict(rows), expected.predict(rows))
 
 
-def test_files_train_the_same_and_the_run_is_kept_if_a_folder_is_named(tmp_path: Path) -> None:
+def test_processes_match_threads_on_files_and_keep_the_run_directory(tmp_path: Path) -> None:
     options: Any = {"test": "sample:ratings-test", "epochs": 3, "lanes": 3}
-    wanted = dunlin.train("mf", "sample:ratings", workers=2, **options)
+    expected = dunlin.train("mf", "sample:ratings", workers=2, **options)
     run = dunlin.train("mf", "sample:ratings", **options, cluster=dunlin.processes(2, out=tmp_path / "run"))
-    same(run, wanted)
+    assert_same_run(run, expected)
     assert (tmp_path / "run" / "events.jsonl").exists()
 
 
-def test_an_interrupted_run_is_gone_on_with(tmp_path: Path) -> None:
-    model, data, settings = made("ratings")
+def test_interrupted_run_resumes(tmp_path: Path) -> None:
+    model, data, settings = make_case("ratings")
 
     def train(epochs: int, resume: bool, **options: Any) -> dunlin.Model:
         cluster = dunlin.processes(2, out=tmp_path / "run", resume=resume)
         return dunlin.train(model, data, epochs=epochs, set=settings, cluster=cluster, **options)
 
     done = train(10_000_000, False, callbacks=[lambda _: True]).epochs
-    wanted = dunlin.train(model, data, workers=2, lanes=2, epochs=done + 2, set=settings)
+    expected = dunlin.train(model, data, workers=2, lanes=2, epochs=done + 2, set=settings)
     run = train(done + 2, True)
-    assert run.metrics == wanted.metrics
-    np.testing.assert_array_equal(run.table(run.tables[0]), wanted.table(wanted.tables[0]))
+    assert run.metrics == expected.metrics
+    np.testing.assert_array_equal(run.table(run.tables[0]), expected.table(expected.tables[0]))
 
 
-def test_callbacks_and_interrupts_end_a_run_in_good_order(capfd: Any) -> None:
-    rows, seen = made("words")[1][0], []
+def test_callbacks_and_interrupts_stop_a_run_gracefully(capfd: Any) -> None:
+    rows, seen = make_case("words")[1][0], []
 
     def until_third(evaluation: dict[str, Any]) -> bool:
         seen.append(evaluation["epochs"])
@@ -113,52 +113,52 @@ def test_callbacks_and_interrupts_end_a_run_in_good_order(capfd: Any) -> None:
         (("kmeans", np.eye(9)), {"workers": 3}, ValueError, "the cluster has 2"),
     ],
 )
-def test_what_is_wrong_is_told(arguments: Any, options: Any, error: Any, wanted: str) -> None:
-    with pytest.raises(error, match=wanted):
+def test_invalid_input_is_reported(arguments: Any, options: Any, error: Any, expected: str) -> None:
+    with pytest.raises(error, match=expected):
         dunlin.train(*arguments, **options, cluster=dunlin.processes(2))
 
 
-def test_places_that_are_none_are_refused(monkeypatch: Any) -> None:
+def test_invalid_clusters_are_rejected(monkeypatch: Any) -> None:
     for name in ["RANK", "SLURM_JOB_ID", "OMPI_COMM_WORLD_RANK", "PMI_RANK"]:
         monkeypatch.delenv(name, raising=False)
-    refused: Any = [
-        (lambda: dunlin.processes(0), "1 or more"),
+    cases: Any = [
+        (lambda: dunlin.processes(0), "at least 1"),
         (lambda: dunlin.processes(2, resume=True), "out"),
-        (lambda: dunlin.ssh(["# none"]), "one name for each worker"),
+        (lambda: dunlin.ssh(["# none"]), "one host name for each worker"),
         (dunlin.from_env, "set RANK, WORLD_SIZE"),
         (dunlin.slurm, "sbatch"),
     ]
-    for make, wanted in refused:
-        with pytest.raises(ValueError, match=wanted):
+    for make, expected in cases:
+        with pytest.raises(ValueError, match=expected):
             make()
 
 
 def free_port() -> int:
-    """One at which nobody listens."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port: int = free.getsockname()[1]
+    """Returns an unused loopback port."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port: int = server.getsockname()[1]
         return port
 
 
-def test_other_machines_train_the_same(tmp_path: Path) -> None:
-    model, data, settings = made("ratings")
+def test_ssh_matches_threads(tmp_path: Path) -> None:
+    model, data, settings = make_case("ratings")
     (tmp_path / "login.sh").write_text(LOGIN)
     hosts = [f"localhost:{free_port()}", f"me@localhost:{free_port()}"]
     cluster = dunlin.ssh(hosts, ssh=f"sh {tmp_path}/login.sh")
     run = dunlin.train(model, data, epochs=3, set=settings, cluster=cluster)
-    same(run, dunlin.train(model, data, workers=2, lanes=2, epochs=3, set=settings))
+    assert_same_run(run, dunlin.train(model, data, workers=2, lanes=2, epochs=3, set=settings))
     for home in ["home-localhost", "home-me@localhost"]:
-        (left,) = (tmp_path / home / ".cache/dunlin").iterdir()
-        assert left.name.startswith("program-")
+        (cached,) = (tmp_path / home / ".cache/dunlin").iterdir()
+        assert cached.name.startswith("program-")
 
 
-#: What a launcher starts several times.
+#: The script that each rank runs.
 SCRIPT = """
 import json, sys
 import dunlin
-from test_cluster import made
+from test_cluster import make_case
 
-model, data, settings = made("ratings")
+model, data, settings = make_case("ratings")
 seen = []
 run = dunlin.train(model, data, epochs=3, set=settings, callbacks=[seen.append], cluster=dunlin.from_env())
 run.save(sys.argv[1])
@@ -166,7 +166,7 @@ print(json.dumps([run.metrics, len(seen)]))
 """
 
 
-def test_all_that_a_launcher_has_started_get_the_model(tmp_path: Path) -> None:
+def test_every_launched_rank_receives_the_model(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     path = os.pathsep.join([str(Path(dunlin.__file__).parents[1]), str(Path(__file__).parent)])
     common = {**os.environ, "PYTHONPATH": path, "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
@@ -179,31 +179,31 @@ def test_all_that_a_launcher_has_started_get_the_model(tmp_path: Path) -> None:
         )
         for rank in range(2)
     ]
-    said = [json.loads(rank.communicate(timeout=60)[0]) for rank in ranks]
-    model, data, settings = made("ratings")
-    wanted = dunlin.train(model, data, workers=2, lanes=2, epochs=3, set=settings)
-    assert said == [[wanted.metrics, 3], [wanted.metrics, 0]]
+    outputs = [json.loads(rank.communicate(timeout=60)[0]) for rank in ranks]
+    model, data, settings = make_case("ratings")
+    expected = dunlin.train(model, data, workers=2, lanes=2, epochs=3, set=settings)
+    assert outputs == [[expected.metrics, 3], [expected.metrics, 0]]
     for rank in range(2):
         run = dunlin.load(tmp_path / str(rank))
-        np.testing.assert_array_equal(run.table(run.tables[0]), wanted.table(run.tables[0]))
+        np.testing.assert_array_equal(run.table(run.tables[0]), expected.table(run.tables[0]))
 
 
-#: In a process of its own, with a Ray that knows no address but this machine's.
+#: A script that runs Ray on loopback only, in a separate process.
 WITH_RAY = """
 import dunlin, ray
-from test_cluster import made, same
+from test_cluster import assert_same_run, make_case
 
 ray.init(num_cpus=2, include_dashboard=False, _node_ip_address="127.0.0.1")
-model, data, settings = made("ratings")
+model, data, settings = make_case("ratings")
 run = dunlin.train(model, data, epochs=3, set=settings, cluster=dunlin.ray(3))
-same(run, dunlin.train(model, data, workers=3, lanes=3, epochs=3, set=settings))
+assert_same_run(run, dunlin.train(model, data, workers=3, lanes=3, epochs=3, set=settings))
 ray.shutdown()
 """
 
 
-def test_ray_starts_the_others(tmp_path: Path) -> None:
+def test_ray_matches_threads(tmp_path: Path) -> None:
     pytest.importorskip("ray")
-    # Ray asks the metadata servers of clouds where it is, and its makers' for its use, unless it is told.
+    # Without this configuration, Ray queries cloud metadata servers and reports usage statistics.
     (tmp_path / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
     path = os.pathsep.join([str(Path(dunlin.__file__).parents[1]), str(Path(__file__).parent)])
     quiet = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "HOME": str(tmp_path)}

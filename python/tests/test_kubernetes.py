@@ -1,4 +1,4 @@
-"""The manifest that the manual names."""
+"""The Kubernetes manifest in the documentation."""
 
 from pathlib import Path
 from typing import Any
@@ -6,19 +6,19 @@ from typing import Any
 import pytest
 import yaml
 
-PAGE = Path(__file__).parents[2] / "docs" / "kubernetes.yaml"
+MANIFEST = Path(__file__).parents[2] / "docs" / "kubernetes.yaml"
 
 
 @pytest.fixture
-def parts() -> Any:
-    """The Service and the Job."""
-    return list(yaml.safe_load_all(PAGE.read_text()))
+def resources() -> Any:
+    """Returns the Service and the Job."""
+    return list(yaml.safe_load_all(MANIFEST.read_text()))
 
 
-def test_pods_find_each_other(parts: Any) -> None:
-    service, job = parts
+def test_pods_can_discover_each_other(resources: Any) -> None:
+    service, job = resources
     name, spec, pod = job["metadata"]["name"], job["spec"], job["spec"]["template"]["spec"]
-    # A headless service whose pods have names before they are ready: each waits for the others.
+    # The headless service must publish pods before they are ready, because each pod waits for the others.
     assert (service["spec"]["clusterIP"], service["spec"]["publishNotReadyAddresses"]) == ("None", True)
     assert service["spec"]["selector"] == {"batch.kubernetes.io/job-name": name}
     assert pod["subdomain"] == service["metadata"]["name"]
@@ -29,11 +29,11 @@ def test_pods_find_each_other(parts: Any) -> None:
     assert [str(spec["completions"]), str(spec["parallelism"])] == [variables["WORLD_SIZE"]] * 2
     index = next(entry for entry in container["env"] if entry["name"] == "RANK")["valueFrom"]["fieldRef"]["fieldPath"]
     assert index == "metadata.annotations['batch.kubernetes.io/job-completion-index']"
-    # What a container asks for is there.
+    # Every mounted volume is defined.
     assert {mount["name"] for mount in container["volumeMounts"]} == {volume["name"] for volume in pod["volumes"]}
 
 
-def test_fields_are_those_of_kubernetes(parts: Any) -> None:
-    schemas = pytest.importorskip("kubernetes_validate")  # 22 MB, so that `check` does not install it
-    for part in parts:
-        schemas.validate(part, "1.37", strict=True)
+def test_manifest_matches_the_kubernetes_schema(resources: Any) -> None:
+    schemas = pytest.importorskip("kubernetes_validate")  # 22 MB, so `check` does not install it.
+    for resource in resources:
+        schemas.validate(resource, "1.37", strict=True)

@@ -1,4 +1,4 @@
-"""Estimators beside scikit-learn's own."""
+"""The estimators, compared with their scikit-learn counterparts."""
 
 from typing import Any
 
@@ -38,25 +38,25 @@ ALL = [
 ]
 
 
-def beside_chance(estimator: Any) -> dict[str, str]:
-    """Checks that scikit-learn's own KMeans fails too."""
+def expected_failures(estimator: Any) -> dict[str, str]:
+    """Returns the checks that scikit-learn's own KMeans also fails."""
     checks = [f"check_sample_weight_equivalence_on_{kind}_data" for kind in ("dense", "sparse")]
-    reason = "a start is drawn by weight, and is another one than among copies"
+    reason = "weighted initialization draws different centers than initialization on repeated rows"
     return dict.fromkeys(checks, reason) if isinstance(estimator, KMeans) else {}
 
 
-@parametrize_with_checks(ALL, expected_failed_checks=beside_chance)
-def test_scikit_learn_finds_no_fault(estimator: Any, check: Any) -> None:
+@parametrize_with_checks(ALL, expected_failed_checks=expected_failures)
+def test_scikit_learn_estimator_checks(estimator: Any, check: Any) -> None:
     check(estimator)
 
 
-def near(ours: Any, theirs: Any, share: Any = 0.01) -> None:
-    """Within 1 % of the largest number."""
-    np.testing.assert_allclose(ours, theirs, atol=share * np.abs(theirs).max(), rtol=0)
+def assert_close(ours: Any, theirs: Any, fraction: Any = 0.01) -> None:
+    """Asserts equality within a fraction of the largest reference value, 1% by default."""
+    np.testing.assert_allclose(ours, theirs, atol=fraction * np.abs(theirs).max(), rtol=0)
 
 
 def data(name: Any, scaled: Any = True) -> Any:
-    """One of scikit-learn's own data sets."""
+    """Loads one of scikit-learn's datasets."""
     X, y = getattr(datasets, f"load_{name}")(return_X_y=True)
     return (StandardScaler().fit_transform(X) if scaled else X), y
 
@@ -67,20 +67,20 @@ def test_logistic_regression(name: Any, C: Any) -> None:
     X, y = data(name)
     ours = LogisticRegression(C=C).fit(X, y)
     theirs = sklearn.linear_model.LogisticRegression(C=C, tol=1e-8, max_iter=10_000).fit(X, y)
-    near(ours.coef_, theirs.coef_)
-    near(ours.intercept_, theirs.intercept_)
-    near(ours.predict_proba(X), theirs.predict_proba(X))
+    assert_close(ours.coef_, theirs.coef_)
+    assert_close(ours.intercept_, theirs.intercept_)
+    assert_close(ours.predict_proba(X), theirs.predict_proba(X))
     np.testing.assert_array_equal(ours.classes_, theirs.classes_)
 
 
 @pytest.mark.parametrize("fit_intercept", [True, False])
-def test_columns_far_from_zero_do_no_harm(fit_intercept: Any) -> None:
+def test_large_feature_offsets_do_not_change_the_fit(fit_intercept: Any) -> None:
     X, y = data("breast_cancer")
     far = X + np.linspace(-1e3, 1e3, X.shape[1]) * fit_intercept
     ours = LogisticRegression(fit_intercept=fit_intercept).fit(far, y)
     theirs = sklearn.linear_model.LogisticRegression(fit_intercept=fit_intercept, tol=1e-8, max_iter=10_000).fit(X, y)
-    near(ours.coef_, theirs.coef_)
-    near(ours.decision_function(far), theirs.decision_function(X))
+    assert_close(ours.coef_, theirs.coef_)
+    assert_close(ours.decision_function(far), theirs.decision_function(X))
 
 
 @pytest.mark.parametrize("name", ["iris", "wine", "breast_cancer"])
@@ -89,8 +89,8 @@ def test_linear_svc(name: Any, fit_intercept: Any) -> None:
     X, y = data(name)
     ours = LinearSVC(C=0.1, fit_intercept=fit_intercept).fit(X, y)
     theirs = sklearn.svm.LinearSVC(C=0.1, fit_intercept=fit_intercept, tol=1e-8, max_iter=100_000).fit(X, y)
-    near(ours.coef_, theirs.coef_)
-    near(ours.decision_function(X), theirs.decision_function(X))
+    assert_close(ours.coef_, theirs.coef_)
+    assert_close(ours.decision_function(X), theirs.decision_function(X))
 
 
 @pytest.mark.parametrize("alpha", [0.1, 1.0, 10.0])
@@ -103,8 +103,8 @@ def test_lasso_and_elastic_net(alpha: Any, scaled: Any) -> None:
     ]:
         ours.fit(X, y)
         theirs.fit(X, y)
-        near(ours.coef_, theirs.coef_)
-        near(ours.predict(X), theirs.predict(X))
+        assert_close(ours.coef_, theirs.coef_)
+        assert_close(ours.predict(X), theirs.predict(X))
 
 
 @pytest.mark.parametrize(("name", "clusters"), [("iris", 3), ("digits", 10)])
@@ -130,23 +130,23 @@ def test_nmf() -> None:
     np.testing.assert_allclose(sparse.reconstruction_err_, ours.reconstruction_err_, rtol=1e-3)
 
 
-def test_sparse_rows_and_several_threads_change_little() -> None:
+def test_sparse_multithreaded_fit_matches_dense_fit() -> None:
     X, y = data("digits", scaled=False)
     X = X / 16.0
     dense = LogisticRegression().fit(X, y)
-    near(LogisticRegression(n_jobs=2).fit(scipy.sparse.csr_matrix(X), y).coef_, dense.coef_)
+    assert_close(LogisticRegression(n_jobs=2).fit(scipy.sparse.csr_matrix(X), y).coef_, dense.coef_)
 
 
-def weights_of(y: Any) -> Any:
-    """Of some rows none, of others more than one."""
+def random_weights(y: Any) -> Any:
+    """Returns random sample weights, including zeros and values above 1."""
     return np.random.default_rng(4).choice([0.0, 0.5, 1.0, 2.5], len(y))
 
 
 @pytest.mark.parametrize("name", ["iris", "wine", "breast_cancer"])
 @pytest.mark.parametrize("class_weight", [None, "balanced", {0: 3.0, 1: 0.5}])
-def test_classifiers_heed_weights(name: Any, class_weight: Any) -> None:
+def test_classifiers_honor_weights(name: Any, class_weight: Any) -> None:
     X, y = data(name)
-    weights = weights_of(y)
+    weights = random_weights(y)
     for ours, theirs in [
         (
             LogisticRegression(C=0.5, tol=1e-5),
@@ -155,33 +155,33 @@ def test_classifiers_heed_weights(name: Any, class_weight: Any) -> None:
         (LinearSVC(C=0.1), sklearn.svm.LinearSVC(C=0.1, tol=1e-8, max_iter=100_000)),
     ]:
         if isinstance(ours, LinearSVC) and class_weight is not None and name != "breast_cancer":
-            continue  # there rows of the other classes count as if there were no weights of classes
+            continue  # scikit-learn's one-vs-rest does not apply class weights to the negative rows.
         for model in (ours, theirs):
             model.set_params(class_weight=class_weight).fit(X, y, sample_weight=weights)
-        near(ours.coef_, theirs.coef_)
-        near(ours.decision_function(X), theirs.decision_function(X))
+        assert_close(ours.coef_, theirs.coef_)
+        assert_close(ours.decision_function(X), theirs.decision_function(X))
         np.testing.assert_allclose(ours.score(X, y, weights), theirs.score(X, y, weights), atol=0.01)
 
 
 @pytest.mark.parametrize("fit_intercept", [True, False])
-def test_regressions_heed_weights(fit_intercept: Any) -> None:
+def test_regressors_honor_weights(fit_intercept: Any) -> None:
     X, y = data("diabetes", scaled=False)
-    few = np.where(X > 0.02, 10 * X, 0.0)
-    weights = weights_of(y)
+    mostly_zero = np.where(X > 0.02, 10 * X, 0.0)
+    weights = random_weights(y)
     for theirs, ours in [
         (sklearn.linear_model.Lasso(0.1, tol=1e-8), Lasso(0.1)),
         (sklearn.linear_model.ElasticNet(0.1, l1_ratio=0.3, tol=1e-8), ElasticNet(0.1, l1_ratio=0.3)),
     ]:
         for model in (ours, theirs):
-            model.set_params(fit_intercept=fit_intercept).fit(few, y, sample_weight=weights)
-        near(ours.coef_, theirs.coef_)
-        near(ours.predict(few), theirs.predict(few))
-        near(ours.fit(scipy.sparse.csr_matrix(few), y, sample_weight=weights).coef_, theirs.coef_)
+            model.set_params(fit_intercept=fit_intercept).fit(mostly_zero, y, sample_weight=weights)
+        assert_close(ours.coef_, theirs.coef_)
+        assert_close(ours.predict(mostly_zero), theirs.predict(mostly_zero))
+        assert_close(ours.fit(scipy.sparse.csr_matrix(mostly_zero), y, sample_weight=weights).coef_, theirs.coef_)
 
 
-def test_clusters_heed_weights() -> None:
+def test_kmeans_honors_weights() -> None:
     X, y = data("iris", scaled=False)
-    weights = weights_of(y)
+    weights = random_weights(y)
     ours = KMeans(3, n_init=10, random_state=0).fit(X, sample_weight=weights)
     theirs = sklearn.cluster.KMeans(3, n_init=10, random_state=0).fit(X, sample_weight=weights)
     np.testing.assert_allclose(ours.inertia_, theirs.inertia_, rtol=1e-4)
@@ -189,11 +189,11 @@ def test_clusters_heed_weights() -> None:
     assert len(ours.labels_) == len(X)
 
 
-def test_topics_are_as_good_as_those_of_scikit_learn() -> None:
+def test_lda_matches_scikit_learn() -> None:
     random = np.random.default_rng(2)
     topics = random.dirichlet(np.full(300, 0.05), 5)
-    shares = random.dirichlet(np.full(5, 0.2), 400)
-    X = np.array([random.multinomial(80, share @ topics) for share in shares])
+    proportions = random.dirichlet(np.full(5, 0.2), 400)
+    X = np.array([random.multinomial(80, fraction @ topics) for fraction in proportions])
     train, test = X[:300], X[300:]
     ours = LatentDirichletAllocation(5, random_state=0).fit(scipy.sparse.csr_matrix(train))
     theirs = sklearn.decomposition.LatentDirichletAllocation(5, random_state=0, max_iter=50).fit(train)
@@ -201,20 +201,20 @@ def test_topics_are_as_good_as_those_of_scikit_learn() -> None:
     np.testing.assert_allclose(found.sum(axis=1), 1.0)
     assert ours.components_.shape == (5, 300)
 
-    def guessed(model: Any) -> Any:
-        """Log-likelihood of the test documents under the topics, with the shares that the model finds."""
+    def log_likelihood(model: Any) -> Any:
+        """Returns the log-likelihood per test token, using the topic proportions that the model infers."""
         words = model.components_ / model.components_.sum(axis=1, keepdims=True)
         return (test * np.log(model.transform(test) @ words)).sum() / test.sum()
 
-    assert guessed(ours) > guessed(theirs) - 0.02
-    best = np.exp(-(test * np.log(shares[300:] @ topics + 1e-300)).sum() / test.sum())
+    assert log_likelihood(ours) > log_likelihood(theirs) - 0.02
+    best = np.exp(-(test * np.log(proportions[300:] @ topics + 1e-300)).sum() / test.sum())
     assert best < ours.perplexity(test) < 1.5 * best
     np.testing.assert_allclose(ours.score(test), -np.log(ours.perplexity(test)))
     with pytest.raises(ValueError, match="whole numbers"):
         ours.fit(train / 2)
 
 
-def test_fewer_different_rows_than_clusters_are_told() -> None:
+def test_kmeans_warns_about_too_few_distinct_rows() -> None:
     X = np.repeat(np.eye(3), 4, axis=0)
     for rows in [X, scipy.sparse.csr_matrix(X)]:
         with pytest.warns(ConvergenceWarning, match="n_clusters=5"):

@@ -1,4 +1,4 @@
-"""Training any model from Python."""
+"""`dunlin.train` and `dunlin.Model`."""
 
 import os
 import pickle
@@ -17,66 +17,66 @@ import scipy.sparse
 
 @pytest.fixture(scope="module")
 def rows() -> Any:
-    """Two clouds of points, and what they are called."""
+    """Returns two Gaussian clusters and their labels."""
     random = np.random.default_rng(5)
     labels = random.integers(0, 2, 200)
     return random.normal(size=(200, 5)) + 2.0 * labels[:, None], labels
 
 
-def test_arrays_of_all_kinds_make_the_same_model(rows: Any) -> None:
+def test_all_array_types_train_the_same_model(rows: Any) -> None:
     X, y = rows
     X = X.astype(np.float32).astype(np.float64)
-    wanted = dunlin.train("logistic", (X, y)).table("weights")
+    expected = dunlin.train("logistic", (X, y)).table("weights")
     for same in [X.astype(np.float32), np.asfortranarray(X), X.tolist()]:
-        np.testing.assert_array_equal(dunlin.train("logistic", (same, y)).table("weights"), wanted)
-    few = np.where(X > 2.5, X, 0.0)
-    dense = dunlin.train("logistic", (few, y)).table("weights")
-    for sparse in [scipy.sparse.csr_matrix(few), scipy.sparse.coo_array(few)]:
+        np.testing.assert_array_equal(dunlin.train("logistic", (same, y)).table("weights"), expected)
+    mostly_zero = np.where(X > 2.5, X, 0.0)
+    dense = dunlin.train("logistic", (mostly_zero, y)).table("weights")
+    for sparse in [scipy.sparse.csr_matrix(mostly_zero), scipy.sparse.coo_array(mostly_zero)]:
         np.testing.assert_array_equal(dunlin.train("logistic", (sparse, y)).table("weights"), dense)
 
 
-def test_a_row_of_weight_three_is_three_rows(rows: Any) -> None:
+def test_integer_weights_equal_repeated_rows(rows: Any) -> None:
     X, y = rows
     weights = np.random.default_rng(1).integers(0, 4, len(y))
-    words = np.array(["knot", "dunlin"])[y]
+    text_labels = np.array(["knot", "dunlin"])[y]
     cases: list[tuple[str, Any, dict[str, Any]]] = [
-        ("softmax", words, {"class_weight": {"knot": 2}}),
+        ("softmax", text_labels, {"class_weight": {"knot": 2}}),
         ("lasso", X[:, 0] + y, {"lambda": 0.1}),
         ("kmeans", None, {"clusters": 1}),
     ]
-    for model, labels, given in cases:
-        run = dunlin.train(model, (X, labels, weights), test=(X, labels, weights), set=given, epochs=200)
+    for model, labels, settings in cases:
+        run = dunlin.train(model, (X, labels, weights), test=(X, labels, weights), set=settings, epochs=200)
         copies = None if labels is None else np.repeat(labels, weights)
-        other = dunlin.train(model, (np.repeat(X, weights, axis=0), copies), set=given, epochs=200)
+        other = dunlin.train(model, (np.repeat(X, weights, axis=0), copies), set=settings, epochs=200)
         np.testing.assert_allclose(run.predict(X), other.predict(X), rtol=1e-3, atol=1e-4)
-        kept = run.evaluate((X, labels, weights))
-        assert kept == pytest.approx({name: run.metrics[name] for name in kept})
-    np.testing.assert_allclose(kept["test_objective"], run.metrics["train_objective"], rtol=1e-6)
-    for data, wanted in [
+        metrics = run.evaluate((X, labels, weights))
+        assert metrics == pytest.approx({name: run.metrics[name] for name in metrics})
+    np.testing.assert_allclose(metrics["test_objective"], run.metrics["train_objective"], rtol=1e-6)
+    for data, expected in [
         ((X, y, weights[:3]), "200 rows, but 3 weights"),
         ((X, y, -1.0 - weights), "row 0: weight -"),
         ((X, y, weights, y), "with weights"),
     ]:
-        with pytest.raises(ValueError, match=wanted):
+        with pytest.raises(ValueError, match=expected):
             dunlin.train("softmax", data)
-    with pytest.raises(ValueError, match="all count alike"):
+    with pytest.raises(ValueError, match="does not support sample weights"):
         dunlin.train("nmf", (np.abs(X), None, weights))
-    with pytest.raises(ValueError, match="no class owl"):
-        dunlin.train("softmax", (X, words), set={"class_weight": "owl=2"})
+    with pytest.raises(ValueError, match="unknown class owl"):
+        dunlin.train("softmax", (X, text_labels), set={"class_weight": "owl=2"})
 
 
 def test_labels_keep_their_names_and_types(rows: Any) -> None:
     X, y = rows
-    words = np.array(["knot", "dunlin"])[y]
-    run = dunlin.train("softmax", (X, words), test=(X, words))
+    text_labels = np.array(["knot", "dunlin"])[y]
+    run = dunlin.train("softmax", (X, text_labels), test=(X, text_labels))
     assert run.classes.tolist() == ["dunlin", "knot"]
-    assert (run.classes[run.predict(X).argmax(axis=1)] == words).mean() == run.metrics["test_accuracy"]
+    assert (run.classes[run.predict(X).argmax(axis=1)] == text_labels).mean() == run.metrics["test_accuracy"]
     assert run.evaluate((X[:2], ["owl", "owl"]))["test_unseen_labels"] == 2
     for labels in [y * 7 - 3, (y * 7 - 3).astype(float)]:
         assert dunlin.train("softmax", (X, labels)).classes.tolist() == [-3, 4]
 
 
-def test_a_table_of_pandas_keeps_its_names(rows: Any, tmp_path: Any) -> None:
+def test_dataframe_column_names_are_saved(rows: Any, tmp_path: Any) -> None:
     pandas = pytest.importorskip("pandas")
     X, y = rows
     run = dunlin.train("softmax", (pandas.DataFrame(X, columns=list("abcde")), y))
@@ -85,7 +85,7 @@ def test_a_table_of_pandas_keeps_its_names(rows: Any, tmp_path: Any) -> None:
     np.testing.assert_allclose(run.predict(str(tmp_path / "new.csv"))[0], run.predict(X[:1])[0], rtol=1e-5)
 
 
-def test_a_model_is_the_same_once_it_was_away(rows: Any, tmp_path: Any) -> None:
+def test_save_and_pickle_preserve_the_model(rows: Any, tmp_path: Any) -> None:
     X, y = rows
     run = dunlin.train("softmax", (X, y))
     run.save(tmp_path / "model")
@@ -95,7 +95,7 @@ def test_a_model_is_the_same_once_it_was_away(rows: Any, tmp_path: Any) -> None:
     assert pickle.loads(pickle.dumps(run)).metrics == run.metrics
 
 
-def test_documents_and_files_are_learned_from() -> None:
+def test_trains_on_word_counts_and_files() -> None:
     counts = np.random.default_rng(1).poisson(0.5, (60, 30))
     run = dunlin.train("lda", counts, set={"topics": 3}, epochs=5)
     assert run.predict(scipy.sparse.csr_matrix(counts)).shape == (60, 3)
@@ -105,7 +105,7 @@ def test_documents_and_files_are_learned_from() -> None:
     assert [evaluation["epochs"] for evaluation in run.history] == [1, 2, 3]
 
 
-def test_the_wishes_of_callbacks_are_heard(rows: Any, capfd: Any) -> None:
+def test_callbacks_can_stop_training(rows: Any, capfd: Any) -> None:
     X, seen = rows[0], []
 
     def until_third(evaluation: dict[str, Any]) -> bool:
@@ -126,7 +126,7 @@ def test_the_wishes_of_callbacks_are_heard(rows: Any, capfd: Any) -> None:
         dunlin.train("kmeans", X, epochs=10_000_000, set={"batch": 50}, callbacks=[fail])
 
 
-def test_an_interrupt_ends_a_long_run(rows: Any) -> None:
+def test_sigint_stops_a_long_run(rows: Any) -> None:
     def interrupt(evaluation: dict[str, Any]) -> None:
         if evaluation["epochs"] == 2:
             os.kill(os.getpid(), signal.SIGINT)
@@ -135,7 +135,7 @@ def test_an_interrupt_ends_a_long_run(rows: Any) -> None:
         dunlin.train("kmeans", rows[0], epochs=10_000_000, set={"batch": 50}, callbacks=[interrupt])
 
 
-def test_runs_in_two_threads_do_not_disturb_each_other(rows: Any) -> None:
+def test_concurrent_runs_are_independent(rows: Any) -> None:
     X, runs = rows[0], {}
 
     def fit(last: Any) -> None:
@@ -159,49 +159,49 @@ def test_runs_in_two_threads_do_not_disturb_each_other(rows: Any) -> None:
         (("softmax", (np.eye(3), [1, 1, 1])), "at least two classes"),
         (("softmax", np.eye(3)), "no labels"),
         (("kmeans", [[1.0, np.nan], [1.0, 2.0]]), "row 0, column 1"),
-        (("kmeans", [1.0, 2.0]), "a table has rows and columns"),
+        (("kmeans", [1.0, 2.0]), "expected a two-dimensional array"),
         (("nmf", [[1.0, -1.0], [1.0, 2.0]]), "row 0, column 1: value -1"),
         (("mf", np.eye(3)), "users, items, ratings"),
         (("mf", "nowhere.csv"), "nowhere.csv"),
     ],
 )
-def test_what_is_wrong_is_told(arguments: Any, wanted: Any) -> None:
-    with pytest.raises((ValueError, OSError), match=wanted):
+def test_invalid_input_is_reported(arguments: Any, expected: Any) -> None:
+    with pytest.raises((ValueError, OSError), match=expected):
         dunlin.train(*arguments)
 
 
-def test_labels_are_compared_with_labels_alone(rows: Any, tmp_path: Path) -> None:
+def test_evaluation_requires_labels(rows: Any, tmp_path: Path) -> None:
     X, y = rows
     lines = [f"{first},{second},{label}\n" for (first, second), label in zip(X[:, :2], y, strict=True)]
     (tmp_path / "birds.csv").write_text("bill,wing,label\n" + "".join(lines))
     (tmp_path / "new.csv").write_text("bill,wing\n2.0,1.0\n")
-    for train, unlabelled in [((X, y), X), (str(tmp_path / "birds.csv"), str(tmp_path / "new.csv"))]:
+    for train, unlabeled in [((X, y), X), (str(tmp_path / "birds.csv"), str(tmp_path / "new.csv"))]:
         run = dunlin.train("softmax", train)
-        assert run.predict(unlabelled).shape[1] == 2
+        assert run.predict(unlabeled).shape[1] == 2
         with pytest.raises(ValueError, match=r"(no labels|without a label) to compare with"):
-            run.evaluate(unlabelled)
+            run.evaluate(unlabeled)
         with pytest.raises(ValueError, match=r"(no labels|without a label) to compare with"):
-            dunlin.train("softmax", train, test=unlabelled)
+            dunlin.train("softmax", train, test=unlabeled)
     assert "test_objective" in dunlin.train("kmeans", X).evaluate(X)
 
 
-def test_settings_are_checked(rows: Any) -> None:
+def test_invalid_settings_are_rejected(rows: Any) -> None:
     with pytest.raises(ValueError, match="did you mean clusters"):
         dunlin.train("kmeans", rows[0], set={"cluster": 3})
     with pytest.raises(ValueError, match="workers and lanes"):
         dunlin.train("kmeans", rows[0], workers=0)
-    with pytest.raises(ValueError, match="no table"):
+    with pytest.raises(ValueError, match="unknown table"):
         dunlin.train("kmeans", rows[0]).table("weights")
 
 
-def test_importing_takes_nothing_but_numpy() -> None:
+def test_import_does_not_load_optional_dependencies() -> None:
     program = "import sys, dunlin; print([name for name in ('scipy', 'sklearn', 'pandas') if name in sys.modules])"
     found = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert found.stdout == "[]\n"
 
 
 class Stream:
-    """What gives its rows as Arrow does, and in no other way."""
+    """A table that exposes only the Arrow stream interface."""
 
     def __init__(self, table: Any) -> None:
         self._table = table
@@ -211,7 +211,7 @@ class Stream:
 
 
 @pytest.mark.parametrize("library", ["pandas", "polars", "pyarrow", "stream"])
-def test_columns_of_a_table_are_found_by_name(library: str) -> None:
+def test_table_columns_are_matched_by_name(library: str) -> None:
     random = np.random.default_rng(3)
     columns = {"a": random.normal(size=200), "b": random.normal(size=200), "c": np.full(200, 10.0)}
     if library == "stream":
@@ -223,8 +223,8 @@ def test_columns_of_a_table_are_found_by_name(library: str) -> None:
         module = pytest.importorskip(library)
         make = module.table if library == "pyarrow" else module.DataFrame
     run = dunlin.train("softmax", (make(columns), columns["a"] > columns["b"]), epochs=20)
-    wanted = run.predict(np.column_stack(list(columns.values())))
-    np.testing.assert_array_equal(run.predict(make(columns)), wanted)
-    np.testing.assert_array_equal(run.predict(make(dict(reversed(columns.items())))), wanted)
+    expected = run.predict(np.column_stack(list(columns.values())))
+    np.testing.assert_array_equal(run.predict(make(columns)), expected)
+    np.testing.assert_array_equal(run.predict(make(dict(reversed(columns.items())))), expected)
     with pytest.raises(ValueError, match='no column "b"'):
         run.predict(make({"d": columns["b"], "a": columns["a"], "c": columns["c"]}))

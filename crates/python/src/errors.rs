@@ -1,10 +1,11 @@
-//! Errors as Python has them.
+//! Conversion of errors to Python exceptions.
 
 use dunlin::Error;
 use pyo3::PyErr;
 use pyo3::exceptions::{PyKeyboardInterrupt, PyOSError, PyRuntimeError, PyValueError};
 
-/// What a Python program would expect: `ValueError` for settings and data, `OSError` for what the system refused.
+/// Converts an error to `ValueError` for invalid settings and data, `OSError` for I/O errors,
+/// `KeyboardInterrupt` for an interrupted run, and `RuntimeError` otherwise.
 pub(crate) fn raise(error: Error) -> PyErr {
     let text = error.to_string();
     match (&error, error.status()) {

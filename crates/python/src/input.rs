@@ -1,4 +1,4 @@
-//! Data as Python hands them over, and the blocks that are made of them.
+//! Input data from Python, and their conversion to blocks.
 
 use crate::errors::raise;
 use crate::options::with_flags;
@@ -10,10 +10,10 @@ use dunlin::{Error, Result};
 use numpy::{PyReadonlyArray1, PyReadonlyArray2};
 use pyo3::prelude::*;
 
-/// Data of any kind; `python/dunlin/_data.py` has made these types of whatever its users have.
+/// Input data, as `python/dunlin/_data.py` converts them.
 #[derive(FromPyObject)]
 pub(crate) enum Input<'py> {
-    /// Files, one a line, or a word that stands for data.
+    /// File paths, one per line, or the name of a built-in dataset.
     Files(String),
     /// Numbers that need no parsing.
     Arrays(Arrays<'py>),
@@ -24,15 +24,16 @@ pub(crate) enum Input<'py> {
 /// Numeric data in memory.
 #[derive(FromPyObject)]
 pub(crate) enum Arrays<'py> {
-    /// Rows of features.
-    Narrow(PyReadonlyArray2<'py, f32>),
-    /// The same.
-    Wide(PyReadonlyArray2<'py, f64>),
-    /// Compressed sparse rows: offsets, columns, values, number of columns.
-    Sparse(PyReadonlyArray1<'py, i64>, PyReadonlyArray1<'py, i32>, PyReadonlyArray1<'py, f32>, usize),
-    /// The same.
-    WideSparse(PyReadonlyArray1<'py, i64>, PyReadonlyArray1<'py, i32>, PyReadonlyArray1<'py, f64>, usize),
-    /// Users, items and ratings by number, and the names that the numbers stand for; none for data like others.
+    /// A dense matrix in single precision.
+    DenseF32(PyReadonlyArray2<'py, f32>),
+    /// A dense matrix in double precision.
+    DenseF64(PyReadonlyArray2<'py, f64>),
+    /// A CSR matrix in single precision: row offsets, column indices, values and the number of columns.
+    SparseF32(PyReadonlyArray1<'py, i64>, PyReadonlyArray1<'py, i32>, PyReadonlyArray1<'py, f32>, usize),
+    /// A CSR matrix in double precision.
+    SparseF64(PyReadonlyArray1<'py, i64>, PyReadonlyArray1<'py, i32>, PyReadonlyArray1<'py, f64>, usize),
+    /// User indices, item indices, ratings, user IDs and item IDs. The IDs are empty if the indices refer to
+    /// those of the training data.
     Ratings(
         PyReadonlyArray1<'py, u32>,
         PyReadonlyArray1<'py, u32>,
@@ -42,19 +43,19 @@ pub(crate) enum Arrays<'py> {
     ),
 }
 
-/// What rows are labelled with.
+/// The labels of the rows.
 #[derive(FromPyObject)]
-pub(crate) enum Marks<'py> {
-    /// Whole numbers.
+pub(crate) enum LabelArray<'py> {
+    /// Integer class labels.
     Classes(PyReadonlyArray1<'py, i64>),
-    /// Numbers to learn.
+    /// Regression targets.
     Targets(PyReadonlyArray1<'py, f64>),
 }
 
-/// Data with their labels and the weights of their rows, if they have any.
-pub(crate) type Labelled<'py> = (Input<'py>, Option<Marks<'py>>, Option<PyReadonlyArray1<'py, f64>>);
+/// Data with optional labels and sample weights.
+pub(crate) type Labelled<'py> = (Input<'py>, Option<LabelArray<'py>>, Option<PyReadonlyArray1<'py, f64>>);
 
-/// What data are read for. New data are read like the training data, using their schema.
+/// The purpose of reading data. New data are read like the training data, using their schema.
 #[derive(Clone, Copy)]
 pub(crate) enum Purpose<'a> {
     Training,
@@ -174,23 +175,23 @@ fn read_table(py: Python, table: &Table, options: &ReadOptions, purpose: Purpose
 fn from_arrays(
     py: Python,
     arrays: &Arrays,
-    (_, marks, weights): &Labelled,
+    (_, label_array, weights): &Labelled,
     options: &ReadOptions,
     like: Option<&Data>,
 ) -> PyResult<Data> {
-    let whole: Vec<i64>;
-    let labels = match marks {
+    let integers: Vec<i64>;
+    let labels = match label_array {
         None => Labels::None,
-        Some(Marks::Classes(classes)) => Labels::Classes(classes.as_slice()?),
-        Some(Marks::Targets(targets)) => {
+        Some(LabelArray::Classes(classes)) => Labels::Classes(classes.as_slice()?),
+        Some(LabelArray::Targets(targets)) => {
             let targets = targets.as_slice()?;
-            // Many tables have nothing but floats, also for classes.
+            // Class labels are often stored as floats.
             match !options.targets
                 && targets.iter().all(|target| target.fract() == 0.0 && target.abs() < 1e15)
             {
                 true => {
-                    whole = targets.iter().map(|target| *target as i64).collect();
-                    Labels::Classes(&whole)
+                    integers = targets.iter().map(|target| *target as i64).collect();
+                    Labels::Classes(&integers)
                 }
                 false => Labels::Targets(targets),
             }
@@ -200,25 +201,24 @@ fn from_arrays(
         None => Weighted::from(labels),
         Some(weights) if options.kind == Some(Kind::Labelled) => labels.weighted(weights.as_slice()?),
         Some(_) => {
-            let text =
-                "weights are for rows of features; this model learns from other data, which all count alike";
+            let text = "this model does not support sample weights; remove them";
             return Err(raise(Error::Data(text.into())));
         }
     };
-    let made = match arrays {
-        Arrays::Narrow(rows) => {
+    let converted = match arrays {
+        Arrays::DenseF32(rows) => {
             let (values, columns) = (rows.as_slice()?, rows.as_array().ncols());
             py.detach(|| Data::from_dense(values, columns, labels, options, like))
         }
-        Arrays::Wide(rows) => {
+        Arrays::DenseF64(rows) => {
             let (values, columns) = (rows.as_slice()?, rows.as_array().ncols());
             py.detach(|| Data::from_dense(values, columns, labels, options, like))
         }
-        Arrays::Sparse(offsets, columns, values, width) => {
+        Arrays::SparseF32(offsets, columns, values, width) => {
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
             py.detach(|| sparse(parts, *width, labels, options, like))
         }
-        Arrays::WideSparse(offsets, columns, values, width) => {
+        Arrays::SparseF64(offsets, columns, values, width) => {
             let parts = (offsets.as_slice()?, columns.as_slice()?, values.as_slice()?);
             py.detach(|| sparse(parts, *width, labels, options, like))
         }
@@ -229,13 +229,13 @@ fn from_arrays(
             py.detach(|| Data::from_ratings(ratings, names, options, like))
         }
     };
-    let data = made.map_err(raise)?;
+    let data = converted.map_err(raise)?;
     match options.kind.filter(|kind| *kind != data.shape.kind) {
         None => Ok(data),
         Some(kind) => Err(raise(Error::Data(format!(
-            "these data are {}; this model learns from {}",
-            words(data.shape.kind),
-            words(kind)
+            "the data are {}, but this model requires {}",
+            describe_kind(data.shape.kind),
+            describe_kind(kind)
         )))),
     }
 }
@@ -254,10 +254,10 @@ fn sparse<T: Copy + Into<f64>>(
     }
 }
 
-fn words(kind: Kind) -> &'static str {
+fn describe_kind(kind: Kind) -> &'static str {
     match kind {
         Kind::Labelled => "rows of features",
         Kind::Ratings => "ratings (users, items, ratings)",
-        Kind::Documents => "documents (a sparse matrix with the count of every word)",
+        Kind::Documents => "documents (a sparse matrix of word counts)",
     }
 }

@@ -1,8 +1,9 @@
-//! The module `dunlin._core`: what the Python package is written on. Its users see `python/dunlin`, which makes arrays of whatever
-//! they have and gives everything a name.
+//! The extension module `dunlin._core`. The public API is in `python/dunlin`, which converts user data to
+//! arrays and calls this module.
 
 mod errors;
 mod input;
+mod interrupt;
 mod member;
 mod options;
 mod recommend;
@@ -11,11 +12,10 @@ mod share;
 mod spot;
 mod table;
 mod trained;
-mod watch;
 
 use pyo3::prelude::pymodule;
 
-/// What `python/dunlin` uses.
+/// The native functions and classes behind the `dunlin` package.
 #[pymodule]
 mod _core {
     #[pymodule_export]

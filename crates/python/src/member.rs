@@ -1,4 +1,4 @@
-//! A rank of a program that trains by itself, for `dunlin.join`.
+//! A data-parallel rank with its own training loop, for `dunlin.join`.
 
 use crate::errors::raise;
 use dunlin::codec::quantization::Transfer;
@@ -19,7 +19,7 @@ const MIN_RENDEZVOUS_TIMEOUT: Duration = Duration::from_secs(180);
 /// finished leaving, and forked data loader workers keep the port open.
 static LATEST: Mutex<Option<Hosts>> = Mutex::new(None);
 
-/// Who is there since which step, by their ranks at the start.
+/// A membership view: the step at which it took effect, and the initial ranks of its members.
 type View = (u64, Vec<usize>);
 
 /// Returns the rendezvous address: the launcher's host, at `DUNLIN_PORT` if that is set. `MASTER_PORT` is left to `torch.distributed`.
@@ -50,16 +50,20 @@ fn reuse_listener(mut hosts: Hosts) -> Hosts {
     hosts
 }
 
-/// One of several processes of a program, until it has left.
+/// This process's membership in a data-parallel group. It holds `None` after the process has left.
 #[pyclass(frozen)]
 pub(crate) struct Member(Mutex<Option<Replica>>);
 
 impl Member {
-    /// Does `work` while other threads of Python go on.
+    /// Runs `work` on the replica with the GIL released.
     fn with<T: Send>(&self, py: Python, work: impl FnOnce(&mut Replica) -> Result<T> + Send) -> PyResult<T> {
         let work = || {
             let mut member = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            work(member.as_mut().ok_or_else(|| Error::Usage("this process has left already".into()))?)
+            work(
+                member
+                    .as_mut()
+                    .ok_or_else(|| Error::Usage("this process has already left the group".into()))?,
+            )
         };
         py.detach(work).map_err(raise)
     }
@@ -67,7 +71,9 @@ impl Member {
 
 #[pymethods]
 impl Member {
-    /// Joins the others that a launcher has started; `None` if there is none.
+    /// Joins the group of processes that a launcher started, or returns `None` if there is no launcher.
+    ///
+    /// `least` is the minimum number of ranks, and `tell` serializes the state for a joining worker.
     #[staticmethod]
     fn join(
         py: Python,
@@ -102,12 +108,12 @@ impl Member {
         Ok(member.map(|member| Member(Mutex::new(Some(member)))))
     }
 
-    /// Its rank at the start.
+    /// Returns the initial rank of this process.
     fn id(&self, py: Python) -> PyResult<usize> {
         self.with(py, |member| Ok(member.id()))
     }
 
-    /// Steps done, and who is there and was.
+    /// Returns the number of completed steps and the history of membership views.
     fn views(&self, py: Python) -> PyResult<(u64, Vec<View>)> {
         self.with(py, |member| {
             let views = member.views().iter().map(|view| (view.from, view.members.clone()));
@@ -115,7 +121,7 @@ impl Member {
         })
     }
 
-    /// What rank 0 has told this process, if it came later than others.
+    /// Takes the state that rank 0 sent to this process, if it joined a running group.
     fn told(&self, py: Python) -> PyResult<Option<Cow<'static, [u8]>>> {
         self.with(py, |member| Ok(member.take_received_state().map(Cow::Owned)))
     }
@@ -130,7 +136,7 @@ impl Member {
         self.with(py, Replica::admit)
     }
 
-    /// True if gradients of so many numbers may go ahead.
+    /// Returns whether reducing a gradient with `numbers` elements can overlap with the backward pass.
     fn goes_ahead(&self, py: Python, numbers: usize) -> PyResult<bool> {
         self.with(py, |member| Ok(member.can_overlap(numbers)))
     }
@@ -169,7 +175,8 @@ impl Member {
         self.with(py, Replica::commit)
     }
 
-    /// Has `gradient` be the mean over the samples of all; gives how many there are.
+    /// Replaces `gradient` by its mean over the samples of all ranks, and returns the total number of
+    /// samples.
     fn gradients(
         &self,
         py: Python,
@@ -181,13 +188,13 @@ impl Member {
         self.with(py, |member| member.gradients(parameters, gradient, samples))
     }
 
-    /// The optimiser has done its step.
+    /// Completes a step after the optimizer has updated `parameters`.
     fn stepped(&self, py: Python, mut parameters: PyReadwriteArray1<f32>) -> PyResult<()> {
         let parameters = parameters.as_slice_mut()?;
         self.with(py, |member| member.stepped(parameters))
     }
 
-    /// The mean over all.
+    /// Returns the mean of `parameters` over all ranks.
     fn mean<'py>(
         &self,
         py: Python<'py>,
@@ -202,7 +209,7 @@ impl Member {
         py.detach(|| drop(self.0.lock().unwrap_or_else(PoisonError::into_inner).take()));
     }
 
-    /// Ends it in good order.
+    /// Leaves the group gracefully.
     fn leave(&self, py: Python) -> PyResult<()> {
         let member = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         py.detach(|| member.map_or(Ok(()), Replica::leave)).map_err(raise)

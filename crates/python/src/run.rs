@@ -1,10 +1,10 @@
-//! Training.
+//! In-process training, and serialization of training data for the CLI.
 
 use crate::errors::raise;
 use crate::input::{Dataset, Labelled, Purpose, read};
+use crate::interrupt::run_interruptibly;
 use crate::options::{Flags, with_flags};
 use crate::trained::Trained;
-use crate::watch::while_listening;
 use dunlin::algorithm::StrategyKind;
 use dunlin::comm::Cluster;
 use dunlin::data::{Data, Kind, ReadOptions, Schema, hold_out};
@@ -17,7 +17,7 @@ use pyo3::prelude::*;
 use serde_json::json;
 use std::path::PathBuf;
 
-/// What a user says of a run, as the program's flags have it; a dict with all of these keys.
+/// The options of a run, which correspond to the CLI flags. Python passes a dict with all of these keys.
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 pub(crate) struct Options {
@@ -34,7 +34,7 @@ pub(crate) struct Options {
     validation: Option<f64>,
     patience: Option<String>,
     keep: Option<String>,
-    /// What columns and classes are called.
+    /// The column names; `classes` holds the class names.
     columns: Vec<String>,
     classes: Vec<String>,
     /// The column means of an array, if missing values in later data are to be imputed.
@@ -46,16 +46,16 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// A checked run with so many workers.
+    /// Builds and validates a run with the given number of workers.
     fn run(&self, model: &Model, workers: usize) -> Result<Run> {
         if workers == 0 || self.lanes == Some(0) {
-            return Err(Error::Usage("workers and lanes: 1 or more of each".into()));
+            return Err(Error::Usage("workers and lanes must each be at least 1".into()));
         }
         let settings =
             model.settings(self.settings.iter().map(|(key, text)| (key.as_str(), text.as_str())))?;
         let has_auto = model.strategies.contains(&StrategyKind::Replicas);
         let strategy = match self.strategy.as_deref() {
-            Some(word) if word != "auto" || has_auto => word.parse()?,
+            Some(text) if text != "auto" || has_auto => text.parse()?,
             _ => model.run("")?.strategy,
         };
         model.check_strategy(strategy.kind())?;
@@ -90,13 +90,14 @@ impl Options {
         Ok(run)
     }
 
-    /// True if several workers are no more than a wish for speed: neither lanes nor a strategy are said.
-    fn is_open(&self) -> bool {
+    /// Returns whether one worker may replace several, which is the case if neither lanes nor a strategy are
+    /// specified.
+    fn may_use_one_worker(&self) -> bool {
         self.workers > 1 && self.lanes.is_none() && self.strategy.is_none()
     }
 }
 
-/// What a run trains on and is measured on.
+/// The training, test and validation data of a run.
 struct Prepared {
     train: Data,
     schema: Schema,
@@ -104,26 +105,27 @@ struct Prepared {
     validation: Option<Data>,
 }
 
-/// The run and its data; `is_open` if it may have one worker instead.
+/// Builds the run and reads its data. With `may_use_one_worker`, the run gets one worker if more would not be
+/// faster.
 ///
 /// `test` is data, or a function that makes them from the row, column and class names of the training data.
 fn prepare(
     py: Python,
-    (model, options, is_open): (&Model, &Options, bool),
+    (model, options, may_use_one_worker): (&Model, &Options, bool),
     train: &Labelled,
     test: Option<Bound<PyAny>>,
 ) -> PyResult<(Run, Prepared)> {
     let mut run = options.run(model, options.workers).map_err(raise)?;
-    if is_open && !model.gains_from_workers(&run.settings, None).map_err(raise)? {
+    if may_use_one_worker && !model.gains_from_workers(&run.settings, None).map_err(raise)? {
         run = options.run(model, 1).map_err(raise)?;
     }
     let mut dataset = read(py, train, &run.read, Purpose::Training)?;
-    if is_open
+    if may_use_one_worker
         && run.workers > 1
         && !model.gains_from_workers(&run.settings, Some(&dataset.data.shape)).map_err(raise)?
     {
         run = options.run(model, 1).map_err(raise)?;
-        dataset = read(py, train, &run.read, Purpose::Training)?; // it is cut into other blocks
+        dataset = read(py, train, &run.read, Purpose::Training)?; // The number of blocks has changed.
     }
     let warn = options.warn.bind(py);
     let Dataset { data: mut train_data, schema, .. } = dataset.report(warn)?;
@@ -137,9 +139,9 @@ fn prepare(
     let origins = names.origins.iter().chain(std::iter::repeat(&0.0));
     names.means.extend(options.means.iter().zip(origins).map(|(mean, origin)| (mean - origin) as f32));
     let mut validation = None;
-    if let Some(how) = run.held_out() {
-        let (rest, held) = py.detach(|| hold_out(train_data, how, &run.read)).map_err(raise)?;
-        (train_data, validation) = (rest, Some(held));
+    if let Some(split) = run.held_out() {
+        let (rest, held_out) = py.detach(|| hold_out(train_data, split, &run.read)).map_err(raise)?;
+        (train_data, validation) = (rest, Some(held_out));
     }
     let read_test = |mut test: Bound<PyAny>| -> PyResult<Data> {
         if test.is_callable() {
@@ -153,7 +155,8 @@ fn prepare(
     Ok((run, Prepared { train: train_data, schema, test, validation }))
 }
 
-/// Trains a model; `watch` is given every evaluation as JSON, and ends the run by returning something true.
+/// Trains a model. `watch` receives each evaluation as JSON and can stop training by returning a truthy
+/// value.
 #[pyfunction]
 #[pyo3(signature = (options, train, test=None, watch=None))]
 pub(crate) fn train(
@@ -164,49 +167,49 @@ pub(crate) fn train(
     watch: Option<Py<PyAny>>,
 ) -> PyResult<Trained> {
     let model = dunlin_models::find(&options.model).map_err(raise)?;
-    let (run, data) = prepare(py, (model, &options, options.is_open()), &train, test)?;
-    let beside = model.details.measures_beside.then(|| data.train.clone());
-    let (stop, mut failed, mut history) = (StopToken::default(), None, Vec::new());
+    let (run, data) = prepare(py, (model, &options, options.may_use_one_worker()), &train, test)?;
+    let training_data = model.details.measures_beside.then(|| data.train.clone());
+    let (stop, mut callback_error, mut history) = (StopToken::default(), None, Vec::new());
     let source = py
         .detach(|| Source::without_fingerprint(data.train, data.test))
         .with_schema(data.schema)
         .stopped_by(&stop);
     let source = match data.validation {
-        Some(held) => source.validated_on(held).map_err(raise)?,
+        Some(held_out) => source.validated_on(held_out).map_err(raise)?,
         None => source,
     };
     let mut warnings = Vec::new();
-    let mut told = |event: &Event| {
+    let mut on_event = |event: &Event| {
         if let Event::Warning { text } = event {
             warnings.push(text.clone());
         }
         let Event::Evaluated { seconds, epochs, metrics, .. } = event else { return };
         let entry = json!({ "epochs": epochs, "seconds": seconds, "metrics": metrics });
-        if let Some(watch) = watch.as_ref().filter(|_| failed.is_none()) {
+        if let Some(watch) = watch.as_ref().filter(|_| callback_error.is_none()) {
             match Python::attach(|py| watch.call1(py, (entry.to_string(),))?.is_truthy(py)) {
                 Ok(false) => {}
                 Ok(true) => stop.stop(),
                 Err(error) => {
                     stop.stop();
-                    failed = Some(error);
+                    callback_error = Some(error);
                 }
             }
         }
         history.push(entry);
     };
-    let fit = || model.fit(&Cluster::Threads(run.workers), &run, &source, &mut told);
-    let fitted = while_listening(py, &stop, fit)?;
-    if let Some(error) = failed {
+    let fit = || model.fit(&Cluster::Threads(run.workers), &run, &source, &mut on_event);
+    let fitted = run_interruptibly(py, &stop, fit)?;
+    if let Some(error) = callback_error {
         return Err(error);
     }
     let (outcome, saved) = fitted.map_err(raise)?;
     let record = json!({
         "outcome": outcome, "history": history, "workers": run.workers, "lanes": run.lanes, "warnings": warnings,
     });
-    Ok(Trained::new(saved, record.to_string()).beside(beside))
+    Ok(Trained::new(saved, record.to_string()).with_training_data(training_data))
 }
 
-/// Writes data to the file `path`, with which the program trains the model that `train` would have trained on them.
+/// Serializes the data to the file `path`, from which the CLI trains the same model as `train` would.
 #[pyfunction]
 #[pyo3(signature = (options, train, test, path))]
 pub(crate) fn pack(
@@ -222,7 +225,7 @@ pub(crate) fn pack(
         .map_err(raise)
 }
 
-/// Name, description and kind of data of every model.
+/// Returns the name, description and kind of data of every model.
 #[pyfunction]
 pub(crate) fn models() -> Vec<(&'static str, &'static str, &'static str)> {
     let kind = |model: &Model| match model.data {

@@ -1,4 +1,4 @@
-//! What the first of several processes has trained, for all that a launcher has started with it.
+//! Broadcast of the trained model from rank 0 to the other processes of a launcher.
 
 use crate::errors::raise;
 use crate::trained::{Parts, Trained};
@@ -11,19 +11,20 @@ use pyo3::prelude::*;
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// Bytes that travel at a time.
-const PIECE: usize = 4 << 20;
-/// From one try to meet to the next.
-const AGAIN: Duration = Duration::from_millis(50);
+/// The maximum number of bytes per message.
+const CHUNK_BYTES: usize = 4 << 20;
+/// The delay between rendezvous attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The rank of this process and the number of all that a launcher has started; `None` if there is none.
+/// Returns the rank of this process and the world size, or `None` if no launcher started it.
 #[pyfunction]
 pub(crate) fn started() -> PyResult<Option<(usize, usize)>> {
     let started = environment::started().map_err(PyValueError::new_err)?;
     Ok(started.map(|started| (started.rank, started.ranks)))
 }
 
-/// Gives every process the model of rank 0, or `None` if that has none. Those that have not come after so many seconds go without.
+/// Returns the model of rank 0 in every process, or `None` if rank 0 has none. Processes that do not connect
+/// within `patience` seconds do not receive it.
 #[pyfunction]
 #[pyo3(signature = (own, patience))]
 pub(crate) fn share(py: Python, own: Option<&Bound<Trained>>, patience: f64) -> PyResult<Option<Trained>> {
@@ -34,13 +35,13 @@ pub(crate) fn share(py: Python, own: Option<&Bound<Trained>>, patience: f64) -> 
         let patience = Duration::from_secs_f64(patience);
         let (hosts, clock) = (Hosts { patience, token, least: Some(1), ..hosts }, Clock::start());
         let mut comm = loop {
-            // Where they meet, the end of the run before may still be told.
+            // The previous run may still be announcing its end at the rendezvous address.
             match hosts.open() {
-                Err(_) if clock.now().seconds() < patience.as_secs_f64() => sleep(AGAIN),
+                Err(_) if clock.now().seconds() < patience.as_secs_f64() => sleep(RETRY_INTERVAL),
                 comm => break comm?,
             }
         };
-        let parts = pass_on(&mut comm, own)?;
+        let parts = broadcast_model(&mut comm, own)?;
         comm.close()?;
         Ok(parts)
     };
@@ -48,8 +49,8 @@ pub(crate) fn share(py: Python, own: Option<&Bound<Trained>>, patience: f64) -> 
     parts.map(|(files, record)| Trained::restore(files, record)).transpose()
 }
 
-/// Names and sizes first, then the files piece by piece.
-fn pass_on(comm: &mut Comm, own: Option<Parts>) -> Result<Option<Parts>> {
+/// Broadcasts the file names and sizes, and then the contents of the files in chunks.
+fn broadcast_model(comm: &mut Comm, own: Option<Parts>) -> Result<Option<Parts>> {
     let list = |(files, record): &Parts| {
         let files = files.iter().map(|(name, bytes)| (name.clone(), bytes.len() as u64));
         (files.collect::<Vec<_>>(), record.clone())
@@ -63,12 +64,12 @@ fn pass_on(comm: &mut Comm, own: Option<Parts>) -> Result<Option<Parts>> {
         let mut bytes = Vec::new();
         while (bytes.len() as u64) < length {
             let rest = own.map_or(&[][..], |own| &own[bytes.len()..]);
-            let piece = Message::new(&(), Buffer::from(&rest[..rest.len().min(PIECE)]));
-            let piece = comm.broadcast(0, piece)?;
-            if piece.body.is_empty() {
-                break; // what is missing is told when the file is read
+            let chunk = Message::new(&(), Buffer::from(&rest[..rest.len().min(CHUNK_BYTES)]));
+            let chunk = comm.broadcast(0, chunk)?;
+            if chunk.body.is_empty() {
+                break; // Loading the model reports the truncated file.
             }
-            bytes.extend_from_slice(piece.body.bytes());
+            bytes.extend_from_slice(chunk.body.bytes());
         }
         files.insert(name, bytes);
     }

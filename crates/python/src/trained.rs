@@ -18,34 +18,34 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-/// What a pickled model is: its files by name, and the record.
+/// The contents of a pickled model: its files by name, and the run record.
 pub(crate) type Parts = (HashMap<String, Vec<u8>>, String);
 
-/// A trained model, with the record of the run that made it, as JSON.
+/// A trained model and the JSON record of its training run.
 #[pyclass(frozen, module = "dunlin._core")]
 pub(crate) struct Trained {
     saved: SavedModel,
     #[pyo3(get)]
     record: String,
-    /// The training data, for models that are measured beside them; a loaded model has none.
-    beside: Option<Data>,
+    /// The training data, for models whose evaluation needs them. A loaded model has none.
+    training_data: Option<Data>,
     /// The run directory that the model was loaded from, which names its training files.
     directory: Option<PathBuf>,
-    /// Made when it is first asked for.
+    /// The recommender, created on first use.
     recommender: OnceLock<Recommender>,
 }
 
 impl Trained {
     pub(crate) fn new(saved: SavedModel, record: String) -> Trained {
-        Trained { saved, record, beside: None, directory: None, recommender: OnceLock::new() }
+        Trained { saved, record, training_data: None, directory: None, recommender: OnceLock::new() }
     }
 
-    /// The same, measured beside its training data.
-    pub(crate) fn beside(self, beside: Option<Data>) -> Trained {
-        Trained { beside, ..self }
+    /// Attaches the training data for use in evaluation.
+    pub(crate) fn with_training_data(self, training_data: Option<Data>) -> Trained {
+        Trained { training_data, ..self }
     }
 
-    /// What [`Trained::restore`] makes it of.
+    /// Returns the arguments for [`Trained::restore`].
     pub(crate) fn parts(&self) -> PyResult<Parts> {
         let files = self.saved.files().map_err(raise)?;
         Ok((files.into_iter().map(|(name, bytes)| (name.into(), bytes)).collect(), self.record.clone()))
@@ -81,7 +81,7 @@ fn read_options(stored: ReadOptions, input: &Input, flags: &Flags) -> PyResult<R
 
 #[pymethods]
 impl Trained {
-    /// The model of a run folder, with the record of its run if somebody has it.
+    /// Loads the model in a run directory and attaches the given run record.
     #[staticmethod]
     #[pyo3(signature = (path, record="{}"))]
     fn load(py: Python, path: PathBuf, record: &str) -> PyResult<Trained> {
@@ -93,51 +93,51 @@ impl Trained {
         py.detach(|| self.saved.save(&path)).map_err(raise)
     }
 
-    /// For `pickle`: the model's files by name, and the record.
+    /// Returns the function and arguments with which `pickle` restores the model.
     fn __reduce__(slf: &Bound<'_, Self>) -> PyResult<(Py<PyAny>, Parts)> {
         Ok((slf.get_type().getattr("restore")?.unbind(), slf.get().parts()?))
     }
 
     #[staticmethod]
     pub(crate) fn restore(files: HashMap<String, Vec<u8>>, record: String) -> PyResult<Trained> {
-        let missing = |name: &str| Error::Damaged(format!("a pickled model without {name}"));
+        let missing = |name: &str| Error::Damaged(format!("the pickled model is missing {name}"));
         let find = |name: &str| -> Result<Vec<u8>> { files.get(name).cloned().ok_or_else(|| missing(name)) };
         Ok(Trained::new(SavedModel::from_files("a pickled model", &find, MODELS).map_err(raise)?, record))
     }
 
-    /// The word for what it is.
+    /// Returns the name of the model.
     #[getter]
     fn model(&self) -> String {
         self.saved.card.model.clone()
     }
 
-    /// All settings, as JSON.
+    /// Returns all settings as JSON.
     #[getter]
     fn settings(&self) -> String {
         self.saved.card.settings.to_string()
     }
 
-    /// Users or rows by name; none if they are just numbered.
+    /// Returns the names of the users or rows, or an empty list if they are only numbered.
     fn row_names(&self) -> Vec<String> {
         self.saved.names.rows.clone()
     }
 
-    /// Items, words or features by name; none if they are just numbered.
+    /// Returns the names of the items, words or features, or an empty list if they are only numbered.
     fn column_names(&self) -> Vec<String> {
         self.saved.names.columns.clone()
     }
 
-    /// What was taken from the values of each column before training; none if nothing was.
+    /// Returns the offset subtracted from each column before training, or an empty list if there are none.
     fn origins(&self) -> Vec<f64> {
         self.saved.names.origins.clone()
     }
 
-    /// What classes are called, in the order of the columns of predictions; none if labels are numbers.
+    /// Returns the class names in the order of the prediction columns, or an empty list for numeric labels.
     fn class_names(&self) -> Vec<String> {
         self.saved.names.classes.clone()
     }
 
-    /// Labels in the same order.
+    /// Returns the numeric labels in the order of the prediction columns.
     fn labels(&self) -> Vec<i64> {
         self.saved.card.shape.classes.clone()
     }
@@ -148,19 +148,19 @@ impl Trained {
         !self.saved.card.run.read.any_labels || names.label.is_some() || names.weight.is_some()
     }
 
-    /// The names of the tables that are kept.
+    /// Returns the names of the saved parameter tables.
     fn tables(&self) -> Vec<String> {
-        let kept = self.saved.params.replicas.iter().filter(|table| table.spec.saved);
-        kept.map(|table| table.spec.name.clone()).collect()
+        let stored = self.saved.params.replicas.iter().filter(|table| table.spec.saved);
+        stored.map(|table| table.spec.name.clone()).collect()
     }
 
-    /// A table, as an array of its own type.
+    /// Returns a parameter table as an array of its element type.
     fn table<'py>(&self, py: Python<'py>, name: &str) -> PyResult<Bound<'py, PyAny>> {
-        let kept =
+        let stored =
             self.saved.params.replicas.iter().find(|table| table.spec.saved && table.spec.name == name);
-        let table = kept.ok_or_else(|| {
-            let there = self.tables().join(", ");
-            PyValueError::new_err(format!("there is no table {name:?} (there is {there})"))
+        let table = stored.ok_or_else(|| {
+            let available = self.tables().join(", ");
+            PyValueError::new_err(format!("unknown table {name:?} (available: {available})"))
         })?;
         let (spec, size) = (&table.spec, [table.spec.rows, table.spec.width]);
         Ok(match &table.values {
@@ -188,7 +188,7 @@ impl Trained {
         }
     }
 
-    /// How good it is on other data.
+    /// Returns the test metrics on `input`.
     fn evaluate(
         &self,
         py: Python,
@@ -197,16 +197,16 @@ impl Trained {
         warn: &Bound<PyAny>,
     ) -> PyResult<HashMap<&'static str, f64>> {
         let model = dunlin_models::find(&self.saved.card.model).map_err(raise)?;
-        let reread = (self.beside.is_none() && model.details.measures_beside)
+        let reread = (self.training_data.is_none() && model.details.measures_beside)
             .then(|| self.read_fitted(py))
             .transpose()?;
-        let beside = self.beside.as_ref().or(reread.as_ref());
+        let training_data = self.training_data.as_ref().or(reread.as_ref());
         let (options, like) =
             (read_options(self.saved.evaluation_options(), &input.0, &flags)?, self.saved.like());
-        let like = beside.unwrap_or(&like);
+        let like = training_data.unwrap_or(&like);
         let data =
             read(py, &input, &options, Purpose::Evaluation(like, self.saved.schema()))?.report(warn)?.data;
-        let metrics = py.detach(|| self.saved.evaluate_beside(&data, beside)).map_err(raise)?;
+        let metrics = py.detach(|| self.saved.evaluate_beside(&data, training_data)).map_err(raise)?;
         Ok(metrics.into_iter().collect())
     }
 
@@ -281,7 +281,7 @@ fn collect_rows<T: numpy::Element + Copy>(
     Ok(PyArray1::from_vec(py, all).reshape([rows, width])?.into_any())
 }
 
-/// Rows of `size` without what fills them up to `stride`.
+/// Copies `values` into a `rows` by `width` array, dropping the padding that extends each row to `stride`.
 fn unpadded<'py, T: numpy::Element + Copy>(
     py: Python<'py>,
     values: &[T],

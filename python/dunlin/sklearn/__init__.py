@@ -1,7 +1,7 @@
-"""Estimators with the parameters, attributes and results of scikit-learn's, trained by Dunlin.
+"""Estimators with the parameters, attributes and results of their scikit-learn counterparts, trained by Dunlin.
 
-They go wherever an estimator goes: pipelines, searches, `cross_val_score`, `clone`, `pickle`. Parameters that are there
-mean what they mean in scikit-learn, except `tol`, which every class explains.
+They work with pipelines, parameter searches, `cross_val_score`, `clone` and `pickle`. Parameters have the same meaning
+as in scikit-learn, except for `tol`, which each class documents.
 
 >>> from sklearn.datasets import load_iris
 >>> from dunlin.sklearn import LogisticRegression

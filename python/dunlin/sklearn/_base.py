@@ -1,4 +1,4 @@
-"""What all estimators have in common."""
+"""The base class of all estimators."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .._train import Callback, Model, fit
 
 
 class Estimator(BaseEstimator):
-    """Checks data, and trains in as many threads as are asked for."""
+    """An estimator that validates its input and trains with `n_jobs` threads."""
 
     max_iter: int | None
     n_jobs: int | None
@@ -36,18 +36,18 @@ class Estimator(BaseEstimator):
         tags.input_tags.sparse = True
         return tags
 
-    def _checked(self, X: Any, *y: Any, **more: Any) -> Any:
-        """X, or X and y, as scikit-learn checks them; without `reset=False` these are the training data."""
+    def _validate_input(self, X: Any, *y: Any, **options: Any) -> Any:
+        """Validates X, or X and y, as scikit-learn does. Pass `reset=False` for anything but training data."""
         types = [np.float64, np.float32]
-        return validate_data(self, X, *y, accept_sparse="csr", dtype=types, **more)
+        return validate_data(self, X, *y, accept_sparse="csr", dtype=types, **options)
 
     def _weights(self, X: Any, sample_weight: Any) -> NDArray[np.float64] | None:
-        """How much each row counts; None if all count alike."""
+        """Returns the validated sample weights, or `None` if there are none."""
         if sample_weight is None:
             return None
         weights = _check_sample_weight(sample_weight, X, dtype=np.float64, ensure_non_negative=True)
         if not weights.any():
-            raise ValueError("all samples have the weight 0; some must count")
+            raise ValueError("all sample weights are zero; at least one must be positive")
         return np.asarray(weights)
 
     def _seeds(self, count: int = 1) -> list[int]:
@@ -55,13 +55,13 @@ class Estimator(BaseEstimator):
         return [int(random.randint(1, 2**31 - 1)) for _ in range(count)]
 
     def _workers(self) -> int:
-        """As joblib counts: 1 by default, and -1 for all processors."""
+        """Resolves `n_jobs` as joblib does: 1 by default, and -1 for all CPU cores."""
         if self.n_jobs is None:
             return 1
         if self.n_jobs == 0:
-            raise ValueError("n_jobs=0; 1 or more, or -1 for all processors")
-        processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-        return self.n_jobs if self.n_jobs > 0 else max(1, processors + 1 + self.n_jobs)
+            raise ValueError("n_jobs=0: expected at least 1, or -1 for all CPU cores")
+        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        return self.n_jobs if self.n_jobs > 0 else max(1, cores + 1 + self.n_jobs)
 
     def _train(
         self,

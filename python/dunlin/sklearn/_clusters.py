@@ -1,4 +1,4 @@
-"""Clusters."""
+"""k-means clustering."""
 
 from __future__ import annotations
 
@@ -63,17 +63,17 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         self.verbose = verbose
 
     def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
-        """Finds clusters among the rows X, each of which counts like `sample_weight` rows; y is not looked at."""
+        """Clusters the rows of X, weighted by `sample_weight`. y is ignored."""
         self._validate_params()
-        X = self._checked(X)
+        X = self._validate_input(X)
         weights = self._weights(X, sample_weight)
         if X.shape[0] < self.n_clusters:
             raise ValueError(f"n_samples={X.shape[0]} should be >= n_clusters={self.n_clusters}")
         settings: dict[str, Any] = {"clusters": self.n_clusters}
-        if not _differ(X, weights, self.n_clusters):
-            text = f"fewer rows differ than there are clusters, n_clusters={self.n_clusters}: some stay empty"
+        if not _has_distinct_rows(X, weights, self.n_clusters):
+            text = f"X has fewer distinct rows than n_clusters={self.n_clusters}; some clusters will be empty"
             warnings.warn(text, ConvergenceWarning, stacklevel=2)
-            settings["start"] = "random"  # which may draw like rows
+            settings["start"] = "random"  # Random initialization may pick duplicate rows.
         is_sparse = hasattr(X, "indptr")
         if self.tol > 0:
             variances = mean_variance_axis(X, axis=0)[1] if is_sparse else X.var(axis=0, dtype=np.float64)
@@ -88,15 +88,15 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
             self._train("kmeans", data, settings | self._initialization(X, seed), seed, eval_every=every)
             for seed in self._seeds(self._restarts())
         ]
-        found = [run.predict(rows) for run in runs]
-        distances = [_sum(each[:, 1], weights) for each in found]
+        predictions = [run.predict(rows) for run in runs]
+        distances = [_weighted_sum(each[:, 1], weights) for each in predictions]
         best = int(np.argmin(distances))
         self._model = runs[best]
         self.n_iter_ = max(1, self._model.epochs)
-        self.labels_ = found[best][:, 0].astype(np.int32)
+        self.labels_ = predictions[best][:, 0].astype(np.int32)
         self.inertia_ = distances[best]
-        centres = self._model.table("centres").T.astype(np.float64)
-        self.cluster_centers_ = centres + np.array(self._model._core.origins() or 0.0)
+        centers = self._model.table("centres").T.astype(np.float64)
+        self.cluster_centers_ = centers + np.array(self._model._core.origins() or 0.0)
         if self._offset is not None:
             self.cluster_centers_ += self._offset
         return self
@@ -127,20 +127,20 @@ class KMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixin, Es
         return X if self._offset is None else _dense(X) - self._offset
 
     def predict(self, X: Any) -> NDArray[np.int32]:
-        """The number of the nearest centre for every row."""
+        """Returns the index of the nearest cluster center for each row."""
         check_is_fitted(self)
-        return self._model.predict(self._shifted(self._checked(X, reset=False)))[:, 0].astype(np.int32)
+        return self._model.predict(self._shifted(self._validate_input(X, reset=False)))[:, 0].astype(np.int32)
 
     def transform(self, X: Any) -> NDArray[np.float64]:
-        """The distance of every row from every centre."""
+        """Returns the distance from each row to each cluster center."""
         check_is_fitted(self)
-        return np.asarray(euclidean_distances(self._checked(X, reset=False), self.cluster_centers_))
+        return np.asarray(euclidean_distances(self._validate_input(X, reset=False), self.cluster_centers_))
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
-        """Minus the sum of squared distances from the nearest centres."""
+        """Returns the negative sum of squared distances to the nearest cluster centers."""
         check_is_fitted(self)
-        X = self._checked(X, reset=False)
-        return -_sum(self._model.predict(self._shifted(X))[:, 1], self._weights(X, sample_weight))
+        X = self._validate_input(X, reset=False)
+        return -_weighted_sum(self._model.predict(self._shifted(X))[:, 1], self._weights(X, sample_weight))
 
     @property
     def _n_features_out(self) -> int:
@@ -151,8 +151,8 @@ def _dense(X: Any) -> Any:
     return X.toarray() if hasattr(X, "toarray") else X
 
 
-def _differ(X: Any, weights: NDArray[np.float64] | None, count: int) -> bool:
-    """True if so many of the rows that count are different; only as many are looked at as that takes."""
+def _has_distinct_rows(X: Any, weights: NDArray[np.float64] | None, count: int) -> bool:
+    """Returns whether at least `count` rows with nonzero weight are distinct, stopping as soon as they are found."""
     seen = set()
     for row in range(X.shape[0]) if weights is None else np.flatnonzero(weights):
         if hasattr(X, "indptr"):
@@ -165,6 +165,6 @@ def _differ(X: Any, weights: NDArray[np.float64] | None, count: int) -> bool:
     return False
 
 
-def _sum(distances: NDArray[np.float32], weights: NDArray[np.float64] | None) -> float:
-    """Of all rows, each by its weight."""
+def _weighted_sum(distances: NDArray[np.float32], weights: NDArray[np.float64] | None) -> float:
+    """Returns the weighted sum of the distances."""
     return float(distances.sum(dtype=np.float64) if weights is None else distances @ weights)

@@ -26,7 +26,7 @@ _MAX_C = 1e9
 
 
 class _Linear(Estimator):
-    """Scores are X coef + intercept."""
+    """Base class of the models whose scores are `X @ coef_.T + intercept_`."""
 
     coef_: NDArray[np.float64]
     intercept_: Any
@@ -57,12 +57,12 @@ class _Linear(Estimator):
 
     def _scores(self, X: Any) -> NDArray[np.float64]:
         check_is_fitted(self)
-        X = self._checked(X, reset=False)
+        X = self._validate_input(X, reset=False)
         return np.asarray(safe_sparse_dot(X, self.coef_.T) + self.intercept_)
 
 
 def _weights(run: Model, table: str, features: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-    """Weights, an output a row, and intercepts, for columns as they are."""
+    """Returns the coefficients, one row per output, and the intercepts for the original, uncentered features."""
     rows = run.table(table).astype(np.float64)
     weights, intercepts = rows[:features].T, rows[features:].sum(axis=0)
     if origins := run._core.origins():
@@ -71,7 +71,7 @@ def _weights(run: Model, table: str, features: int) -> tuple[NDArray[np.float64]
 
 
 class _Classifier(ClassifierMixin, _Linear):
-    """Classes by the largest score."""
+    """Base class of the classifiers, which predict the class with the highest score."""
 
     classes_: NDArray[Any]
     class_weight: Any
@@ -94,34 +94,34 @@ class _Classifier(ClassifierMixin, _Linear):
             self.coef_, self.intercept_ = self.coef_[:, :-1], self.coef_[:, -1] * self.intercept_scaling
 
     def _rows(self, X: Any, y: Any, sample_weight: Any) -> tuple[Any, NDArray[np.int64], NDArray[np.float64] | None]:
-        """Rows, their classes by number, and how much each counts; what counts nothing has no class of its own."""
+        """Returns the rows, class indices and sample weights. Classes with zero total weight are dropped."""
         check_classification_targets(y)
         weights = self._weights(X, sample_weight)
         self.classes_ = np.unique(y if weights is None else y[weights > 0])
         if len(self.classes_) < 2:
-            raise ValueError(f"all samples are of one class, {self.classes_[0]!r}; there must be at least two")
-        numbers = np.searchsorted(self.classes_, y).clip(max=len(self.classes_) - 1)
+            raise ValueError(f"y contains only one class, {self.classes_[0]!r}; at least two are required")
+        indices = np.searchsorted(self.classes_, y).clip(max=len(self.classes_) - 1)
         if self.class_weight is not None:
             weights = np.ones(len(y)) if weights is None else weights
-            totals = np.bincount(numbers, weights).astype(np.float64)
-            weights = weights * self._class_weights(totals)[numbers]
-        return X, numbers.astype(np.int64), weights
+            totals = np.bincount(indices, weights).astype(np.float64)
+            weights = weights * self._class_weights(totals)[indices]
+        return X, indices.astype(np.int64), weights
 
     def _class_weights(self, totals: NDArray[np.float64]) -> NDArray[np.float64]:
-        """What samples of each class count, given the sum of their own weights."""
+        """Returns the weight of each class, given the total sample weight of each class."""
         if isinstance(self.class_weight, Mapping):
             return np.array([self.class_weight.get(label, 1.0) for label in self.classes_.tolist()], dtype=np.float64)
         if self.class_weight == "balanced":
             return np.asarray(totals.mean() / totals)
-        raise ValueError(f"class_weight={self.class_weight!r}; there is None, 'balanced' and a dict by class")
+        raise ValueError(f"class_weight={self.class_weight!r}: expected None, 'balanced' or a dict of class weights")
 
     def decision_function(self, X: Any) -> NDArray[np.float64]:
-        """The score of every class, or of the second alone if there are two."""
+        """Returns the score of each class, or only that of the second class in binary classification."""
         scores = self._scores(X)
         return scores[:, 0] if scores.shape[1] == 1 else scores
 
     def predict(self, X: Any) -> NDArray[Any]:
-        """The class of every row."""
+        """Returns the predicted class of each row."""
         scores = self.decision_function(X)
         best = (scores > 0).astype(int) if scores.ndim == 1 else scores.argmax(axis=1)
         return np.asarray(self.classes_[best])
@@ -183,11 +183,11 @@ class LogisticRegression(_Classifier):
         return {"c": self.C, "penalty": "l1"}
 
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
-        """Trains on rows X with labels y, each of which counts like `sample_weight` rows."""
+        """Trains on the rows of X with labels y, weighted by `sample_weight`."""
         self._check_option("solver", "lbfgs", "liblinear", "newton-cg", "newton-cholesky", "sag", "saga")
         self._check_flags("dual", "warm_start")
         settings = self._penalty()
-        X, y = self._checked(X, y)
+        X, y = self._validate_input(X, y)
         rows = self._rows(X, y, sample_weight)
         is_multiclass, is_liblinear = len(self.classes_) > 2, self.solver == "liblinear"
         if is_multiclass and (is_liblinear or "penalty" in settings):
@@ -198,18 +198,18 @@ class LogisticRegression(_Classifier):
             )
         self._fit("softmax" if is_multiclass else "logistic", rows, settings, penalize_intercept=is_liblinear)
         if is_multiclass:
-            self.intercept_ -= self.intercept_.mean()  # what is common to all classes says nothing
+            self.intercept_ -= self.intercept_.mean()  # A common offset does not change the probabilities.
         return self
 
     def predict_proba(self, X: Any) -> NDArray[np.float64]:
-        """The probability of every class."""
+        """Returns the probability of each class for each row."""
         scores = self._scores(X)
         if scores.shape[1] == 1:
             scores = np.hstack([np.zeros_like(scores), scores])
         return np.asarray(softmax(scores, copy=False))
 
     def predict_log_proba(self, X: Any) -> NDArray[np.float64]:
-        """The logarithm of the probability of every class."""
+        """Returns the log probability of each class for each row."""
         return np.log(self.predict_proba(X))
 
 
@@ -251,13 +251,13 @@ class LinearSVC(_Classifier):
         self.verbose = verbose
 
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
-        """Trains on rows X with labels y, each of which counts like `sample_weight` rows."""
+        """Trains on the rows of X with labels y, weighted by `sample_weight`."""
         self._check_option("penalty", "l2")
         self._check_option("loss", "hinge", "squared_hinge")
         self._check_option("dual", "auto", True, False)
         self._check_option("multi_class", "ovr")
         self._check_range("C", allow_zero=False)
-        X, y = self._checked(X, y)
+        X, y = self._validate_input(X, y)
         settings = {"c": min(self.C, _MAX_C), "loss": self.loss}
         self._fit("svm", self._rows(X, y, sample_weight), settings, penalize_intercept=True)
         return self
@@ -273,17 +273,18 @@ class _Regressor(RegressorMixin, _Linear):
         raise NotImplementedError
 
     def fit(self, X: Any, y: Any, sample_weight: Any = None) -> Self:
-        """Trains on rows X with targets y, each of which counts like `sample_weight` rows."""
+        """Trains on the rows of X with targets y, weighted by `sample_weight`."""
         self._check_flags("fit_intercept", "positive", "copy_X")
-        # Training looks at every value that counts, and one more look would take a tenth of its time.
-        X, y = self._checked(X, y, y_numeric=True, ensure_all_finite=sample_weight is not None)
+        # Training already checks that the rows with nonzero weight are finite; a second check would add 10% to its
+        # time.
+        X, y = self._validate_input(X, y, y_numeric=True, ensure_all_finite=sample_weight is not None)
         y, weights = np.asarray(y, dtype=np.float64), self._weights(X, sample_weight)
         settings = self._penalty(len(y) if weights is None else float(weights.sum()))
         settings.update(intercept=bool(self.fit_intercept), positive=bool(self.positive), tolerance=self._tolerance())
         try:
             run = self._train("lasso", (X, y, weights), settings)
         except ValueError:
-            assert_all_finite(X, estimator_name=type(self).__name__, input_name="X")  # in the words that users know
+            assert_all_finite(X, estimator_name=type(self).__name__, input_name="X")  # Raises scikit-learn's error.
             raise
         coefficients, offsets = _weights(run, "coefficients", X.shape[1])
         target_origin = sum(run._core.origins()[X.shape[1] :])

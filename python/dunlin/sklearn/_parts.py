@@ -1,4 +1,4 @@
-"""Rows as sums of parts."""
+"""Non-negative matrix factorization."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
-    """Non-negative matrix factorisation, X ≈ W H with the least squared error.
+    """Non-negative matrix factorization X ≈ W H, which minimizes the squared error.
 
     Training ends once a pass over the data lowers the error by less than `tol` times the error of the first one.
 
@@ -72,16 +72,16 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
         return tags
 
     def fit(self, X: Any, y: Any = None, **params: Any) -> Self:
-        """Finds the parts of the rows X; y is not looked at."""
+        """Learns the components of X. y is ignored."""
         self.fit_transform(X, **params)
         return self
 
     def fit_transform(self, X: Any, y: Any = None, W: Any = None, H: Any = None) -> NDArray[np.float64]:
-        """Finds the parts of the rows X, and how much of each is in every row."""
+        """Learns the components H of X and returns the weights W of its rows."""
         self._validate_params()
         if self.beta_loss not in ("frobenius", 2):
             raise ValueError(f"beta_loss={self.beta_loss!r} is not supported; use beta_loss='frobenius'")
-        X = self._checked(X, ensure_non_negative=True)
+        X = self._validate_input(X, ensure_non_negative=True)
         settings = self._penalties(*X.shape) | self._initialization(X, W, H)
         settings["solver"] = "hals" if self.solver == "cd" else "multiplicative"
         errors: list[float] = []
@@ -99,10 +99,15 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
 
     def _penalties(self, n_samples: int, n_features: int) -> dict[str, Any]:
         """Scale the penalties as scikit-learn does."""
-        of_w = n_features * self.alpha_W
-        of_h = n_samples * (self.alpha_W if isinstance(self.alpha_H, str) else self.alpha_H)
+        w_penalty = n_features * self.alpha_W
+        h_penalty = n_samples * (self.alpha_W if isinstance(self.alpha_H, str) else self.alpha_H)
         l1, l2 = self.l1_ratio, 1.0 - self.l1_ratio
-        return {"l1": l1 * of_w, "l2": l2 * of_w, "l1_components": l1 * of_h, "l2_components": l2 * of_h}
+        return {
+            "l1": l1 * w_penalty,
+            "l2": l2 * w_penalty,
+            "l1_components": l1 * h_penalty,
+            "l2_components": l2 * h_penalty,
+        }
 
     def _initialization(self, X: Any, W: Any, H: Any) -> dict[str, Any]:
         """Translate `n_components` and `init` to settings."""
@@ -132,13 +137,13 @@ class NMF(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
         return {"components": count, "initial": json.dumps(H.tolist())}
 
     def transform(self, X: Any) -> NDArray[np.float64]:
-        """How much of each part is in every row."""
+        """Returns the weight of each component in each row."""
         check_is_fitted(self)
-        X = self._checked(X, reset=False, ensure_non_negative=True)
+        X = self._validate_input(X, reset=False, ensure_non_negative=True)
         return self._model.predict(X).reshape(X.shape[0], -1).astype(np.float64)
 
     def inverse_transform(self, X: Any) -> NDArray[np.float64]:
-        """Rows from how much of each part is in them."""
+        """Reconstructs rows from their component weights."""
         check_is_fitted(self)
         return np.asarray(safe_sparse_dot(X, self.components_))
 
@@ -167,7 +172,7 @@ def _nndsvd(X: Any, count: int, variant: str, random: np.random.RandomState) -> 
 
 
 def _error(X: Any, weights: NDArray[np.float64], components: NDArray[np.float64]) -> float:
-    """‖X − W H‖ without making a sparse X dense."""
+    """Returns ‖X − W H‖ without converting a sparse X to a dense array."""
     if not hasattr(X, "tocsr"):
         return float(np.linalg.norm(X - weights @ components))
     cross = float((safe_sparse_dot(X, components.T) * weights).sum())

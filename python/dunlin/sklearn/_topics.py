@@ -1,4 +1,4 @@
-"""Topics of documents."""
+"""Topic models."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 
 class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Estimator):
-    """Topics of documents, by variational Bayes.
+    """Latent Dirichlet allocation, trained by variational Bayes.
 
-    X has whole numbers: how often each word, a column, occurs in each document. `learning_method="online"` learns from
-    `batch_size` documents at a time, which takes fewer passes over many of them.
+    X holds integer word counts, with one row per document and one column per word. `learning_method="online"` updates
+    the model after every `batch_size` documents, which needs fewer passes over a large corpus.
 
-    Training ends once words become likelier by less than `tol`, in nats a token, from some passes to the next. With
+    Training ends once the log-likelihood improves by less than `tol` nats per token between checks. With
     `evaluate_every` above 0, it ends instead once the training perplexity changes by less than `perp_tol` between two
     evaluations. `total_samples` has no effect, as in scikit-learn's `fit`.
     """
@@ -80,17 +80,17 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()
         tags.input_tags.positive_only = True
-        tags.input_tags.categorical = True  # whole numbers
+        tags.input_tags.categorical = True  # X must contain integers.
         return tags
 
     def fit(self, X: Any, y: Any = None) -> Self:
-        """Finds the topics of the documents X; y is not looked at."""
+        """Learns the topics of the documents X. y is ignored."""
         self._validate_params()
         self._check_supported()
         X = self._counts(X)
-        share = 1.0 / self.n_components
-        self.doc_topic_prior_ = share if self.doc_topic_prior is None else self.doc_topic_prior
-        self.topic_word_prior_ = share if self.topic_word_prior is None else self.topic_word_prior
+        default_prior = 1.0 / self.n_components
+        self.doc_topic_prior_ = default_prior if self.doc_topic_prior is None else self.doc_topic_prior
+        self.topic_word_prior_ = default_prior if self.topic_word_prior is None else self.topic_word_prior
         settings = {
             "topics": self.n_components,
             "alpha": self.doc_topic_prior_,
@@ -121,26 +121,26 @@ class LatentDirichletAllocation(ClassNamePrefixFeaturesOutMixin, TransformerMixi
             raise ValueError(f"max_doc_update_iter={self.max_doc_update_iter} is not supported; use 1 to 10000")
 
     def transform(self, X: Any) -> NDArray[np.float64]:
-        """The share of every topic in each document."""
+        """Returns the topic distribution of each document."""
         check_is_fitted(self)
         X = self._counts(X, reset=False)
-        shares = self._model.predict(X).reshape(X.shape[0], -1).astype(np.float64)
-        return np.asarray(shares / shares.sum(axis=1, keepdims=True))
+        proportions = self._model.predict(X).reshape(X.shape[0], -1).astype(np.float64)
+        return np.asarray(proportions / proportions.sum(axis=1, keepdims=True))
 
     def score(self, X: Any, y: Any = None) -> float:
-        """The mean log-likelihood of a token, in nats: that of one half of every document given the other half."""
+        """Returns the mean log-likelihood per token, in nats, of one half of each document given the other half."""
         check_is_fitted(self)
-        found = self._model.evaluate(self._counts(X, reset=False))
-        if "heldout_loglik_per_token" not in found:
-            raise ValueError("no document has two words, so that one could be told by the other")
-        return found["heldout_loglik_per_token"]
+        metrics = self._model.evaluate(self._counts(X, reset=False))
+        if "heldout_loglik_per_token" not in metrics:
+            raise ValueError("cannot compute the score: at least one document must contain two or more tokens")
+        return metrics["heldout_loglik_per_token"]
 
     def perplexity(self, X: Any) -> float:
-        """exp(−score): among how many words the model seems to guess. Less is better."""
+        """Returns the perplexity, exp(−score). Lower is better."""
         return float(np.exp(-self.score(X)))
 
-    def _counts(self, X: Any, **more: Any) -> Any:
-        return self._checked(X, ensure_non_negative=True, **more)
+    def _counts(self, X: Any, **options: Any) -> Any:
+        return self._validate_input(X, ensure_non_negative=True, **options)
 
     @property
     def _n_features_out(self) -> int:

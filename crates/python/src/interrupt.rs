@@ -1,0 +1,56 @@
+//! Waiting for a run while other Python threads continue and Ctrl-C is handled.
+
+use dunlin::train::StopToken;
+use pyo3::prelude::*;
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+/// The interval between checks for Ctrl-C.
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A guard that signals completion when it is dropped, even after a panic.
+struct CompletionGuard<'a>(&'a (Mutex<bool>, Condvar));
+
+impl Drop for CompletionGuard<'_> {
+    fn drop(&mut self) {
+        *self.0.0.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        self.0.1.notify_all();
+    }
+}
+
+/// Runs `work` in a new thread. If a Python signal handler raises an exception, as it does for Ctrl-C, this
+/// function triggers `stop`.
+///
+/// # Errors
+/// Returns the exception of the signal handler once `work` has finished.
+pub(crate) fn run_interruptibly<T: Send>(
+    py: Python,
+    stop: &StopToken,
+    work: impl FnOnce() -> T + Send,
+) -> PyResult<T> {
+    let state = (Mutex::new(false), Condvar::new());
+    std::thread::scope(|scope| {
+        let worker = scope.spawn(|| {
+            let _guard = CompletionGuard(&state);
+            work()
+        });
+        let mut raised = Ok(());
+        while !py.detach(|| wait_for_completion(&state)) {
+            // Python runs signal handlers only in its main thread, and only when asked to check for signals.
+            if let Err(error) = py.check_signals() {
+                stop.stop();
+                raised = raised.and(Err(error));
+            }
+        }
+        let done = py.detach(|| worker.join());
+        raised?;
+        done.map_err(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// Waits for at most one polling interval and returns whether the work has finished.
+fn wait_for_completion((ended, changed): &(Mutex<bool>, Condvar)) -> bool {
+    let ended = ended.lock().unwrap_or_else(PoisonError::into_inner);
+    let waited = changed.wait_timeout_while(ended, SIGNAL_POLL_INTERVAL, |ended| !*ended);
+    *waited.unwrap_or_else(PoisonError::into_inner).0
+}
