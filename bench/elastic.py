@@ -1,8 +1,8 @@
-"""The network of `shakespeare.py` under PyTorch's elastic launcher: after a change all begin again from a checkpoint.
+"""Trains the model of `shakespeare.py` with torchrun, which restarts from a checkpoint after a membership change.
 
 usage: torchrun ... elastic.py OUT
 
-It saves after every step, which costs next to nothing at this size, so that it loses no more than the step at hand.
+A checkpoint costs almost nothing at this size, so one is saved after every step and at most the current step is lost.
 """
 
 from __future__ import annotations
@@ -15,26 +15,28 @@ import time
 from pathlib import Path
 
 import torch
-from shakespeare import BATCH, LANES, Texts, loss, network
+from shakespeare import BATCH, LANES, TextDataset, build_layers, loss
 from torch import distributed, nn
 
 
 def main() -> None:
-    """Trains until it is killed."""
-    out, texts = Path(sys.argv[1]), Texts(0, 0.9)
+    """Trains until the process is killed."""
+    out, dataset = Path(sys.argv[1]), TextDataset(0, 0.9)
     out.mkdir(exist_ok=True)
     distributed.init_process_group("gloo")
     rank, ranks = distributed.get_rank(), distributed.get_world_size()
-    model = nn.parallel.DistributedDataParallel(nn.Sequential(*network(texts.letters)), broadcast_buffers=False)
+    model = nn.parallel.DistributedDataParallel(
+        nn.Sequential(*build_layers(dataset.vocab_size)), broadcast_buffers=False
+    )
     optimizer, first = torch.optim.AdamW(model.parameters(), lr=1e-3), 0
     if (out / "saved").exists():
         weights, moments, first = torch.load(out / "saved")
         model.load_state_dict(weights)
         optimizer.load_state_dict(moments)
     for step in itertools.count(first):
-        lanes = (torch.arange(step * BATCH, (step + 1) * BATCH) % len(texts)).chunk(LANES)[rank::ranks]
+        lanes = (torch.arange(step * BATCH, (step + 1) * BATCH) % len(dataset)).chunk(LANES)[rank::ranks]
         for lane in lanes:
-            x, y = map(torch.stack, zip(*(texts[at] for at in lane.tolist()), strict=True))
+            x, y = map(torch.stack, zip(*(dataset[index] for index in lane.tolist()), strict=True))
             with contextlib.nullcontext() if lane is lanes[-1] else model.no_sync():
                 (loss(model(x), y) * ranks / LANES).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)

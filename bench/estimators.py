@@ -1,9 +1,9 @@
-"""Seconds of `fit` on arrays in memory, Dunlin's estimators and scikit-learn's, turn by turn; medians of three turns.
+"""Compares the `fit` time of Dunlin's and scikit-learn's estimators on arrays, as medians of three alternating trials.
 
-usage: estimators.py DATA [THREADS]     (with a Python that has dunlin-ml and scikit-learn; DATA has a9a, mnist, 20news, kos)
+usage: estimators.py DATA [THREADS]
 
-`quality` is what the estimator minimises, of topics the perplexity of new documents, divided by the best of the two: 1 is the
-better one.
+Requires dunlin-ml and scikit-learn. DATA contains a9a, mnist, 20news and kos. `quality` is the estimator's objective
+(for LDA, the held-out perplexity) divided by the better of the two values, so 1 is best.
 """
 
 from __future__ import annotations
@@ -36,14 +36,14 @@ DATA = Path(sys.argv[1])
 
 
 def images() -> tuple[np.ndarray, np.ndarray]:
-    """MNIST from 0 to 1."""
+    """Returns MNIST with pixels scaled to [0, 1]."""
     pixels = np.frombuffer(gzip.open(DATA / "mnist/train-images-idx3-ubyte.gz").read(), np.uint8, offset=16)
     labels = np.frombuffer(gzip.open(DATA / "mnist/train-labels-idx1-ubyte.gz").read(), np.uint8, offset=8)
     return pixels.reshape(-1, 784) / np.float32(255), labels.astype(np.int64)
 
 
-def words(name: str) -> tuple[scipy.sparse.csr_matrix, np.ndarray]:
-    """Sparse rows, with the numbers that all of scikit-learn takes."""
+def load_sparse(name: str) -> tuple[scipy.sparse.csr_matrix, np.ndarray]:
+    """Loads an SVMlight file with 32-bit indices, which all scikit-learn estimators accept."""
     X, y = load_svmlight_file(str(DATA / name))
     return scipy.sparse.csr_matrix((X.data, X.indices.astype(np.int32), X.indptr.astype(np.int32)), X.shape), y
 
@@ -54,7 +54,7 @@ def logistic(model, X, y) -> float:
 
 
 def svm(model, X, y) -> float:
-    """C Σ squared hinge + ½ |w|², the intercept among the weights."""
+    """C Σ squared hinge + ½ |w|², where w includes the intercept."""
     signs = 2 * label_binarize(y, classes=model.classes_) - 1
     margins = signs * model.decision_function(X).reshape(len(y), -1)
     return model.C * (np.maximum(0, 1 - margins) ** 2).sum() + 0.5 * (
@@ -68,7 +68,7 @@ def lasso(model, X, y) -> float:
 
 
 def documents() -> tuple[scipy.sparse.csr_matrix, scipy.sparse.csr_matrix]:
-    """KOS, nine tenths to learn from and one to be told."""
+    """Returns the KOS corpus, split into 90% training and 10% test documents."""
     with gzip.open(DATA / "kos/docword.kos.txt.gz", "rt") as file:
         rows, columns, _ = (int(next(file)) for _ in range(3))
         document, word, count = np.loadtxt(file, dtype=np.int64).T
@@ -78,32 +78,32 @@ def documents() -> tuple[scipy.sparse.csr_matrix, scipy.sparse.csr_matrix]:
 
 
 def perplexity(model, X) -> float:
-    """Of one half of the tokens of each document, given its other half: the same for any model with `components_`."""
+    """Returns the perplexity of half of each document given the other half, for any model with `components_`."""
     words = model.components_ / model.components_.sum(axis=1, keepdims=True)
     prior, total = 1 / len(words), 0.0
-    known, asked = X.copy(), X.copy()
-    known.data = np.random.default_rng(1).binomial(X.data, 0.5)
-    asked.data = X.data - known.data
+    observed, held_out = X.copy(), X.copy()
+    observed.data = np.random.default_rng(1).binomial(X.data, 0.5)
+    held_out.data = X.data - observed.data
     for row in range(X.shape[0]):
-        given, wanted = known[row], asked[row]
-        shares, likely = np.full(len(words), prior), words[:, given.indices]
+        observed_row, held_out_row = observed[row], held_out[row]
+        proportions, likelihoods = np.full(len(words), prior), words[:, observed_row.indices]
         for _ in range(100):
-            parts = shares[:, None] * likely
-            shares = (parts / parts.sum(axis=0)) @ given.data + prior
-            shares /= shares.sum()
-        total += wanted.data @ np.log(shares @ words[:, wanted.indices])
-    return float(np.exp(-total / asked.sum()))
+            parts = proportions[:, None] * likelihoods
+            proportions = (parts / parts.sum(axis=0)) @ observed_row.data + prior
+            proportions /= proportions.sum()
+        total += held_out_row.data @ np.log(proportions @ words[:, held_out_row.indices])
+    return float(np.exp(-total / held_out.sum()))
 
 
 def main() -> None:
-    """Prints a table."""
+    """Prints the results as a Markdown table."""
     warnings.simplefilter("ignore")
     census, news, (pixels, digits) = (
-        words("a9a/a9a.train.svm.gz"),
-        words("20news/20news.tfidf.train.svm.gz"),
+        load_sparse("a9a/a9a.train.svm.gz"),
+        load_sparse("20news/20news.tfidf.train.svm.gz"),
         images(),
     )
-    learned, told = documents()
+    train_documents, test_documents = documents()
     random = np.random.default_rng(1)
     wide = random.normal(size=(2000, 5000))
     target = wide[:, :20].sum(axis=1) + random.normal(size=2000)
@@ -149,8 +149,8 @@ def main() -> None:
         ),
         (
             "LatentDirichletAllocation(20), KOS",
-            (learned, None),
-            lambda model, *_: perplexity(model, told),
+            (train_documents, None),
+            lambda model, *_: perplexity(model, test_documents),
             ours.LatentDirichletAllocation(20, random_state=0),
             sklearn.decomposition.LatentDirichletAllocation(20, random_state=0),
         ),
@@ -161,14 +161,14 @@ def main() -> None:
             models[0].set_params(n_jobs=THREADS)
         seconds = [[], []]
         for _ in range(3):
-            for model, taken in zip(models, seconds):
+            for model, times in zip(models, seconds):
                 start = time.perf_counter()
                 model.fit(X, y)
-                taken.append(time.perf_counter() - start)
+                times.append(time.perf_counter() - start)
         quality = [measure(model, X, y) for model in models]
-        told = " and ".join(f"{value / min(quality):.4f}" for value in quality)
-        ours_, theirs_ = (statistics.median(taken) for taken in seconds)
-        print(f"| {name} | {ours_:.3f} s | {theirs_:.3f} s | {told} |", flush=True)
+        ratios = " and ".join(f"{value / min(quality):.4f}" for value in quality)
+        ours_, theirs_ = (statistics.median(times) for times in seconds)
+        print(f"| {name} | {ours_:.3f} s | {theirs_:.3f} s | {ratios} |", flush=True)
 
 
 main()

@@ -1,4 +1,4 @@
-"""Machines for `spot.py`: each is a launcher with all that it starts, and is taken away as a whole."""
+"""Simulated machines for `spot.py`. Each is a launcher and its descendants, which are preempted together."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any
 
 
-def address() -> str:
-    """A free one on loopback."""
+def free_address() -> str:
+    """Returns an unused loopback address."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         return f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def family(process: int) -> list[int]:
-    """A process and all beneath it, the older first."""
+def process_tree(process: int) -> list[int]:
+    """Returns the IDs of a process and all its descendants, oldest first."""
     parents = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
@@ -32,23 +32,23 @@ def family(process: int) -> list[int]:
     return found
 
 
-def tell(processes: list[int], what: signal.Signals) -> None:
-    """Sends a signal to those of them that are left."""
+def send_signal(processes: list[int], signum: signal.Signals) -> None:
+    """Sends a signal to each of the processes that still exists."""
     for process in processes:
         with contextlib.suppress(ProcessLookupError):
-            os.kill(process, what)
+            os.kill(process, signum)
 
 
 def kill(machine: subprocess.Popen[str]) -> None:
-    """Without a last word: all stand still before the first ends."""
-    processes = family(machine.pid) if machine.poll() is None else []
-    tell(processes, signal.SIGSTOP)
-    tell(processes, signal.SIGKILL)
+    """Kills a machine without notice. All its processes are stopped first, so that none can react."""
+    processes = process_tree(machine.pid) if machine.poll() is None else []
+    send_signal(processes, signal.SIGSTOP)
+    send_signal(processes, signal.SIGKILL)
     machine.wait()
 
 
 class Fleet:
-    """One machine that stays and others that come and go, which keep `ledger.jsonl` in `out`."""
+    """One on-demand machine and any number of preemptible ones, which write `ledger.jsonl` to `out`."""
 
     def __init__(self, out: Path, first: list[str], other: list[str], environment: dict[str, str]) -> None:
         self.out, self._first, self._other, self._environment = out, first, other, environment
@@ -64,17 +64,17 @@ class Fleet:
             kill(machine)
 
     def _start(self, command: list[str], stdout: int) -> subprocess.Popen[str]:
-        with self.out.with_suffix(".said").open("a") as said:
-            self._all.append(subprocess.Popen(command, env=self._environment, stdout=stdout, stderr=said, text=True))
+        with self.out.with_suffix(".stderr").open("a") as log:
+            self._all.append(subprocess.Popen(command, env=self._environment, stdout=stdout, stderr=log, text=True))
         return self._all[-1]
 
     def fill(self, machines: int) -> None:
-        """Starts machines until there are so many."""
+        """Starts machines until `machines` are running."""
         while 1 + len(self.others) < machines:
             self.others.append(self._start(self._other, subprocess.DEVNULL))
 
-    def revive(self) -> int:
-        """Starts those launchers again that have ended by themselves, as a service manager would; says how many."""
+    def restart_exited(self) -> int:
+        """Restarts launchers that exited on their own, as a service manager would, and returns their number."""
         started = len(self._all)
         if self.first.poll() is not None:
             self.first = self._start(self._first, subprocess.PIPE)
@@ -82,28 +82,30 @@ class Fleet:
         self.fill(machines)
         return len(self._all) - started
 
-    def lines(self, event: str) -> list[dict[str, Any]]:
-        """Those of the ledger so far that tell of such an event."""
-        return lines(self.out, event)
+    def ledger_entries(self, event: str) -> list[dict[str, Any]]:
+        """Returns the ledger entries for `event` so far."""
+        return ledger_entries(self.out, event)
 
-    def until(self, what: str, is_so: Callable[[], object]) -> None:
-        """Waits for something, or for the end of the run."""
+    def wait_for(self, what: str, condition: Callable[[], object]) -> None:
+        """Waits until `condition` holds or the run ends."""
         end = time.monotonic() + 300
-        while not is_so() and self.first.poll() is None:
+        while not condition() and self.first.poll() is None:
             if time.monotonic() > end:
-                raise SystemExit(f"no {what} within 300 s:\n{self.out.with_suffix('.said').read_text()}")
+                raise SystemExit(f"no {what} within 300 s:\n{self.out.with_suffix('.stderr').read_text()}")
             time.sleep(0.05)
 
     def result(self) -> list[str]:
-        """What the program prints in the end."""
-        words = self.first.communicate(timeout=3600)[0].split()
+        """Waits for the run to end and returns the fields of its output."""
+        fields = self.first.communicate(timeout=3600)[0].split()
         if self.first.returncode != 0:
-            raise SystemExit(f"ended with {self.first.returncode}:\n{self.out.with_suffix('.said').read_text()}")
-        return words
+            raise SystemExit(
+                f"the run exited with code {self.first.returncode}:\n{self.out.with_suffix('.stderr').read_text()}"
+            )
+        return fields
 
 
-def lines(out: Path, event: str) -> list[dict[str, Any]]:
-    """The whole lines of the ledger in `out` that tell of such an event."""
+def ledger_entries(out: Path, event: str) -> list[dict[str, Any]]:
+    """Returns the complete entries for `event` in the ledger in `out`."""
     ledger = out / "ledger.jsonl"
-    whole = ledger.read_text().split("\n")[:-1] if ledger.exists() else []
-    return [line for line in map(json.loads, whole) if line["event"] == event]
+    complete = ledger.read_text().split("\n")[:-1] if ledger.exists() else []
+    return [line for line in map(json.loads, complete) if line["event"] == event]

@@ -1,6 +1,6 @@
-"""Milliseconds of a training step, Dunlin's and PyTorch's, turn by turn on one thread.
+"""Compares the time of a training step in Dunlin and PyTorch on one thread, as medians of three alternating trials.
 
-usage: networks.py PROGRAM MNIST_FOLDER     (with a Python that has PyTorch; medians of three turns)
+usage: networks.py PROGRAM MNIST_DIRECTORY  (requires PyTorch)
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from torch import nn
 
 @dataclass
 class Network:
-    """A network on both sides."""
+    """A model, defined for both Dunlin and PyTorch."""
 
     model: str
     batch: int
-    sizes: list[int]
-    """Of a row, as PyTorch wants it."""
+    input_shape: list[int]
+    """The shape of one sample in PyTorch."""
     layers: list[nn.Module]
     settings: list[str] = field(default_factory=list)
 
@@ -46,8 +46,8 @@ NETWORKS = [
 ]
 
 
-def ours(program: str, data: str, network: Network) -> float:
-    """Over an epoch, drawing the batches included."""
+def time_dunlin(program: str, data: str, network: Network) -> float:
+    """Returns Dunlin's milliseconds per step over one epoch, including batch sampling."""
     command = [program, "train", network.model, "--train", data, "--epochs", "1", "--isa", "avx2", "--json"]
     for setting in [*network.settings, f"batch={network.batch}", "optimiser=sgd"]:
         command += ["--set", setting]
@@ -56,29 +56,29 @@ def ours(program: str, data: str, network: Network) -> float:
     return 1e3 * float(outcome["seconds"]) / int(outcome["clocks_per_epoch"])
 
 
-def theirs(network: Network) -> float:
-    """Processor time of a step on one batch, again and again."""
+def time_pytorch(network: Network) -> float:
+    """Returns PyTorch's CPU milliseconds per step, repeating one batch."""
     net = nn.Sequential(*network.layers)
-    rule = torch.optim.SGD(net.parameters(), lr=0.01, momentum=0.9, nesterov=True)
-    rows, classes = torch.rand(network.batch, *network.sizes), torch.randint(0, 10, (network.batch,))
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.01, momentum=0.9, nesterov=True)
+    rows, classes = torch.rand(network.batch, *network.input_shape), torch.randint(0, 10, (network.batch,))
     start = 0.0
     for step in range(55):
         if step == 5:
             start = time.process_time()
-        rule.zero_grad()
+        optimizer.zero_grad()
         nn.functional.cross_entropy(net(rows), classes).backward()
-        rule.step()
+        optimizer.step()
     return 1e3 * (time.process_time() - start) / 50
 
 
 def main() -> None:
-    """Prints a line for each network."""
+    """Prints one line per model."""
     if len(sys.argv) != 3:
         raise SystemExit(__doc__)
     torch.set_num_threads(1)
     for network in NETWORKS:
-        turns = [(ours(sys.argv[1], sys.argv[2], network), theirs(network)) for _ in range(3)]
-        dunlin, other = (statistics.median(side) for side in zip(*turns))
+        trials = [(time_dunlin(sys.argv[1], sys.argv[2], network), time_pytorch(network)) for _ in range(3)]
+        dunlin, other = (statistics.median(side) for side in zip(*trials))
         print(f"{network.model}: {dunlin:.1f} ms, PyTorch {torch.__version__} {other:.1f} ms, {dunlin / other:.2f}", flush=True)
 
 

@@ -1,6 +1,8 @@
-"""Fills the tables of docs/benchmarks.md: one network under every strategy, on simulated machines and on real processes.
+"""Updates the tables in docs/benchmarks.md that compare strategies on simulated machines and on real processes.
 
-usage: replicas.py PROGRAM MNIST_FOLDER [TABLE ...]     (about an hour on two cores; names of tables to fill only these)
+usage: replicas.py PROGRAM MNIST_DIRECTORY [TABLE ...]
+
+Name tables to update only those. All of them take about an hour on two cores.
 """
 
 from __future__ import annotations
@@ -24,14 +26,15 @@ STRATEGIES = [
     "downpour",
     "auto",
 ]
-#: What a sample costs so that a step of 32 takes as long as an all-reduce on 32 machines.
-EVEN = 156_000
+#: The compute time per sample, in nanoseconds, at which a step of 32 samples takes as long as an all-reduce on 32
+#: machines.
+BALANCED_COST = 156_000
 
 Row = dict[str, object]
 
 
 def compare(program: str, data: str, strategies: list[str], arguments: Iterable[str]) -> dict[str, Row]:
-    """One `dunlin compare`; its lines by strategy."""
+    """Runs `dunlin compare` and returns its rows by strategy."""
     command = [program, "compare", *arguments, "--train", data, "--test", data, "--metric", "test_accuracy", "--json"]
     command += ["--strategies", ",".join(strategies)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
@@ -40,15 +43,15 @@ def compare(program: str, data: str, strategies: list[str], arguments: Iterable[
     return {row["strategy"]: row for row in json.loads(done.stdout)["strategies"]}
 
 
-def simulated(ranks: int, epochs: int, *, cost: int = EVEN, optimiser: str = "sgd", more: tuple[str, ...] = ()) -> list[str]:
-    """Arguments for 32 samples a step on each of so many machines."""
-    sets = ["hidden=64", f"batch={32 * ranks}", f"optimiser={optimiser}"]
+def simulated(ranks: int, epochs: int, *, cost: int = BALANCED_COST, optimizer: str = "sgd", extra: tuple[str, ...] = ()) -> list[str]:
+    """Returns the arguments for `ranks` simulated machines with 32 samples per step each."""
+    sets = ["hidden=64", f"batch={32 * ranks}", f"optimiser={optimizer}"]
     flags = ["mlp", "--cluster", f"sim:{ranks}", "--net", "1gbit,0.5ms", "--compute-ns", str(cost), "--epochs", str(epochs)]
-    return flags + [word for each in sets for word in ("--set", each)] + list(more)
+    return flags + [argument for each in sets for argument in ("--set", each)] + list(extra)
 
 
-def told(row: Row | None, *, time: bool) -> str:
-    """Accuracy, and with `time` seconds."""
+def format_result(row: Row | None, *, time: bool) -> str:
+    """Formats the accuracy and, with `time`, the training time."""
     if row is None or "error" in row:
         return "diverges"
     outcome = row["outcome"]
@@ -57,46 +60,46 @@ def told(row: Row | None, *, time: bool) -> str:
     return f"{accuracy} · {outcome['seconds']:.2f} s" if time else accuracy
 
 
-def table(heads: list[str], columns: list[dict[str, Row]], *, time: bool) -> str:
-    """Strategies down, columns across."""
-    lines = ["| strategy | " + " | ".join(heads) + " |", "|---|" + "--:|" * len(heads)]
+def table(headers: list[str], columns: list[dict[str, Row]], *, time: bool) -> str:
+    """Formats a Markdown table with one row per strategy."""
+    lines = ["| strategy | " + " | ".join(headers) + " |", "|---|" + "--:|" * len(headers)]
     for strategy in STRATEGIES:
-        cells = [told(column.get(strategy), time=time) for column in columns]
+        cells = [format_result(column.get(strategy), time=time) for column in columns]
         lines.append(f"| `{strategy}` | " + " | ".join(cells) + " |")
     return "\n".join(lines)
 
 
-def grid(program: str, data: str, heads: list[str], cells: list[list[str]], *, time: bool) -> str:
-    """A table of simulated cells, two at a time: virtual seconds do not mind."""
+def grid(program: str, data: str, headers: list[str], cells: list[list[str]], *, time: bool) -> str:
+    """Runs the simulations and formats their table. Two run at a time, which does not affect virtual time."""
     with ThreadPoolExecutor(2) as pool:
         columns = pool.map(lambda arguments: compare(program, data, STRATEGIES, arguments), cells)
-        return table(heads, list(columns), time=time)
+        return table(headers, list(columns), time=time)
 
 
 def optimisers(program: str, data: str) -> str:
-    """Which optimiser goes with which strategy, on how many machines."""
-    plan = [(ranks, epochs, rule) for ranks, epochs in ((8, 2), (32, 4), (128, 16)) for rule in ("sgd", "rmsprop", "adamw")]
-    cells = [simulated(ranks, epochs, optimiser=rule) for ranks, epochs, rule in plan]
-    return grid(program, data, [f"{ranks}, {rule}" for ranks, _, rule in plan], cells, time=False)
+    """Compares optimizers for each strategy and cluster size."""
+    plan = [(ranks, epochs, optimizer) for ranks, epochs in ((8, 2), (32, 4), (128, 16)) for optimizer in ("sgd", "rmsprop", "adamw")]
+    cells = [simulated(ranks, epochs, optimizer=optimizer) for ranks, epochs, optimizer in plan]
+    return grid(program, data, [f"{ranks}, {optimizer}" for ranks, _, optimizer in plan], cells, time=False)
 
 
 def networks(program: str, data: str) -> str:
-    """Computing and sending in different proportion."""
-    cells = [simulated(32, 4, cost=cost) for cost in (10 * EVEN, EVEN, EVEN // 10)]
+    """Compares ratios of compute time to communication time."""
+    cells = [simulated(32, 4, cost=cost) for cost in (10 * BALANCED_COST, BALANCED_COST, BALANCED_COST // 10)]
     return grid(program, data, ["10 : 1", "1 : 1", "1 : 10"], cells, time=True)
 
 
 def stragglers(program: str, data: str) -> str:
-    """Machines that are slow now and then, and one that always is."""
+    """Compares random stragglers and one permanently slow machine."""
     plans = [(), ("--slow", "random:0.1:100"), ("--slow", "5:4")]
-    cells = [simulated(32, 4, more=more) for more in plans]
+    cells = [simulated(32, 4, extra=extra) for extra in plans]
     return grid(program, data, ["none", "10 % of steps 0 to 100 ms late", "one 4 x slower"], cells, time=True)
 
 
 def processes(program: str, data: str) -> str:
-    """Real processes on this machine, to 99 % of accuracy."""
-    heads = " | ".join(f"{workers}: seconds | epochs | sent" for workers in (2, 4))
-    lines = [f"| strategy | {heads} |", "|---" + "|--:" * 6 + "|"]
+    """Trains to 99% accuracy with real processes on this machine."""
+    headers = " | ".join(f"{workers}: seconds | epochs | sent" for workers in (2, 4))
+    lines = [f"| strategy | {headers} |", "|---" + "|--:" * 6 + "|"]
     for strategy in ("allreduce", "allreduce:every=8", "gossip", "gossip:pairs", "easgd:4", "auto"):
         cells = []
         for workers in (2, 4):
@@ -106,7 +109,7 @@ def processes(program: str, data: str) -> str:
             outcome = row["outcome"]
             assert isinstance(outcome, dict)
             seconds = f"{outcome['seconds']:.0f}"
-            cells.append(seconds if row["seconds_to_target"] else f"{told(row, time=False)} % in {seconds}")
+            cells.append(seconds if row["seconds_to_target"] else f"{format_result(row, time=False)} % in {seconds}")
             cells += [str(outcome["epochs"]), f"{outcome['bytes_sent'] / 1e9:.2f} GB"]
         lines.append(f"| `{strategy}` | {' | '.join(cells)} |")
         print(lines[-1], flush=True)
@@ -122,20 +125,20 @@ TABLES: dict[str, Callable[[str, str], str]] = {
 
 
 def main() -> None:
-    """Fills the tables that are asked for."""
+    """Updates the requested tables."""
     if len(sys.argv) < 3:
         raise SystemExit(__doc__)
     program, data, *names = sys.argv[1:]
     for name in names or TABLES:
-        made = TABLES[name](program, data)
+        markdown = TABLES[name](program, data)
         page = PAGE.read_text(encoding="utf-8")
-        place = re.compile(rf"<!-- {name} -->.*?<!-- end -->", re.DOTALL)
-        text = f"<!-- {name} -->\n{made}\n<!-- end -->".replace("\\", r"\\")
-        page, count = place.subn(text, page)
+        marker = re.compile(rf"<!-- {name} -->.*?<!-- end -->", re.DOTALL)
+        text = f"<!-- {name} -->\n{markdown}\n<!-- end -->".replace("\\", r"\\")
+        page, count = marker.subn(text, page)
         if count != 1:
-            raise SystemExit(f"{PAGE}: {count} places for the table {name}")
+            raise SystemExit(f"{PAGE}: expected one marker for the table {name}, found {count}")
         PAGE.write_text(page, encoding="utf-8")
-        print(f"{name}\n{made}", flush=True)
+        print(f"{name}\n{markdown}", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
-"""What happens to a network on machines that come and go: real processes, really killed.
+"""Benchmarks training on preemptible machines by killing real processes.
 
-usage: spot.py seeds N            N random histories of kills, notices and newcomers: are the bits those of one process?
-       spot.py faults MINUTES N   one of N machines is killed and started again every 30 s, beside an undisturbed run
-       spot.py trace HOUR WHO     an hour of recorded machines, ten times as fast; WHO: dunlin, torchrun, torchrun-tuned
-       spot.py text               2,000 steps of a small GPT through ten losses: the loss on text that it has not seen
-       spot.py stages LANES       a pipeline of two stages beside one process, three times
+usage: spot.py seeds N            check that N random sequences of kills, notices and joins match one process bitwise
+       spot.py faults MINUTES N   kill and restart one of N machines every 30 s, and compare with a fault-free run
+       spot.py trace HOUR WHO     replay an hour of a spot trace at 10x speed; WHO: dunlin, torchrun, torchrun-tuned
+       spot.py text               report the held-out loss of a small GPT after 2,000 steps and ten worker failures
+       spot.py stages LANES       compare a two-stage pipeline with one process, three times
 
-`DUNLIN` names the program, `PYTHON` a Python with PyTorch and the package, `KEEP` a folder in which the runs stay.
+`DUNLIN` is the CLI, `PYTHON` an interpreter with PyTorch and dunlin, and `KEEP` a directory in which to keep the runs.
 """
 
 from __future__ import annotations
@@ -27,81 +27,81 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any
 
-from fleet import Fleet, address, family, kill, lines, tell
+from fleet import Fleet, free_address, kill, ledger_entries, process_tree, send_signal
 
 DUNLIN = os.environ.get("DUNLIN", "dunlin")
 PYTHON = os.environ.get("PYTHON", "python3")
 HERE = Path(__file__).parent
-#: A lane sleeps for most of its time, so that two processors can stand for six machines.
+#: Each lane mostly sleeps, so that two CPU cores can simulate six machines.
 PADDED = {"WIDE": 32, "BLOCKS": 2, "PAD": 0.1}
 
 
 def environment(settings: dict[str, Any]) -> dict[str, str]:
-    """Ours, with settings for `shakespeare.py`."""
+    """Returns this process's environment with the settings for `shakespeare.py` added."""
     return {"OMP_NUM_THREADS": "1", **os.environ, **{name: str(value) for name, value in settings.items()}}
 
 
 def script(steps: int, out: Path) -> list[str]:
-    """The command of one process."""
+    """Returns the command for one training process."""
     return [PYTHON, str(HERE / "shakespeare.py"), str(steps), str(out)]
 
 
 def train(steps: int, out: Path, settings: dict[str, Any], *flags: str) -> list[str]:
-    """The last loss, the digest and the loss on other text; without `flags` for the launcher, of one process."""
+    """Returns the final loss, model digest and held-out loss. Without launcher `flags`, trains in one process."""
     launcher = [DUNLIN, "spot", "run", *flags, "--"] if flags else []
     with Fleet(out, [*launcher, *script(steps, out)], [], environment(settings)) as fleet:
         return fleet.result()
 
 
-def ours(steps: int, out: Path, settings: dict[str, Any]) -> Fleet:
-    """Machines of one worker each."""
-    rest = [address(), "--workers", "1", "--", *script(steps, out)]
+def dunlin_fleet(steps: int, out: Path, settings: dict[str, Any]) -> Fleet:
+    """Returns a Dunlin fleet with one worker per machine."""
+    rest = [free_address(), "--workers", "1", "--", *script(steps, out)]
     first, other = ([DUNLIN, "spot", "run", flag, *rest] for flag in ("--listen", "--join"))
     return Fleet(out, first, other, environment(settings))
 
 
-def theirs(out: Path, settings: dict[str, Any], tuned: bool) -> Fleet:
-    """The same of torchrun; `tuned`, it waits 1 s for latecomers instead of 30, and 3 s for the dead instead of 15."""
+def torchrun_fleet(out: Path, settings: dict[str, Any], tuned: bool) -> Fleet:
+    """Returns a torchrun fleet. `tuned` waits 1 s for late workers (not 30) and 3 s for failed ones (not 15)."""
     launcher = [PYTHON, "-m", "torch.distributed.run", "--nnodes=1:6", "--max-restarts=1000", "--local-addr=127.0.0.1"]
-    launcher += ["--rdzv-backend=c10d", f"--rdzv-endpoint={address()}"]
+    launcher += ["--rdzv-backend=c10d", f"--rdzv-endpoint={free_address()}"]
     waits = ",last_call_timeout=1,keep_alive_interval=1" if tuned else ""
     rest = [str(HERE / "elastic.py"), str(out)]
     first, other = ([*launcher, f"--rdzv-conf=is_host={is_host}{waits}", *rest] for is_host in (1, 0))
     # A store that outlives a restart would give the new processes the addresses of the old ones.
-    own = {"GLOO_SOCKET_IFNAME": "lo", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": 1}
-    return Fleet(out, first, other, environment({**settings, **own}))
+    overrides = {"GLOO_SOCKET_IFNAME": "lo", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": 1}
+    return Fleet(out, first, other, environment({**settings, **overrides}))
 
 
-def is_proved(out: Path) -> bool:
-    """Every sample once, and every decision the same when it is made again."""
+def passes_audit(out: Path) -> bool:
+    """Returns whether the audit confirms that each sample was used once and that every decision is reproducible."""
     return subprocess.run([DUNLIN, "audit", "--replay", out], capture_output=True, check=False).returncode == 0
 
 
 def pauses(out: Path) -> list[float]:
-    """Seconds of every change from one layout to another under the same lead."""
-    told = sorted([*lines(out, "begun"), *lines(out, "layout")], key=lambda line: line["at"])
-    pairs = pairwise(told)
+    """Returns the pause in seconds for each layout change under the same leader."""
+    entries = sorted([*ledger_entries(out, "begun"), *ledger_entries(out, "layout")], key=lambda line: line["at"])
+    pairs = pairwise(entries)
     return [after["paused_seconds"] for before, after in pairs if before.get("workers") and after.get("workers")]
 
 
-def tell_pauses(paused: list[float]) -> None:
-    """In a line."""
+def print_pauses(paused: list[float]) -> None:
+    """Prints a one-line summary of the pauses."""
     long = sum(seconds > 1 for seconds in paused)
-    print(f"{len(paused)} changes of layout: median {median(paused):.3f} s, worst {max(paused):.3f} s, {long} over 1 s")
+    print(f"{len(paused)} layout changes: median {median(paused):.3f} s, worst {max(paused):.3f} s, {long} over 1 s")
 
 
-def history(fleet: Fleet, draw: random.Random) -> None:
-    """A kill, a notice of 5 s and newcomers at any moment and in any order; in one of five, the lead is killed too."""
-    machines = draw.randint(4, 6)
+def inject_faults(fleet: Fleet, rng: random.Random) -> None:
+    """Injects a kill, a 5 s preemption notice and joins in random order, and a leader kill in one of five runs."""
+    machines = rng.randint(4, 6)
     fleet.fill(machines)
-    fleet.until("machines", lambda: len(fleet.lines("came")) >= machines and fleet.lines("step"))
-    faults = ["kill", "notice"] + ["lead"] * (draw.random() < 0.2)
-    for fault in draw.sample(faults, len(faults)):
-        time.sleep(draw.uniform(0, 1.5))
-        if fault == "lead":
-            os.kill(family(fleet.first.pid)[1], signal.SIGKILL)
+    fleet.wait_for("machines", lambda: len(fleet.ledger_entries("came")) >= machines and fleet.ledger_entries("step"))
+    faults = ["kill", "notice"] + ["leader"] * (rng.random() < 0.2)
+    for fault in rng.sample(faults, len(faults)):
+        time.sleep(rng.uniform(0, 1.5))
+        if fault == "leader":
+            os.kill(process_tree(fleet.first.pid)[1], signal.SIGKILL)
             continue
-        victim = fleet.others.pop(draw.randrange(machines - 2))  # not the one that is still starting
+        victim = fleet.others.pop(rng.randrange(machines - 2))  # Skip the machine that is still starting.
         if fault == "kill":
             kill(victim)
         else:
@@ -110,144 +110,161 @@ def history(fleet: Fleet, draw: random.Random) -> None:
         fleet.fill(machines)
 
 
-def seeds(folder: Path, count: int) -> None:
-    """Random histories, with 1, 2 or 3 stages or as the planner likes."""
+def seeds(directory: Path, count: int) -> None:
+    """Runs random fault sequences with 1, 2 or 3 stages, or with the planner's choice."""
     steps, settings = 24, {"BATCH": 8}
-    expected = train(steps, folder / "alone", settings)
-    losses = {line["step"]: line["loss"] for line in lines(folder / "alone", "step")}
+    expected = train(steps, directory / "alone", settings)
+    losses = {line["step"]: line["loss"] for line in ledger_entries(directory / "alone", "step")}
     seen, paused = Counter[str](), []
     for seed in range(count):
-        with ours(steps, folder / str(seed), {**settings, "STAGES": seed % 4}) as fleet:
-            history(fleet, random.Random(seed))
+        with dunlin_fleet(steps, directory / str(seed), {**settings, "STAGES": seed % 4}) as fleet:
+            inject_faults(fleet, random.Random(seed))
             is_same = fleet.result() == expected
-        is_same &= all(line["loss"] == losses[line["step"]] for line in fleet.lines("step"))
-        gone = fleet.lines("gone")
-        seen["the same"] += is_same and is_proved(fleet.out)
-        seen.update("handed over" if line["handed_over"] else "killed" for line in gone)
-        seen["notices"] += len(fleet.lines("noticed"))
-        seen["leads killed"] += len(fleet.lines("begun")) - 1
-        seen["came after a loss"] += sum(line["at"] > first["at"] for line in fleet.lines("came") for first in gone[:1])
+        is_same &= all(line["loss"] == losses[line["step"]] for line in fleet.ledger_entries("step"))
+        gone = fleet.ledger_entries("gone")
+        seen["identical"] += is_same and passes_audit(fleet.out)
+        seen.update("drained" if line["handed_over"] else "killed" for line in gone)
+        seen["notices"] += len(fleet.ledger_entries("noticed"))
+        seen["leaders killed"] += len(fleet.ledger_entries("begun")) - 1
+        seen["joined after a failure"] += sum(
+            line["at"] > first["at"] for line in fleet.ledger_entries("came") for first in gone[:1]
+        )
         paused += pauses(fleet.out)
         print(f"{seed + 1}: {dict(seen)}", flush=True)
-    tell_pauses(paused)
+    print_pauses(paused)
 
 
-def faults(folder: Path, minutes: float, machines: int) -> None:
-    """Both runs at the same time. Four machines take two lanes each, so a fifth is a spare."""
-    steps, settings, draw = int(60 * minutes / 0.41), {**PADDED, "BATCH": 8}, random.Random(0)
-    with ours(steps, folder / "calm", settings) as calm, ours(steps, folder / "hit", settings) as hit:
-        calm.fill(machines)
-        hit.fill(machines)
-        hit.until("machines", lambda: min(len(fleet.lines("came")) for fleet in (calm, hit)) >= machines)
+def faults(directory: Path, minutes: float, machines: int) -> None:
+    """Runs a faulty and a fault-free job concurrently. Four machines take two lanes each, so a fifth is a spare."""
+    steps, settings, rng = int(60 * minutes / 0.41), {**PADDED, "BATCH": 8}, random.Random(0)
+    with (
+        dunlin_fleet(steps, directory / "calm", settings) as baseline,
+        dunlin_fleet(steps, directory / "hit", settings) as faulty,
+    ):
+        baseline.fill(machines)
+        faulty.fill(machines)
+        faulty.wait_for(
+            "machines", lambda: min(len(fleet.ledger_entries("came")) for fleet in (baseline, faulty)) >= machines
+        )
         start = time.time()
         for fault in range(int(2 * minutes)):
             time.sleep(max(0, start + 15 + 30 * fault - time.time()))
-            kill(hit.others.pop(draw.randrange(machines - 1)))
-            hit.fill(machines)
-        is_same = calm.result() == hit.result() and is_proved(hit.out)
-    end = min(start + 60 * minutes, calm.lines("step")[-1]["at"])
-    done, wanted = (sum(start < line["at"] <= end for line in fleet.lines("step")) for fleet in (hit, calm))
-    print(f"{len(hit.lines('gone'))} kills in {end - start:.0f} s: {done} of {wanted} steps, {done / wanted:.1%}")
-    print(f"the same bits, and each sample once: {is_same}")
-    tell_pauses(pauses(hit.out))
+            kill(faulty.others.pop(rng.randrange(machines - 1)))
+            faulty.fill(machines)
+        is_same = baseline.result() == faulty.result() and passes_audit(faulty.out)
+    end = min(start + 60 * minutes, baseline.ledger_entries("step")[-1]["at"])
+    done, expected = (
+        sum(start < line["at"] <= end for line in fleet.ledger_entries("step")) for fleet in (faulty, baseline)
+    )
+    kills = len(faulty.ledger_entries("gone"))
+    print(f"{kills} kills in {end - start:.0f} s: {done} of {expected} steps, {done / expected:.1%}")
+    print(f"bitwise identical, with each sample used once: {is_same}")
+    print_pauses(pauses(faulty.out))
 
 
-def trace(folder: Path, hour: int, who: str) -> None:
-    """A fifth of the recorded machines, killed without a notice. The hour begins once those of its start train."""
+def trace(directory: Path, hour: int, launcher: str) -> None:
+    """Replays an hour of the trace at one fifth of its size, without notices, once the initial machines train."""
     rows = [row.split(",") for row in (HERE / "../crates/spot/data/p3_minutes.csv").read_text().splitlines()]
     counts = [round(int(row[1]) / 5) for row in rows if row[0].isdigit()][60 * hour :][:60]
-    out, settings, draw = folder / who, {**PADDED, "BATCH": 12, "LANES": 12, "INTERVAL": 6}, random.Random(0)
-    with ours(10**6, out, settings) if who == "dunlin" else theirs(out, settings, who != "torchrun") as fleet:
+    out, settings, rng = directory / launcher, {**PADDED, "BATCH": 12, "LANES": 12, "INTERVAL": 6}, random.Random(0)
+    is_tuned = launcher == "torchrun-tuned"
+    fleet = dunlin_fleet(10**6, out, settings) if launcher == "dunlin" else torchrun_fleet(out, settings, is_tuned)
+    with fleet:
         fleet.fill(counts[0])
-        fleet.until("step", lambda: fleet.lines("step"))
-        fleet.until("machines", lambda: counts[0] in (len(fleet.lines("came")), fleet.lines("step")[-1].get("workers")))
-        start, revived = time.time(), 0
+        fleet.wait_for("step", lambda: fleet.ledger_entries("step"))
+        fleet.wait_for(
+            "machines",
+            lambda: counts[0] in (len(fleet.ledger_entries("came")), fleet.ledger_entries("step")[-1].get("workers")),
+        )
+        start, restarted = time.time(), 0
         for minute, count in enumerate(counts):
             while 1 + len(fleet.others) > count:
-                kill(fleet.others.pop(draw.randrange(len(fleet.others))))
+                kill(fleet.others.pop(rng.randrange(len(fleet.others))))
             fleet.fill(count)
             while time.time() < start + 6 * (minute + 1):
                 time.sleep(0.05)
-                revived += fleet.revive()
-    samples = sum(line["samples"] for line in fleet.lines("step") if start < line["at"] <= start + 6 * len(counts))
-    print(f"{who}: {samples} samples; {revived} launchers ended by themselves and were started again")
-    if who == "dunlin":
+                restarted += fleet.restart_exited()
+    samples = sum(
+        line["samples"] for line in fleet.ledger_entries("step") if start < line["at"] <= start + 6 * len(counts)
+    )
+    print(f"{launcher}: {samples} samples; {restarted} launchers exited on their own and were restarted")
+    if launcher == "dunlin":
         replay = [DUNLIN, "spot", "replay", "-", "--profile", str(out / "profile.json"), "--interval", "6"]
         series = json.dumps({"metadata": {"gap_seconds": 6}, "data": counts})
         subprocess.run([*replay, "--policies", "dunlin,ideal", "--notice", "none"], input=series, text=True, check=True)
-        tell_pauses(pauses(out))
+        print_pauses(pauses(out))
 
 
-def text(folder: Path) -> None:
-    """The small GPT of the published figure, through ten losses or more."""
-    settings, losses = {"WIDE": 128, "BLOCKS": 4, "BATCH": 12, "SAVE": 20}, folder / "losses.csv"
-    losses.write_text("minute,count\n" + "".join(f"{minute},{2 + minute % 2}\n" for minute in range(22)))
-    found = train(2000, folder / "text", settings, "--workers", "3", "--chaos", f"{losses}@12")
-    print(f"loss on other text {found[2]} after {len(lines(folder / 'text', 'gone'))} losses")
+def text(directory: Path) -> None:
+    """Trains the small GPT of the published figure through at least ten worker failures."""
+    settings, chaos = {"WIDE": 128, "BLOCKS": 4, "BATCH": 12, "SAVE": 20}, directory / "chaos.csv"
+    chaos.write_text("minute,count\n" + "".join(f"{minute},{2 + minute % 2}\n" for minute in range(22)))
+    found = train(2000, directory / "text", settings, "--workers", "3", "--chaos", f"{chaos}@12")
+    print(f"held-out loss {found[2]} after {len(ledger_entries(directory / 'text', 'gone'))} failures")
 
 
-def in_turns(groups: list[list[Fleet]], seconds: float) -> list[float]:
-    """Seconds of a step of each group, while the others stand still.
+def time_interleaved(groups: list[list[Fleet]], seconds: float) -> list[float]:
+    """Returns the seconds per step of each group, measured while the other groups are stopped.
 
-    A rented processor is a fifth faster or slower from one minute to the next, so they take turns of a quarter second.
+    The speed of a cloud CPU varies by 20% from minute to minute, so the groups alternate every quarter second.
     """
-    processes = [[each for fleet in group for each in family(fleet.first.pid)] for group in groups]
-    for own in processes:
-        tell(own, signal.SIGSTOP)
+    processes = [[each for fleet in group for each in process_tree(fleet.first.pid)] for group in groups]
+    for pids in processes:
+        send_signal(pids, signal.SIGSTOP)
     turns: list[list[tuple[float, float]]] = [[] for _ in groups]
     start = time.time()
     while time.time() < start + seconds:
-        for own, spans in zip(processes, turns, strict=True):
+        for pids, spans in zip(processes, turns, strict=True):
             since = time.time()
-            tell(own, signal.SIGCONT)
+            send_signal(pids, signal.SIGCONT)
             time.sleep(0.25)
-            tell(own, signal.SIGSTOP)
+            send_signal(pids, signal.SIGSTOP)
             spans.append((since, time.time()))
 
     def step(fleet: Fleet, spans: list[tuple[float, float]]) -> float:
-        ends = [line["at"] for line in fleet.lines("step") if line["at"] > start]
+        ends = [line["at"] for line in fleet.ledger_entries("step") if line["at"] > start]
         return float(sum(max(0, min(to, ends[-1]) - max(since, ends[0])) for since, to in spans) / (len(ends) - 1))
 
     return [mean(step(fleet, spans) for fleet in group) for group, spans in zip(groups, turns, strict=True)]
 
 
-def stages(folder: Path, lanes: int) -> None:
-    """Lanes of 4 samples. Two unrelated processes at once show what the second processor is worth."""
-    # One process keeps its memory as workers do.
+def stages(directory: Path, lanes: int) -> None:
+    """Measures pipeline efficiency with 4 samples per lane. Two independent processes show the second core's value."""
+    # Make the single process retain freed memory, as workers do.
     memory = {"MALLOC_TRIM_THRESHOLD_": 4 * 10**9, "MALLOC_MMAP_THRESHOLD_": 33 * 10**6, "MALLOC_TOP_PAD_": 2**26}
     settings = environment({"BATCH": 4 * lanes, "LANES": lanes, "STAGES": 2, **memory})
     with ExitStack() as stack:
 
         def start(name: str, *launcher: str) -> Fleet:
-            out = folder / name
+            out = directory / name
             fleet = stack.enter_context(Fleet(out, [*launcher, *script(10**6, out)], [], settings))
-            fleet.until("step", lambda: fleet.lines("step"))
+            fleet.wait_for("step", lambda: fleet.ledger_entries("step"))
             return fleet
 
         pipeline = start("stages", DUNLIN, "spot", "run", "--workers", "2", "--")
         groups = [[pipeline], [start("one")], [start("left"), start("right")]]
         for _ in range(3):
-            two, one, both = in_turns(groups, 10 + lanes)
-            print(f"one process {one:.2f} s, beside another {both:.2f} s, two stages {two:.2f} s; ", end="")
-            print(f"a processor: {one / two / 2:.3f} of one process, {both / two / 2:.3f} of one beside another")
+            two, one, both = time_interleaved(groups, 10 + lanes)
+            print(f"one process {one:.2f} s, with a concurrent process {both:.2f} s, two stages {two:.2f} s; ", end="")
+            print(f"per-core efficiency: {one / two / 2:.3f} of one process, {both / two / 2:.3f} of a concurrent one")
 
 
 def main() -> None:
-    """Does what the first word says."""
-    with tempfile.TemporaryDirectory() as passing:
-        folder = Path(os.environ.get("KEEP", passing))
-        folder.mkdir(exist_ok=True)
+    """Runs the benchmark that the first argument names."""
+    with tempfile.TemporaryDirectory() as temporary:
+        directory = Path(os.environ.get("KEEP", temporary))
+        directory.mkdir(exist_ok=True)
         match sys.argv[1:]:
             case ["seeds", count]:
-                seeds(folder, int(count))
+                seeds(directory, int(count))
             case ["faults", minutes, machines]:
-                faults(folder, float(minutes), int(machines))
-            case ["trace", hour, "dunlin" | "torchrun" | "torchrun-tuned" as who]:
-                trace(folder, int(hour), who)
+                faults(directory, float(minutes), int(machines))
+            case ["trace", hour, "dunlin" | "torchrun" | "torchrun-tuned" as launcher]:
+                trace(directory, int(hour), launcher)
             case ["text"]:
-                text(folder)
+                text(directory)
             case ["stages", lanes]:
-                stages(folder, int(lanes))
+                stages(directory, int(lanes))
             case _:
                 raise SystemExit(__doc__)
 

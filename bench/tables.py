@@ -16,6 +16,7 @@ import warnings
 from dataclasses import dataclass
 from pathlib import Path
 
+import dunlin
 import numpy as np
 import pandas as pd
 from numpy.typing import ArrayLike
@@ -25,8 +26,6 @@ from sklearn.linear_model import LogisticRegression, RidgeCV
 from sklearn.model_selection import KFold
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
-
-import dunlin
 
 MAX_ATTEMPTS = 4
 TIMEOUT = 600
