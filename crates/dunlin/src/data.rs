@@ -1,12 +1,21 @@
-//! Data: a fixed list of blocks with stable ids, whatever the number of workers.
+//! Datasets: readers, writers and the in-memory block format.
 //!
-//! A reader turns a file into [`Data`]; [`Data::blocks`] are cut by rows (users, documents) so that all have
-//! about the same number of entries, and dealt contiguously to lanes. A block is the unit of work, of random
-//! streams and of local state.
+//! A [`Reader`] turns a source into [`Data`], a fixed list of blocks whose IDs do not depend on the number of
+//! workers. Rows (users, documents) are partitioned so that all blocks have about the same number of entries,
+//! and each lane is assigned a contiguous range of blocks. A block is the unit of work, of random streams and
+//! of local state.
 //!
-//! Reading order: [`Reader`] (the entry), one file per format (`svmlight`, `ratings`, `docword`, `idx`, `csv`,
-//! `matrix_market`, `synth`), `labelled` (rows to blocks), `pairs` (rows to pairs), `pair_file`, [`cut()`], `input` (files, packing),
-//! `text` (numbers); `arrays` for data in memory; `hold` (what is held out of the training data); for data that do not fit into memory `shelf`, `store` (blocks on disk), `scratch` (bytes on disk), `buckets`.
+//! Class weights are multiplied into the row weights while reading, so models see only row weights.
+//!
+//! # Code map
+//!
+//! - Entry points: `reader` for files and streams, `arrays` for data in memory.
+//! - Formats: `csv`, `columnar`, `svmlight`, `ratings`, `docword`, `idx`, `matrix_market`, `pair_file` and
+//!   `synth`.
+//! - Input: `input` (files and decompression), `multi_file`, `detect` (format detection) and `parse` (numbers
+//!   and tokens).
+//! - Building blocks of rows: `labelled`, `pairs`, `partition`, `shuffle` and `holdout`.
+//! - Data larger than memory: `spill`, `store` (blocks on disk), `scratch` (bytes on disk) and `buckets`.
 
 use serde::{Deserialize, Serialize};
 
@@ -73,74 +82,76 @@ pub use summary::{Summary, Understood, summary, told};
 pub use synth::generators;
 pub use tsv::tsv_cell;
 
-/// What kind of data a block holds; a model says which it takes.
+/// The kind of data in a block. Each model declares the kind that it accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// Rows of features with a class, or a target, each.
+    /// Feature rows, each with a class or a regression target.
     Labelled,
-    /// (user, item, rating).
+    /// (user, item, rating) triples.
     Ratings,
     /// Bags of words.
     Documents,
 }
 
-/// Feature rows in compressed sparse row form. Row r is `columns[offsets[r]..offsets[r + 1]]` with `values`
-/// likewise; columns ascend within a row.
+/// Feature rows in compressed sparse row (CSR) format. Row r is `columns[offsets[r]..offsets[r + 1]]` and the
+/// same range of `values`. Columns ascend within a row.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SparseRows {
-    /// rows + 1 positions.
+    /// The start of each row, followed by the end of the last row.
     pub offsets: Vec<u32>,
-    /// Column of each entry, from 0.
+    /// The zero-based column of each entry.
     pub columns: Vec<u32>,
-    /// Value of each entry.
+    /// The value of each entry.
     pub values: Vec<f32>,
-    /// Class of each row: an index into [`Shape::classes`]; [`UNKNOWN`] for a class not seen in training. All 0 where
-    /// there are targets.
+    /// The class of each row, as an index into [`Shape::classes`], or [`UNKNOWN`] for a class not seen in
+    /// training. All zero if the rows have targets.
     pub classes: Vec<u32>,
-    /// Target of each row, a finite number, if [`ReadOptions::targets`] asked for them; else empty.
+    /// The finite regression target of each row. Empty unless [`ReadOptions::targets`] is set.
     pub targets: Vec<f32>,
-    /// Weight of each row, which counts like so many: above 0, in test data also 0. Empty where all count alike.
+    /// The sample weight of each row: positive in training data, non-negative in test data. Empty if the rows
+    /// are unweighted.
     pub weights: Vec<f32>,
 }
 
-/// Feature rows with every value stored, row after row.
+/// Dense feature rows in row-major order.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct DenseRows {
-    /// Values per row.
+    /// The number of values per row.
     pub width: usize,
-    /// (rows, width).
+    /// The values, with shape (rows, width).
     pub values: Vec<f32>,
-    /// As in [`SparseRows`].
+    /// The class of each row; see [`SparseRows::classes`].
     pub classes: Vec<u32>,
-    /// As in [`SparseRows`].
+    /// The target of each row; see [`SparseRows::targets`].
     pub targets: Vec<f32>,
-    /// As in [`SparseRows`].
+    /// The weight of each row; see [`SparseRows::weights`].
     pub weights: Vec<f32>,
 }
 
-/// Ratings, in the order of the file within each user; users ascend until a model rearranges them.
+/// Ratings, sorted by user unless a model has reordered them. Each user's ratings are in file order.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Ratings {
-    /// User of each rating, an index; [`UNKNOWN`] in test data for a user not seen in training.
+    /// The user index of each rating, or [`UNKNOWN`] in test data for a user not seen in training.
     pub users: Vec<u32>,
-    /// Item of each rating, an index; [`UNKNOWN`] likewise.
+    /// The item index of each rating, or [`UNKNOWN`] in test data for an item not seen in training.
     pub items: Vec<u32>,
-    /// The ratings.
+    /// The value of each rating.
     pub ratings: Vec<f32>,
 }
 
-/// Documents as words with counts. Document d is `words[offsets[d]..offsets[d + 1]]`, `counts` likewise.
+/// Documents as word counts. Document d is `words[offsets[d]..offsets[d + 1]]` and the same range of
+/// `counts`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Documents {
-    /// documents + 1 positions.
+    /// The start of each document, followed by the end of the last document.
     pub offsets: Vec<u32>,
-    /// Word of each entry, from 0, ascending within a document.
+    /// The zero-based word index of each entry, ascending within a document.
     pub words: Vec<u32>,
-    /// How often it occurs, at least 1.
+    /// The number of occurrences of each entry's word, at least 1.
     pub counts: Vec<u32>,
 }
 
-/// The index that stands for "not seen in training" in test data.
+/// The index of a class, user or item in test data that was not seen in training.
 pub const UNKNOWN: u32 = u32::MAX;
 
 /// The contents of a block.
@@ -154,12 +165,12 @@ pub enum Contents {
     Ratings(Ratings),
     /// Documents.
     Documents(Documents),
-    /// Pairs of feature rows; a [`Pairing`] makes them.
+    /// Pairs of feature rows, created according to a [`Pairing`].
     Pairs(RowPairs),
 }
 
 impl Contents {
-    /// True for feature rows, or pairs of them, with every value stored.
+    /// Returns whether these are dense feature rows or pairs of dense rows.
     pub fn is_dense(&self) -> bool {
         match self {
             Contents::Dense(_) => true,
@@ -169,21 +180,22 @@ impl Contents {
     }
 }
 
-/// A piece of the data: consecutive rows (users, documents), with an id that never changes.
+/// A range of consecutive rows (users, documents) with a stable ID.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Block {
-    /// Position in the list of blocks.
+    /// The position in the list of blocks.
     pub id: u32,
-    /// First row (user, document) of the block, counted over the whole data. A pair counts for two rows.
+    /// The index of the block's first row (user, document) in the whole dataset. A pair counts as two rows.
     pub first_row: usize,
     /// One past the last row of the block.
     pub end_row: usize,
-    /// The rows themselves.
+    /// The data of the rows.
     pub contents: Contents,
 }
 
 impl Block {
-    /// The class of each row, by its number in [`Shape::classes`], or [`UNKNOWN`]; none where there are no rows of features.
+    /// Returns the class of each row, as an index into [`Shape::classes`] or [`UNKNOWN`]. Empty if the block
+    /// has no feature rows.
     pub fn classes(&self) -> &[u32] {
         match &self.contents {
             Contents::Sparse(rows) => &rows.classes,
@@ -192,7 +204,7 @@ impl Block {
         }
     }
 
-    /// The target of each row; none where rows have classes, and where there are no rows of features.
+    /// Returns the target of each row. Empty if the rows have classes or the block has no feature rows.
     pub fn targets(&self) -> &[f32] {
         match &self.contents {
             Contents::Sparse(rows) => &rows.targets,
@@ -201,7 +213,7 @@ impl Block {
         }
     }
 
-    /// The weight of each row; none where all count alike, and where there are no rows of features.
+    /// Returns the weight of each row. Empty if the rows are unweighted or the block has no feature rows.
     pub fn weights(&self) -> &[f32] {
         match &self.contents {
             Contents::Sparse(rows) => &rows.weights,
@@ -210,22 +222,22 @@ impl Block {
         }
     }
 
-    /// What row `row` counts: its weight, or 1 where all count alike.
+    /// Returns the weight of `row`, or 1 if the rows are unweighted.
     #[inline(always)]
     pub fn weight(&self, row: usize) -> f64 {
         self.weights().get(row).copied().map_or(1.0, f64::from)
     }
 
-    /// Rows (users, documents) in this block.
+    /// Returns the number of rows (users, documents) in this block.
     pub fn rows(&self) -> usize {
         self.end_row - self.first_row
     }
 
-    /// Bytes of the contents: 4 for every number that is stored.
+    /// Returns the size of the contents in bytes, at 4 bytes per stored number.
     pub fn bytes(&self) -> usize {
         let sparse = |rows: &SparseRows| {
-            let marks = rows.classes.len() + rows.targets.len() + rows.weights.len();
-            rows.offsets.len() + 2 * rows.columns.len() + marks
+            let label_count = rows.classes.len() + rows.targets.len() + rows.weights.len();
+            rows.offsets.len() + 2 * rows.columns.len() + label_count
         };
         let dense = |rows: &DenseRows| {
             rows.values.len() + rows.classes.len() + rows.targets.len() + rows.weights.len()
@@ -246,7 +258,7 @@ impl Block {
         }
     }
 
-    /// Stored entries: non-zeros, values, ratings, or (document, word) pairs.
+    /// Returns the number of stored entries: non-zeros, dense values, ratings, or (document, word) pairs.
     pub fn entries(&self) -> usize {
         match &self.contents {
             Contents::Sparse(rows) => rows.columns.len(),
@@ -261,7 +273,7 @@ impl Block {
         }
     }
 
-    /// What progress counts: rows of labelled data or pairs of them, ratings, or tokens.
+    /// Returns the number of samples, the unit of training progress: labeled rows, pairs, ratings or tokens.
     pub fn samples(&self) -> usize {
         match &self.contents {
             Contents::Sparse(rows) => rows.classes.len(),
@@ -273,91 +285,93 @@ impl Block {
     }
 }
 
-/// What is known of the data as a whole before a model is made; the same on all ranks. Test data have the
-/// training data's shape.
+/// The dimensions and statistics of a whole dataset, identical on all ranks and available before a model is
+/// created. Test data carry the shape of the training data.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Shape {
-    /// What kind it is.
+    /// The kind of data.
     pub kind: Kind,
-    /// Rows, users or documents.
+    /// The number of rows, users or documents.
     pub rows: usize,
-    /// Features, items or words of the vocabulary.
+    /// The number of features, items or vocabulary words.
     pub columns: usize,
-    /// Stored entries in all.
+    /// The total number of stored entries.
     pub entries: usize,
-    /// Samples in all: rows, ratings or tokens.
+    /// The total number of samples: rows, ratings or tokens.
     pub samples: usize,
-    /// The labels that occur, ascending; class c of a block is `classes[c]`. Empty where there are none.
+    /// The distinct labels in ascending order; class c in a block has the label `classes[c]`. Empty for data
+    /// without classes.
     pub classes: Vec<i64>,
-    /// Mean rating or target; 0 where there are none.
+    /// The mean rating or target, or 0 if there are none.
     pub mean_target: f64,
-    /// Least rating or target.
+    /// The minimum rating or target.
     pub min_target: f32,
-    /// Greatest rating or target.
+    /// The maximum rating or target.
     pub max_target: f32,
-    /// Mean over rows of features of their sum of squares, or of the squares of ratings; 0 where there are none, and in models of
-    /// older programs.
+    /// The mean squared norm of the feature rows, or the mean squared rating. It is 0 for other data and in
+    /// models saved by older releases.
     #[serde(default)]
     pub mean_square: f64,
-    /// Sum of the weights of rows; 0 where all count alike.
+    /// The sum of the row weights, or 0 if the rows are unweighted.
     #[serde(default)]
     pub total_weight: f64,
 }
 
 impl Shape {
-    /// What a row counts on average: 1 where all count alike.
+    /// Returns the mean row weight, which is 1 if the rows are unweighted.
     pub fn mean_weight(&self) -> f64 {
         if self.total_weight > 0.0 { self.total_weight / self.rows.max(1) as f64 } else { 1.0 }
     }
 }
 
-/// What rows and columns are called in the file, where they have names: user and item ids, words.
+/// The names that the file gives to rows, columns and classes, such as user IDs, item IDs and words.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Names {
-    /// Name of each row (user); empty if rows are just numbered from 0.
+    /// The name of each row (user). Empty if rows are only numbered.
     pub rows: Vec<String>,
-    /// Name of each column (item, word, feature of a CSV header); empty if columns are just numbered from 0.
+    /// The name of each column (item, word, or feature in a CSV header). Empty if columns are only numbered.
     pub columns: Vec<String>,
-    /// Name of each class, where labels are words; empty if they are the whole numbers of [`Shape::classes`].
+    /// The name of each class, if the labels are text. Empty if they are the integers in [`Shape::classes`].
     pub classes: Vec<String>,
-    /// The number by which the file calls its first column, where columns are numbered.
+    /// The index of the first column in the file, if columns are numbered.
     #[serde(default)]
     pub first_column: u32,
-    /// Numbers of the columns from 65,536 on, counted from 0, where few of them are in use and the others have no place.
+    /// The original zero-based IDs of the features from 65,536 on, if so few of these IDs occur that the
+    /// unused ones were removed.
     #[serde(default)]
     pub far_columns: Vec<u32>,
-    /// What the column of labels is called, if it has a name.
+    /// The name of the label column, if it has one.
     #[serde(default)]
     pub label: Option<String>,
-    /// What the column of weights is called, if there is one.
+    /// The name of the weight column, if there is one.
     #[serde(default)]
     pub weight: Option<String>,
     /// The mean of each numeric feature of a table, for imputing missing values.
     #[serde(default)]
     pub means: Vec<f32>,
-    /// What was taken from the values of each feature that is a number as they were read, so that single precision holds what
-    /// tells rows apart: seconds since 1970, say. Empty for nothing; [`Names::in_file`] adds it again. An entry after the last
-    /// feature is [`Names::target_origin`].
+    /// The offset that was subtracted from each numeric feature while reading, so that single precision
+    /// preserves the variation of values such as Unix times. Empty if there are no offsets.
+    /// [`Names::in_file`] adds the offset back. An entry after the last feature is [`Names::target_origin`].
     #[serde(default)]
     pub origins: Vec<f64>,
-    /// Columns whose words are features.
+    /// The one-hot encoded categorical columns.
     #[serde(default)]
     pub categories: Vec<Category>,
 }
 
-/// A column of text of which each word is a feature: 1 in the rows that have it.
+/// A one-hot encoded categorical column. Each value has a feature that is 1 in the rows with that value.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Category {
-    /// What the column is called.
+    /// The name of the column.
     pub column: String,
-    /// Its words and their features.
+    /// Each categorical value with the index of its feature.
     pub words: Vec<(String, u32)>,
 }
 
 impl Names {
     /// Returns the name of a row, or its number from 0 if it has none, escaped by [`tsv_cell`].
     pub fn row(&self, row: usize) -> String {
-        tsv_cell(&field(&self.rows, row)).into_owned()
+        tsv_cell(&name_or_index(&self.rows, row)).into_owned()
     }
 
     /// Returns [`Names::column_name`], escaped by [`tsv_cell`].
@@ -369,11 +383,11 @@ impl Names {
     pub fn column_name(&self, column: usize) -> String {
         match self.columns.is_empty() {
             true => (far::number(&self.far_columns, column) + self.first_column as usize).to_string(),
-            false => field(&self.columns, column),
+            false => name_or_index(&self.columns, column),
         }
     }
 
-    /// `value` of feature `column` as the file has it, in digits.
+    /// Formats `value` of feature `column` as it appears in the file, with the feature's origin added back.
     pub fn in_file(&self, column: usize, value: f32) -> String {
         match self.origins.get(column) {
             Some(origin) if *origin != 0.0 => (origin + f64::from(value)).to_string(),
@@ -390,22 +404,22 @@ impl Names {
     pub fn class_name(&self, shape: &Shape, class: usize) -> String {
         match shape.classes.get(class) {
             Some(label) if class >= self.classes.len() => label.to_string(),
-            _ => field(&self.classes, class),
+            _ => name_or_index(&self.classes, class),
         }
     }
 }
 
-fn field(names: &[String], at: usize) -> String {
+fn name_or_index(names: &[String], at: usize) -> String {
     names.get(at).map_or_else(|| at.to_string(), String::clone)
 }
 
-/// A data set, cut into blocks.
+/// A dataset, partitioned into blocks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Data {
-    /// What is known of it as a whole.
+    /// The dimensions and statistics of the whole dataset.
     pub shape: Shape,
     /// Names from the file.
     pub names: Names,
-    /// The blocks, by id.
+    /// The blocks, ordered by ID.
     pub blocks: Vec<Block>,
 }

@@ -1,7 +1,7 @@
-//! Data from arrays in memory, checked as those of files are.
+//! Datasets built from in-memory arrays, with the same validation as files.
 //!
-//! [`ReadOptions`] mean here what they mean for files: how many blocks, how rows are laid out, whether labels are targets, and what the
-//! model refuses. Rows and columns are numbered from 0 in messages.
+//! [`ReadOptions`] have the same meaning as for files: they set the number of blocks, the row layout, whether
+//! labels are targets, and which values the model rejects. Messages number rows and columns from 0.
 
 mod dense;
 mod marks;
@@ -17,15 +17,16 @@ pub use sparse::Csr;
 use super::cut::cut_rows;
 use super::{Block, Contents, Data, Kind, Layout, Names, ReadOptions, Shape};
 use crate::{Error, Result};
-use marks::Marks;
+use marks::RowLabels;
 use std::ops::Range;
 
-/// What is known of rows before they are cut.
+/// The metadata of the rows before they are partitioned into blocks.
 struct Rows<'a> {
-    marks: Marks,
+    row_labels: RowLabels,
     count: usize,
     columns: usize,
-    /// Stored entries of each row, if it were sparse; fewer where the first ones are too many for that.
+    /// The number of entries that each row has in the sparse layout. The list stops early once the dense
+    /// layout is certain.
     lengths: Vec<u32>,
     names: Names,
     options: &'a ReadOptions,
@@ -33,12 +34,13 @@ struct Rows<'a> {
 }
 
 impl Rows<'_> {
-    /// Cuts the rows into blocks; `make` gives the values of some of them, dense or with so many entries, and `place` row and column of
-    /// one of these.
+    /// Partitions the rows into blocks. `make` builds the contents for a range of rows: dense for `None`,
+    /// otherwise sparse with the given number of entries. `locate` returns the row and column of a stored
+    /// value.
     fn cut(
         self,
         make: impl Fn(Range<usize>, Option<usize>) -> Contents,
-        place: impl Fn(&Contents, usize) -> (usize, usize),
+        locate: impl Fn(&Contents, usize) -> (usize, usize),
     ) -> Result<Data> {
         let (rows, columns, options) = (self.count, self.columns, self.options);
         let entries: u64 = self.lengths.iter().map(|length| u64::from(*length)).sum();
@@ -50,15 +52,19 @@ impl Rows<'_> {
             let mut contents = make(range.clone(), (!dense).then(entries));
             let values = values(&contents);
             let sum = sum_of_squares(values);
-            let wrong = |value: &f32| !value.is_finite() || (options.non_negative && *value < 0.0);
+            let is_invalid = |value: &f32| !value.is_finite() || (options.non_negative && *value < 0.0);
             if (!sum.is_finite() || options.non_negative)
-                && let Some(at) = values.iter().position(wrong)
+                && let Some(at) = values.iter().position(is_invalid)
             {
-                let (row, column) = place(&contents, at);
-                return Err(refuse(self.marks.place(range.start + row), column, values[at]));
+                let (row, column) = locate(&contents, at);
+                return Err(invalid_value(
+                    self.row_labels.original_row(range.start + row),
+                    column,
+                    values[at],
+                ));
             }
             squares += sum;
-            self.marks.put(&mut contents, range.clone());
+            self.row_labels.copy_to(&mut contents, range.clone());
             blocks.push(Block { id, first_row: range.start, end_row: range.end, contents });
         }
         let like = self.like.map(|like| (like.shape.clone(), like.names.clone()));
@@ -69,21 +75,22 @@ impl Rows<'_> {
                 columns,
                 entries: if dense { rows * columns } else { entries as usize },
                 samples: rows,
-                mean_target: self.marks.range.mean,
-                min_target: self.marks.range.min,
-                max_target: self.marks.range.max,
+                mean_target: self.row_labels.range.mean,
+                min_target: self.row_labels.range.min,
+                max_target: self.row_labels.range.max,
                 mean_square: squares / rows as f64,
-                total_weight: self.marks.total_weight(),
-                classes: self.marks.labels,
+                total_weight: self.row_labels.total_weight(),
+                classes: self.row_labels.labels,
             };
             let mut names = self.names;
-            names.set_target_origin(columns, self.marks.target_origin);
+            names.set_target_origin(columns, self.row_labels.target_origin);
             (shape, names)
         });
         Ok(Data { shape, names, blocks })
     }
 
-    /// As for files: rows that are mostly zeros are sparse, and test rows are laid out as the training rows.
+    /// Chooses the layout by the same rule as for files: mostly zero rows are sparse, and test rows follow
+    /// the training rows.
     fn is_dense(&self, entries: u64) -> bool {
         let (entries, cells) = (entries as f64, self.count as f64 * self.columns as f64);
         match (self.like.and_then(|like| like.blocks.first()), self.options.layout) {
@@ -103,7 +110,8 @@ fn values(contents: &Contents) -> &[f32] {
     }
 }
 
-/// In eight running sums, which do not wait for each other; finite if all values are.
+/// Returns the sum of squares, which is finite if all values are. Eight independent accumulators allow
+/// vectorization.
 fn sum_of_squares(values: &[f32]) -> f64 {
     let (mut sums, chunks) = ([0.0f64; 8], values.chunks_exact(8));
     let rest: f64 = chunks.remainder().iter().map(|value| f64::from(*value) * f64::from(*value)).sum();
@@ -113,31 +121,34 @@ fn sum_of_squares(values: &[f32]) -> f64 {
     sums.iter().sum::<f64>() + rest
 }
 
-fn refuse(row: usize, column: usize, value: f32) -> Error {
-    let wanted = match value.is_finite() {
-        true => "this model takes 0 and more",
-        false => "finite numbers that single precision can hold are wanted",
+fn invalid_value(row: usize, column: usize, value: f32) -> Error {
+    let reason = match value.is_finite() {
+        true => "this model requires non-negative values",
+        false => "expected a finite number within the range of single precision",
     };
-    Error::Data(format!("row {row}, column {column}: value {value}; {wanted}"))
+    Error::Data(format!("row {row}, column {column}: value {value}; {reason}"))
 }
 
+/// Validates the dimensions of an array.
+///
 /// # Errors
-/// [`Error::Data`] for rows that a model cannot have, or that are not `like` those it was trained on.
+/// Returns [`Error::Data`] if it is empty, is too large, or has a different number of columns than the
+/// training data `like`.
 fn check_sizes(rows: usize, columns: usize, like: Option<&Data>) -> Result<()> {
     if rows == 0 || columns == 0 {
         return Err(Error::Data(format!(
-            "{rows} rows of {columns} columns; there must be one of each at least"
+            "the array has {rows} rows of {columns} columns; at least one row and one column are required"
         )));
     }
     if rows > u32::MAX as usize || columns > i32::MAX as usize {
         return Err(Error::Data(format!(
-            "{rows} rows of {columns} columns; there may be up to {} rows and {} columns",
+            "the array has {rows} rows of {columns} columns; the maximum is {} rows and {} columns",
             u32::MAX,
             i32::MAX
         )));
     }
-    match like.map(|like| like.shape.columns).filter(|known| *known != columns) {
+    match like.map(|like| like.shape.columns).filter(|expected| *expected != columns) {
         None => Ok(()),
-        Some(known) => Err(Error::Data(format!("{columns} columns; the training data have {known}"))),
+        Some(expected) => Err(Error::Data(format!("{columns} columns; the training data have {expected}"))),
     }
 }

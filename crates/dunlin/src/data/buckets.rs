@@ -1,71 +1,71 @@
-//! Dealing out more than fits into memory: numbers for each of many buckets, in a scratch file, in the order in which
-//! each bucket got them.
+//! Disk-backed buckets, for distributing more records than fit in memory. Each bucket returns its numbers in
+//! insertion order.
 
 use super::scratch::{Piece, Scratch, ScratchFile};
 use crate::Result;
 use bytemuck::{cast_slice, cast_slice_mut};
 use std::sync::Arc;
 
-/// Numbers that the buffers of all buckets hold together: 8 MB.
-const BUFFERED: usize = 2 << 20;
+/// The total capacity of all bucket buffers, in numbers (8 MB).
+const TOTAL_BUFFER_LEN: usize = 2 << 20;
 
-/// Buckets of numbers.
+/// Lists of numbers that overflow into a shared scratch file.
 #[derive(Debug)]
 pub(super) struct Buckets {
     file: Arc<ScratchFile>,
     buckets: Vec<Bucket>,
-    /// Numbers after which a bucket's buffer goes to the file.
-    most: usize,
+    /// The capacity of each bucket's buffer, in numbers. A full buffer is written to the file.
+    buffer_len: usize,
 }
 
 #[derive(Debug, Default)]
 struct Bucket {
     buffer: Vec<u32>,
-    pieces: Vec<(Piece, usize)>,
+    chunks: Vec<(Piece, usize)>,
 }
 
 impl Buckets {
-    /// `count` empty buckets.
+    /// Creates `count` empty buckets.
     pub(super) fn new(scratch: &Scratch, count: usize) -> Result<Buckets> {
-        let most = (BUFFERED / count.max(1)).clamp(64, 16 << 10);
+        let buffer_len = (TOTAL_BUFFER_LEN / count.max(1)).clamp(64, 16 << 10);
         let buckets = (0..count).map(|_| Bucket::default()).collect();
-        Ok(Buckets { file: scratch.packed("buckets")?, buckets, most })
+        Ok(Buckets { file: scratch.unaligned_file("buckets")?, buckets, buffer_len })
     }
 
-    /// Adds numbers to a bucket.
+    /// Appends numbers to a bucket.
     ///
     /// # Errors
-    /// [`crate::Error::Io`] with the place.
+    /// Returns [`crate::Error::Io`] if the scratch file cannot be written.
     pub(super) fn push(&mut self, bucket: usize, numbers: &[u32]) -> Result<()> {
-        let Bucket { buffer, pieces } = &mut self.buckets[bucket];
-        if buffer.len() + numbers.len() > self.most && !buffer.is_empty() {
-            pieces.push((self.file.append(&[cast_slice(buffer)])?, buffer.len()));
+        let Bucket { buffer, chunks } = &mut self.buckets[bucket];
+        if buffer.len() + numbers.len() > self.buffer_len && !buffer.is_empty() {
+            chunks.push((self.file.append(&[cast_slice(buffer)])?, buffer.len()));
             buffer.clear();
         }
-        if numbers.len() > self.most {
-            pieces.push((self.file.append(&[cast_slice(numbers)])?, numbers.len()));
+        if numbers.len() > self.buffer_len {
+            chunks.push((self.file.append(&[cast_slice(numbers)])?, numbers.len()));
             return Ok(());
         }
         if buffer.capacity() == 0 {
-            buffer.reserve_exact(self.most);
+            buffer.reserve_exact(self.buffer_len);
         }
         buffer.extend_from_slice(numbers);
         Ok(())
     }
 
-    /// Puts all numbers of a bucket into `out`, and frees the bucket's memory.
+    /// Replaces the contents of `out` with all numbers in a bucket, and frees the bucket's memory.
     ///
     /// # Errors
-    /// [`crate::Error::Damaged`] and [`crate::Error::Io`] with the place.
+    /// Returns [`crate::Error::Damaged`] or [`crate::Error::Io`] if the scratch file cannot be read back.
     pub(super) fn take(&mut self, bucket: usize, out: &mut Vec<u32>) -> Result<()> {
-        let Bucket { buffer, pieces } = std::mem::take(&mut self.buckets[bucket]);
-        let total = pieces.iter().map(|(_, length)| length).sum::<usize>() + buffer.len();
+        let Bucket { buffer, chunks } = std::mem::take(&mut self.buckets[bucket]);
+        let total = chunks.iter().map(|(_, length)| length).sum::<usize>() + buffer.len();
         out.truncate(total);
         out.reserve_exact(total - out.len());
         out.resize(total, 0);
         let mut at = 0;
-        for (piece, length) in pieces {
-            self.file.read(piece, &mut [cast_slice_mut(&mut out[at..at + length])])?;
+        for (chunk, length) in chunks {
+            self.file.read(chunk, &mut [cast_slice_mut(&mut out[at..at + length])])?;
             at += length;
         }
         out[at..].copy_from_slice(&buffer);
@@ -78,21 +78,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_bucket_gives_back_what_it_got_in_order() {
+    fn buckets_preserve_insertion_order() {
         let mut rng = crate::rng::stream(5, "buckets", &[]);
         let mut buckets = Buckets::new(&Scratch::new(&std::env::temp_dir()), 300).unwrap();
-        let mut wanted = vec![Vec::new(); 300];
+        let mut expected = vec![Vec::new(); 300];
         for number in 0..20_000u32 {
             let bucket = rng.below(299);
             let length = if rng.below(500) == 0 { 40_000 } else { rng.below(40) };
             let numbers: Vec<u32> = (0..length as u32).map(|at| number * 7 + at).collect();
             buckets.push(bucket, &numbers).unwrap();
-            wanted[bucket].extend(numbers);
+            expected[bucket].extend(numbers);
         }
         let mut out = Vec::new();
-        for (bucket, wanted) in wanted.iter().enumerate() {
+        for (bucket, expected) in expected.iter().enumerate() {
             buckets.take(bucket, &mut out).unwrap();
-            assert!(out == *wanted, "bucket {bucket}");
+            assert!(out == *expected, "bucket {bucket}");
         }
     }
 }

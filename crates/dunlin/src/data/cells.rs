@@ -1,11 +1,12 @@
-//! Cells: a block of data cut along its columns, for strategies under which only some rows of a table are at hand.
+//! Column partitioning of blocks, for strategies in which a worker holds only some rows of a parameter table
+//! at a time. A cell is the part of a block that lies in one range of columns.
 
 use super::{Block, Contents, DenseRows, Documents, Ratings, SparseRows};
 use crate::{Error, Result};
 use std::ops::Range;
 
-/// Cuts `columns` columns into `count` contiguous ranges with about as many entries in each; a range may be empty.
-/// `blocks` are all blocks of the data, so that every rank cuts alike.
+/// Partitions `columns` columns into `count` contiguous ranges with about the same number of entries. A range
+/// may be empty. `blocks` must be all blocks of the dataset, so that every rank computes the same ranges.
 pub fn cut_columns<'a>(
     blocks: impl Iterator<Item = &'a Block>,
     columns: usize,
@@ -16,14 +17,14 @@ pub fn cut_columns<'a>(
     counts.cut(count)
 }
 
-/// Entries of each column: [`cut_columns`] for blocks that come one at a time.
+/// The number of entries in each column: an incremental form of [`cut_columns`].
 #[derive(Clone, Debug)]
 pub struct ColumnCounts {
     entries: Vec<u64>,
 }
 
 impl ColumnCounts {
-    /// No entries yet in `columns` columns.
+    /// Creates zero counts for `columns` columns.
     pub fn new(columns: usize) -> ColumnCounts {
         ColumnCounts { entries: vec![0; columns] }
     }
@@ -43,9 +44,9 @@ impl ColumnCounts {
         }
     }
 
-    /// The ranges.
+    /// Partitions the columns into `count` ranges, as [`cut_columns`] does.
     pub fn cut(&self, count: usize) -> Vec<Range<usize>> {
-        // Every column weighs a little even without entries: its row must be kept and moved all the same.
+        // An empty column has a small weight too, because its table row must still be stored and sent.
         let weight = |entries: &u64| 8 * entries + 1;
         let (entries, columns) = (&self.entries, self.entries.len());
         let total: u64 = entries.iter().map(weight).sum();
@@ -63,11 +64,11 @@ impl ColumnCounts {
     }
 }
 
-/// The columns `range` of all rows of `blocks`, which follow each other: one block with the number `id`, its columns counted from
-/// the first of them.
+/// Extracts the columns in `range` from consecutive `blocks` into a single block with the given `id`. Its
+/// columns are numbered from the start of the range.
 ///
 /// # Errors
-/// [`Error::Usage`] for what has no feature rows, or blocks of different kinds.
+/// Returns [`Error::Usage`] if a block has no feature rows, or if dense and sparse blocks are mixed.
 pub fn join_columns(blocks: &[&Block], range: Range<usize>, id: u32) -> Result<Block> {
     let first_row = blocks.first().map_or(0, |block| block.first_row);
     let end_row = blocks.last().map_or(0, |block| block.end_row);
@@ -100,7 +101,8 @@ pub fn join_columns(blocks: &[&Block], range: Range<usize>, id: u32) -> Result<B
             _ => {
                 let (id, end) = (block.id, range.end);
                 let text = format!(
-                    "block {id} has no feature rows with {end} columns; only such data are cut by columns"
+                    "cannot partition block {id} by column: expected feature rows with at least {end} \
+                     columns"
                 );
                 return Err(Error::Usage(text));
             }
@@ -111,11 +113,11 @@ pub fn join_columns(blocks: &[&Block], range: Range<usize>, id: u32) -> Result<B
 }
 
 impl Block {
-    /// The block's entries by range of columns: one block for each of `ranges`, which ascend and cover all columns.
-    /// Rows are those of the whole block, in every cell.
+    /// Splits the block into one cell for each of `ranges`, which must ascend and cover all columns. Every
+    /// cell keeps all rows of the block.
     ///
     /// # Errors
-    /// [`Error::Usage`] for dense rows, which have no entries to deal out.
+    /// Returns [`Error::Usage`] for dense rows and for pairs.
     pub fn cells(self, ranges: &[Range<usize>]) -> Result<Vec<Block>> {
         let Block { id, first_row, end_row, contents } = self;
         let cut: Vec<Contents> = match contents {
@@ -133,7 +135,7 @@ impl Block {
             Contents::Documents(documents) => {
                 let mut cells = vec![Documents { offsets: vec![0], ..Documents::default() }; ranges.len()];
                 for bounds in documents.offsets.windows(2) {
-                    deal(&mut cells, ranges, bounds, &documents.words, |cell, at| {
+                    distribute(&mut cells, ranges, bounds, &documents.words, |cell, at| {
                         cell.words.push(documents.words[at]);
                         cell.counts.push(documents.counts[at]);
                     });
@@ -151,7 +153,7 @@ impl Block {
                 };
                 let mut cells = vec![empty; ranges.len()];
                 for bounds in rows.offsets.windows(2) {
-                    deal(&mut cells, ranges, bounds, &rows.columns, |cell, at| {
+                    distribute(&mut cells, ranges, bounds, &rows.columns, |cell, at| {
                         cell.columns.push(rows.columns[at]);
                         cell.values.push(rows.values[at]);
                     });
@@ -161,7 +163,8 @@ impl Block {
             }
             Contents::Dense(_) | Contents::Pairs(_) => {
                 return Err(Error::Usage(
-                    "--strategy rotation cuts data along their columns; neither dense rows nor pairs can be cut so"
+                    "--strategy rotation partitions the data by column, which is not supported for \
+                     dense rows or pairs"
                         .into(),
                 ));
             }
@@ -170,24 +173,24 @@ impl Block {
     }
 }
 
-/// The range that has `column`; the last one for a column beyond all, as test data have.
+/// Returns the index of the range that contains `column`. Unknown columns in test data map to the last range.
 fn cell_of(ranges: &[Range<usize>], column: u32) -> usize {
     let cell = ranges.partition_point(|range| range.end <= column as usize);
     cell.min(ranges.len().saturating_sub(1))
 }
 
-/// Gives every entry of a row, from `bounds[0]` to `bounds[1]`, to the cell of its column.
-fn deal<C>(
+/// Calls `append` for each entry from `bounds[0]` to `bounds[1]`, with the cell that owns the entry's column.
+fn distribute<C>(
     cells: &mut [C],
     ranges: &[Range<usize>],
     bounds: &[u32],
     columns: &[u32],
-    mut give: impl FnMut(&mut C, usize),
+    mut append: impl FnMut(&mut C, usize),
 ) {
     let entries = bounds[0] as usize..bounds[1] as usize;
     for (at, column) in entries.clone().zip(&columns[entries]) {
         if let Some(cell) = cells.get_mut(cell_of(ranges, *column)) {
-            give(cell, at);
+            append(cell, at);
         }
     }
 }
@@ -197,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_of_all_rows_are_joined() {
+    fn join_columns_extracts_a_range_from_all_blocks() {
         let values = [[1.0f32, 2.0, 0.0, 3.0], [0.0, 4.0, 5.0, 0.0], [6.0, 0.0, 0.0, 7.0]];
         let block = |id: u32, rows: Range<usize>, is_dense: bool| {
             let (mut dense, mut sparse) = (
@@ -230,7 +233,7 @@ mod tests {
                     assert_eq!((rows.offsets, rows.columns), (vec![0, 1, 3, 3], vec![0, 0, 1]));
                     assert_eq!((rows.values, rows.targets), (vec![2.0, 4.0, 5.0], vec![0.0, 1.0, 2.0]));
                 }
-                _ => panic!("feature rows"),
+                _ => panic!("expected feature rows"),
             }
         }
         let mixed = [block(0, 0..2, true), block(1, 2..3, false)];

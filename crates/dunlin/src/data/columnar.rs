@@ -1,8 +1,8 @@
-//! Parquet and Arrow files (`.parquet`, `.arrow`, `.feather`), read as the table that their columns make: a batch of rows after
-//! the other is written as lines of CSV, which the readers of tables take from there. So everything that is said of tables
-//! holds here too.
+//! The reader for Parquet and Arrow files (`.parquet`, `.arrow`, `.feather`).
 //!
-//! Only the columns that are needed are read: user, item and rating of ratings, and what `--ignore` leaves of features.
+//! Record batches are converted to CSV one at a time and passed to the table or ratings reader, so the same
+//! rules apply as for CSV. Only the required columns are read: user, item and rating for ratings, and all
+//! columns except those in `--ignore` for features.
 
 #[cfg(feature = "parquet")]
 mod text;
@@ -11,13 +11,14 @@ use super::{Data, ReadOptions};
 use crate::{Error, Result};
 use std::io::Read;
 
-/// A table as CSV, and how it is to be read.
+/// A CSV stream and the options for reading it.
 pub(super) type Opened = (Box<dyn Read>, ReadOptions);
 
 /// Opens `files` if the first is a Parquet or Arrow file.
 ///
 /// # Errors
-/// [`Error::Data`] if it is damaged, has no columns that can be read, or this program was built without the feature.
+/// Returns [`Error::Data`] if the file is corrupt, has no readable columns, or this build lacks the `parquet`
+/// feature.
 pub(super) fn open(files: &[String], options: &ReadOptions, like: Option<&Data>) -> Result<Option<Opened>> {
     let mut magic = [0; 6];
     let Some(first) = files.first().filter(|file| std::path::Path::new(file).is_file()) else {
@@ -38,8 +39,8 @@ pub(super) fn open(files: &[String], options: &ReadOptions, like: Option<&Data>)
         let _ = (options, like);
         let name = if is_parquet { "a Parquet" } else { "an Arrow" };
         Err(Error::Data(format!(
-            "{first}: {name} file, which this program was built without (cargo install ... --features parquet); \
-             save it as CSV"
+            "{first}: cannot read {name} file, because this build lacks the parquet feature; reinstall \
+             with `cargo install ... --features parquet`, or save the file as CSV"
         )))
     }
 }

@@ -1,4 +1,5 @@
-//! Cutting rows into blocks. The number of blocks and their bounds depend on the data alone, never on workers.
+//! Partitioning of rows into blocks. The number of blocks and their bounds depend only on the data, never on
+//! the workers.
 
 use super::scratch::{Piece, Scratch, ScratchFile};
 use crate::{Error, Result};
@@ -7,36 +8,41 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Entries that a block's u32 offsets can count.
-const MOST_ENTRIES: u64 = u32::MAX as u64;
+/// The maximum number of entries that a block's `u32` offsets can address.
+const MAX_ENTRIES: u64 = u32::MAX as u64;
 
-/// Cuts rows with the given weights (entries, tokens, ratings of a user) into at most `blocks` ranges of about
-/// equal weight. No range is empty: with fewer rows than blocks every row is one. A range whose weight does not
-/// fit a u32 is cut further, so there may be more ranges than asked for with more than 10^12 entries.
+/// Partitions rows with the given weights (entries, tokens, or ratings per user) into at most `blocks` ranges
+/// of about equal weight.
 ///
-/// Each range takes rows until the next would bring it further from an equal share of what is left than it is.
+/// No range is empty: if there are fewer rows than blocks, each row is its own range. A range whose weight
+/// exceeds `u32::MAX` is split further, so data with more than 10^12 entries may yield more ranges than
+/// requested.
+///
+/// Each range takes rows until the next row would move it further from an equal share of the remaining
+/// weight.
+#[doc(alias = "partition")]
 pub fn cut(weights: &[u64], blocks: usize) -> Vec<Range<usize>> {
     cut_rows(weights.len(), |row| weights[row], blocks)
 }
 
-/// [`cut()`] of `rows` rows whose weights are wherever they are.
-pub(super) fn cut_rows(rows: usize, of: impl Fn(usize) -> u64, blocks: usize) -> Vec<Range<usize>> {
-    let total: u64 = (0..rows).map(&of).sum();
-    let weight = |row: usize| if total == 0 { 1 } else { of(row) };
-    let mut left = if total == 0 { rows as u64 } else { total };
+/// Partitions `rows` rows as [`cut()`] does, given a function that returns the weight of a row.
+pub(super) fn cut_rows(rows: usize, weight_of: impl Fn(usize) -> u64, blocks: usize) -> Vec<Range<usize>> {
+    let total: u64 = (0..rows).map(&weight_of).sum();
+    let weight = |row: usize| if total == 0 { 1 } else { weight_of(row) };
+    let mut remaining = if total == 0 { rows as u64 } else { total };
     let (mut start, blocks) = (0, blocks.max(1).min(rows));
     let mut ranges = Vec::with_capacity(blocks);
     for block in 0..blocks {
-        let later = blocks - block - 1;
-        let share = left / (later as u64 + 1);
-        let last = rows - later;
+        let later_blocks = blocks - block - 1;
+        let share = remaining / (later_blocks as u64 + 1);
+        let last = rows - later_blocks;
         let (mut end, mut taken) = (start + 1, weight(start));
-        while end < last && (later == 0 || taken + weight(end) / 2 < share) {
+        while end < last && (later_blocks == 0 || taken + weight(end) / 2 < share) {
             taken += weight(end);
             end += 1;
         }
-        left -= taken;
-        split_large(&of, start..end, &mut ranges);
+        remaining -= taken;
+        split_large(&weight_of, start..end, &mut ranges);
         start = end;
     }
     ranges
@@ -45,7 +51,7 @@ pub(super) fn cut_rows(rows: usize, of: impl Fn(usize) -> u64, blocks: usize) ->
 fn split_large(weight: impl Fn(usize) -> u64, range: Range<usize>, ranges: &mut Vec<Range<usize>>) {
     let (mut start, mut taken) = (range.start, 0u64);
     for row in range.clone() {
-        if taken + weight(row) > MOST_ENTRIES && row > start {
+        if taken + weight(row) > MAX_ENTRIES && row > start {
             ranges.push(start..row);
             (start, taken) = (row, 0);
         }
@@ -54,64 +60,64 @@ fn split_large(weight: impl Fn(usize) -> u64, range: Range<usize>, ranges: &mut 
     ranges.push(start..range.end);
 }
 
-/// A list that grows at its end and is taken from its front, in pieces of memory that are given back as they are
-/// used: reading a file and cutting it needs one copy of it, not two. With a scratch file, full pieces wait there.
+/// A FIFO queue whose chunks are freed as they are consumed, so that reading and partitioning a file needs
+/// one copy of the data instead of two. If the queue has a scratch file, full chunks are spilled to it.
 #[derive(Debug)]
-pub(super) struct Pile<T> {
-    full: VecDeque<Waiting<T>>,
+pub(super) struct ChunkQueue<T> {
+    full: VecDeque<Chunk<T>>,
     last: Vec<T>,
     used: usize,
     scratch: Option<Arc<ScratchFile>>,
-    /// What went wrong when a piece was to be written; told by [`Pile::take`].
+    /// The error from spilling a chunk, which [`ChunkQueue::take`] reports.
     failed: Option<Error>,
 }
 
-/// A full piece.
+/// A full chunk.
 #[derive(Debug)]
-enum Waiting<T> {
-    Here(Vec<T>),
-    Written(Piece),
+enum Chunk<T> {
+    InMemory(Vec<T>),
+    Spilled(Piece),
 }
 
-const PIECE: usize = 1 << 17;
+const CHUNK_LEN: usize = 1 << 17;
 
-impl<T> Default for Pile<T> {
-    fn default() -> Pile<T> {
-        Pile { full: VecDeque::new(), last: Vec::new(), used: 0, scratch: None, failed: None }
+impl<T> Default for ChunkQueue<T> {
+    fn default() -> ChunkQueue<T> {
+        ChunkQueue { full: VecDeque::new(), last: Vec::new(), used: 0, scratch: None, failed: None }
     }
 }
 
-impl<T: bytemuck::Pod> Pile<T> {
-    /// An empty one, whose full pieces wait in a file of `scratch`, if there is one.
-    pub(super) fn new(scratch: Option<&Scratch>) -> Pile<T> {
+impl<T: bytemuck::Pod> ChunkQueue<T> {
+    /// Creates an empty queue that spills full chunks to `scratch`, if given.
+    pub(super) fn new(scratch: Option<&Scratch>) -> ChunkQueue<T> {
         match scratch.map(|scratch| scratch.file("reading")) {
-            None => Pile::default(),
-            Some(Ok(file)) => Pile { scratch: Some(file), ..Pile::default() },
-            Some(Err(error)) => Pile { failed: Some(error), ..Pile::default() },
+            None => ChunkQueue::default(),
+            Some(Ok(file)) => ChunkQueue { scratch: Some(file), ..ChunkQueue::default() },
+            Some(Err(error)) => ChunkQueue { failed: Some(error), ..ChunkQueue::default() },
         }
     }
 
-    /// Adds one at the end.
+    /// Appends a value.
     #[inline(always)]
     pub(super) fn push(&mut self, value: T) {
-        if self.last.len() == PIECE {
-            self.turn();
+        if self.last.len() == CHUNK_LEN {
+            self.finish_chunk();
         }
         self.last.push(value);
     }
 
-    /// Puts the last piece, which is full, to the others.
+    /// Moves the last chunk, which is full, to the list of full chunks.
     #[cold]
-    fn turn(&mut self) {
+    fn finish_chunk(&mut self) {
         match &self.scratch {
             None if self.failed.is_some() => self.last.clear(),
             None => {
-                let full = std::mem::replace(&mut self.last, Vec::with_capacity(PIECE));
-                self.full.push_back(Waiting::Here(full));
+                let full = std::mem::replace(&mut self.last, Vec::with_capacity(CHUNK_LEN));
+                self.full.push_back(Chunk::InMemory(full));
             }
             Some(file) => {
                 match file.append(&[cast_slice(&self.last)]) {
-                    Ok(piece) => self.full.push_back(Waiting::Written(piece)),
+                    Ok(piece) => self.full.push_back(Chunk::Spilled(piece)),
                     Err(error) => (self.scratch, self.failed) = (None, Some(error)),
                 }
                 self.last.clear();
@@ -119,23 +125,23 @@ impl<T: bytemuck::Pod> Pile<T> {
         }
     }
 
-    /// Takes `count` from the front, or what there is.
+    /// Removes up to `count` values from the front.
     ///
     /// # Errors
-    /// If pieces could not be written, or cannot be read back.
+    /// Returns an error if a chunk could not be spilled or cannot be read back.
     pub(super) fn take(&mut self, count: usize) -> Result<Vec<T>> {
         if let Some(error) = self.failed.take() {
             return Err(error);
         }
         let mut taken = Vec::with_capacity(count);
         while taken.len() < count {
-            if let (Some(Waiting::Written(piece)), Some(file)) = (self.full.front(), &self.scratch) {
-                let mut here = vec![T::zeroed(); PIECE];
-                file.read(*piece, &mut [cast_slice_mut(&mut here)])?;
-                self.full[0] = Waiting::Here(here);
+            if let (Some(Chunk::Spilled(piece)), Some(file)) = (self.full.front(), &self.scratch) {
+                let mut loaded = vec![T::zeroed(); CHUNK_LEN];
+                file.read(*piece, &mut [cast_slice_mut(&mut loaded)])?;
+                self.full[0] = Chunk::InMemory(loaded);
             }
             let front = match self.full.front() {
-                Some(Waiting::Here(front)) => front,
+                Some(Chunk::InMemory(front)) => front,
                 _ => &self.last,
             };
             let end = front.len().min(self.used + count - taken.len());
@@ -173,47 +179,53 @@ mod tests {
             }
             assert_eq!(at, rows, "seed {seed}");
             let total: u64 = weights.iter().sum();
-            let most = weights.iter().max().copied().unwrap_or(0);
+            let max_weight = weights.iter().max().copied().unwrap_or(0);
             for range in ranges {
                 let weight: u64 = weights[range].iter().sum();
-                assert!(weight <= total / blocks as u64 + 2 * most + 1, "seed {seed}: {weight} of {total}");
+                assert!(
+                    weight <= total / blocks as u64 + 2 * max_weight + 1,
+                    "seed {seed}: {weight} of {total}"
+                );
             }
         }
     }
 
     #[test]
-    fn no_range_outgrows_its_offsets() {
+    fn ranges_are_split_to_fit_u32_offsets() {
         let weights = vec![3_000_000_000u64; 5];
         assert_eq!(cut(&weights, 2), [0..1, 1..2, 2..3, 3..4, 4..5]);
     }
 
     #[test]
-    fn a_pile_gives_back_what_was_put_in_also_from_disk() {
+    fn queue_preserves_order_in_memory_and_on_disk() {
         let scratch = Scratch::new(&std::env::temp_dir());
         for scratch in [None, Some(&scratch)] {
-            let mut pile = Pile::new(scratch);
-            let count = 3 * PIECE + 17;
-            (0..count).for_each(|value| pile.push(value));
-            let waiting = pile.full.iter().filter(|piece| matches!(piece, Waiting::Written(_))).count();
-            assert_eq!(waiting, if scratch.is_some() { 3 } else { 0 });
+            let mut queue = ChunkQueue::new(scratch);
+            let count = 3 * CHUNK_LEN + 17;
+            (0..count).for_each(|value| queue.push(value));
+            let spilled = queue.full.iter().filter(|piece| matches!(piece, Chunk::Spilled(_))).count();
+            assert_eq!(spilled, if scratch.is_some() { 3 } else { 0 });
             let mut rng = crate::rng::stream(1, "pile", &[]);
             let mut next = 0;
             while next < count {
-                let asked = rng.below(2 * PIECE);
-                let taken = pile.take(asked).unwrap();
-                assert_eq!(taken.len(), asked.min(count - next));
+                let requested = rng.below(2 * CHUNK_LEN);
+                let taken = queue.take(requested).unwrap();
+                assert_eq!(taken.len(), requested.min(count - next));
                 assert!(taken.iter().enumerate().all(|(at, value)| *value == next + at));
                 next += taken.len();
             }
-            assert!(pile.take(5).unwrap().is_empty());
+            assert!(queue.take(5).unwrap().is_empty());
         }
     }
 
     #[test]
-    fn a_pile_that_cannot_be_written_says_so_when_it_is_taken() {
-        let mut pile = Pile::new(Some(&Scratch::new(std::path::Path::new("/no/such/folder"))));
-        (0..3 * PIECE as u32).for_each(|value| pile.push(value));
-        assert!(pile.last.len() <= PIECE && pile.full.is_empty(), "and keeps nothing");
-        assert!(pile.take(5).unwrap_err().to_string().contains("/no/such/folder"));
+    fn spill_errors_are_reported_by_take() {
+        let mut queue = ChunkQueue::new(Some(&Scratch::new(std::path::Path::new("/no/such/folder"))));
+        (0..3 * CHUNK_LEN as u32).for_each(|value| queue.push(value));
+        assert!(
+            queue.last.len() <= CHUNK_LEN && queue.full.is_empty(),
+            "a failed queue must discard its chunks"
+        );
+        assert!(queue.take(5).unwrap_err().to_string().contains("/no/such/folder"));
     }
 }

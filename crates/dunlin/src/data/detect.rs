@@ -1,15 +1,15 @@
-//! The format of a text, by its name and its first lines.
+//! Format detection from a file's name and first lines.
 
-use super::input::{Input, bare_name};
+use super::input::{Input, base_name};
 use super::text::words;
 use super::{Format, Kind, ReadOptions, csv, idx, matrix_market, ratings};
 use crate::Result;
 use dunlin_text::{Hints, Separator, rows, sniff};
 
-/// The format by name and, where that does not tell, by the first lines.
+/// Detects the format from the file's magic bytes and name, or else from its first lines.
 pub(super) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format> {
-    let name = bare_name(input.name()).to_ascii_lowercase();
-    let ends = |endings: &[&str]| endings.iter().any(|ending| name.ends_with(ending));
+    let name = base_name(input.name()).to_ascii_lowercase();
+    let has_suffix = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
     let head = input.head(64 << 10)?.to_vec();
     if head.is_empty() {
         return Err(input.whole_fault("the file is empty"));
@@ -17,23 +17,23 @@ pub(super) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     if idx::looks_like(&head) {
         return Ok(Format::Idx);
     }
-    let is_odd = |byte: &u8| *byte < b' ' && !b"\t\n\r\x0c".contains(byte);
-    if let Some(at) = head.iter().take(4096).position(is_odd) {
+    let is_control = |byte: &u8| *byte < b' ' && !b"\t\n\r\x0c".contains(byte);
+    if let Some(at) = head.iter().take(4096).position(is_control) {
         let line = 1 + memchr::memchr_iter(b'\n', &head[..at]).count() as u64;
         return Err(if head.starts_with(b"PK\x03\x04") {
             input.whole_fault(
-                "a workbook (.xlsx) or zip archive; save the sheet as CSV, or unpack the archive",
+                "this is a workbook (.xlsx) or zip archive; save the sheet as CSV, or extract the archive",
             )
         } else if line > 1 {
-            input.fault_at(line, format!("byte 0x{:02x}, which stands in no text; take it out", head[at]))
+            input.fault_at(line, format!("byte 0x{:02x} is not valid in a text file; remove it", head[at]))
         } else {
-            input.whole_fault("this is no text (and neither IDX, gzip nor Zstandard)")
+            input.whole_fault("unsupported binary file; expected text, IDX, gzip or Zstandard")
         });
     }
-    if ends(&[".mtx"]) || matrix_market::looks_like(&head) {
+    if has_suffix(&[".mtx"]) || matrix_market::looks_like(&head) {
         return Ok(Format::MatrixMarket);
     }
-    if ends(&[".svm", ".svmlight", ".libsvm"]) {
+    if has_suffix(&[".svm", ".svmlight", ".libsvm"]) {
         return Ok(Format::Svmlight);
     }
     if name.starts_with("docword.") {
@@ -43,16 +43,16 @@ pub(super) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     let has_table_options =
         options.label.is_some() || !options.ignore.is_empty() || !options.categorical.is_empty();
     let kind = options.kind.or(has_table_options.then_some(Kind::Labelled));
-    by_lines(&lines, kind, ends(&[".csv"])).ok_or_else(|| {
+    detect_from_lines(&lines, kind, has_suffix(&[".csv"])).ok_or_else(|| {
         let names = Format::NAMES.map(|(name, _)| name).join(", ");
         let shown = lines.first().map(|line| super::text::show(line)).unwrap_or_default();
         input.whole_fault(format!(
-            "the format cannot be told from the first line {shown:?}; name one of {names}"
+            "cannot detect the format from the first line {shown:?}; specify one of {names}"
         ))
     })
 }
 
-/// The first lines that are whole, without blank lines and comments.
+/// Returns the first complete lines, without blank lines and comments.
 fn first_lines(head: &[u8]) -> Vec<&[u8]> {
     let mut lines: Vec<&[u8]> = head.split(|byte| *byte == b'\n').collect();
     if lines.len() > 1 {
@@ -63,11 +63,11 @@ fn first_lines(head: &[u8]) -> Vec<&[u8]> {
     lines
 }
 
-fn by_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Option<Format> {
-    let whole = |line: &[u8]| words(line).all(|word| super::text::whole(word).is_some());
+fn detect_from_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Option<Format> {
+    let all_integers = |line: &[u8]| words(line).all(|word| super::text::whole(word).is_some());
     let count = |line: &[u8]| words(line).count();
-    if lines.iter().take(3).all(|line| whole(line) && count(line) == 1)
-        && lines.get(3).is_none_or(|line| whole(line) && count(line) == 3)
+    if lines.iter().take(3).all(|line| all_integers(line) && count(line) == 1)
+        && lines.get(3).is_none_or(|line| all_integers(line) && count(line) == 3)
         && lines.len() >= 3
     {
         return Some(Format::Docword);
@@ -75,12 +75,12 @@ fn by_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Option<Format>
     if is_svmlight(lines) {
         return Some(Format::Svmlight);
     }
-    let rated = match ratings::likeness(lines) {
+    let looks_like_ratings = match ratings::likeness(lines) {
         ratings::Likeness::Named => true,
         ratings::Likeness::Plain => !is_csv || kind == Some(Kind::Ratings),
         ratings::Likeness::Other => false,
     };
-    if rated && kind != Some(Kind::Labelled) || kind == Some(Kind::Ratings) {
+    if looks_like_ratings && kind != Some(Kind::Labelled) || kind == Some(Kind::Ratings) {
         return Some(Format::Ratings);
     }
     (is_csv || csv::looks_like(lines) || is_delimited(lines)).then_some(Format::Csv)

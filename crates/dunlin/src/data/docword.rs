@@ -1,9 +1,11 @@
-//! The bag-of-words format of the UCI repository: three header lines (documents, words, entries), then
-//! `document word count` a line, both ids from 1, documents ascending. The vocabulary is a file of its own: line
-//! n names word n.
+//! The UCI bag-of-words (docword) format.
+//!
+//! Three header lines give the numbers of documents, words and entries. Each following line is `document word
+//! count`, with one-based IDs and documents in ascending order. The vocabulary is a separate file in which
+//! line n is word n.
 
-use super::cut::{Pile, cut};
-use super::input::{Input, bare_name, find_packed};
+use super::cut::{ChunkQueue, cut};
+use super::input::{Input, base_name, find_maybe_compressed};
 use super::labelled::offsets;
 use super::text::{Parsed, digits, grouped, is_blank, show, skip_blanks, whole, words};
 use super::{Block, Contents, Data, Documents, Kind, Names, Notes, ReadOptions, Shape};
@@ -12,52 +14,52 @@ use std::collections::HashMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-/// The most documents or words.
-const MOST: u64 = i32::MAX as u64;
-/// The most occurrences of a word in a document.
-pub(super) const MOST_COUNT: u64 = 1_000_000;
-/// Tokens that any file may have, and those that each entry allows besides: the counts of a small file must not fill
-/// the memory, since every token gets a topic.
-const FREE_TOKENS: u64 = 100_000_000;
+/// The maximum number of documents or words.
+const MAX_DIMENSION: u64 = i32::MAX as u64;
+/// The maximum count of a word in one document.
+pub(super) const MAX_WORD_COUNT: u64 = 1_000_000;
+/// A file may have `BASE_TOKEN_LIMIT` tokens plus `TOKENS_PER_ENTRY` for each entry. Every token gets a topic
+/// assignment, so without this limit the counts in a small file could exhaust memory.
+const BASE_TOKEN_LIMIT: u64 = 100_000_000;
 const TOKENS_PER_ENTRY: u64 = 100;
-/// Documents, or words without a vocabulary, that a header may claim, and those that each entry allows besides. They
-/// cost memory even where nothing is in them.
-const FREE_ROWS: u64 = 1_000_000;
+/// A header may declare `BASE_ROW_LIMIT` documents (or words, without a vocabulary) plus `ROWS_PER_ENTRY` for
+/// each entry. They take memory even if they are empty.
+const BASE_ROW_LIMIT: u64 = 1_000_000;
 const ROWS_PER_ENTRY: u64 = 64;
 
-/// The most documents, or words, of a file with `entries`.
-pub(super) fn most_rows(entries: u64) -> u64 {
-    FREE_ROWS.saturating_add(entries.saturating_mul(ROWS_PER_ENTRY))
+/// Returns the maximum number of documents or words for a file with `entries` entries.
+pub(super) fn max_rows(entries: u64) -> u64 {
+    BASE_ROW_LIMIT.saturating_add(entries.saturating_mul(ROWS_PER_ENTRY))
 }
 
-/// Documents as they are made. Words go in with [`Bags::word`], then [`Bags::end_document`] ends the document.
+/// A builder for blocks of documents. Call [`DocumentsBuilder::word`] for each word, then [`DocumentsBuilder::end_document`].
 #[derive(Debug, Default)]
-pub(super) struct Bags {
+pub(super) struct DocumentsBuilder {
     lengths: Vec<u64>,
     tokens: Vec<u64>,
-    words: Pile<u32>,
-    counts: Pile<u32>,
-    /// The document at hand.
+    words: ChunkQueue<u32>,
+    counts: ChunkQueue<u32>,
+    /// The (word, count) entries of the current document.
     document: Vec<(u32, u32)>,
 }
 
-impl Bags {
-    /// No documents yet.
-    pub(super) fn new(options: &ReadOptions) -> Bags {
-        let (words, counts) = (Pile::new(options.scratch()), Pile::new(options.scratch()));
-        Bags { words, counts, ..Bags::default() }
+impl DocumentsBuilder {
+    /// Creates an empty builder.
+    pub(super) fn new(options: &ReadOptions) -> DocumentsBuilder {
+        let (words, counts) = (ChunkQueue::new(options.scratch()), ChunkQueue::new(options.scratch()));
+        DocumentsBuilder { words, counts, ..DocumentsBuilder::default() }
     }
 
-    /// Adds a word to the document.
+    /// Adds a word to the current document.
     #[inline(always)]
     pub(super) fn word(&mut self, word: u32, count: u32) {
         self.document.push((word, count));
     }
 
-    /// Ends the document: sorts its words.
+    /// Sorts the words of the current document and finishes it.
     ///
     /// # Errors
-    /// A word (from 0) that is in it twice.
+    /// Returns the zero-based index of a word that occurs twice.
     pub(super) fn end_document(&mut self) -> std::result::Result<(), u32> {
         if !self.document.is_sorted_by(|left, right| left.0 < right.0) {
             self.document.sort_unstable();
@@ -77,24 +79,24 @@ impl Bags {
         Ok(())
     }
 
-    /// Cuts the documents into blocks of about equal numbers of tokens.
+    /// Partitions the documents into blocks with about the same number of tokens.
     ///
     /// # Errors
-    /// [`Error::Data`] if there are no documents, or no word in any of the training documents.
+    /// Returns [`Error::Data`] if there are no documents, or if all training documents are empty.
     pub(super) fn finish(
         mut self,
-        place: &str,
+        source: &str,
         columns: usize,
         vocabulary: Vec<String>,
         options: &ReadOptions,
         like: Option<&Data>,
     ) -> Result<Data> {
         if self.lengths.is_empty() {
-            return Err(Error::Data(format!("{place}: no documents")));
+            return Err(Error::Data(format!("{source}: no documents")));
         }
         let (entries, samples): (u64, u64) = (self.lengths.iter().sum(), self.tokens.iter().sum());
         if entries == 0 && like.is_none() {
-            return Err(Error::Data(format!("{place}: no document has a word")));
+            return Err(Error::Data(format!("{source}: all documents are empty")));
         }
         let shape = Shape {
             kind: Kind::Documents,
@@ -131,41 +133,43 @@ struct Header {
     entries: u64,
 }
 
-/// Reads documents, also of several files one after another.
+/// Reads documents from one or more files.
 ///
 /// # Errors
-/// [`Error::Data`] with file and line.
+/// Returns [`Error::Data`] with the file and line of invalid input.
 pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
     let first = header(input)?;
     let (file, names) = (input.name().to_string(), vocabulary(input.name(), options, first.words)?);
     let columns = word_map(first.words, &names, like);
-    let mut all = Reading { bags: Bags::new(options), notes: Notes::default(), entries: 0, tokens: 0 };
-    all.file(input, &first, &columns, names.is_empty())?;
-    while input.go_on()? {
+    let mut state =
+        ReadState { builder: DocumentsBuilder::new(options), notes: Notes::default(), entries: 0, tokens: 0 };
+    state.file(input, &first, &columns, names.is_empty())?;
+    while input.next_file()? {
         let next = header(input)?;
         let others = vocabulary(input.name(), options, next.words)?;
         if next.words != first.words || !others.is_empty() && others != names {
             let words = grouped(next.words);
             return Err(input.whole_fault(format!(
-                "its {words} words are not those of {file}; the files of a data set have the same vocabulary"
+                "its vocabulary of {words} words differs from that of {file}; all files of a dataset \
+                 must have the same vocabulary"
             )));
         }
-        all.file(input, &next, &columns, names.is_empty())?;
+        state.file(input, &next, &columns, names.is_empty())?;
     }
-    let data = all.bags.finish(input.name(), first.words as usize, names, options, like)?;
-    Ok((data, all.notes))
+    let data = state.builder.finish(input.name(), first.words as usize, names, options, like)?;
+    Ok((data, state.notes))
 }
 
-/// What was read so far.
-struct Reading {
-    bags: Bags,
+/// The documents and counts accumulated over all files so far.
+struct ReadState {
+    builder: DocumentsBuilder,
     notes: Notes,
     entries: u64,
     tokens: u64,
 }
 
-impl Reading {
-    /// Reads what stands below the header of a file.
+impl ReadState {
+    /// Reads the entries that follow a file's header.
     fn file(
         &mut self,
         input: &mut Input,
@@ -173,97 +177,103 @@ impl Reading {
         columns: &WordMap,
         is_unnamed: bool,
     ) -> Result<()> {
-        let (before, earlier) = (self.bags.lengths.len() as u64, self.entries);
-        let Reading { bags, notes, entries, tokens } = self;
+        let (before, earlier) = (self.builder.lengths.len() as u64, self.entries);
+        let ReadState { builder, notes, entries, tokens } = self;
         input.each_line(|line| {
             let Some((document, word, count)) = entry(line, header)? else { return Ok(()) };
             *entries += 1;
-            let (current, found) = (bags.lengths.len() as u64 - before + 1, *entries - earlier);
+            let (current, found) = (builder.lengths.len() as u64 - before + 1, *entries - earlier);
             if document < current {
-                return Err(format!("document {document} after {current}; documents must ascend"));
+                return Err(format!(
+                    "document {document} after {current}; documents must be in ascending order"
+                ));
             }
             *tokens += u64::from(count);
             check_tokens(*tokens, *entries)?;
-            if document > most_rows(found) {
+            if document > max_rows(found) {
                 return Err(format!(
                     "document {document} after only {found} entries; is this a docword file?"
                 ));
             }
             for _ in current..document {
-                end(bags, before)?;
+                end(builder, before)?;
             }
             match columns.column(word) {
-                Some(column) => bags.word(column, count),
+                Some(column) => builder.word(column, count),
                 None => notes.dropped_entries += 1,
             }
             Ok(())
         })?;
         let found = self.entries - earlier;
         if found != header.entries {
-            let (said, found) = (grouped(header.entries), grouped(found));
-            return Err(
-                input.whole_fault(format!("{found} entries, but line 3 says {said}; is the file complete?"))
-            );
+            let (declared, found) = (grouped(header.entries), grouped(found));
+            return Err(input.whole_fault(format!(
+                "{found} entries, but line 3 declares {declared}; is the file complete?"
+            )));
         }
-        check_claims(header, found, is_unnamed).map_err(|message| input.whole_fault(message))?;
-        for _ in self.bags.lengths.len() as u64 - before..header.documents {
-            end(&mut self.bags, before).map_err(|message| input.fault(message))?;
+        check_declared_sizes(header, found, is_unnamed).map_err(|message| input.whole_fault(message))?;
+        for _ in self.builder.lengths.len() as u64 - before..header.documents {
+            end(&mut self.builder, before).map_err(|message| input.fault(message))?;
         }
         Ok(())
     }
 }
 
-/// Refuses more tokens than `entries` entries may make.
+/// Rejects a token count that exceeds the limit for `entries` entries.
 #[inline(always)]
 pub(super) fn check_tokens(tokens: u64, entries: u64) -> Parsed<()> {
-    let most = FREE_TOKENS + TOKENS_PER_ENTRY * entries;
-    if tokens > most { Err(too_many_tokens(tokens, entries)) } else { Ok(()) }
+    let max = BASE_TOKEN_LIMIT + TOKENS_PER_ENTRY * entries;
+    if tokens > max { Err(too_many_tokens(tokens, entries)) } else { Ok(()) }
 }
 
 #[cold]
 fn too_many_tokens(tokens: u64, entries: u64) -> String {
-    let most = FREE_TOKENS + TOKENS_PER_ENTRY * entries;
+    let max = BASE_TOKEN_LIMIT + TOKENS_PER_ENTRY * entries;
     format!(
-        "the counts up to here make {} tokens; at most {} ({} and {TOKENS_PER_ENTRY} for each of the {} entries)",
+        "the counts so far add up to {} tokens; the limit is {} ({} plus {TOKENS_PER_ENTRY} for each of \
+         the {} entries)",
         grouped(tokens),
-        grouped(most),
-        grouped(FREE_TOKENS),
+        grouped(max),
+        grouped(BASE_TOKEN_LIMIT),
         grouped(entries)
     )
 }
 
-/// Refuses more documents, or words that nothing names, than `entries` entries make plausible.
-fn check_claims(header: &Header, entries: u64, is_unnamed: bool) -> Parsed<()> {
-    let claims = [(1, "documents", header.documents, true), (2, "words", header.words, is_unnamed)];
-    for (line, what, said, counts) in claims {
-        if counts && said > most_rows(entries) {
-            let (said, most, entries) = (grouped(said), grouped(most_rows(entries)), grouped(entries));
+/// Rejects a header that declares implausibly many documents, or words without a vocabulary, for `entries`
+/// entries.
+fn check_declared_sizes(header: &Header, entries: u64, is_unnamed: bool) -> Parsed<()> {
+    let sizes = [(1, "documents", header.documents, true), (2, "words", header.words, is_unnamed)];
+    for (line, what, declared, counts) in sizes {
+        if counts && declared > max_rows(entries) {
+            let (declared, max, entries) = (grouped(declared), grouped(max_rows(entries)), grouped(entries));
             return Err(format!(
-                "line {line} says {said} {what}; with only {entries} entries at most {most}"
+                "line {line} declares {declared} {what}; the limit for {entries} entries is {max}"
             ));
         }
     }
     Ok(())
 }
 
-/// Ends a document; `before` are those of earlier files.
-fn end(bags: &mut Bags, before: u64) -> Parsed<()> {
-    let document = bags.lengths.len() as u64 - before + 1;
-    bags.end_document().map_err(|word| format!("word {} twice in document {document}", u64::from(word) + 1))
+/// Finishes a document. `before` is the number of documents in earlier files.
+fn end(builder: &mut DocumentsBuilder, before: u64) -> Parsed<()> {
+    let document = builder.lengths.len() as u64 - before + 1;
+    builder
+        .end_document()
+        .map_err(|word| format!("word {} occurs twice in document {document}", u64::from(word) + 1))
 }
 
 fn header(input: &mut Input) -> Result<Header> {
     let mut values = [0; 3];
     for (value, what) in values.iter_mut().zip(["documents", "words", "entries"]) {
         let Some(line) = input.next_line()? else {
-            return Err(input.fault(format!("the file ends where the number of {what} should be")));
+            return Err(input.fault(format!("unexpected end of file; expected the number of {what}")));
         };
-        let (only, shown) = (single(line), show(line));
+        let (only, shown) = (parse_single_integer(line), show(line));
         *value =
-            only.ok_or_else(|| input.fault(format!("{shown:?} where the number of {what} should be")))?;
-        let most = if what == "entries" { u64::MAX } else { MOST };
-        if *value > most {
-            return Err(input.fault(format!("{value} {what}; at most {most}")));
+            only.ok_or_else(|| input.fault(format!("expected the number of {what}, found {shown:?}")))?;
+        let max = if what == "entries" { u64::MAX } else { MAX_DIMENSION };
+        if *value > max {
+            return Err(input.fault(format!("{value} {what}; the maximum is {max}")));
         }
     }
     let [documents, words, entries] = values;
@@ -277,15 +287,15 @@ fn header(input: &mut Input) -> Result<Header> {
     Ok(Header { documents, words, entries })
 }
 
-/// The only word of a line, as a whole number.
-fn single(line: &[u8]) -> Option<u64> {
+/// Parses a line that consists of one non-negative integer.
+fn parse_single_integer(line: &[u8]) -> Option<u64> {
     let mut fields = words(line);
     fields.next().and_then(whole).filter(|_| fields.next().is_none())
 }
 
-/// Three whole numbers between blanks.
+/// Parses a line of three non-negative integers separated by whitespace.
 #[inline(always)]
-fn three(line: &[u8]) -> Option<(u64, u64, u64)> {
+fn parse_three_integers(line: &[u8]) -> Option<(u64, u64, u64)> {
     let next = |at: usize| {
         digits(line, skip_blanks(line, at)).filter(|(_, end)| line.get(*end).is_none_or(|b| is_blank(*b)))
     };
@@ -295,32 +305,35 @@ fn three(line: &[u8]) -> Option<(u64, u64, u64)> {
     (skip_blanks(line, at) == line.len()).then_some((first, second, third))
 }
 
-/// Document and word from 1, and the count; `None` on a blank line.
+/// Parses an entry into its one-based document and word IDs and its count. Returns `None` for a blank line.
 #[inline(always)]
 fn entry(line: &[u8], header: &Header) -> Parsed<Option<(u64, u64, u32)>> {
     if skip_blanks(line, 0) == line.len() {
         return Ok(None);
     }
-    let Some((document, word, count)) = three(line) else {
-        return Err(format!("{:?}; a line is: document word count, three whole numbers", show(line)));
+    let Some((document, word, count)) = parse_three_integers(line) else {
+        return Err(format!("invalid line {:?}; expected three integers: document word count", show(line)));
     };
     if document == 0 || document > header.documents {
-        return Err(format!("document {document}; documents go from 1 to {} (line 1)", header.documents));
+        return Err(format!(
+            "document {document} is out of range; expected 1 to {} (line 1)",
+            header.documents
+        ));
     }
     if word == 0 || word > header.words {
-        return Err(format!("word {word}; words go from 1 to {} (line 2)", header.words));
+        return Err(format!("word {word} is out of range; expected 1 to {} (line 2)", header.words));
     }
-    if count == 0 || count > MOST_COUNT {
-        return Err(format!("count {count}; counts go from 1 to {MOST_COUNT}"));
+    if count == 0 || count > MAX_WORD_COUNT {
+        return Err(format!("count {count} is out of range; expected 1 to {MAX_WORD_COUNT}"));
     }
     Ok(Some((document, word, count as u32)))
 }
 
-/// Which column each word of the file is.
+/// The mapping from word IDs in the file to columns.
 enum WordMap {
-    /// The same, as far as there are columns.
-    Same(u64),
-    /// By the words themselves.
+    /// IDs map directly to columns, up to this number of columns.
+    Identity(u64),
+    /// Words are matched to the training vocabulary by name.
     ByName(Vec<Option<u32>>),
 }
 
@@ -328,25 +341,28 @@ impl WordMap {
     #[inline(always)]
     fn column(&self, word: u64) -> Option<u32> {
         match self {
-            WordMap::Same(columns) => (word <= *columns).then_some(word as u32 - 1),
+            WordMap::Identity(columns) => (word <= *columns).then_some(word as u32 - 1),
             WordMap::ByName(columns) => columns.get(word as usize - 1).copied().flatten(),
         }
     }
 }
 
 fn word_map(words: u64, vocabulary: &[String], like: Option<&Data>) -> WordMap {
-    let Some(like) = like else { return WordMap::Same(words) };
+    let Some(like) = like else { return WordMap::Identity(words) };
     let known = &like.names.columns;
     if vocabulary.is_empty() || known.is_empty() || vocabulary == known {
-        return WordMap::Same(like.shape.columns as u64);
+        return WordMap::Identity(like.shape.columns as u64);
     }
     let positions: HashMap<&str, u32> = known.iter().map(String::as_str).zip(0..).collect();
     WordMap::ByName(vocabulary.iter().map(|word| positions.get(word.as_str()).copied()).collect())
 }
 
-/// The words, if a vocabulary was named or lies beside the file.
+/// Reads the vocabulary that the options name or that is next to `source`. Returns an empty list if there is
+/// none.
 pub(super) fn vocabulary(source: &str, options: &ReadOptions, words: u64) -> Result<Vec<String>> {
-    let Some(path) = options.vocabulary.clone().or_else(|| beside(source)) else { return Ok(Vec::new()) };
+    let Some(path) = options.vocabulary.clone().or_else(|| find_vocabulary(source)) else {
+        return Ok(Vec::new());
+    };
     let mut input = Input::open(&path.to_string_lossy())?;
     let mut list = Vec::new();
     input.each_line(|line| {
@@ -359,27 +375,28 @@ pub(super) fn vocabulary(source: &str, options: &ReadOptions, words: u64) -> Res
     }
     if list.len() as u64 != words {
         let found = grouped(list.len() as u64);
-        return Err(input.whole_fault(format!("{found} words, but {source} says {}", grouped(words))));
+        return Err(input.whole_fault(format!("{found} words, but {source} declares {}", grouped(words))));
     }
     Ok(list)
 }
 
-/// `vocab.NAME.txt` for `docword.NAME.txt`, with NAME also without a last part such as `.train`.
-pub(super) fn beside(source: &str) -> Option<PathBuf> {
-    let mut name = bare_name(source).strip_prefix("docword.")?.strip_suffix(".txt")?;
-    let folder = Path::new(source).parent()?;
+/// Finds `vocab.NAME.txt` next to `docword.NAME.txt`. Suffixes of NAME such as `.train` are removed until a
+/// file is found.
+pub(super) fn find_vocabulary(source: &str) -> Option<PathBuf> {
+    let mut name = base_name(source).strip_prefix("docword.")?.strip_suffix(".txt")?;
+    let directory = Path::new(source).parent()?;
     loop {
-        if let Some(found) = find_packed(&folder.join(format!("vocab.{name}.txt"))) {
+        if let Some(found) = find_maybe_compressed(&directory.join(format!("vocab.{name}.txt"))) {
             return Some(found);
         }
         name = &name[..name.rfind('.')?];
     }
 }
 
-/// Writes documents with the header, ids from 1.
+/// Writes documents with a header and one-based IDs.
 ///
 /// # Errors
-/// [`Error::Usage`] if the data are no documents; [`Error::Io`].
+/// Returns [`Error::Usage`] if the data are not documents, or [`Error::Io`] if writing fails.
 pub(super) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
     let failed = |error| Error::io("writing documents")(error);
     let rows: usize = data.blocks.iter().map(Block::rows).sum();

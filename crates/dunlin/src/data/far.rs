@@ -1,19 +1,20 @@
-//! Columns with great numbers, as hashed words and ids have them. Where few of these are in use, the others get no place: a model
-//! would keep weights for every one.
+//! Compaction of large feature IDs, such as hashed words.
 //!
-//! Columns below [`FIRST`] are where their number says. After them come those that are listed, in their order.
+//! If few of the large IDs occur, the unused ones are removed, because a model would otherwise store weights
+//! for all of them. IDs below [`FIRST_REMAPPED`] are their own column index. The larger IDs that occur follow in
+//! ascending order.
 
-/// The first column that may have another place than its number.
-pub(super) const FIRST: u32 = 1 << 16;
+/// The smallest feature ID that may be remapped.
+pub(super) const FIRST_REMAPPED: u32 = 1 << 16;
 
-/// How many columns there must be for each that is in use.
-const RARE: usize = 8;
+/// IDs are remapped only if fewer than one in this many occur.
+const MIN_SPARSITY: usize = 8;
 
-/// Columns from [`FIRST`] on that some row has: a bit each, in pages.
+/// The set of feature IDs from [`FIRST_REMAPPED`] on that occur in the data, as a paged bitmap.
 #[derive(Debug, Default)]
-pub(super) struct Seen(Vec<Option<Box<[u64; 1024]>>>);
+pub(super) struct UsedIds(Vec<Option<Box<[u64; 1024]>>>);
 
-impl Seen {
+impl UsedIds {
     pub(super) fn insert(&mut self, column: u32) {
         let (page, bit) = ((column >> 16) as usize, column as usize % (1 << 16));
         if self.0.len() <= page {
@@ -22,8 +23,9 @@ impl Seen {
         self.0[page].get_or_insert_with(|| Box::new([0; 1024]))[bit / 64] |= 1 << (bit % 64);
     }
 
-    /// The columns, if they are few of those from [`FIRST`] to `width`; else none.
-    pub(super) fn few_of(&self, width: usize) -> Vec<u32> {
+    /// Returns the IDs in the set if they are rare among those from [`FIRST_REMAPPED`] to `width`, and an empty list
+    /// otherwise.
+    pub(super) fn ids_if_sparse(&self, width: usize) -> Vec<u32> {
         let words = || {
             let pages = self.0.iter().enumerate().filter_map(|(page, bits)| Some((page, bits.as_ref()?)));
             pages.flat_map(|(page, bits)| {
@@ -31,7 +33,7 @@ impl Seen {
             })
         };
         let count: usize = words().map(|(_, bits)| bits.count_ones() as usize).sum();
-        if RARE * count >= width.saturating_sub(FIRST as usize) {
+        if MIN_SPARSITY * count >= width.saturating_sub(FIRST_REMAPPED as usize) {
             return Vec::new();
         }
         let bits = |(first, bits): (usize, u64)| {
@@ -41,16 +43,18 @@ impl Seen {
     }
 }
 
-/// Where `column` is if those from [`FIRST`] on are `listed`; `None` if it is not.
-pub(super) fn place(listed: &[u32], column: u32) -> Option<u32> {
-    if column < FIRST {
+/// Returns the column index of a feature ID, given the `used_ids` IDs from [`FIRST_REMAPPED`] on. Returns `None` for a
+/// large ID that is not listed.
+pub(super) fn place(used_ids: &[u32], column: u32) -> Option<u32> {
+    if column < FIRST_REMAPPED {
         return Some(column);
     }
-    listed.binary_search(&column).ok().map(|at| FIRST + at as u32)
+    used_ids.binary_search(&column).ok().map(|at| FIRST_REMAPPED + at as u32)
 }
 
-/// The number of the column at `place`, if all are where their number says or those from [`FIRST`] on are `listed`.
-pub(super) fn number(listed: &[u32], place: usize) -> usize {
-    let at = place.checked_sub(FIRST as usize).and_then(|at| listed.get(at));
-    at.map_or(place, |number| *number as usize)
+/// Returns the feature ID of a column index. `used_ids` holds the IDs from [`FIRST_REMAPPED`] on, and is empty if IDs
+/// are not remapped.
+pub(super) fn number(used_ids: &[u32], index: usize) -> usize {
+    let at = index.checked_sub(FIRST_REMAPPED as usize).and_then(|at| used_ids.get(at));
+    at.map_or(index, |number| *number as usize)
 }

@@ -1,9 +1,10 @@
-//! Holding data out: some rows, ratings or documents leave the training data, to see how good a model is on what it has not learned from.
+//! The validation split, which removes some rows, ratings or documents from the training data.
 //!
-//! Which ones depends on the seed and on their places in the data alone, never on blocks, lanes or workers. Of n that are still to come,
-//! k of them wanted, the next is drawn with probability k / n: so exactly as many are drawn as are wanted (algorithm S of Knuth, The Art of
-//! Computer Programming, volume 2, 3.4.2). Of each class the same share is drawn. One that is the last of its class, its user or its item in the
-//! training data stays there.
+//! The selection depends only on the seed and on each sample's position in the data, never on blocks, lanes
+//! or workers. If k of the n remaining samples are still needed, the next one is selected with probability k
+//! / n, which selects exactly the requested number (Algorithm S in Knuth, The Art of Computer Programming,
+//! volume 2, 3.4.2). The split is stratified by class. The last training sample of a class, user or item is
+//! never held out.
 
 use super::labelled::sum_of_squares;
 use super::mix::gather;
@@ -11,68 +12,70 @@ use super::{Block, Contents, Data, Documents, Kind, Ratings, ReadOptions, Scratc
 use crate::rng::{Stream, stream};
 use crate::{Error, Result};
 
-/// What is held out: a share of the data, above 0 and below 1, and the seed that draws it.
+/// The size and seed of a validation split.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HoldOut {
-    /// Of the rows, ratings or documents.
+    /// The fraction of rows, ratings or documents to hold out, strictly between 0 and 1.
     pub share: f64,
-    /// Of the run.
+    /// The seed of the run.
     pub seed: u64,
 }
 
-/// Takes a share out of training data that were read with these `options`: what is left, and what was taken, which is as test data are.
+/// Splits training data that were read with these `options` into (training, validation). The validation part
+/// has the form of test data.
 ///
 /// # Errors
-/// [`Error::Usage`] if nothing would be held out or too little left, with the shares that are possible; for training data that are pairs.
-pub fn hold_out(data: Data, how: HoldOut, options: &ReadOptions) -> Result<(Data, Data)> {
-    let mut draw = Draw::new(&data.shape, how)?;
-    data.blocks.iter().for_each(|block| draw.count(block));
-    draw.share_out();
+/// Returns [`Error::Usage`] with the valid range if either part would be too small, or if the training data
+/// are pairs.
+pub fn hold_out(data: Data, config: HoldOut, options: &ReadOptions) -> Result<(Data, Data)> {
+    let mut sampler = Sampler::new(&data.shape, config)?;
+    data.blocks.iter().for_each(|block| sampler.count(block));
+    sampler.apportion();
     let Data { shape, names, blocks } = data;
-    let (mut parts, mut kept, mut held) = (<[Part; 2]>::default(), Vec::new(), Vec::new());
+    let (mut parts, mut training, mut validation) = (<[Part; 2]>::default(), Vec::new(), Vec::new());
     for block in blocks {
-        let [left, taken] = draw.split(&block)?;
-        kept.extend(parts[0].next(&block, &left));
-        held.extend(parts[1].next(&block, &taken));
+        let [training_rows, validation_rows] = sampler.split(&block)?;
+        training.extend(parts[0].next(&block, &training_rows));
+        validation.extend(parts[1].next(&block, &validation_rows));
     }
-    let shape = shape_of_rest(parts, shape, how)?;
-    let held = Data { shape: shape.clone(), names: names.clone(), blocks: held };
-    let held = pair(held, "--validation", &options.pairing, options.blocks, true)?;
-    Ok((Data { shape, names, blocks: kept }, held))
+    let shape = training_shape(parts, shape, config)?;
+    let validation = Data { shape: shape.clone(), names: names.clone(), blocks: validation };
+    let validation = pair(validation, "--validation", &options.pairing, options.blocks, true)?;
+    Ok((Data { shape, names, blocks: training }, validation))
 }
 
-/// [`hold_out`] for blocks that are on disk: the same rows in the same blocks.
+/// Applies [`hold_out`] to blocks on disk, with an identical result.
 ///
 /// # Errors
-/// As [`hold_out`]; [`Error::Io`] and [`Error::Damaged`] with the place of a scratch file.
+/// Returns the errors of [`hold_out`], and [`Error::Io`] or [`Error::Damaged`] if a scratch file fails.
 pub fn hold_out_on_disk(
     (outline, store): (Data, Store),
-    how: HoldOut,
+    config: HoldOut,
     scratch: &Scratch,
 ) -> Result<((Data, Store), Store)> {
-    let (mut draw, mut spare) = (Draw::new(&outline.shape, how)?, None);
+    let (mut sampler, mut spare) = (Sampler::new(&outline.shape, config)?, None);
     for at in 0..store.len() {
         let block = store.load(at, spare.take())?;
-        draw.count(&block);
+        sampler.count(&block);
         spare = Some(block.contents);
     }
-    draw.share_out();
-    let (mut parts, mut kept, mut held) =
+    sampler.apportion();
+    let (mut parts, mut training, mut validation) =
         (<[Part; 2]>::default(), Store::new(scratch)?, Store::new(scratch)?);
     for at in 0..store.len() {
         let block = store.load(at, spare.take())?;
-        let [left, taken] = draw.split(&block)?;
-        parts[0].next(&block, &left).map_or(Ok(()), |block| kept.push(&block))?;
-        parts[1].next(&block, &taken).map_or(Ok(()), |block| held.push(&block))?;
+        let [training_rows, validation_rows] = sampler.split(&block)?;
+        parts[0].next(&block, &training_rows).map_or(Ok(()), |block| training.push(&block))?;
+        parts[1].next(&block, &validation_rows).map_or(Ok(()), |block| validation.push(&block))?;
         spare = Some(block.contents);
     }
-    let shape = shape_of_rest(parts, outline.shape, how)?;
-    let blocks = (0..kept.len()).map(|at| kept.stub(at).clone()).collect();
-    Ok(((Data { shape, names: outline.names, blocks }, kept), held))
+    let shape = training_shape(parts, outline.shape, config)?;
+    let blocks = (0..training.len()).map(|at| training.stub(at).clone()).collect();
+    Ok(((Data { shape, names: outline.names, blocks }, training), validation))
 }
 
-/// What a person calls the samples that are drawn.
-fn called(kind: Kind) -> &'static str {
+/// Returns the plural noun for the samples of this kind of data.
+fn sample_noun(kind: Kind) -> &'static str {
     match kind {
         Kind::Labelled => "rows",
         Kind::Ratings => "ratings",
@@ -80,7 +83,7 @@ fn called(kind: Kind) -> &'static str {
     }
 }
 
-/// How many of them a block has.
+/// Returns the number of rows, ratings or documents in a block.
 fn samples(block: &Block) -> usize {
     match &block.contents {
         Contents::Ratings(ratings) => ratings.ratings.len(),
@@ -88,55 +91,62 @@ fn samples(block: &Block) -> usize {
     }
 }
 
-/// What decides about the next sample.
-struct Draw {
+/// The state of the stratified selection sampling.
+struct Sampler {
     rng: Stream,
-    /// How many samples are wanted in all.
+    /// The total number of samples to select.
     wanted: usize,
-    /// Of each class, or of all samples where there are none: how many are still to come, and how many of them are wanted.
-    due: Vec<[usize; 2]>,
-    /// How many samples the training data have of each class, or of each user and of each item.
-    there: [Vec<u32>; 2],
+    /// For each class, the number of samples not yet visited and how many of them to select. Data without
+    /// classes have a single entry.
+    strata: Vec<[usize; 2]>,
+    /// The number of training samples left in each class, or for each user and each item.
+    group_sizes: [Vec<u32>; 2],
 }
 
-impl Draw {
-    fn new(shape: &Shape, HoldOut { share, seed }: HoldOut) -> Result<Draw> {
-        let (all, groups) = match shape.kind {
+impl Sampler {
+    fn new(shape: &Shape, HoldOut { share, seed }: HoldOut) -> Result<Sampler> {
+        let (total, groups) = match shape.kind {
             Kind::Ratings => (shape.samples, [shape.rows, shape.columns]),
             Kind::Labelled => (shape.rows, [shape.classes.len().max(1), 0]),
             Kind::Documents => (shape.rows, [0, 0]),
         };
-        let wanted = (share * all as f64).round() as usize;
-        let least = if shape.kind == Kind::Labelled { groups[0] } else { 1 };
-        if wanted == 0 || wanted + least > all {
-            let (what, classes) = (called(shape.kind), shape.classes.len());
-            let would = match wanted {
+        let wanted = (share * total as f64).round() as usize;
+        let min_training = if shape.kind == Kind::Labelled { groups[0] } else { 1 };
+        if wanted == 0 || wanted + min_training > total {
+            let (noun, classes) = (sample_noun(shape.kind), shape.classes.len());
+            let problem = match wanted {
                 0 => "nothing would be held out".to_string(),
                 _ if classes > 1 => {
-                    format!("{} would be left to train on, for {classes} classes", all - wanted.min(all))
+                    format!(
+                        "only {} would be left to train on, for {classes} classes",
+                        total - wanted.min(total)
+                    )
                 }
                 _ => "nothing would be left to train on".to_string(),
             };
-            // In thousandths, on the safe side.
-            let (low, high) = (1000usize.div_ceil(all.max(1)), 1000 * all.saturating_sub(least) / all.max(1));
+            // Round the valid range inward to thousandths.
+            let (low, high) =
+                (1000usize.div_ceil(total.max(1)), 1000 * total.saturating_sub(min_training) / total.max(1));
             let allowed = match low <= high {
-                true => format!("from {} to {}", low as f64 / 1000.0, high as f64 / 1000.0),
-                false => "these are too few to hold any out".to_string(),
+                true => format!("use a fraction from {} to {}", low as f64 / 1000.0, high as f64 / 1000.0),
+                false => "the dataset is too small for a validation split".to_string(),
             };
-            return Err(Error::Usage(format!("--validation {share}: of {all} {what} {would}; {allowed}")));
+            return Err(Error::Usage(format!(
+                "--validation {share}: with {total} {noun}, {problem}; {allowed}"
+            )));
         }
-        let rng = stream(seed, "validation", &[all as u64]);
-        Ok(Draw {
+        let rng = stream(seed, "validation", &[total as u64]);
+        Ok(Sampler {
             rng,
             wanted,
-            due: vec![[0; 2]; shape.classes.len().max(1)],
-            there: groups.map(|groups| vec![0; groups]),
+            strata: vec![[0; 2]; shape.classes.len().max(1)],
+            group_sizes: groups.map(|groups| vec![0; groups]),
         })
     }
 
-    /// How many are left of what a sample is one of, as far as that is known.
-    fn there(&mut self, block: &Block, at: usize) -> [Option<&mut u32>; 2] {
-        let [first, second] = &mut self.there;
+    /// Returns the counts of training samples left for a sample's class, or for its user and item.
+    fn group_sizes(&mut self, block: &Block, at: usize) -> [Option<&mut u32>; 2] {
+        let [first, second] = &mut self.group_sizes;
         match &block.contents {
             Contents::Ratings(ratings) => {
                 [first.get_mut(ratings.users[at] as usize), second.get_mut(ratings.items[at] as usize)]
@@ -147,82 +157,83 @@ impl Draw {
 
     fn count(&mut self, block: &Block) {
         for at in 0..samples(block) {
-            self.there(block, at).into_iter().flatten().for_each(|there| *there += 1);
+            self.group_sizes(block, at).into_iter().flatten().for_each(|size| *size += 1);
             let class = self.class(block, at);
-            self.due[class][0] += 1;
+            self.strata[class][0] += 1;
         }
     }
 
-    /// To which of `due` a sample belongs.
+    /// Returns the index of a sample's stratum.
     fn class(&self, block: &Block, at: usize) -> usize {
-        block.classes().get(at).map_or(0, |class| (*class as usize).min(self.due.len() - 1))
+        block.classes().get(at).map_or(0, |class| (*class as usize).min(self.strata.len() - 1))
     }
 
-    /// All are counted: shares out how many are wanted, the largest remainders first.
-    fn share_out(&mut self) {
-        let all = self.due.iter().map(|[count, _]| count).sum::<usize>().max(1);
-        let mut rests: Vec<(usize, usize)> = Vec::new();
-        for (class, [count, wanted]) in self.due.iter_mut().enumerate() {
+    /// Apportions the samples to select among the classes by the largest remainder method. Call this after
+    /// counting all blocks.
+    fn apportion(&mut self) {
+        let all = self.strata.iter().map(|[count, _]| count).sum::<usize>().max(1);
+        let mut remainders: Vec<(usize, usize)> = Vec::new();
+        for (class, [count, wanted]) in self.strata.iter_mut().enumerate() {
             let exact = *count as u128 * self.wanted as u128;
             *wanted = (exact / all as u128) as usize;
-            rests.push(((exact % all as u128) as usize, class));
+            remainders.push(((exact % all as u128) as usize, class));
         }
-        let short = self.wanted - self.due.iter().map(|[_, wanted]| wanted).sum::<usize>();
-        rests.sort_by_key(|(rest, class)| (std::cmp::Reverse(*rest), *class));
-        rests.iter().take(short).for_each(|(_, class)| self.due[*class][1] += 1);
+        let shortfall = self.wanted - self.strata.iter().map(|[_, wanted]| wanted).sum::<usize>();
+        remainders.sort_by_key(|(remainder, class)| (std::cmp::Reverse(*remainder), *class));
+        remainders.iter().take(shortfall).for_each(|(_, class)| self.strata[*class][1] += 1);
     }
 
-    /// The places of a block's samples: of those that stay, and of those that are held out.
+    /// Returns the positions of a block's training samples and of its validation samples.
     fn split(&mut self, block: &Block) -> Result<[Vec<usize>; 2]> {
         if let Contents::Pairs(_) = block.contents {
             return Err(Error::Usage(
-                "--validation: these training data are pairs, which may have rows in common; --set held_out=0.1 holds pairs out, and \
-                 --test takes other rows"
+                "--validation: the training data are pairs, which may share rows; use --set \
+                 held_out=0.1 to hold out pairs, or --test to evaluate on other rows"
                     .into(),
             ));
         }
-        let mut places = [Vec::new(), Vec::new()];
+        let mut positions = [Vec::new(), Vec::new()];
         for at in 0..samples(block) {
             let class = self.class(block, at);
-            let [left, wanted] = &mut self.due[class];
-            let is_drawn = self.rng.unit() * (*left as f64) < *wanted as f64;
-            *left -= 1;
+            let [remaining, wanted] = &mut self.strata[class];
+            let is_drawn = self.rng.unit() * (*remaining as f64) < *wanted as f64;
+            *remaining -= 1;
             *wanted -= usize::from(is_drawn);
-            let mut there = self.there(block, at);
-            let is_held = is_drawn && there.iter().flatten().all(|there| **there > 1);
+            let mut group_sizes = self.group_sizes(block, at);
+            let is_held = is_drawn && group_sizes.iter().flatten().all(|size| **size > 1);
             if is_held {
-                there.iter_mut().flatten().for_each(|there| **there -= 1);
+                group_sizes.iter_mut().flatten().for_each(|size| **size -= 1);
             }
-            places[usize::from(is_held)].push(at);
+            positions[usize::from(is_held)].push(at);
         }
-        Ok(places)
+        Ok(positions)
     }
 }
 
-/// What stays or what is held out, as it grows: what is known of it as a whole.
+/// The running statistics of the training part or the validation part.
 #[derive(Default)]
 struct Part {
     blocks: u32,
     rows: usize,
     entries: usize,
     samples: usize,
-    /// Of targets or ratings: how many there are, their sum, the least and the greatest.
+    /// The count, sum, minimum and maximum of the targets or ratings.
     targets: (usize, f64, f32, f32),
     squares: f64,
-    /// Of rows, where these have weights.
+    /// The sum of the row weights, if there are any.
     weight: f64,
 }
 
 impl Part {
-    /// The next block, of the samples of `block` at `places`. Ratings stay where their users are; elsewhere rows are counted anew, and no block
-    /// is empty.
-    fn next(&mut self, block: &Block, places: &[usize]) -> Option<Block> {
+    /// Builds the next block from the samples of `block` at `positions`. Ratings stay in the block of their
+    /// user. Other rows are renumbered, and an empty selection yields no block.
+    fn next(&mut self, block: &Block, positions: &[usize]) -> Option<Block> {
         let (id, first_row, end_row) = match block.contents {
             Contents::Ratings(_) => (block.id, block.first_row, block.end_row),
-            _ if places.is_empty() => return None,
-            _ => (self.blocks, self.rows, self.rows + places.len()),
+            _ if positions.is_empty() => return None,
+            _ => (self.blocks, self.rows, self.rows + positions.len()),
         };
-        let next = Block { id, first_row, end_row, contents: picked(block, places) };
+        let next = Block { id, first_row, end_row, contents: select_samples(block, positions) };
         (self.blocks, self.rows) = (id + 1, end_row);
         self.entries += next.entries();
         self.samples += next.samples();
@@ -235,22 +246,24 @@ impl Part {
         self.squares += sum_of_squares(values);
         self.weight += next.weights().iter().map(|weight| f64::from(*weight)).sum::<f64>();
         for number in numbers {
-            let (count, sum, least, most) = match self.targets {
+            let (count, sum, min, max) = match self.targets {
                 (0, ..) => (0, 0.0, *number, *number),
                 targets => targets,
             };
-            self.targets = (count + 1, sum + f64::from(*number), least.min(*number), most.max(*number));
+            self.targets = (count + 1, sum + f64::from(*number), min.min(*number), max.max(*number));
         }
         Some(next)
     }
 }
 
-/// The shape of what stays of data that had this `shape`, once all blocks are split.
-fn shape_of_rest([rest, held]: [Part; 2], shape: Shape, how: HoldOut) -> Result<Shape> {
-    if held.samples == 0 {
-        let (share, what) = (how.share, called(shape.kind));
+/// Returns the shape of the training part after all blocks have been split. `shape` is that of the original
+/// data.
+fn training_shape([rest, validation]: [Part; 2], shape: Shape, config: HoldOut) -> Result<Shape> {
+    if validation.samples == 0 {
+        let (share, what) = (config.share, sample_noun(shape.kind));
         return Err(Error::Usage(format!(
-            "--validation {share}: none of the {what} can be held out, each is the only one of its class, user or item"
+            "--validation {share}: none of the {what} can be held out, because each is the only one of \
+             its class, user or item"
         )));
     }
     let (count, sum, min_target, max_target) = rest.targets;
@@ -267,26 +280,26 @@ fn shape_of_rest([rest, held]: [Part; 2], shape: Shape, how: HoldOut) -> Result<
     })
 }
 
-/// The samples of `block` at `places`.
-fn picked(block: &Block, places: &[usize]) -> Contents {
+/// Copies the samples of `block` at `positions`.
+fn select_samples(block: &Block, positions: &[usize]) -> Contents {
     match &block.contents {
         Contents::Ratings(ratings) => Contents::Ratings(Ratings {
-            users: places.iter().map(|at| ratings.users[*at]).collect(),
-            items: places.iter().map(|at| ratings.items[*at]).collect(),
-            ratings: places.iter().map(|at| ratings.ratings[*at]).collect(),
+            users: positions.iter().map(|at| ratings.users[*at]).collect(),
+            items: positions.iter().map(|at| ratings.items[*at]).collect(),
+            ratings: positions.iter().map(|at| ratings.ratings[*at]).collect(),
         }),
         Contents::Documents(documents) => {
-            let mut some = Documents { offsets: vec![0], ..Documents::default() };
-            for at in places {
+            let mut selected = Documents { offsets: vec![0], ..Documents::default() };
+            for at in positions {
                 let entries = documents.offsets[*at] as usize..documents.offsets[*at + 1] as usize;
-                some.words.extend_from_slice(&documents.words[entries.clone()]);
-                some.counts.extend_from_slice(&documents.counts[entries]);
-                some.offsets.push(some.words.len() as u32);
+                selected.words.extend_from_slice(&documents.words[entries.clone()]);
+                selected.counts.extend_from_slice(&documents.counts[entries]);
+                selected.offsets.push(selected.words.len() as u32);
             }
-            Contents::Documents(some)
+            Contents::Documents(selected)
         }
         _ => {
-            let rows: Vec<(usize, usize)> = places.iter().map(|at| (0, *at)).collect();
+            let rows: Vec<(usize, usize)> = positions.iter().map(|at| (0, *at)).collect();
             gather(std::slice::from_ref(block), &rows)
         }
     }

@@ -1,25 +1,27 @@
-//! The IDX format of MNIST: big-endian sizes, then numbers. Images and labels are two files.
+//! The IDX format of MNIST: big-endian dimensions followed by the elements. Images and labels are separate
+//! files.
 //!
 //! ```text
-//! images | 0 | 0 | element | dims (1) | dims x size (4 each) | elements, one a pixel |
-//! labels | 0 | 0 | element |    1     |       size (4)       | elements, one a label |
+//! images | 0 | 0 | element | dims (1) | dims x size (4 each) | one element per pixel |
+//! labels | 0 | 0 | element |    1     |       size (4)       | one element per label |
 //! ```
-//! An element is `08` an unsigned byte, `09` a signed one, `0b` a short, `0c` an int, `0d` a float or `0e` a double.
-//! Unsigned bytes of images are pixels and scaled to [0, 1]; other numbers stay as they are. Where an item has several
-//! labels (a second size, as in QMNIST), the first is its class. Limits: 8 sizes, 2^26 elements an item.
+//! The element type is `08` (unsigned byte), `09` (signed byte), `0b` (short), `0c` (int), `0d` (float) or
+//! `0e` (double). Images of unsigned bytes are scaled to [0, 1]; other types are not scaled. If an item has
+//! several labels, as in QMNIST, the first is its class. A file may have up to 8 dimensions and 2^26 elements
+//! per item.
 
-use super::input::{Input, bare_name, find_packed};
+use super::input::{Input, base_name, find_maybe_compressed};
 use super::labelled::{Labels, Rows};
 use super::{Data, Names, Notes, ReadOptions, UNKNOWN};
 use crate::{Error, Result};
 use std::path::{Path, PathBuf};
 
-/// The most elements of one item.
-const MOST_ELEMENTS: u64 = 1 << 26;
-/// The most sizes in a header.
-const MOST_SIZES: u8 = 8;
+/// The maximum number of elements per item.
+const MAX_ELEMENTS: u64 = 1 << 26;
+/// The maximum number of dimensions in a header.
+const MAX_DIMENSIONS: u8 = 8;
 
-/// What kind of number a file holds.
+/// The element type of a file.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Element {
     Byte,
@@ -31,7 +33,7 @@ enum Element {
 }
 
 impl Element {
-    fn of(code: u8) -> Option<Element> {
+    fn from_code(code: u8) -> Option<Element> {
         match code {
             0x08 => Some(Element::Byte),
             0x09 => Some(Element::SignedByte),
@@ -52,104 +54,114 @@ impl Element {
         }
     }
 
-    /// Gives the position and the value of each element of `item` to `take`.
-    fn each(self, item: &[u8], take: impl FnMut(usize, f64)) {
-        fn all<const N: usize>(item: &[u8], of: impl Fn([u8; N]) -> f64, mut take: impl FnMut(usize, f64)) {
-            item.as_chunks::<N>().0.iter().enumerate().for_each(|(at, bytes)| take(at, of(*bytes)));
+    /// Calls `visit` with the position and value of each element of `item`.
+    fn each(self, item: &[u8], visit: impl FnMut(usize, f64)) {
+        fn all<const N: usize>(
+            item: &[u8],
+            decode: impl Fn([u8; N]) -> f64,
+            mut visit: impl FnMut(usize, f64),
+        ) {
+            item.as_chunks::<N>().0.iter().enumerate().for_each(|(at, bytes)| visit(at, decode(*bytes)));
         }
         match self {
-            Element::Byte => all(item, |[byte]| f64::from(byte), take),
-            Element::SignedByte => all(item, |bytes| f64::from(i8::from_be_bytes(bytes)), take),
-            Element::Short => all(item, |bytes| f64::from(i16::from_be_bytes(bytes)), take),
-            Element::Int => all(item, |bytes| f64::from(i32::from_be_bytes(bytes)), take),
-            Element::Float => all(item, |bytes| f64::from(f32::from_be_bytes(bytes)), take),
-            Element::Double => all(item, f64::from_be_bytes, take),
+            Element::Byte => all(item, |[byte]| f64::from(byte), visit),
+            Element::SignedByte => all(item, |bytes| f64::from(i8::from_be_bytes(bytes)), visit),
+            Element::Short => all(item, |bytes| f64::from(i16::from_be_bytes(bytes)), visit),
+            Element::Int => all(item, |bytes| f64::from(i32::from_be_bytes(bytes)), visit),
+            Element::Float => all(item, |bytes| f64::from(f32::from_be_bytes(bytes)), visit),
+            Element::Double => all(item, f64::from_be_bytes, visit),
         }
     }
 }
 
-/// What stands before the numbers.
+/// The header of an IDX file.
 struct Header {
     element: Element,
     /// The number of items.
     count: u64,
-    /// Elements an item.
+    /// The number of elements per item.
     width: u64,
-    /// All sizes, as in the file.
+    /// All dimensions, in file order.
     sizes: Vec<u64>,
 }
 
-/// True for the first bytes of an IDX file.
+/// Returns whether `head` is the start of an IDX file.
 pub(super) fn looks_like(head: &[u8]) -> bool {
-    matches!(head, [0, 0, element, 1..=MOST_SIZES, ..] if Element::of(*element).is_some())
+    matches!(head, [0, 0, element, 1..=MAX_DIMENSIONS, ..] if Element::from_code(*element).is_some())
 }
 
-/// The images file of a folder: the training images, or the test images if `test`.
-pub(super) fn images_in(folder: &Path, test: bool) -> Option<PathBuf> {
+/// Finds the training images in a directory, or the test images if `test` is set.
+pub(super) fn find_images(directory: &Path, test: bool) -> Option<PathBuf> {
     let names: &[&str] = if test { &["t10k", "test"] } else { &["train"] };
     let styles = ["images-idx3-ubyte", "images.idx3-ubyte"];
-    names
-        .iter()
-        .find_map(|name| styles.iter().find_map(|style| find_packed(&folder.join(format!("{name}-{style}")))))
+    names.iter().find_map(|name| {
+        styles.iter().find_map(|style| find_maybe_compressed(&directory.join(format!("{name}-{style}"))))
+    })
 }
 
-/// The labels file that belongs to an images file: the one of the same name with `labels` for `images`, whatever it
-/// says of sizes and elements.
-pub(super) fn labels_of(images: &str) -> Option<PathBuf> {
-    let name = bare_name(images);
-    let folder = Path::new(images).parent()?;
+/// Finds the labels file for an images file. It has the same name with `labels` in place of `images`, and any
+/// dimension and type suffix.
+pub(super) fn find_labels(images: &str) -> Option<PathBuf> {
+    let name = base_name(images);
+    let directory = Path::new(images).parent()?;
     let other = name.replace("images", "labels").replace("idx3", "idx1");
-    if let Some(found) = find_packed(&folder.join(&other)).filter(|_| other != name) {
+    if let Some(found) = find_maybe_compressed(&directory.join(&other)).filter(|_| other != name) {
         return Some(found);
     }
     let start = format!("{}labels", &name[..name.find("images")?]);
-    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-    let files = std::fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path());
-    let is_it = |path: &PathBuf| {
+    let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
+    let files = std::fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
+    let is_labels_file = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.strip_prefix(&start)
             .is_some_and(|rest| rest.get(1..).is_some_and(|rest| rest.starts_with("idx")))
     };
-    files.filter(is_it).min()
+    files.filter(is_labels_file).min()
 }
 
-/// Reads images with their labels, from the labels file beside them; what is like other data may have none.
+/// Reads images and the labels file next to them. Labels are optional for new data, that is, if `like` is
+/// given.
 ///
 /// # Errors
-/// [`Error::Data`] if sizes do not fit, or a file is missing or too short.
+/// Returns [`Error::Data`] if the dimensions do not match, or if a file is missing or truncated.
 pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-    let Some(path) = labels_of(input.name()) else {
+    let Some(path) = find_labels(input.name()) else {
         if like.is_some() {
             return read_pair(input, None, options, like);
         }
-        let wanted = "a file named like it with labels-idx1 for images-idx3 must lie beside it";
-        return Err(input.whole_fault(format!("no labels for these images; {wanted}")));
+        let expected =
+            "expected a file in the same directory with labels-idx1 in place of images-idx3 in its name";
+        return Err(input.whole_fault(format!("no labels for these images; {expected}")));
     };
     let mut labels = Input::open(&path.to_string_lossy())?;
     read_pair(input, Some(&mut labels), options, like)
 }
 
-/// The labels beside images.
-struct Beside<'a> {
+/// A reader for the labels file.
+struct LabelReader<'a> {
     input: &'a mut Input,
     header: Header,
     label: Vec<u8>,
 }
 
-impl<'a> Beside<'a> {
+impl<'a> LabelReader<'a> {
+    /// Reads the header of the labels file.
+    ///
     /// # Errors
-    /// [`Error::Data`] if these are no labels of the `count` images.
-    fn open(input: &'a mut Input, images: &Input, count: u64) -> Result<Beside<'a>> {
-        let header = header_of(input)?;
+    /// Returns [`Error::Data`] if it does not describe labels for `count` images.
+    fn open(input: &'a mut Input, images: &Input, count: u64) -> Result<LabelReader<'a>> {
+        let header = read_header(input)?;
         if header.count != count || header.sizes.len() > 2 {
             let (sizes, images, labels) = (header.sizes, images.name(), input.name());
-            return Err(Error::Data(format!("{labels}: sizes {sizes:?}; {images} has {count} images")));
+            return Err(Error::Data(format!(
+                "{labels}: dimensions {sizes:?} do not match {images}, which has {count} images"
+            )));
         }
         let label = vec![0u8; header.width as usize * header.element.bytes()];
-        Ok(Beside { input, header, label })
+        Ok(LabelReader { input, header, label })
     }
 
-    /// The label of item `at` of `count`.
+    /// Reads the label of item `at` of `count`.
     fn next(&mut self, at: u64, count: u64) -> Result<f64> {
         read_item(self.input, &mut self.label, at, count)?;
         let element = self.header.element;
@@ -169,23 +181,23 @@ fn read_item(input: &mut Input, bytes: &mut [u8], at: u64, count: u64) -> Result
 fn check_end(input: &mut Input, count: u64) -> Result<()> {
     match input.head(1)?.is_empty() {
         true => Ok(()),
-        false => Err(input.whole_fault(format!("more bytes than its {count} items"))),
+        false => Err(input.whole_fault(format!("unexpected data after the last of {count} items"))),
     }
 }
 
-/// Reads images and labels, if there are any.
+/// Reads images and optional labels from open inputs.
 ///
 /// # Errors
-/// As [`read`].
+/// Returns the errors of [`read`].
 pub(super) fn read_pair(
     images: &mut Input,
     labels: Option<&mut Input>,
     options: &ReadOptions,
     like: Option<&Data>,
 ) -> Result<(Data, Notes)> {
-    let header = header_of(images)?;
+    let header = read_header(images)?;
     let (count, width) = (header.count, header.width);
-    let mut labels = labels.map(|input| Beside::open(input, images, count)).transpose()?;
+    let mut labels = labels.map(|input| LabelReader::open(input, images, count)).transpose()?;
     if let Some(like) = like
         && like.shape.columns as u64 != width
     {
@@ -198,16 +210,16 @@ pub(super) fn read_pair(
     let mut image = vec![0u8; width as usize * header.element.bytes()];
     for at in 0..count {
         read_item(images, &mut image, at, count)?;
-        let mut odd = None;
+        let mut invalid = None;
         header.element.each(&image, |column, value| {
             let value = value as f32 / scale;
             if !value.is_finite() {
-                odd = Some((column, value));
+                invalid = Some((column, value));
             } else if value != 0.0 {
                 rows.entry(column as u32, value);
             }
         });
-        if let Some((column, value)) = odd {
+        if let Some((column, value)) = invalid {
             let message = format!("item {at} of {count}: element {column} is {value}; it must be finite");
             return Err(images.whole_fault(message));
         }
@@ -220,7 +232,8 @@ pub(super) fn read_pair(
                 rows.end_row(known.position(label as i64));
             }
             (Some(label), labels) => {
-                let message = format!("label {label} of item {at}; labels are classes: whole numbers");
+                let message =
+                    format!("label {label} of item {at} is not an integer; class labels must be integers");
                 let input = labels.as_ref().map_or(&*images, |labels| &*labels.input);
                 return Err(input.whole_fault(message));
             }
@@ -233,12 +246,13 @@ pub(super) fn read_pair(
     Ok((data, Notes { unlabelled, unknown_rows: notes.unknown_rows.saturating_sub(unlabelled), ..notes }))
 }
 
-fn header_of(input: &mut Input) -> Result<Header> {
+fn read_header(input: &mut Input) -> Result<Header> {
     let mut magic = [0; 4];
     let is_idx = input.read_exact(&mut magic)? && looks_like(&magic);
-    let Some(element) = Element::of(magic[2]).filter(|_| is_idx) else {
+    let Some(element) = Element::from_code(magic[2]).filter(|_| is_idx) else {
         return Err(input.whole_fault(format!(
-            "starts with {magic:02x?}; IDX files start with 00 00, the element (08, 09, 0b to 0e) and 1 to {MOST_SIZES}"
+            "starts with {magic:02x?}; IDX files start with 00 00, the element type (08, 09, 0b to 0e) \
+             and the number of dimensions (1 to {MAX_DIMENSIONS})"
         )));
     };
     let mut sizes = Vec::new();
@@ -250,10 +264,11 @@ fn header_of(input: &mut Input) -> Result<Header> {
         sizes.push(u64::from(u32::from_be_bytes(size)));
     }
     let width = sizes[1..].iter().try_fold(1u64, |all, size| all.checked_mul(*size));
-    let Some(width) = width.filter(|width| (1..=MOST_ELEMENTS).contains(width)) else {
-        return Err(
-            input.whole_fault(format!("items of {:?} elements; 1 to {MOST_ELEMENTS} an item", &sizes[1..]))
-        );
+    let Some(width) = width.filter(|width| (1..=MAX_ELEMENTS).contains(width)) else {
+        return Err(input.whole_fault(format!(
+            "items have dimensions {:?}; expected 1 to {MAX_ELEMENTS} elements per item",
+            &sizes[1..]
+        )));
     };
     Ok(Header { element, count: sizes[0], width, sizes })
 }
@@ -273,8 +288,8 @@ mod tests {
     #[test]
     fn every_element_type_is_read() {
         let numbers = [3.0, -2.0, 0.0, 100.0];
-        type Spelled = fn(f64) -> Vec<u8>;
-        let elements: [(u8, Spelled); 6] = [
+        type Encode = fn(f64) -> Vec<u8>;
+        let elements: [(u8, Encode); 6] = [
             (0x08, |value| vec![value as i64 as u8]),
             (0x09, |value| vec![value as i8 as u8]),
             (0x0b, |value| (value as i16).to_be_bytes().into()),
@@ -282,10 +297,10 @@ mod tests {
             (0x0d, |value| (value as f32).to_be_bytes().into()),
             (0x0e, |value| value.to_be_bytes().into()),
         ];
-        for (element, spelled) in elements {
-            let images = file(element, &[2, 2], &numbers.map(spelled));
-            // Several labels an item: the first counts.
-            let labels = file(element, &[2, 3], &[7.0, 1.0, 1.0, 4.0, 2.0, 2.0].map(spelled));
+        for (element, encode) in elements {
+            let images = file(element, &[2, 2], &numbers.map(encode));
+            // If an item has several labels, the first is used.
+            let labels = file(element, &[2, 3], &[7.0, 1.0, 1.0, 4.0, 2.0, 2.0].map(encode));
             let (data, _) = read_idx(images, labels, &ReadOptions::default(), None).unwrap();
             let values: Vec<f32> = data
                 .blocks
@@ -295,16 +310,16 @@ mod tests {
                     _ => Vec::new(),
                 })
                 .collect();
-            let wanted = match element {
+            let expected = match element {
                 0x08 => [3.0 / 255.0, 254.0 / 255.0, 0.0, 100.0 / 255.0],
                 _ => numbers.map(|number| number as f32),
             };
-            assert_eq!((&values[..], &data.shape.classes[..]), (&wanted[..], &[4, 7][..]), "{element:#x}");
+            assert_eq!((&values[..], &data.shape.classes[..]), (&expected[..], &[4, 7][..]), "{element:#x}");
         }
     }
 
     #[test]
-    fn what_is_no_number_or_no_class_is_named() {
+    fn invalid_pixels_and_labels_are_reported() {
         let float = |value: f32| value.to_be_bytes().to_vec();
         let read = |pixel, label| {
             let images = file(0x0d, &[2, 1], &[float(1.0), float(pixel)]);

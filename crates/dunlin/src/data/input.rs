@@ -1,9 +1,9 @@
-//! Opening what the user names, and reading it as lines or bytes, however it is packed and encoded, from a file or standard
-//! input. The text is never held whole in memory.
+//! Buffered reading of lines or bytes from files and standard input, with decompression and text decoding.
+//! The input is streamed and never held in memory as a whole.
 
 mod memory_guard;
 
-use super::many::{More, pass_names};
+use super::many::{RemainingFiles, skip_header};
 use super::text::Parsed;
 use crate::util::location::require_local;
 use crate::{Error, Result};
@@ -12,12 +12,12 @@ use memory_guard::MemoryGuard;
 use std::io::{ErrorKind, Read};
 use std::path::Path;
 
-/// Bytes asked of the system at a time.
-const STEP: usize = 256 << 10;
-/// The longest line we take.
-const LONGEST_LINE: usize = 256 << 20;
-/// Bytes that tell what a table is like, if there are some lines in them.
-const HEAD: usize = 64 << 10;
+/// The minimum size of a read, in bytes.
+const READ_BYTES: usize = 256 << 10;
+/// The maximum length of a line, in bytes.
+const MAX_LINE_BYTES: usize = 256 << 20;
+/// The number of bytes used to detect a table's layout, unless they contain too few lines.
+const SNIFF_BYTES: usize = 64 << 10;
 /// Bytes read between two checks of the memory usage.
 const MEMORY_CHECK_INTERVAL: usize = 1 << 20;
 /// The memory that detecting a table's form takes for each field, in bytes: a `String` for each of two candidate separators.
@@ -33,8 +33,8 @@ pub(super) struct Input {
     end: usize,
     line: u64,
     ended: bool,
-    /// Files that follow, if there are several.
-    more: Option<Box<More>>,
+    /// The remaining files of a multi-file dataset.
+    remaining: Option<Box<RemainingFiles>>,
     /// Created at the first check, so that small files cost no system calls.
     memory: Option<MemoryGuard>,
     /// Bytes read since the last check.
@@ -42,19 +42,16 @@ pub(super) struct Input {
 }
 
 impl Input {
-    /// [`Input::open_as`] in the encoding that it is found to have.
-    ///
-    /// # Errors
-    /// As there.
+    /// Opens a file as [`Input::open_as`] does, detecting its encoding.
     pub(super) fn open(source: &str) -> Result<Input> {
         Input::open_as(source, None)
     }
 
-    /// Opens a file, or standard input for `-`, whose text has this encoding.
+    /// Opens a file, or standard input for `-`, with the given encoding or a detected one.
     ///
     /// # Errors
-    /// [`Error::Data`] if there is no such file (with near names), or it is a directory; [`Error::Usage`] for an encoding that is
-    /// not known; [`Error::Io`].
+    /// Returns [`Error::Data`] if the file does not exist (suggesting similar names) or is a directory,
+    /// [`Error::Usage`] if the encoding is unknown, and [`Error::Io`] if reading fails.
     pub(super) fn open_as(source: &str, encoding: Option<&str>) -> Result<Input> {
         if source == "-" {
             return Input::new_as("standard input", Box::new(std::io::stdin()), encoding);
@@ -63,11 +60,11 @@ impl Input {
         match std::fs::metadata(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 require_local(path)?;
-                Err(Error::Data(missing(path)))
+                Err(Error::Data(missing_file_message(path)))
             }
             Err(error) => Err(Error::io(source)(error)),
             Ok(found) if found.is_dir() => {
-                Err(Error::Data(format!("{source} is a directory; a file is wanted here")))
+                Err(Error::Data(format!("{source} is a directory; expected a file")))
             }
             Ok(_) => {
                 let file = std::fs::File::open(path).map_err(Error::io(source))?;
@@ -76,24 +73,22 @@ impl Input {
         }
     }
 
-    /// [`Input::new_as`] in the encoding that it is found to have.
-    ///
-    /// # Errors
-    /// As there.
+    /// Wraps a reader as [`Input::new_as`] does, detecting its encoding.
     pub(super) fn new(name: &str, reader: Box<dyn Read>) -> Result<Input> {
         Input::new_as(name, reader, None)
     }
 
-    /// Reads `reader`, unpacked if it is packed, as UTF-8 whatever it is; `encoding` is believed.
+    /// Wraps `reader`, decompressing it if necessary and converting its text to UTF-8. An explicit `encoding`
+    /// overrides detection.
     ///
     /// # Errors
-    /// [`Error::Io`] if it cannot be read; [`Error::Usage`] for an encoding that is not known.
+    /// Returns [`Error::Io`] if reading fails, or [`Error::Usage`] if the encoding is unknown.
     pub(super) fn new_as(name: &str, reader: Box<dyn Read>, encoding: Option<&str>) -> Result<Input> {
-        let asked = encoding.map(Encoding::from_name).transpose();
-        let asked = asked.map_err(|message| Error::Usage(format!("--encoding: {message}")))?;
+        let requested = encoding.map(Encoding::from_name).transpose();
+        let requested = requested.map_err(|message| Error::Usage(format!("--encoding: {message}")))?;
         let unpacked = unpack(reader).map_err(Error::io(name))?;
         let reader =
-            Decoded::new(unpacked.reader, asked).map_err(|error| fault(name, unpacked.packing, error))?;
+            Decoded::new(unpacked.reader, requested).map_err(|error| fault(name, unpacked.packing, error))?;
         let (name, packing) = (name.to_string(), unpacked.packing);
         Ok(Input {
             name,
@@ -104,33 +99,36 @@ impl Input {
             end: 0,
             line: 0,
             ended: false,
-            more: None,
+            remaining: None,
             memory: None,
             unchecked: 0,
         })
     }
 
-    /// What was found out about its encoding and line ends.
+    /// Returns the detected encoding and line endings.
     pub(super) fn found(&self) -> Found {
         self.reader.found()
     }
 
-    /// The line read last, from 1.
+    /// Returns the one-based number of the last line read.
     pub(super) fn line(&self) -> u64 {
         self.line
     }
 
-    /// The first whole lines, which stay to be read: enough of them to tell what a table is like.
+    /// Returns enough complete lines to detect a table's layout, without consuming them.
     pub(super) fn first_lines(&mut self) -> Result<String> {
-        let mut bytes = HEAD;
+        let mut bytes = SNIFF_BYTES;
         loop {
             let head = self.head(bytes)?;
-            let is_whole = head.len() < bytes;
+            let is_complete = head.len() < bytes;
             let lines = memchr::memchr_iter(b'\n', head).count();
-            if is_whole || lines > 3 || bytes > LONGEST_LINE {
-                let end =
-                    if is_whole { head.len() } else { memchr::memrchr(b'\n', head).map_or(0, |end| end + 1) };
-                if end == 0 && !is_whole {
+            if is_complete || lines > 3 || bytes > MAX_LINE_BYTES {
+                let end = if is_complete {
+                    head.len()
+                } else {
+                    memchr::memrchr(b'\n', head).map_or(0, |end| end + 1)
+                };
+                if end == 0 && !is_complete {
                     return Err(self.line_too_long(self.line + 1));
                 }
                 if end > MEMORY_CHECK_INTERVAL {
@@ -139,58 +137,61 @@ impl Input {
                 }
                 return Ok(String::from_utf8_lossy(&self.buffer[self.start..][..end]).into_owned());
             }
-            bytes = (bytes * 4).min(LONGEST_LINE + 1);
+            bytes = (bytes * 4).min(MAX_LINE_BYTES + 1);
         }
     }
 
-    /// Opens the first of several files that are called `title` together.
+    /// Opens the first of several files. `title` names the whole dataset in messages.
     ///
     /// # Errors
-    /// As [`Input::open_as`].
+    /// Returns the errors of [`Input::open_as`].
     pub(super) fn open_all(title: &str, files: Vec<String>, encoding: Option<&str>) -> Result<Input> {
         let (title, encoding) = (title.replace('\n', ", "), encoding.map(String::from));
-        let mut more = More { title, files: files.into(), encoding, is_joined: false, first: None };
-        let first = more.files.pop_front().unwrap_or_default();
-        let input = Input::open_as(&first, more.encoding.as_deref())?;
-        Ok(Input { more: Some(Box::new(more)), ..input })
+        let mut remaining =
+            RemainingFiles { title, files: files.into(), encoding, is_joined: false, first: None };
+        let first = remaining.files.pop_front().unwrap_or_default();
+        let input = Input::open_as(&first, remaining.encoding.as_deref())?;
+        Ok(Input { remaining: Some(Box::new(remaining)), ..input })
     }
 
-    /// Says that lines go on in the next file, if there are several; of tables, what the first one is like.
+    /// Makes [`Input::next_line`] continue into the following files. For a table, `table` is the layout of
+    /// the first file, which the others must match.
     pub(super) fn join(&mut self, table: Option<(&Form, Hints)>) {
         let name = self.name.clone();
-        if let Some(more) = &mut self.more {
-            more.is_joined = true;
-            more.first = table.map(|(form, hints)| (form.clone(), hints, name));
+        if let Some(remaining) = &mut self.remaining {
+            remaining.is_joined = true;
+            remaining.first = table.map(|(form, hints)| (form.clone(), hints, name));
         }
     }
 
-    /// Goes on with the next file, if there is one.
+    /// Advances to the next file. Returns false if there is none.
     ///
     /// # Errors
-    /// As [`Input::open_as`]; [`Error::Data`] if it does not go with the first.
-    pub(super) fn go_on(&mut self) -> Result<bool> {
-        let Some(mut more) = self.more.take() else { return Ok(false) };
-        let Some(file) = more.files.pop_front() else {
-            self.name = more.title; // what is told from here on is about all
+    /// Returns the errors of [`Input::open_as`], or [`Error::Data`] if the file's columns differ from those
+    /// of the first.
+    pub(super) fn next_file(&mut self) -> Result<bool> {
+        let Some(mut remaining) = self.remaining.take() else { return Ok(false) };
+        let Some(file) = remaining.files.pop_front() else {
+            self.name = remaining.title; // Later messages refer to the whole dataset.
             return Ok(false);
         };
-        let mut next = Input::open_as(&file, more.encoding.as_deref())?;
-        if let Some(first) = &more.first {
-            pass_names(&mut next, first)?;
+        let mut next = Input::open_as(&file, remaining.encoding.as_deref())?;
+        if let Some(first) = &remaining.first {
+            skip_header(&mut next, first)?;
         }
-        *self = Input { more: Some(more), memory: self.memory, unchecked: self.unchecked, ..next };
+        *self = Input { remaining: Some(remaining), memory: self.memory, unchecked: self.unchecked, ..next };
         Ok(true)
     }
 
-    /// True if files follow that were not read.
+    /// Returns whether unread files remain.
     pub(super) fn has_more(&self) -> bool {
-        self.more.as_ref().is_some_and(|more| !more.files.is_empty())
+        self.remaining.as_ref().is_some_and(|remaining| !remaining.files.is_empty())
     }
 
-    /// Passes over `lines` lines, or all that there are.
+    /// Skips up to `lines` lines.
     ///
     /// # Errors
-    /// As [`Input::next_line`].
+    /// Returns the errors of [`Input::next_line`].
     pub(super) fn skip(&mut self, lines: usize) -> Result<()> {
         for _ in 0..lines {
             if self.next_line()?.is_none() {
@@ -200,18 +201,18 @@ impl Input {
         Ok(())
     }
 
-    /// The name for messages.
+    /// Returns the name to use in messages.
     pub(super) fn name(&self) -> &str {
         &self.name
     }
 
-    /// The first `bytes` of what is still to be read, fewer at its end; they stay to be read.
+    /// Returns up to `bytes` of the remaining input without consuming it.
     pub(super) fn head(&mut self, bytes: usize) -> Result<&[u8]> {
         while self.end - self.start < bytes {
             match self.fill() {
                 Ok(true) => {}
                 Ok(false) => break,
-                // Comes again when its line is read, which is to be told.
+                // The error recurs when its line is read, and is then reported with the line number.
                 Err(Error::Data(_)) if self.end > self.start && self.packing.is_empty() => break,
                 Err(error) => return Err(error),
             }
@@ -219,10 +220,10 @@ impl Input {
         Ok(&self.buffer[self.start..self.end.min(self.start + bytes)])
     }
 
-    /// The next line without its end, or `None` after the last.
+    /// Returns the next line without its line ending, or `None` at the end of the input.
     ///
     /// # Errors
-    /// The input cannot be read or unpacked, or the line is longer than we take.
+    /// Returns an error if the input cannot be read or decompressed, or if the line is too long.
     pub(super) fn next_line(&mut self) -> Result<Option<&[u8]>> {
         let mut searched = 0;
         self.line += 1;
@@ -232,12 +233,14 @@ impl Input {
                 break searched + at;
             }
             searched += rest.len();
-            if searched > LONGEST_LINE {
+            if searched > MAX_LINE_BYTES {
                 return Err(self.line_too_long(self.line));
             }
             if !self.fill()? {
                 if searched == 0 {
-                    if !self.more.as_ref().is_some_and(|more| more.is_joined) || !self.go_on()? {
+                    if !self.remaining.as_ref().is_some_and(|remaining| remaining.is_joined)
+                        || !self.next_file()?
+                    {
                         return Ok(None);
                     }
                     self.line += 1;
@@ -252,22 +255,24 @@ impl Input {
         Ok(Some(line.strip_suffix(b"\r").unwrap_or(line)))
     }
 
-    /// Gives every remaining line to `take`.
+    /// Calls `visit` with each remaining line.
     ///
     /// # Errors
-    /// As [`Input::next_line`], or what `take` finds wrong, with file and line.
-    pub(super) fn each_line(&mut self, mut take: impl FnMut(&[u8]) -> Parsed<()>) -> Result<()> {
-        self.each_row_line(|line| take(line).map(|()| false))
+    /// Returns the errors of [`Input::next_line`] and those of `visit`, with the file and line added.
+    pub(super) fn each_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<()>) -> Result<()> {
+        self.each_row_line(|line| visit(line).map(|()| false))
     }
 
-    /// The same for a table; `take` says whether a quoted field goes on in the next line.
+    /// Calls `visit` with each remaining line of a table. It returns whether a quoted field continues on the
+    /// next line.
     ///
     /// # Errors
-    /// Likewise; for a quote that does not end with the line on which it begins.
-    pub(super) fn each_row_line(&mut self, mut take: impl FnMut(&[u8]) -> Parsed<bool>) -> Result<()> {
+    /// Returns the errors of [`Input::each_line`]. An unterminated quote is reported at the line where it
+    /// opens.
+    pub(super) fn each_row_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<bool>) -> Result<()> {
         let mut opened_at = 0;
         while let Some(line) = self.next_line()? {
-            match take(line) {
+            match visit(line) {
                 Ok(false) => opened_at = 0,
                 Ok(true) if opened_at > 0 => {}
                 Ok(true) => opened_at = self.line(),
@@ -276,11 +281,11 @@ impl Input {
         }
         match opened_at {
             0 => Ok(()),
-            line => Err(self.fault_at(line, "a quote that does not end")),
+            line => Err(self.fault_at(line, "unterminated quote")),
         }
     }
 
-    /// Fills `out`; false if the input ends before.
+    /// Fills `out`. Returns false if the input ends first.
     pub(super) fn read_exact(&mut self, out: &mut [u8]) -> Result<bool> {
         let mut done = 0;
         while done < out.len() {
@@ -294,27 +299,27 @@ impl Input {
         Ok(true)
     }
 
-    /// An error at the line read last.
+    /// Creates an error at the last line read.
     #[cold]
     pub(super) fn fault(&self, message: impl std::fmt::Display) -> Error {
         self.fault_at(self.line, message)
     }
 
-    /// An error about the file as a whole.
+    /// Creates an error about the whole file, without a line number.
     #[cold]
     pub(super) fn whole_fault(&self, message: impl std::fmt::Display) -> Error {
         Error::Data(format!("{}: {message}", self.name))
     }
 
-    /// Reads more behind what is there; false at the end.
+    /// Appends more input to the buffer. Returns false at the end of the input.
     fn fill(&mut self) -> Result<bool> {
         if self.ended {
             return Ok(false);
         }
         self.buffer.copy_within(self.start..self.end, 0);
         (self.start, self.end) = (0, self.end - self.start);
-        if self.buffer.len() < self.end + STEP {
-            let length = self.end + self.end.min(LONGEST_LINE.saturating_sub(self.end)).max(STEP);
+        if self.buffer.len() < self.end + READ_BYTES {
+            let length = self.end + self.end.min(MAX_LINE_BYTES.saturating_sub(self.end)).max(READ_BYTES);
             let growth = length - self.buffer.len();
             if growth > MEMORY_CHECK_INTERVAL {
                 self.check_memory(growth)?;
@@ -330,7 +335,7 @@ impl Input {
                 Ok(0) => self.ended = true,
                 Ok(count) => (self.end, self.unchecked) = (self.end + count, self.unchecked + count),
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-                Err(error) => return Err(self.read_fault(error)),
+                Err(error) => return Err(self.read_error(error)),
             }
             return Ok(!self.ended);
         }
@@ -346,42 +351,46 @@ impl Input {
 
     #[cold]
     fn line_too_long(&self, line: u64) -> Error {
-        self.fault_at(line, format!("a line longer than {} MiB; is this text?", LONGEST_LINE >> 20))
+        self.fault_at(
+            line,
+            format!("the line is longer than {} MiB; is this a text file?", MAX_LINE_BYTES >> 20),
+        )
     }
 
-    /// An error at `line`.
+    /// Creates an error at `line`.
     #[cold]
     pub(super) fn fault_at(&self, line: u64, message: impl std::fmt::Display) -> Error {
         Error::Data(format!("{}:{line}: {message}", self.name))
     }
 
     #[cold]
-    fn read_fault(&self, error: std::io::Error) -> Error {
-        let place = if self.line == 0 { self.name.clone() } else { format!("{}:{}", self.name, self.line) };
-        fault(&place, self.packing, error)
+    fn read_error(&self, error: std::io::Error) -> Error {
+        let location =
+            if self.line == 0 { self.name.clone() } else { format!("{}:{}", self.name, self.line) };
+        fault(&location, self.packing, error)
     }
 }
 
-/// What an error of a reader means to who gave the file.
+/// Converts an I/O error into an error that explains decoding and decompression failures to the user.
 #[cold]
-fn fault(place: &str, packing: &str, error: std::io::Error) -> Error {
-    if let Some(no_text) = error.get_ref().and_then(|cause| cause.downcast_ref::<NotText>()) {
-        return Error::Data(format!("{place}: {no_text}"));
+fn fault(location: &str, packing: &str, error: std::io::Error) -> Error {
+    if let Some(not_text) = error.get_ref().and_then(|cause| cause.downcast_ref::<NotText>()) {
+        return Error::Data(format!("{location}: {not_text}"));
     }
     match error.kind() {
         ErrorKind::UnexpectedEof if !packing.is_empty() => Error::Data(format!(
-            "{place}: the {packing} file is truncated, or something that is not {packing} follows in it"
+            "{location}: the {packing} file is truncated, or is followed by data that is not {packing}"
         )),
         ErrorKind::InvalidData | ErrorKind::InvalidInput | ErrorKind::Other if !packing.is_empty() => {
-            Error::Data(format!("{place}: the {packing} file is damaged ({error})"))
+            Error::Data(format!("{location}: the {packing} file is damaged ({error})"))
         }
         ErrorKind::InvalidData => Error::Data(error.to_string()),
-        _ => Error::Io { what: place.into(), source: error },
+        _ => Error::Io { what: location.into(), source: error },
     }
 }
 
-/// True if `path` is a file, whatever it is packed with; gives the name it really has.
-pub(super) fn find_packed(path: &Path) -> Option<std::path::PathBuf> {
+/// Returns the path of the file at `path` or of its `.gz` or `.zst` variant, whichever exists.
+pub(super) fn find_maybe_compressed(path: &Path) -> Option<std::path::PathBuf> {
     ["", ".gz", ".zst"].iter().find_map(|suffix| {
         let mut name = path.as_os_str().to_owned();
         name.push(suffix);
@@ -390,34 +399,35 @@ pub(super) fn find_packed(path: &Path) -> Option<std::path::PathBuf> {
     })
 }
 
-/// A file's name without folder and packing.
-pub(super) fn bare_name(source: &str) -> &str {
+/// Returns a file's name without its directory and compression suffix.
+pub(super) fn base_name(source: &str) -> &str {
     let name = source.rsplit('/').next().unwrap_or(source);
     name.strip_suffix(".gz").or_else(|| name.strip_suffix(".zst")).unwrap_or(name)
 }
 
-/// The message for a file that is not there, with names like it from its folder.
-fn missing(path: &Path) -> String {
+/// Returns the message for a missing file, with similar names from its directory.
+fn missing_file_message(path: &Path) -> String {
     let shown = path.display();
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if !folder.is_dir() {
-        return format!("{shown}: no such file, nor a folder {}", folder.display());
+    let directory =
+        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if !directory.is_dir() {
+        return format!("{shown}: no such file; the directory {} does not exist", directory.display());
     }
     let wanted = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let names = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let names = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let names: Vec<String> = names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     match near(&wanted, names.iter().map(String::as_str)).as_slice() {
         [] => format!("{shown}: no such file"),
-        close => format!("{shown}: no such file; in that folder there is {}", close.join(", ")),
+        similar => format!("{shown}: no such file; did you mean {}?", similar.join(", ")),
     }
 }
 
-/// Up to three of `names` that look like `wanted`, the nearest first.
+/// Returns up to three of `names` that resemble `wanted`, most similar first.
 pub(super) fn near<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let mut scored: Vec<(f64, &str)> = names
         .map(|name| {
-            let begins = !wanted.is_empty() && name.starts_with(wanted);
-            (if begins { 1.0 } else { strsim::jaro_winkler(wanted, name) }, name)
+            let is_prefix = !wanted.is_empty() && name.starts_with(wanted);
+            (if is_prefix { 1.0 } else { strsim::jaro_winkler(wanted, name) }, name)
         })
         .filter(|(score, _)| *score > 0.8)
         .collect();

@@ -1,10 +1,11 @@
-//! From rows of features with labels, as a reader finds them, to blocks: classes numbered, layout chosen.
+//! Builds blocks from parsed feature rows and labels: numbers the classes and chooses the dense or sparse
+//! layout.
 
 mod labels;
 mod target_origin;
 mod weights;
 
-use super::cut::{Pile, cut_rows};
+use super::cut::{ChunkQueue, cut_rows};
 use super::far;
 use super::text::grouped;
 use super::{
@@ -15,59 +16,61 @@ pub(super) use labels::{Labels, Targets, number_classes};
 pub(super) use target_origin::shift_targets;
 pub use weights::ClassWeights;
 
-/// The largest feature index we take, counted from 0: indices of other programs are signed.
+/// The largest supported zero-based feature index. Other libraries use signed 32-bit indices.
 pub(super) const LAST_COLUMN: u64 = i32::MAX as u64 - 1;
 
-/// The most values that rows are spread to because somebody asks for it: 16 GiB.
-const MOST_CELLS: f64 = (1u64 << 32) as f64;
+/// The maximum number of values when the dense layout is requested explicitly (16 GiB).
+const MAX_DENSE_VALUES: f64 = (1u64 << 32) as f64;
 
-/// Rows as they are read. Entries go in with [`Rows::entry`], then [`Rows::end_row`] ends the row.
+/// A builder for blocks of feature rows. Call [`Rows::entry`] for each entry, then [`Rows::end_row`].
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     lengths: Vec<u32>,
-    columns: Pile<u32>,
-    values: Pile<f32>,
-    /// Position of each row's label in the list of labels, in order of appearance.
+    columns: ChunkQueue<u32>,
+    values: ChunkQueue<f32>,
+    /// The position of each row's label in the list of distinct labels, which is in order of appearance.
     labels: Vec<u32>,
-    /// Each row's target, where labels are read as such.
+    /// The target of each row, if labels are read as regression targets.
     targets: Vec<f64>,
-    /// Each row's weight, where rows have any.
+    /// The weight of each row, if the rows are weighted.
     weights: Vec<f32>,
     length: u32,
     entries: u64,
-    /// Columns: one more than the greatest seen.
+    /// The number of columns: the largest index seen, plus one.
     width: usize,
-    /// Columns from [`far::FIRST`] on that some row has; what the training data have of them.
-    far: far::Seen,
-    known_far: Vec<u32>,
-    /// Columns from here on are dropped and counted.
+    /// The feature IDs from [`far::FIRST_REMAPPED`] on that occur in these rows. `training_ids` lists those of the
+    /// training data.
+    far: far::UsedIds,
+    training_ids: Vec<u32>,
+    /// Entries in this and later columns are dropped, and counted in `dropped`.
     limit: usize,
     dropped: u64,
-    /// What stands for missing values, by column; empty if none is missing.
+    /// The value to impute in each column. Empty if no value is missing.
     means: Vec<f32>,
 }
 
 impl Rows {
-    /// No rows yet; with `like`, columns beyond its are dropped.
+    /// Creates an empty builder. If `like` is given, columns that it lacks are dropped.
     pub(super) fn new(options: &ReadOptions, like: Option<&Data>) -> Rows {
-        let (columns, values) = (Pile::new(options.scratch()), Pile::new(options.scratch()));
+        let (columns, values) = (ChunkQueue::new(options.scratch()), ChunkQueue::new(options.scratch()));
         let limit = like.map_or(usize::MAX, |like| like.shape.columns);
-        let known_far = like.map_or(Vec::new(), |like| like.names.far_columns.clone());
-        Rows { columns, values, limit, known_far, ..Rows::default() }
+        let training_ids = like.map_or(Vec::new(), |like| like.names.far_columns.clone());
+        Rows { columns, values, limit, training_ids, ..Rows::default() }
     }
 
-    /// Adds an entry to the row; columns must ascend. Zeros count for the width alone.
+    /// Adds an entry to the current row. Columns must ascend. A zero is not stored but still extends the
+    /// width.
     #[inline(always)]
     pub(super) fn entry(&mut self, column: u32, value: f32) {
-        match column < far::FIRST {
+        match column < far::FIRST_REMAPPED {
             true => self.place(column, value),
-            false => self.far_entry(column, value),
+            false => self.large_id_entry(column, value),
         }
     }
 
-    fn far_entry(&mut self, column: u32, value: f32) {
-        if !self.known_far.is_empty() {
-            match far::place(&self.known_far, column) {
+    fn large_id_entry(&mut self, column: u32, value: f32) {
+        if !self.training_ids.is_empty() {
+            match far::place(&self.training_ids, column) {
                 Some(place) => self.place(place, value),
                 None => self.dropped += 1,
             }
@@ -95,7 +98,7 @@ impl Rows {
         }
     }
 
-    /// Ends the row, whose label has this position.
+    /// Finishes the current row with the label at position `label`.
     #[inline(always)]
     pub(super) fn end_row(&mut self, label: u32) {
         self.lengths.push(self.length);
@@ -104,98 +107,99 @@ impl Rows {
         self.labels.push(label);
     }
 
-    /// Ends the row, which has this target.
+    /// Finishes the current row with a regression target.
     #[inline(always)]
     pub(super) fn end_row_with(&mut self, target: impl Into<f64>) {
         self.end_row(0);
         self.targets.push(target.into());
     }
 
-    /// Gives the row that has just ended a weight; then all must have one.
+    /// Sets the weight of the row that was just finished. Either all rows or none must have a weight.
     pub(super) fn weigh(&mut self, weight: f32) {
         self.weights.push(weight);
     }
 
-    /// Says that there are at least `columns` columns, even if the last are zero throughout.
+    /// Ensures that there are at least `columns` columns, even if the last ones are all zero.
     pub(super) fn at_least(&mut self, columns: usize) {
         self.width = self.width.max(columns.min(self.limit));
     }
 
-    /// Sets the numbers that stand for missing ones: entries that are not a number become their column's.
+    /// Sets the value that replaces NaN entries in each column.
     pub(super) fn fill(&mut self, means: &[f32]) {
         self.means = means.to_vec();
     }
 
-    /// Makes targets of the labels, each of which stands for a number.
+    /// Converts the labels to regression targets. `numbers` holds the value of each distinct label.
     pub(super) fn set_targets(&mut self, numbers: &[impl Into<f64> + Copy]) {
         self.targets = self.labels.iter().map(|label| numbers[*label as usize].into()).collect();
         self.labels.fill(0);
     }
 
-    /// Rows so far.
+    /// Returns the number of finished rows.
     pub(super) fn len(&self) -> usize {
         self.labels.len()
     }
 
-    /// Cuts the rows into blocks.
+    /// Partitions the rows into blocks.
     ///
     /// # Errors
-    /// [`Error::Data`]: no rows, no features, or one class where a model wants to tell classes apart.
+    /// Returns [`Error::Data`] if there are no rows or no features, or if a classifier would get only one
+    /// class.
     pub(super) fn finish(
         mut self,
-        place: &str,
+        source: &str,
         labels: &Labels,
         mut names: Names,
         options: &ReadOptions,
         like: Option<&Data>,
     ) -> Result<(Data, Notes)> {
         if self.labels.is_empty() {
-            return Err(Error::Data(format!("{place}: no rows; the file is empty")));
+            return Err(Error::Data(format!("{source}: no rows; the file is empty")));
         }
         if options.targets && self.targets.is_empty() {
-            // A format or generator whose labels are classes: their numbers are the targets.
+            // The format or generator provides only class labels, so their values serve as the targets.
             self.targets = self.labels.iter().map(|label| labels.values[*label as usize] as f64).collect();
         }
-        let of_classes = if options.targets { &[][..] } else { &labels.values };
-        let (classes, numbers) = number_classes(of_classes, like);
-        let unknown = of_classes.iter().zip(&numbers).filter(|(_, class)| **class == UNKNOWN);
+        let class_labels = if options.targets { &[][..] } else { &labels.values };
+        let (classes, numbers) = number_classes(class_labels, like);
+        let unknown = class_labels.iter().zip(&numbers).filter(|(_, class)| **class == UNKNOWN);
         let unknown_labels = unknown.map(|(label, _)| label.to_string()).take(10).collect();
-        self.check(place, &names, &classes, options, like)?;
-        let all = self.width;
+        self.check(source, &names, &classes, options, like)?;
+        let original_width = self.width;
         if like.is_none() && names.columns.is_empty() {
-            names.far_columns = self.far.few_of(all);
+            names.far_columns = self.far.ids_if_sparse(original_width);
         }
         if !names.far_columns.is_empty() {
-            self.width = far::FIRST as usize + names.far_columns.len();
+            self.width = far::FIRST_REMAPPED as usize + names.far_columns.len();
         }
-        // As svmlight and MatrixMarket count, and as data are written.
+        // Number columns from 1 by default, as svmlight, MatrixMarket and the writers do.
         names.first_column = u32::from(!options.zero_based);
         let mut notes = Notes { dropped_entries: self.dropped, unknown_labels, ..Notes::default() };
         for label in &mut self.labels {
-            // New rows may have no label, and rows with targets have no classes.
-            let none = if *label == UNKNOWN { UNKNOWN } else { 0 };
-            *label = numbers.get(*label as usize).copied().unwrap_or(none);
+            // New rows may have no label, and rows with targets have no class.
+            let fallback = if *label == UNKNOWN { UNKNOWN } else { 0 };
+            *label = numbers.get(*label as usize).copied().unwrap_or(fallback);
         }
         if like.is_none() {
             let class =
                 |(at, label): (usize, &i64)| names.classes.get(at).cloned().unwrap_or(label.to_string());
-            let titles: Vec<String> = classes.iter().enumerate().map(class).collect();
-            options.class_weight.weigh(&mut self.weights, &self.labels, &titles)?;
+            let class_names: Vec<String> = classes.iter().enumerate().map(class).collect();
+            options.class_weight.weigh(&mut self.weights, &self.labels, &class_names)?;
         }
-        notes.understood.remarks = self.remarks(all, classes.len(), options, like);
+        notes.understood.remarks = self.remarks(original_width, classes.len(), options, like);
         notes.unknown_rows = self.labels.iter().filter(|class| **class == UNKNOWN).count() as u64;
         let width = like.map_or(self.width, |like| like.shape.columns);
         let dense = self.is_dense(width, options.layout, like);
         if dense && options.layout == Layout::Dense {
-            self.check_cells(place, width)?;
+            self.check_dense_size(source, width)?;
         }
         let (rows, entries) = (self.len(), if dense { self.len() * width } else { self.entries as usize });
         let total_weight = self.weights.iter().map(|weight| f64::from(*weight)).sum();
         let (origin, shifted) = shift_targets(&std::mem::take(&mut self.targets), options, like);
         names.set_target_origin(width, origin);
         let (targets, known) = (Targets::of(&shifted), like.map_or(&names, |like| &like.names));
-        notes.understood.remarks.extend(targets.coarse().filter(|_| like.is_none()));
-        let (blocks, squares) = self.blocks(place, (width, dense), &shifted, known, options)?;
+        notes.understood.remarks.extend(targets.precision_warning().filter(|_| like.is_none()));
+        let (blocks, squares) = self.blocks(source, (width, dense), &shifted, known, options)?;
         let shape = Shape {
             kind: Kind::Labelled,
             rows,
@@ -213,21 +217,27 @@ impl Rows {
         Ok((Data { shape, names, blocks }, notes))
     }
 
+    /// Checks that the rows fit in the dense layout.
+    ///
     /// # Errors
-    /// [`Error::Data`] for more than can be stored dense.
-    fn check_cells(&self, place: &str, width: usize) -> Result<()> {
-        if self.len() as f64 * width as f64 <= MOST_CELLS {
+    /// Returns [`Error::Data`] if they have too many values.
+    fn check_dense_size(&self, source: &str, width: usize) -> Result<()> {
+        if self.len() as f64 * width as f64 <= MAX_DENSE_VALUES {
             return Ok(());
         }
         let rows = grouped(self.len() as u64);
-        Err(Error::Data(format!("{place}: {rows} rows of {width} columns are too much to store dense")))
+        Err(Error::Data(format!(
+            "{source}: {rows} rows of {width} columns are too large for the dense layout"
+        )))
     }
 
+    /// Checks that the rows suit the model.
+    ///
     /// # Errors
-    /// [`Error::Data`] for rows that a model of these `options` cannot learn from.
+    /// Returns [`Error::Data`] if a model with these `options` cannot be trained on them.
     fn check(
         &self,
-        place: &str,
+        source: &str,
         names: &Names,
         classes: &[i64],
         options: &ReadOptions,
@@ -235,42 +245,50 @@ impl Rows {
     ) -> Result<()> {
         if options.wants_classes() && !self.targets.is_empty() {
             return Err(Error::Data(format!(
-                "{place}: its rows have targets; wanted here are rows with classes (for regression, use lasso, or mlp with \
-                 --set task=regression)"
+                "{source}: the rows have regression targets, but the model requires classes (for \
+                 regression, use lasso, or mlp with --set task=regression)"
             )));
         }
         if like.is_none() && options.wants_classes() && classes.len() < 2 {
             let rows = grouped(self.len() as u64);
             let label = names.classes.first().cloned().unwrap_or_else(|| classes[0].to_string());
             return Err(Error::Data(format!(
-                "{place}: all {rows} rows have the label {label}; there must be at least two classes to tell apart"
+                "{source}: all {rows} rows have the label {label}; there must be at least two classes"
             )));
         }
         if like.is_none() && self.width == 0 {
-            return Err(Error::Data(format!("{place}: no row has a feature")));
+            return Err(Error::Data(format!("{source}: no row has a feature")));
         }
         Ok(())
     }
 
-    /// What a person would not expect of rows that had `all` columns before some were left out.
-    fn remarks(&self, all: usize, classes: usize, options: &ReadOptions, like: Option<&Data>) -> Vec<String> {
+    /// Returns warnings about surprising properties of the rows. `original_width` is the number of columns before unused
+    /// ones were removed.
+    fn remarks(
+        &self,
+        original_width: usize,
+        classes: usize,
+        options: &ReadOptions,
+        like: Option<&Data>,
+    ) -> Vec<String> {
         let mut remarks = Vec::new();
         if like.is_none() && options.wants_classes() && classes >= 50 && 2 * classes > self.len() {
-            let remark = "most rows have a label of their own: if it is a number to predict, take lasso";
+            let remark = "most rows have a unique label; if the label is a number to predict, use lasso";
             remarks.push(remark.into());
         }
-        if self.width < all {
+        if self.width < original_width {
             let remark = format!(
-                "{} columns up to {} that no row has are left out",
-                grouped((all - self.width) as u64),
-                grouped(all as u64)
+                "{} of {} columns are unused and were removed",
+                grouped((original_width - self.width) as u64),
+                grouped(original_width as u64)
             );
             remarks.push(remark);
         }
         remarks
     }
 
-    /// Test rows are laid out as the training rows, unless that would blow them up.
+    /// Chooses the layout. Test rows follow the training rows unless a dense copy would be far larger than a
+    /// sparse one.
     fn is_dense(&self, width: usize, layout: Layout, like: Option<&Data>) -> bool {
         let cells = self.len() as f64 * width as f64;
         let entries = self.entries as f64;
@@ -282,10 +300,10 @@ impl Rows {
         }
     }
 
-    /// The blocks, and the sum of all squares in them.
+    /// Returns the blocks and the sum of their squared values.
     fn blocks(
         mut self,
-        place: &str,
+        source: &str,
         (width, dense): (usize, bool),
         targets: &[f32],
         names: &Names,
@@ -300,7 +318,7 @@ impl Rows {
             let offsets = offsets(self.lengths[range.clone()].iter().map(|length| u64::from(*length)));
             let count = offsets.last().copied().unwrap_or(0) as usize;
             let (mut columns, mut values) = (self.columns.take(count)?, self.values.take(count)?);
-            if self.known_far.is_empty() && !names.far_columns.is_empty() {
+            if self.training_ids.is_empty() && !names.far_columns.is_empty() {
                 for column in &mut columns {
                     *column = far::place(&names.far_columns, *column).unwrap_or(*column);
                 }
@@ -317,14 +335,15 @@ impl Rows {
                 let row = range.start + offsets.partition_point(|offset| *offset as usize <= at) - 1;
                 let (column, value) = (names.column(columns[at] as usize), values[at]);
                 return Err(Error::Data(format!(
-                    "{place}: row {row} (from 0), column {column:?}: value {value}; this model takes 0 and more"
+                    "{source}: row {row} (from 0), column {column:?}: value {value}; this model requires \
+                     non-negative values"
                 )));
             }
             let [targets, weights] = [targets, &self.weights[..]]
-                .map(|marks| marks.get(range.clone()).unwrap_or_default().to_vec());
+                .map(|per_row| per_row.get(range.clone()).unwrap_or_default().to_vec());
             let sparse = SparseRows { offsets, columns, values, classes, targets, weights };
             let contents =
-                if dense { Contents::Dense(spread(sparse, width)) } else { Contents::Sparse(sparse) };
+                if dense { Contents::Dense(to_dense(sparse, width)) } else { Contents::Sparse(sparse) };
             let block = Block { id: id as u32, first_row: range.start, end_row: range.end, contents };
             list.push(options.keep(block)?);
         }
@@ -332,7 +351,7 @@ impl Rows {
     }
 }
 
-/// In eight running sums, which do not wait for each other.
+/// Returns the sum of squares. Eight independent accumulators allow vectorization.
 pub(super) fn sum_of_squares(values: &[f32]) -> f64 {
     let mut sums = [0.0f64; 8];
     for values in values.chunks(8) {
@@ -341,7 +360,7 @@ pub(super) fn sum_of_squares(values: &[f32]) -> f64 {
     sums.iter().sum()
 }
 
-/// Positions from lengths; [`cut`] sees to it that they fit.
+/// Converts row lengths to CSR offsets. [`cut_rows`] ensures that a block's offsets fit in a `u32`.
 pub(super) fn offsets(lengths: impl ExactSizeIterator<Item = u64>) -> Vec<u32> {
     let mut at = 0u64;
     let mut offsets = Vec::with_capacity(lengths.len() + 1);
@@ -353,7 +372,7 @@ pub(super) fn offsets(lengths: impl ExactSizeIterator<Item = u64>) -> Vec<u32> {
     offsets
 }
 
-fn spread(rows: SparseRows, width: usize) -> DenseRows {
+fn to_dense(rows: SparseRows, width: usize) -> DenseRows {
     let mut values = vec![0.0; rows.classes.len() * width];
     for row in 0..rows.classes.len() {
         for at in rows.offsets[row] as usize..rows.offsets[row + 1] as usize {

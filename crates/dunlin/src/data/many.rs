@@ -1,7 +1,7 @@
-//! Several files that are one data set: a pattern such as `day-*.csv`, a folder, or a list with a line end between names.
+//! Datasets of several files: a glob pattern such as `day-*.csv`, a directory, or a newline-separated list.
 //!
-//! They are read one after another as if they were one file, in the order of their names, in which `day-2` comes before
-//! `day-10`. Names of columns may stand at the top of each; they are compared with those of the first.
+//! The files are read as if concatenated. Matches of a pattern and files in a directory are in natural order,
+//! so `day-2` precedes `day-10`. Each file may have a header, which must match that of the first file.
 
 use super::input::Input;
 use crate::util::location::require_local;
@@ -10,32 +10,33 @@ use dunlin_text::{Form, Hints, sniff};
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
 
-/// The most files.
-const MOST_FILES: usize = 1_000_000;
+/// The maximum number of files in a dataset.
+const MAX_FILES: usize = 1_000_000;
 
-/// What follows the file at hand.
-pub(super) struct More {
-    /// What the files are called together.
+/// The files that follow the current one.
+pub(super) struct RemainingFiles {
+    /// The name of the whole dataset, for messages.
     pub(super) title: String,
-    /// Those that are still to be read.
+    /// The files that have not been opened yet.
     pub(super) files: VecDeque<String>,
     pub(super) encoding: Option<String>,
-    /// True if lines go on in the next file.
+    /// Whether reading lines continues into the next file automatically.
     pub(super) is_joined: bool,
-    /// The form of the first file, where files may have names of columns, with the first file's name.
+    /// The layout, detection hints and name of the first file, for formats that may have a header.
     pub(super) first: Option<(Form, Hints, String)>,
 }
 
-/// The files that `source` stands for, in order; `None` if it is one file, or none.
+/// Expands `source` into an ordered list of files. Returns `None` if it is a plain path, whether or not it
+/// exists.
 ///
 /// # Errors
-/// [`Error::Data`] for a pattern that nothing matches, a folder without files, and too many files.
+/// Returns [`Error::Data`] if a pattern or directory yields no files or too many.
 pub(super) fn files(source: &str) -> Result<Option<Vec<String>>> {
     if source.contains('\n') {
         let mut all = Vec::new();
         for one in source.lines() {
             match files(one)? {
-                Some(several) => all.extend(several),
+                Some(expanded) => all.extend(expanded),
                 None => all.push(one.to_string()),
             }
         }
@@ -43,31 +44,31 @@ pub(super) fn files(source: &str) -> Result<Option<Vec<String>>> {
     }
     let path = Path::new(source);
     let mut found = if path.is_dir() {
-        in_folder(path)?
+        list_directory(path)?
     } else if !path.exists() && source.contains(['*', '?', '[']) {
         require_local(path)?;
-        matching(source)?
+        expand_glob(source)?
     } else {
         return Ok(None);
     };
-    if found.len() > MOST_FILES {
-        return Err(Error::Data(format!("{source}: {} files; at most {MOST_FILES}", found.len())));
+    if found.len() > MAX_FILES {
+        return Err(Error::Data(format!("{source}: {} files; the maximum is {MAX_FILES}", found.len())));
     }
-    found.sort_by_cached_key(|name| (natural(name), name.clone()));
+    found.sort_by_cached_key(|name| (natural_sort_key(name), name.clone()));
     Ok(Some(found))
 }
 
 /// Lists the data files of a directory.
-fn in_folder(folder: &Path) -> Result<Vec<String>> {
-    let shown = folder.display().to_string();
-    let found = only_files(&shown, entries(folder)?)?;
+fn list_directory(directory: &Path) -> Result<Vec<String>> {
+    let shown = directory.display().to_string();
+    let found = only_files(&shown, entries(directory)?)?;
     if found.is_empty() {
-        return Err(Error::Data(format!("{shown} is a directory without files of data")));
+        return Err(Error::Data(format!("{shown} is a directory without data files")));
     }
     Ok(found)
 }
 
-fn matching(pattern: &str) -> Result<Vec<String>> {
+fn expand_glob(pattern: &str) -> Result<Vec<String>> {
     let paths = glob::glob(pattern).map_err(|error| Error::Usage(format!("{pattern}: {error}")))?;
     let unreadable = |error: glob::GlobError| Error::io(error.path().display().to_string())(error.into());
     let mut paths = paths.map(|path| path.map_err(unreadable)).collect::<Result<Vec<_>>>()?;
@@ -76,7 +77,7 @@ fn matching(pattern: &str) -> Result<Vec<String>> {
     paths.retain(|path| !parents.contains(path));
     let found = only_files(pattern, paths)?;
     if found.is_empty() {
-        return Err(Error::Data(format!("{pattern}: no file is called like that")));
+        return Err(Error::Data(format!("{pattern}: no files match this pattern")));
     }
     Ok(found)
 }
@@ -101,7 +102,8 @@ fn is_metadata(path: &Path) -> bool {
 /// Returns the regular files among `paths`, the entries of the dataset `source`.
 ///
 /// # Errors
-/// [`Error::Data`] for an entry whose data would be skipped: a subdirectory or a broken symbolic link.
+/// Returns [`Error::Data`] for an entry whose data would be skipped: a subdirectory or a broken symbolic
+/// link.
 fn only_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
     paths.sort();
     let mut files = Vec::new();
@@ -137,60 +139,68 @@ fn may_hold_data(directory: &Path) -> Result<bool> {
     Ok(!is_run(directory) && !entries(directory)?.iter().all(|path| is_run(path)))
 }
 
-/// By this, names are sorted as people do: numbers count as such.
-fn natural(name: &str) -> String {
+/// Returns a key for natural sorting, in which runs of digits compare as numbers.
+fn natural_sort_key(name: &str) -> String {
     let (mut key, mut digits) = (String::new(), String::new());
-    for letter in name.chars().chain(['\0']) {
-        if letter.is_ascii_digit() {
-            digits.push(letter);
+    for character in name.chars().chain(['\0']) {
+        if character.is_ascii_digit() {
+            digits.push(character);
             continue;
         }
         if !digits.is_empty() {
             key += &format!("{:0>20}", digits.trim_start_matches('0'));
             digits.clear();
         }
-        key.push(letter);
+        key.push(character);
     }
     key
 }
 
-/// Passes over titles and names of columns of `next`, if it has them.
+/// Skips the title lines and header of `next`, if it has any.
 ///
 /// # Errors
-/// [`Error::Data`] if its columns are not those of the first file, with the difference.
-pub(super) fn pass_names(next: &mut Input, (first, hints, file): &(Form, Hints, String)) -> Result<()> {
+/// Returns [`Error::Data`] describing the difference if its columns do not match those of the first file.
+pub(super) fn skip_header(next: &mut Input, (first, hints, file): &(Form, Hints, String)) -> Result<()> {
     let head = next.first_lines()?;
     if head.trim().is_empty() {
         return Ok(());
     }
-    let form = sniff(&head, hints).map_err(|unclear| next.whole_fault(unclear))?;
-    let differs = |what: String| {
-        Err(next.whole_fault(format!("{what}; the files of a data set have the same columns")))
+    let form = sniff(&head, hints).map_err(|error| next.whole_fault(error))?;
+    let mismatch = |what: String| {
+        Err(next.whole_fault(format!("{what}; all files of a dataset must have the same columns")))
     };
     if form.width != first.width {
         let new =
             |one: &Form, other: &Form| one.names.iter().find(|name| !other.names.contains(name)).cloned();
-        let which = match (new(first, &form), new(&form, first)) {
+        let detail = match (new(first, &form), new(&form, first)) {
             (Some(name), _) if !form.names.is_empty() => format!(" ({name:?} is missing)"),
             (None, Some(name)) if !first.names.is_empty() => format!(" (without {name:?})"),
             _ => String::new(),
         };
-        return differs(format!("{} columns, and {file} has {}{which}", form.width, first.width));
+        return mismatch(format!("{} columns, but {file} has {}{detail}", form.width, first.width));
     }
     if form.separator != first.separator {
-        return differs(format!("separated by {}, and {file} by {}", form.separator, first.separator));
+        return mismatch(format!(
+            "separated by {}, but {file} is separated by {}",
+            form.separator, first.separator
+        ));
     }
-    // Pieces of a file that was cut have names in the first alone.
+    // If a file was split into parts, only the first part has a header.
     if !form.names.is_empty() && form.names != first.names {
-        let places = 0..form.names.len().max(first.names.len());
+        let positions = 0..form.names.len().max(first.names.len());
         let name = |form: &Form, at: usize| form.names.get(at).cloned().unwrap_or_default();
-        let at = places.into_iter().find(|at| name(&form, *at) != name(first, *at)).unwrap_or(0);
-        return differs(match first.names.is_empty() {
+        let at = positions.into_iter().find(|at| name(&form, *at) != name(first, *at)).unwrap_or(0);
+        return mismatch(match first.names.is_empty() {
             true => {
-                format!("the first line names columns ({}), which {file} does not", form.names.join(", "))
+                format!("this file has a header ({}), but {file} does not", form.names.join(", "))
             }
             false => {
-                format!("column {} is {:?}, and {:?} in {file}", at + 1, name(&form, at), name(first, at))
+                format!(
+                    "column {} is {:?}, but it is {:?} in {file}",
+                    at + 1,
+                    name(&form, at),
+                    name(first, at)
+                )
             }
         });
     }

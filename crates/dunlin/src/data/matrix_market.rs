@@ -1,20 +1,21 @@
-//! The MatrixMarket exchange format: a banner, comments that begin with `%`, a line of sizes, then one entry a line.
+//! The MatrixMarket exchange format: a banner, comments that begin with `%`, a size line, then one entry per
+//! line.
 //!
 //! ```text
 //! %%MatrixMarket matrix coordinate real general      coordinate: row column value; array: value, column by column
 //! % a comment                                        real, integer, unsigned-integer or pattern (no value: 1)
 //! 3 4 2                                              rows, columns, entries (array: rows, columns)
-//! 1 1 0.5                                            from 1, in any order
+//! 1 1 0.5                                            one-based, in any order
 //! 3 4 -2                                             symmetric, skew-symmetric: one triangle is listed
 //! ```
 //!
-//! A matrix is what the model asks for: rows of features without labels, ratings (row = user, column = item, ids as
-//! in the file) or documents (row = document, whole counts). An entry that is listed twice is refused: adding the
-//! two up would be right for a stiffness matrix and wrong for ratings.
+//! The matrix is read as the kind of data that the model requires: unlabeled feature rows, ratings (row =
+//! user, column = item, with the IDs in the file) or documents (row = document, integer counts). Duplicate
+//! entries are rejected, because summing them would be right for a stiffness matrix but wrong for ratings.
 
 mod header;
 
-use super::docword::{self, Bags, most_rows};
+use super::docword::{self, DocumentsBuilder, max_rows};
 use super::input::Input;
 use super::labelled::{Labels, Rows};
 use super::precision::PrecisionCheck;
@@ -24,27 +25,27 @@ use super::{Data, Kind, Names, Notes, Pairing, ReadOptions, Reader};
 use crate::{Error, Result};
 use header::{Banner, Sizes, Symmetry, header};
 
-/// What a file of this format begins with, however it is cased.
+/// The case-insensitive prefix of a MatrixMarket file.
 const BANNER: &[u8] = b"%%MatrixMarket";
-/// True if the head of a file reads as MatrixMarket.
+/// Returns whether `head` is the start of a MatrixMarket file.
 pub(super) fn looks_like(head: &[u8]) -> bool {
     head.get(..BANNER.len()).is_some_and(|start| start.eq_ignore_ascii_case(BANNER))
 }
 
-/// Entries as they are listed, from 0.
+/// The entries in file order, with zero-based indices.
 #[derive(Debug, Default)]
-struct Listed {
+struct Entries {
     rows: Vec<u32>,
     columns: Vec<u32>,
     values: Vec<f64>,
-    /// For each run of blank lines: the entries before it, and the blank lines so far.
+    /// For each run of blank lines, the number of entries before it and the cumulative number of blank lines.
     blanks: Vec<(usize, u64)>,
 }
 
-/// Reads a matrix as the kind of data that is wanted: rows of features unless told otherwise.
+/// Reads a matrix as the requested kind of data, by default as feature rows.
 ///
 /// # Errors
-/// [`Error::Data`] with file and line.
+/// Returns [`Error::Data`] with the file and line of invalid input.
 pub(super) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
     let Reader { options, like, .. } = reader;
     let kind = options.kind.or(like.map(|like| like.shape.kind)).unwrap_or(Kind::Labelled);
@@ -52,14 +53,17 @@ pub(super) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
         options.kind == Some(Kind::Labelled) && !options.any_labels && options.pairing == Pairing::None;
     if needs_classes && like.is_none() {
         return Err(input.whole_fault(
-            "a MatrixMarket file has no labels, and the model tells classes apart; give svmlight or csv",
+            "a MatrixMarket file has no labels, but this model requires class labels; use svmlight or csv",
         ));
     }
     let (banner, sizes) = header(input)?;
-    let listed =
-        if banner.is_array { array(input, banner, sizes)? } else { coordinates(input, banner, sizes)? };
-    let matrix = Matrix { place: input.name(), banner, sizes, listed };
-    matrix.check_claims()?;
+    let listed = if banner.is_array {
+        read_array(input, banner, sizes)?
+    } else {
+        read_coordinates(input, banner, sizes)?
+    };
+    let matrix = Matrix { source: input.name(), banner, sizes, listed };
+    matrix.check_declared_sizes()?;
     let names = docword::vocabulary(input.name(), options, sizes.columns)?;
     match kind {
         Kind::Labelled => matrix.into_rows(names, reader),
@@ -68,26 +72,26 @@ pub(super) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
     }
 }
 
-/// A value in the field of the banner.
+/// Parses a value and checks it against the field type in the banner.
 #[inline(always)]
 fn value(word: &[u8], banner: Banner) -> Parsed<f64> {
     let value = real(word, "value")?;
     if banner.is_integer && value.fract() != 0.0 {
-        return Err(format!("value {}; the banner says integer", show(word)));
+        return Err(format!("value {} is not an integer, but the banner declares integer", show(word)));
     }
     if banner.is_unsigned && value < 0.0 {
-        return Err(format!("value {}; the banner says unsigned-integer", show(word)));
+        return Err(format!("value {} is negative, but the banner declares unsigned-integer", show(word)));
     }
     Ok(value)
 }
 
-/// Gives every line that is not blank to `take`, and counts them against the line of sizes.
+/// Calls `visit` with each non-blank line, and checks the number of entries against the size line.
 fn each_entry(
     input: &mut Input,
     sizes: Sizes,
-    mut take: impl FnMut(&[u8], &mut Listed) -> Parsed<()>,
-) -> Result<Listed> {
-    let (mut listed, mut blanks) = (Listed::default(), 0);
+    mut visit: impl FnMut(&[u8], &mut Entries) -> Parsed<()>,
+) -> Result<Entries> {
+    let (mut listed, mut blanks) = (Entries::default(), 0);
     input.each_line(|line| {
         let found = listed.values.len();
         if skip_blanks(line, 0) == line.len() {
@@ -99,30 +103,30 @@ fn each_entry(
             return Ok(());
         }
         if found as u64 == sizes.entries {
-            let (said, line) = (grouped(sizes.entries), sizes.line);
-            return Err(format!("more entries than the {said} of line {line}"));
+            let (declared, line) = (grouped(sizes.entries), sizes.line);
+            return Err(format!("more entries than the {declared} declared on line {line}"));
         }
-        take(line, &mut listed)
+        visit(line, &mut listed)
     })?;
     let found = listed.values.len() as u64;
     if found != sizes.entries {
-        let (found, said, line) = (grouped(found), grouped(sizes.entries), sizes.line);
-        let message = format!("{found} entries, but line {line} makes it {said}; is the file complete?");
+        let (found, declared, line) = (grouped(found), grouped(sizes.entries), sizes.line);
+        let message = format!("{found} entries, but line {line} declares {declared}; is the file complete?");
         return Err(input.whole_fault(message));
     }
     Ok(listed)
 }
 
-fn coordinates(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Listed> {
-    let index = |line: &[u8], at: usize, most: u64, what: &str| -> Parsed<(u32, usize)> {
+fn read_coordinates(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Entries> {
+    let index = |line: &[u8], at: usize, max: u64, what: &str| -> Parsed<(u32, usize)> {
         let Some((index, end)) = digits(line, skip_blanks(line, at))
             .filter(|(_, end)| line.get(*end).is_none_or(|b| is_blank(*b)))
         else {
             let form = if banner.is_pattern { "row column" } else { "row column value" };
-            return Err(format!("{:?}; a line is: {form}, both from 1", show(line)));
+            return Err(format!("invalid line {:?}; expected {form}, with indices from 1", show(line)));
         };
-        if index == 0 || index > most {
-            return Err(format!("{what} {index}; {what}s go from 1 to {most} (line {})", sizes.line));
+        if index == 0 || index > max {
+            return Err(format!("{what} {index} is out of range; expected 1 to {max} (line {})", sizes.line));
         }
         Ok((index as u32 - 1, end))
     };
@@ -134,12 +138,13 @@ fn coordinates(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Listed
             true => 1.0,
             false => value(rest.next().unwrap_or(b""), banner)?,
         };
-        if let Some(more) = rest.next() {
-            return Err(format!("{:?} behind the entry; one entry a line", show(more)));
+        if let Some(extra) = rest.next() {
+            return Err(format!("unexpected {:?} after the entry; expected one entry per line", show(extra)));
         }
         if banner.symmetry == Symmetry::Skew && row == column {
             return Err(format!(
-                "row {0}, column {0}: the diagonal of a skew-symmetric matrix is 0",
+                "row {0}, column {0}: the diagonal of a skew-symmetric matrix is zero and must not be \
+                 listed",
                 row + 1
             ));
         }
@@ -150,8 +155,9 @@ fn coordinates(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Listed
     })
 }
 
-/// Values column by column; of a symmetric matrix from the diagonal down, of a skew-symmetric one from below it.
-fn array(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Listed> {
+/// Reads the array layout, in column-major order. A symmetric matrix lists each column from the diagonal
+/// down, and a skew-symmetric one from below the diagonal.
+fn read_array(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Entries> {
     let first = |column: u64| match banner.symmetry {
         Symmetry::General => 0,
         Symmetry::Symmetric => column,
@@ -162,7 +168,7 @@ fn array(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Listed> {
         let mut fields = words(line);
         let value = value(fields.next().unwrap_or(b""), banner)?;
         if fields.next().is_some() {
-            return Err(format!("{:?}; an array has one value a line", show(line)));
+            return Err(format!("invalid line {:?}; an array has one value per line", show(line)));
         }
         listed.rows.push(row as u32);
         listed.columns.push(column as u32);
@@ -176,36 +182,38 @@ fn array(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Listed> {
     })
 }
 
-/// A matrix as it was read.
+/// A parsed matrix.
 struct Matrix<'a> {
-    place: &'a str,
+    source: &'a str,
     banner: Banner,
     sizes: Sizes,
-    listed: Listed,
+    listed: Entries,
 }
 
 impl Matrix<'_> {
-    /// Refuses more rows or columns than so few entries make plausible: they cost memory even where nothing is in
-    /// them.
-    fn check_claims(&self) -> Result<()> {
+    /// Rejects implausibly many rows or columns for the number of entries, since they take memory even if
+    /// they are empty.
+    fn check_declared_sizes(&self) -> Result<()> {
         let (entries, line) = (self.sizes.entries, self.sizes.line);
-        for (said, what) in [(self.sizes.rows, "rows"), (self.sizes.columns, "columns")] {
-            if said > most_rows(entries) {
-                let (said, most, entries) = (grouped(said), grouped(most_rows(entries)), grouped(entries));
+        for (declared, what) in [(self.sizes.rows, "rows"), (self.sizes.columns, "columns")] {
+            if declared > max_rows(entries) {
+                let (declared, max, entries) =
+                    (grouped(declared), grouped(max_rows(entries)), grouped(entries));
                 return Err(Error::Data(format!(
-                    "{}:{line}: {said} {what}; with only {entries} entries at most {most}",
-                    self.place
+                    "{}:{line}: {declared} {what}; the limit for {entries} entries is {max}",
+                    self.source
                 )));
             }
         }
         Ok(())
     }
 
-    /// Calls `each` with row, column and value of every entry, both triangles of a symmetric matrix.
+    /// Calls `each` with the row, column and value of every entry, including the mirrored triangle of a
+    /// symmetric matrix.
     fn entries(&self, mut each: impl FnMut(u32, u32, f64)) {
         let listed = &self.listed;
-        let places = listed.rows.iter().zip(&listed.columns);
-        for ((row, column), value) in places.zip(&listed.values) {
+        let positions = listed.rows.iter().zip(&listed.columns);
+        for ((row, column), value) in positions.zip(&listed.values) {
             each(*row, *column, *value);
             match self.banner.symmetry {
                 Symmetry::Symmetric if row != column => each(*column, *row, *value),
@@ -215,8 +223,9 @@ impl Matrix<'_> {
         }
     }
 
-    /// Calls `take` with every row's entries, columns ascending (a counting sort by rows, then each row).
-    fn rows(&self, mut take: impl FnMut(usize, &[(u32, f64)]) -> Result<()>) -> Result<()> {
+    /// Calls `visit` with the entries of each row, ordered by column. It uses a counting sort by row, then
+    /// sorts each row.
+    fn rows(&self, mut visit: impl FnMut(usize, &[(u32, f64)]) -> Result<()>) -> Result<()> {
         let rows = self.sizes.rows as usize;
         let mut starts = vec![0usize; rows + 1];
         self.entries(|row, _, _| starts[row as usize + 1] += 1);
@@ -234,31 +243,33 @@ impl Matrix<'_> {
                 entries.sort_by_key(|(column, _)| *column);
             }
             if let Some(pair) = entries.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-                return Err(self.twice(row as u32, pair[0].0));
+                return Err(self.duplicate_error(row as u32, pair[0].0));
             }
-            take(row, entries)?;
+            visit(row, entries)?;
         }
         Ok(())
     }
 
-    /// Names the two lines that list the same entry.
+    /// Creates the error for a duplicate entry, naming both lines.
     #[cold]
-    fn twice(&self, row: u32, column: u32) -> Error {
+    fn duplicate_error(&self, row: u32, column: u32) -> Error {
         let mirrored = self.banner.symmetry != Symmetry::General;
-        let is_it =
+        let is_duplicate =
             |(r, c): (&u32, &u32)| (*r, *c) == (row, column) || (mirrored && (*c, *r) == (row, column));
-        let places = self.listed.rows.iter().zip(&self.listed.columns).enumerate();
-        let lines: Vec<u64> = places.filter(|(_, at)| is_it(*at)).map(|(at, _)| self.line(at)).collect();
+        let positions = self.listed.rows.iter().zip(&self.listed.columns).enumerate();
+        let lines: Vec<u64> =
+            positions.filter(|(_, at)| is_duplicate(*at)).map(|(at, _)| self.line(at)).collect();
         let (first, second) = (lines.first().unwrap_or(&0), lines.get(1).unwrap_or(&0));
         Error::Data(format!(
-            "{}:{second}: row {}, column {} is there already, on line {first}; an entry may be listed once",
-            self.place,
+            "{}:{second}: row {}, column {} duplicates the entry on line {first}; each entry may be \
+             listed only once",
+            self.source,
             row + 1,
             column + 1
         ))
     }
 
-    /// The line of entry `at`, from 0.
+    /// Returns the line number of the zero-based entry `at`.
     fn line(&self, at: usize) -> u64 {
         let blanks = self.listed.blanks.iter().rev().find(|(before, _)| *before <= at);
         self.sizes.line + at as u64 + 1 + blanks.map_or(0, |(_, blanks)| *blanks)
@@ -268,22 +279,22 @@ impl Matrix<'_> {
         let Reader { options, like, .. } = reader;
         let mut precision = PrecisionCheck::new([]);
         let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
-        let none = labels.position(0);
+        let placeholder_label = labels.position(0);
         rows.at_least(self.sizes.columns as usize);
         self.rows(|row, entries| {
             if like.is_none() && !reader.legacy_rules {
                 precision.add_sparse(row, entries);
             }
             entries.iter().for_each(|(column, value)| rows.entry(*column, *value as f32));
-            rows.end_row(none);
+            rows.end_row(placeholder_label);
             Ok(())
         })?;
-        let place = self.place;
+        let source = self.source;
         drop(self.listed);
-        // Columns without names are called as in the file.
+        // Unnamed columns keep their one-based index from the file.
         let names = Names { columns: names, first_column: 1, ..Names::default() };
-        let warning = precision.finish(place, options, |column| names.column_name(column))?;
-        let (data, mut notes) = rows.finish(place, &labels, names, options, like)?;
+        let warning = precision.finish(source, options, |column| names.column_name(column))?;
+        let (data, mut notes) = rows.finish(source, &labels, names, options, like)?;
         notes.understood.remarks.extend(warning);
         Ok((data, notes))
     }
@@ -295,13 +306,13 @@ impl Matrix<'_> {
             for (column, value) in entries {
                 let item = (u64::from(*column) + 1).to_string();
                 let added = gatherer.add(user.as_bytes(), item.as_bytes(), *value as f32);
-                added.map_err(|message| Error::Data(format!("{}: {message}", self.place)))?;
+                added.map_err(|message| Error::Data(format!("{}: {message}", self.source)))?;
             }
             Ok(())
         })?;
-        let place = self.place;
+        let source = self.source;
         drop(self.listed);
-        gatherer.finish(place, options, like)
+        gatherer.finish(source, options, like)
     }
 
     fn into_documents(
@@ -311,32 +322,34 @@ impl Matrix<'_> {
         like: Option<&Data>,
     ) -> Result<(Data, Notes)> {
         let columns = like.map_or(self.sizes.columns as usize, |like| like.shape.columns);
-        let (mut bags, mut notes, mut found, mut tokens) = (Bags::default(), Notes::default(), 0, 0);
+        let (mut builder, mut notes, mut found, mut tokens) =
+            (DocumentsBuilder::default(), Notes::default(), 0, 0);
         self.rows(|row, entries| {
-            let fault = |message: String| Error::Data(format!("{}: row {}: {message}", self.place, row + 1));
+            let row_error =
+                |message: String| Error::Data(format!("{}: row {}: {message}", self.source, row + 1));
             for (column, value) in entries
                 .iter()
                 .map(|(column, value)| (column, *value as f32))
                 .filter(|(_, value)| *value != 0.0)
             {
-                if value < 0.0 || value.fract() != 0.0 || value as u64 > docword::MOST_COUNT {
-                    let (column, most) = (column + 1, docword::MOST_COUNT);
-                    return Err(fault(format!(
-                        "column {column}: count {value}; counts are whole, 0 to {most}"
+                if value < 0.0 || value.fract() != 0.0 || value as u64 > docword::MAX_WORD_COUNT {
+                    let (column, max) = (column + 1, docword::MAX_WORD_COUNT);
+                    return Err(row_error(format!(
+                        "column {column}: count {value}; expected an integer from 0 to {max}"
                     )));
                 }
                 (found, tokens) = (found + 1, tokens + value as u64);
-                docword::check_tokens(tokens, found).map_err(fault)?;
+                docword::check_tokens(tokens, found).map_err(row_error)?;
                 match (*column as usize) < columns {
-                    true => bags.word(*column, value as u32),
+                    true => builder.word(*column, value as u32),
                     false => notes.dropped_entries += 1,
                 }
             }
-            bags.end_document().map_err(|word| fault(format!("word {word} twice")))
+            builder.end_document().map_err(|word| row_error(format!("word {word} occurs twice")))
         })?;
-        let (place, width) = (self.place, self.sizes.columns as usize);
+        let (source, width) = (self.source, self.sizes.columns as usize);
         drop(self.listed);
-        Ok((bags.finish(place, width, names, options, like)?, notes))
+        Ok((builder.finish(source, width, names, options, like)?, notes))
     }
 }
 

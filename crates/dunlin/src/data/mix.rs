@@ -1,4 +1,4 @@
-//! Mixing rows: labelled training rows in random order, the same for the same data.
+//! Deterministic shuffling of labeled training rows.
 
 use super::buckets::Buckets;
 use super::scratch::Scratch;
@@ -8,17 +8,19 @@ use crate::rng::stream;
 use crate::{Error, Result};
 use bytemuck::cast_slice;
 
-/// Puts the rows of labelled data in random order, the same every time, in blocks of about the same sizes. Other
-/// data stay as they are: their rows have names, or were mixed as pairs.
+/// Shuffles the rows of labeled data, keeping the number of rows in each block. The permutation depends only
+/// on the number of rows. Other data are returned unchanged, because their rows have names or were already
+/// shuffled as pairs.
+#[doc(alias = "shuffle")]
 pub fn mix(data: Data) -> Data {
     let Data { shape, names, blocks } = data;
-    let mut mixed = Vec::with_capacity(blocks.len());
-    each_mixed(blocks, |block| mixed.push(block));
-    Data { shape, names, blocks: mixed }
+    let mut shuffled = Vec::with_capacity(blocks.len());
+    each_mixed(blocks, |block| shuffled.push(block));
+    Data { shape, names, blocks: shuffled }
 }
 
-/// Gives `take` the blocks that [`mix`] makes of these, one after the other: only one is held beside those that were there.
-pub(crate) fn each_mixed(mut blocks: Vec<Block>, mut take: impl FnMut(Block)) {
+/// Calls `emit` with each block that [`mix`] would return, so that only one new block is in memory at a time.
+pub(crate) fn each_mixed(mut blocks: Vec<Block>, mut emit: impl FnMut(Block)) {
     let mut order: Vec<(usize, usize)> = Vec::with_capacity(blocks.last().map_or(0, |block| block.end_row));
     for (number, block) in blocks.iter().enumerate() {
         match block.contents {
@@ -26,55 +28,55 @@ pub(crate) fn each_mixed(mut blocks: Vec<Block>, mut take: impl FnMut(Block)) {
                 order.extend((0..block.rows()).map(|row| (number, row)))
             }
             Contents::Pairs(_) | Contents::Ratings(_) | Contents::Documents(_) => {
-                return blocks.into_iter().for_each(take);
+                return blocks.into_iter().for_each(emit);
             }
         }
     }
     stream(0, "mix", &[order.len() as u64]).shuffle(&mut order);
     if let [Block { contents: Contents::Dense(rows), .. }] = &mut blocks[..] {
-        rows.put_in_order(&order);
-        return blocks.into_iter().for_each(take);
+        rows.permute(&order);
+        return blocks.into_iter().for_each(emit);
     }
     let mut start = 0;
     for (id, end) in blocks.iter().map(|block| block.end_row).enumerate() {
         let contents = gather(&blocks, &order[start..end]);
-        take(Block { id: id as u32, first_row: start, end_row: end, contents });
+        emit(Block { id: id as u32, first_row: start, end_row: end, contents });
         start = end;
     }
 }
 
 impl DenseRows {
-    /// Puts the rows named by (0, row) in that order, each once, where they are: memory that nobody has written to yet takes longer to
-    /// get than rows to move.
-    fn put_in_order(&mut self, order: &[(usize, usize)]) {
-        let (width, mut aside) = (self.width, vec![0.0; self.width]);
+    /// Permutes the rows in place into `order`, a list of (0, row). Moving rows is faster than faulting in
+    /// fresh memory.
+    fn permute(&mut self, order: &[(usize, usize)]) {
+        let (width, mut saved_row) = (self.width, vec![0.0; self.width]);
         let mut is_done = vec![false; order.len()];
         for start in 0..order.len() {
             if is_done[start] {
                 continue;
             }
-            // Round a cycle of places, each of which takes the row of the next.
-            aside.copy_from_slice(&self.values[start * width..][..width]);
-            let mut place = start;
+            // Follow one cycle of the permutation, in which each position receives the row of the next.
+            saved_row.copy_from_slice(&self.values[start * width..][..width]);
+            let mut position = start;
             loop {
-                is_done[place] = true;
-                let from = order[place].1;
+                is_done[position] = true;
+                let from = order[position].1;
                 if from == start {
                     break;
                 }
-                self.values.copy_within(from * width..(from + 1) * width, place * width);
-                place = from;
+                self.values.copy_within(from * width..(from + 1) * width, position * width);
+                position = from;
             }
-            self.values[place * width..][..width].copy_from_slice(&aside);
+            self.values[position * width..][..width].copy_from_slice(&saved_row);
         }
         self.classes = order.iter().map(|(_, row)| self.classes[*row]).collect();
-        for marks in [&mut self.targets, &mut self.weights] {
-            *marks = order.iter().filter_map(|(_, row)| marks.get(*row).copied()).collect();
+        for per_row in [&mut self.targets, &mut self.weights] {
+            *per_row = order.iter().filter_map(|(_, row)| per_row.get(*row).copied()).collect();
         }
     }
 }
 
-/// The rows named by (block, row), in that order.
+/// Copies the rows given as (block, row), in that order.
 pub(super) fn gather(blocks: &[Block], rows: &[(usize, usize)]) -> Contents {
     let mut sparse = SparseRows { offsets: vec![0], ..SparseRows::default() };
     let mut dense = DenseRows::default();
@@ -112,10 +114,13 @@ pub(super) fn gather(blocks: &[Block], rows: &[(usize, usize)]) -> Contents {
     if dense.classes.is_empty() { Contents::Sparse(sparse) } else { Contents::Dense(dense) }
 }
 
-/// [`mix`] for blocks that are on disk: every row is dealt to its block, whose rows are then put into their places.
+/// Applies [`mix`] to blocks on disk. It distributes the rows into one bucket per destination block, then
+/// orders each bucket.
 ///
 /// # Errors
-/// [`Error::Data`] for more than 2^32 rows; [`Error::Io`] and [`Error::Damaged`] with the place of a scratch file.
+/// Returns [`Error::Data`] for more than 2^32 rows, and [`Error::Io`] or [`Error::Damaged`] if a scratch file
+/// fails.
+#[doc(alias = "shuffle_on_disk")]
 pub fn mix_on_disk(outline: Data, store: Store, scratch: &Scratch) -> Result<(Data, Store)> {
     let ends: Vec<usize> = outline.blocks.iter().map(|block| block.end_row).collect();
     let is_dense = match outline.blocks.first().map(|block| &block.contents) {
@@ -123,29 +128,29 @@ pub fn mix_on_disk(outline: Data, store: Store, scratch: &Scratch) -> Result<(Da
         Some(Contents::Dense(_)) => true,
         _ => return Ok((outline, store)),
     };
-    let places = places(outline.shape.rows)?;
+    let destinations = destinations(outline.shape.rows)?;
     let mut buckets = Buckets::new(scratch, ends.len())?;
     let (mut spare, mut record, mut width, mut has) = (None, Vec::new(), 0, [false; 2]);
     for number in 0..store.len() {
         let block = store.load(number, spare.take())?;
         for row in 0..block.rows() {
-            let place = places[block.first_row + row] as usize;
-            let bucket = ends.partition_point(|end| *end <= place);
+            let position = destinations[block.first_row + row] as usize;
+            let bucket = ends.partition_point(|end| *end <= position);
             let start = if bucket == 0 { 0 } else { ends[bucket - 1] };
             record.clear();
-            record.push((place - start) as u32);
+            record.push((position - start) as u32);
             has = [has[0] || !block.targets().is_empty(), has[1] || !block.weights().is_empty()];
-            let marks = [block.targets(), block.weights()].map(|marks| bits(marks, row));
+            let per_row = [block.targets(), block.weights()].map(|per_row| bits(per_row, row));
             match &block.contents {
                 Contents::Sparse(rows) => {
                     let entries = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
-                    record.extend([rows.classes[row], marks[0], marks[1], entries.len() as u32]);
+                    record.extend([rows.classes[row], per_row[0], per_row[1], entries.len() as u32]);
                     record.extend_from_slice(&rows.columns[entries.clone()]);
                     record.extend_from_slice(cast_slice(&rows.values[entries]));
                 }
                 Contents::Dense(rows) => {
                     width = rows.width;
-                    record.extend([rows.classes[row], marks[0], marks[1]]);
+                    record.extend([rows.classes[row], per_row[0], per_row[1]]);
                     record.extend_from_slice(cast_slice(&rows.values[row * width..][..width]));
                 }
                 Contents::Pairs(_) | Contents::Ratings(_) | Contents::Documents(_) => {}
@@ -154,8 +159,8 @@ pub fn mix_on_disk(outline: Data, store: Store, scratch: &Scratch) -> Result<(Da
         }
         spare = Some(block.contents);
     }
-    drop((store, spare, places));
-    let (mut mixed, mut numbers, mut first_row) = (Store::new(scratch)?, Vec::new(), 0);
+    drop((store, spare, destinations));
+    let (mut shuffled, mut numbers, mut first_row) = (Store::new(scratch)?, Vec::new(), 0);
     for (bucket, end_row) in ends.into_iter().enumerate() {
         buckets.take(bucket, &mut numbers)?;
         let rows = end_row - first_row;
@@ -163,34 +168,36 @@ pub fn mix_on_disk(outline: Data, store: Store, scratch: &Scratch) -> Result<(Da
             true => dense_rows(&numbers, rows, width, has),
             false => sparse_rows(&numbers, rows, has),
         };
-        mixed.push(&Block { id: bucket as u32, first_row, end_row, contents })?;
+        shuffled.push(&Block { id: bucket as u32, first_row, end_row, contents })?;
         first_row = end_row;
     }
-    let blocks = (0..mixed.len()).map(|at| mixed.stub(at).clone()).collect();
-    Ok((Data { blocks, ..outline }, mixed))
+    let blocks = (0..shuffled.len()).map(|at| shuffled.stub(at).clone()).collect();
+    Ok((Data { blocks, ..outline }, shuffled))
 }
 
-/// The target or weight of `row`, if rows have any.
-fn bits(marks: &[f32], row: usize) -> u32 {
-    marks.get(row).map_or(0, |mark| mark.to_bits())
+/// Returns the bits of the target or weight of `row`, or 0 if the rows have none.
+fn bits(per_row: &[f32], row: usize) -> u32 {
+    per_row.get(row).map_or(0, |value| value.to_bits())
 }
 
-/// Where each of `rows` rows comes to be.
-fn places(rows: usize) -> Result<Vec<u32>> {
-    let count = u32::try_from(rows)
-        .map_err(|_| Error::Data(format!("{rows} rows; with --memory at most {} can be mixed", u32::MAX)))?;
+/// Returns the position of each of `rows` rows after shuffling.
+fn destinations(rows: usize) -> Result<Vec<u32>> {
+    let count = u32::try_from(rows).map_err(|_| {
+        Error::Data(format!("cannot shuffle {rows} rows with --memory; the maximum is {}", u32::MAX))
+    })?;
     let mut order: Vec<u32> = (0..count).collect();
     stream(0, "mix", &[rows as u64]).shuffle(&mut order);
-    let mut places = vec![0; rows];
-    order.iter().zip(0..).for_each(|(row, place)| places[*row as usize] = place);
-    Ok(places)
+    let mut destinations = vec![0; rows];
+    order.iter().zip(0..).for_each(|(row, position)| destinations[*row as usize] = position);
+    Ok(destinations)
 }
 
-/// Records of a block's rows, put in order: place, class, target, weight, number of entries, columns, values.
+/// Builds a block's sparse rows from records of: position, class, target, weight, number of entries, columns,
+/// values.
 fn sparse_rows(records: &[u32], rows: usize, [has_targets, has_weights]: [bool; 2]) -> Contents {
     let (mut starts, mut at) = (vec![0; rows], 0);
-    while let Some([place, _, _, _, length]) = records.get(at..at + 5) {
-        starts[*place as usize] = at;
+    while let Some([position, _, _, _, length]) = records.get(at..at + 5) {
+        starts[*position as usize] = at;
         at += 5 + 2 * *length as usize;
     }
     let entries = (records.len() - 5 * rows) / 2;
@@ -220,20 +227,20 @@ fn sparse_rows(records: &[u32], rows: usize, [has_targets, has_weights]: [bool; 
     Contents::Sparse(sparse)
 }
 
-/// The same for dense rows of `width` values.
+/// Builds a block's dense rows from records of: position, class, target, weight, `width` values.
 fn dense_rows(records: &[u32], rows: usize, width: usize, has: [bool; 2]) -> Contents {
     let [targets, weights] = has.map(|has| vec![0.0; if has { rows } else { 0 }]);
     let (values, classes) = (vec![0.0; rows * width], vec![0; rows]);
     let mut dense = DenseRows { width, values, classes, targets, weights };
     for record in records.chunks_exact(width + 4) {
-        let place = record[0] as usize;
-        dense.classes[place] = record[1];
-        for (marks, bits) in [&mut dense.targets, &mut dense.weights].into_iter().zip(&record[2..]) {
-            if let Some(mark) = marks.get_mut(place) {
-                *mark = f32::from_bits(*bits);
+        let position = record[0] as usize;
+        dense.classes[position] = record[1];
+        for (per_row, bits) in [&mut dense.targets, &mut dense.weights].into_iter().zip(&record[2..]) {
+            if let Some(value) = per_row.get_mut(position) {
+                *value = f32::from_bits(*bits);
             }
         }
-        dense.values[place * width..][..width].copy_from_slice(cast_slice(&record[4..]));
+        dense.values[position * width..][..width].copy_from_slice(cast_slice(&record[4..]));
     }
     Contents::Dense(dense)
 }
@@ -243,9 +250,9 @@ mod tests {
     use super::*;
     use crate::data::{ReadOptions, read};
 
-    /// Every row is still there, with its class, elsewhere; twice gives the same.
+    /// Shuffling is deterministic and preserves every row with its class.
     #[test]
-    fn rows_change_places_and_nothing_else() {
+    fn shuffle_only_reorders_rows() {
         for source in ["sample:digits", "synth:softmax?n=300&columns=50&nonzeros=5&classes=4&seed=2"] {
             let before = read(source, &ReadOptions::default(), None).unwrap();
             let after = mix(before.clone());
@@ -269,7 +276,7 @@ mod tests {
                 all.collect::<Vec<_>>()
             };
             let (mut old, mut new) = (rows(&before), rows(&after));
-            assert_ne!(old, new, "{source}: mixed");
+            assert_ne!(old, new, "{source}: the order must change");
             old.sort();
             new.sort();
             assert_eq!(old, new, "{source}");

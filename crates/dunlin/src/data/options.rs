@@ -1,4 +1,4 @@
-//! What is said of how data are read, and what is told of data that were.
+//! Options for reading data, and the notes that reading produces.
 
 use super::text::counted;
 use super::{ClassWeights, Kind, Pairing, Shelf, Understood};
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 /// The role in [`ReadOptions::columns`] of a column that is declared numeric.
 pub(super) const NUMERIC: &str = "numeric";
 
-/// A format of files.
+/// A file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Format {
     /// `label index:value ...`.
@@ -21,14 +21,14 @@ pub enum Format {
     Docword,
     /// MNIST's images and labels.
     Idx,
-    /// Comma-separated features with a header and a label column.
+    /// A delimited table of features with a header and a label column.
     Csv,
-    /// MatrixMarket: features without labels, ratings or documents, as the model asks for.
+    /// MatrixMarket, read as unlabeled features, ratings or documents, depending on the model.
     MatrixMarket,
 }
 
 impl Format {
-    /// All formats with the words that choose them.
+    /// All formats with their command-line names.
     pub const NAMES: [(&'static str, Format); 6] = [
         ("svmlight", Format::Svmlight),
         ("ratings", Format::Ratings),
@@ -38,19 +38,19 @@ impl Format {
         ("mtx", Format::MatrixMarket),
     ];
 
-    /// The format called `name`.
+    /// Returns the format called `name`.
     ///
     /// # Errors
-    /// [`Error::Usage`] with the names there are.
+    /// Returns [`Error::Usage`] with the valid names if there is none.
     pub fn from_name(name: &str) -> Result<Format> {
         let found = Format::NAMES.iter().find(|(known, _)| *known == name);
         found.map(|(_, format)| *format).ok_or_else(|| {
             let names = Format::NAMES.map(|(name, _)| name).join(", ");
-            Error::Usage(format!("format {name:?}; formats are {names}"))
+            Error::Usage(format!("unknown format {name:?}; expected one of {names}"))
         })
     }
 
-    /// What kind of data it holds; `None` if it may be any.
+    /// Returns the kind of data that the format holds, or `None` if it can hold any kind.
     pub fn kind(self) -> Option<Kind> {
         match self {
             Format::Svmlight | Format::Idx | Format::Csv => Some(Kind::Labelled),
@@ -65,123 +65,130 @@ impl Format {
     }
 }
 
-/// How feature rows are laid out.
+/// The memory layout of feature rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Layout {
-    /// Compressed sparse rows if less than 40 % of the entries are non-zero, else dense.
+    /// Sparse if less than 40% of the values are non-zero, otherwise dense.
     #[default]
     Auto,
     /// Compressed sparse rows.
     Sparse,
-    /// Every value stored.
+    /// Dense rows.
     Dense,
 }
 
-/// What becomes of rows of features that lack a value.
+/// The policy for rows with missing values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Missing {
-    /// The file is refused, with row and column.
+    /// Rejects the file, reporting the row and column.
     #[default]
     Refuse,
-    /// The mean of the column's other values in the training data stands for it. Rows without a label or weight are dropped.
+    /// Imputes the column's mean in the training data. Rows without a label or weight are dropped.
     Mean,
-    /// The row is left out.
+    /// Drops the row.
     Drop,
 }
 
-/// How to read a source.
+/// The options for reading a source.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ReadOptions {
-    /// The format; found out from name and first lines if `None`.
+    /// The file format. If `None`, it is detected from the name and the first lines.
     pub format: Option<Format>,
-    /// The kind of data that the model takes; any if `None`.
+    /// The kind of data that the model requires, or `None` for any kind.
     pub kind: Option<Kind>,
-    /// True if feature indices of svmlight start at 0.
+    /// Whether svmlight feature indices start at 0.
     pub zero_based: bool,
-    /// The number of blocks to cut, if there are as many rows. Default 256.
+    /// The number of blocks to create, if there are enough rows. Defaults to 256.
     pub blocks: usize,
-    /// The file of words for docword; otherwise `vocab.NAME.txt` beside `docword.NAME.txt` is taken if there.
+    /// The vocabulary file for docword. Defaults to `vocab.NAME.txt` next to `docword.NAME.txt`, if it
+    /// exists.
     pub vocabulary: Option<PathBuf>,
-    /// The label column of CSV, by name or position from 0; otherwise one called `label`, `target` or `class`,
-    /// or the last.
+    /// The label column of a CSV table, by name or zero-based position. Defaults to a column called `label`,
+    /// `target` or `class`, or else the last column.
     pub label: Option<String>,
-    /// The column of CSV that has the weights of rows, by name or position from 0; none if all count alike.
+    /// The column of a CSV table with the row weights, by name or zero-based position. If `None`, the rows
+    /// are unweighted.
     #[serde(default)]
     pub weight: Option<String>,
-    /// What rows of each class count, beside weights of their own; for training data alone.
+    /// The class weights, which are multiplied into the row weights. They apply only to training data.
     #[serde(default)]
     pub class_weight: ClassWeights,
-    /// The encoding of a text, such as `windows-1251`; found out if `None`.
+    /// The text encoding, such as `windows-1251`. Detected if `None`.
     #[serde(default)]
     pub encoding: Option<String>,
-    /// What becomes of rows that lack a value.
+    /// The policy for rows with missing values.
     #[serde(default)]
     pub missing: Missing,
-    /// Columns to leave out, by name.
+    /// The names of the columns to skip.
     #[serde(default)]
     pub ignore: Vec<String>,
     /// Pairs of a role and a column name. The roles are `user`, `item`, `rating` and `time` for ratings, and `numeric` for columns
     /// of a table in which any value other than a number counts as missing.
     #[serde(default)]
     pub columns: Vec<(String, String)>,
-    /// Columns of text of which each word becomes a feature, by name; `auto` stands for all columns of text.
+    /// The names of the columns to one-hot encode. `auto` selects all text columns.
     #[serde(default)]
     pub categorical: Vec<String>,
-    /// Whether a line of a table names its columns; found out if `None`.
+    /// Whether the table has a header. Detected if `None`.
     #[serde(default)]
     pub header: Option<bool>,
-    /// Whether commas in numbers are decimal, or else group thousands; found out if `None`.
+    /// Whether a comma in a number is the decimal mark rather than a thousands separator. Detected if `None`.
     #[serde(default)]
     pub decimal_comma: Option<bool>,
-    /// How feature rows are laid out; test data follow the training data.
+    /// The memory layout of feature rows. Test data follow the training data.
     pub layout: Layout,
-    /// True for a model that does not look at labels: they may all be the same. Default false.
+    /// Whether the model ignores labels, so that they may all be equal. Defaults to false.
     #[serde(default)]
     pub any_labels: bool,
-    /// True for a model to which it does not matter where a column has its 0: columns far from it are read from an origin of
-    /// their own ([`super::Names::origins`]). Default false.
+    /// Whether the model is invariant to shifting a column. If so, an offset is subtracted from columns that
+    /// are far from zero ([`super::Names::origins`]). Defaults to false.
     #[serde(default)]
     pub from_origins: bool,
-    /// What the units of columns are to the model: where they decide, it is remarked. Default: nothing.
+    /// The model's sensitivity to feature scales. The reader warns if the scales would dominate the result.
+    /// Defaults to [`Units::NoMatter`].
     #[serde(default)]
     pub units: Units,
-    /// True for a model that takes no negative values. Default false.
+    /// Whether the model rejects negative values. Defaults to false.
     #[serde(default)]
     pub non_negative: bool,
-    /// True for a model that learns real numbers: labels are read as targets, not as classes. Default false.
+    /// Whether labels are read as regression targets rather than classes. Defaults to false.
     #[serde(default)]
     pub targets: bool,
-    /// True for a model that learns from what users did, not from what they thought of it: pairs of a user and an item without a
-    /// rating count 1 each. Default false.
+    /// Whether the model learns from implicit feedback, so that a (user, item) pair without a rating counts
+    /// as 1. Defaults to false.
     #[serde(default)]
+    #[doc(alias = "implicit_feedback")]
     pub deeds: bool,
-    /// What makes pairs of labelled rows, for a model that learns from pairs. Default: nothing.
+    /// The rule for pairing labeled rows, for models that learn from pairs. Defaults to [`Pairing::None`].
     #[serde(default)]
     pub pairing: Pairing,
-    /// Where blocks are left that memory is not to hold; set by [`super::read_to_disk`].
+    /// The destination for blocks that are spilled to disk. Set by [`super::read_to_disk`].
     #[serde(skip)]
+    #[doc(alias = "spill")]
     pub shelf: Option<Shelf>,
 }
 
-/// What it is to a model that one column counts in millimetres and another in years.
+/// A model's sensitivity to the scales of its features, such as one column in millimeters and another in
+/// years.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Units {
-    /// Nothing.
+    /// The model does not depend on feature scales.
     #[default]
     NoMatter,
-    /// It compares rows by the distance of their values: large numbers outweigh small ones.
+    /// The model compares rows by distance, so features with large values dominate.
     Distances,
-    /// It keeps weights small: columns of small numbers count less.
+    /// The model penalizes large weights, so features with small values have less influence.
     Weights,
 }
 
 impl ReadOptions {
-    /// Sets an option from text. `name` is its command-line flag without dashes; empty `values` leave it unchanged.
+    /// Sets an option from text. `name` is its command-line flag without dashes; empty `values` leave it
+    /// unchanged.
     ///
     /// # Errors
-    /// [`Error::Usage`] for an unknown option or an invalid value.
+    /// Returns [`Error::Usage`] for an unknown option or an invalid value.
     pub fn set(&mut self, name: &str, values: &[String]) -> Result<()> {
         match (name, values) {
             (_, []) => {}
@@ -190,9 +197,9 @@ impl ReadOptions {
             ("label", [value]) => self.label = Some(value.clone()),
             ("weight", [value]) => self.weight = Some(value.clone()),
             ("missing", [value]) => self.missing = missing(value)?,
-            ("header", [value]) => self.header = Some(either("--header", value, ["yes", "no"])?),
+            ("header", [value]) => self.header = Some(parse_choice("--header", value, ["yes", "no"])?),
             ("decimal", [value]) => {
-                self.decimal_comma = Some(either("--decimal", value, ["comma", "point"])?)
+                self.decimal_comma = Some(parse_choice("--decimal", value, ["comma", "point"])?)
             }
             ("ignore", _) => self.ignore = values.to_vec(),
             ("categorical", _) => self.categorical = values.to_vec(),
@@ -224,43 +231,44 @@ impl ReadOptions {
         self.categorical.iter().any(|name| name == "auto")
     }
 
-    /// True for a model that learns to tell classes apart, by the labels in the data.
+    /// Returns whether the model is a classifier that learns from the labels in the data.
     pub(super) fn wants_classes(&self) -> bool {
         let has_own_pairs = matches!(self.pairing, Pairing::File(_));
         self.kind == Some(Kind::Labelled) && !self.any_labels && !self.targets && !has_own_pairs
     }
 
-    /// What they say of a table before it is looked at; `worded` as in [`Hints`].
+    /// Returns the hints that these options give for detecting a table's layout. See [`Hints`] for `worded`.
     pub(super) fn hints(&self, worded: bool) -> Hints {
         let decimals = self.decimal_comma.map(|comma| if comma { Decimals::Comma } else { Decimals::Point });
         Hints { header: self.header, decimals, worded }
     }
 }
 
-fn missing(word: &str) -> Result<Missing> {
-    match word {
+fn missing(value: &str) -> Result<Missing> {
+    match value {
         "mean" => Ok(Missing::Mean),
         "drop" => Ok(Missing::Drop),
         "refuse" => Ok(Missing::Refuse),
-        _ => Err(Error::Usage(format!("--missing {word}: there is mean, drop and refuse"))),
+        _ => Err(Error::Usage(format!("--missing {value}: expected mean, drop or refuse"))),
     }
 }
 
-/// True for the first of two words.
-fn either(flag: &str, word: &str, words: [&str; 2]) -> Result<bool> {
-    match words.iter().position(|known| *known == word) {
+/// Parses a two-valued option. Returns true for the first choice.
+fn parse_choice(flag: &str, value: &str, choices: [&str; 2]) -> Result<bool> {
+    match choices.iter().position(|known| *known == value) {
         Some(at) => Ok(at == 0),
-        None => Err(Error::Usage(format!("{flag} {word}: there is {} and {}", words[0], words[1]))),
+        None => Err(Error::Usage(format!("{flag} {value}: expected {} or {}", choices[0], choices[1]))),
     }
 }
 
-/// `user=NAME` as a pair.
+/// Parses `user=NAME` into a role and a column name.
 fn column(text: &str) -> Result<(String, String)> {
-    let words = ["user", "item", "rating", "time"];
+    let roles = ["user", "item", "rating", "time"];
     match text.split_once('=') {
-        Some((word, name)) if words.contains(&word) && !name.is_empty() => Ok((word.into(), name.into())),
+        Some((role, name)) if roles.contains(&role) && !name.is_empty() => Ok((role.into(), name.into())),
         _ => Err(Error::Usage(format!(
-            "--columns {text}: write user=NAME, item=NAME, rating=NAME or time=NAME, with commas between"
+            "--columns {text}: expected a comma-separated list of user=NAME, item=NAME, rating=NAME or \
+             time=NAME"
         ))),
     }
 }
@@ -296,23 +304,25 @@ impl Default for ReadOptions {
     }
 }
 
-/// What is to be told of data that were read: how they were understood, and what of test data could not be used, because the
-/// training data have nothing like it.
+/// A report on reading a dataset: how the input was interpreted, and which parts of test data were unusable
+/// because they do not occur in the training data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Notes {
-    /// Entries in columns (features, words) beyond the training data's: dropped.
+    /// The number of entries that were dropped because their column (feature, word) is not in the training
+    /// data.
     pub dropped_entries: u64,
-    /// Rows with a class, or ratings with a user, not seen in training: kept as [`super::UNKNOWN`].
+    /// The number of rows with a class, or ratings with a user, not seen in training. They are kept as
+    /// [`super::UNKNOWN`].
     pub unknown_rows: u64,
-    /// Ratings with an item not seen in training: likewise.
+    /// The number of ratings with an item not seen in training. They are kept as [`super::UNKNOWN`].
     pub unknown_columns: u64,
     /// Up to ten labels not seen in training.
     pub unknown_labels: Vec<String>,
-    /// Rows without a label, as new rows are: kept as [`super::UNKNOWN`], or with the target 0.
+    /// The number of rows without a label. They are kept with the class [`super::UNKNOWN`] or the target 0.
     pub unlabelled: u64,
-    /// Rows of a table that were left out because they lack a value, by their places among all rows, from 0; ascending.
+    /// The ascending zero-based indices of the table rows that were dropped because of a missing value.
     pub left_out: Vec<u64>,
-    /// How a text was understood.
+    /// The detected properties of the input text.
     pub understood: Understood,
 }
 

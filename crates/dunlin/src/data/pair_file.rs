@@ -1,8 +1,8 @@
-//! Files of pairs: `row row 1` or `row row -1` a line, with `#` comments. Blanks, commas, semicolons or tabs may separate,
-//! fields may stand in quotes, and a line may name the columns.
+//! Pair files, with `row row 1` or `row row -1` on each line and `#` comments. Fields may be quoted and
+//! separated by spaces, commas, semicolons or tabs, and the file may have a header.
 //!
-//! Rows are counted as they stand in the training data, from 0, as names count them; lines without a row do not
-//! count. 1 (or +1) says that the two rows are similar, -1 (or 0) that they are not. A pair that is listed twice
+//! Rows are zero-based indices into the training data; lines of the training file that hold no row do not
+//! count. 1 or +1 marks the two rows as similar, and -1 or 0 as dissimilar. A pair that is listed twice
 //! counts twice.
 
 use super::input::Input;
@@ -13,17 +13,18 @@ use dunlin_text::{Cutter, Hints, Separator, sniff};
 use std::collections::HashMap;
 use std::path::Path;
 
-const A_LINE: &str = "a line is: row row 1 (similar) or row row -1 (dissimilar), such as 0 17 1";
+const EXPECTED_LINE: &str =
+    "expected row row 1 (similar) or row row -1 (dissimilar) on each line, such as 0 17 1";
 
-/// Reads pairs of `rows` rows.
+/// Reads pairs that refer to a dataset of `rows` rows.
 ///
 /// # Errors
-/// [`Error::Data`] with file and line: what was given, what is allowed; no pairs. [`Error::Usage`] for standard
-/// input, which is read by one process alone. [`Error::Io`].
+/// Returns [`Error::Data`] for an invalid line or a file without pairs, [`Error::Usage`] for standard input,
+/// which only one process could read, and [`Error::Io`] if reading fails.
 pub(super) fn read(path: &Path, rows: usize) -> Result<PairList> {
     let name = path.display().to_string();
     if name == "-" {
-        return Err(Error::Usage("pairs are read from a file, not from - (standard input)".into()));
+        return Err(Error::Usage("pairs must be read from a file, not from - (standard input)".into()));
     }
     from_input(&mut Input::open(&name)?, rows)
 }
@@ -31,9 +32,9 @@ pub(super) fn read(path: &Path, rows: usize) -> Result<PairList> {
 fn from_input(input: &mut Input, rows: usize) -> Result<PairList> {
     let head: String = input.first_lines()?.lines().map(|line| without_comment(line) + "\n").collect();
     let form = sniff(&head, &Hints { worded: true, ..Hints::default() });
-    let form = form.map_err(|unclear| input.whole_fault(unclear))?;
+    let form = form.map_err(|error| input.whole_fault(error))?;
     let separator = match form.separator {
-        Separator::Byte(b'\t') => Separator::Blanks, // lines may mix them
+        Separator::Byte(b'\t') => Separator::Blanks, // Lines may mix tabs and spaces.
         other => other,
     };
     let names = if form.names.is_empty() { 0 } else { form.first_line - 1 };
@@ -44,24 +45,25 @@ fn from_input(input: &mut Input, rows: usize) -> Result<PairList> {
         number += 1;
         let line = &line[..memchr::memchr(b'#', line).unwrap_or(line.len())];
         if !cutter.add(line)? {
-            return Err("a quote that does not end on this line".into());
+            return Err("unterminated quote on this line".into());
         }
         let fields: Vec<&[u8]> = cutter.fields().collect();
         let Some(([first, second], similar)) = pair(line, &fields, rows)? else { return Ok(()) };
         let key = (first.min(second), first.max(second));
-        let (said, earlier) = *known.entry(key).or_insert((similar, number));
-        if said != similar {
+        let (was_similar, earlier) = *known.entry(key).or_insert((similar, number));
+        if was_similar != similar {
             let word = |similar| if similar { "similar" } else { "dissimilar" };
-            let (now, then) = (word(similar), word(said));
+            let (now, then) = (word(similar), word(was_similar));
             return Err(format!(
-                "rows {first} and {second} are {now} here and {then} in line {earlier}; a pair is one of both"
+                "rows {first} and {second} are {now} here but {then} in line {earlier}; a pair cannot \
+                 be both"
             ));
         }
         list.push(first, second, similar);
         Ok(())
     })?;
     if list.pairs.is_empty() {
-        return Err(input.whole_fault(format!("no pairs; {A_LINE}")));
+        return Err(input.whole_fault(format!("no pairs; {EXPECTED_LINE}")));
     }
     Ok(list)
 }
@@ -70,29 +72,34 @@ fn without_comment(line: &str) -> String {
     line.split('#').next().unwrap_or_default().into()
 }
 
-/// The pair of a line; `None` if there is nothing on it.
+/// Parses the pair on a line. Returns `None` for an empty line.
 fn pair(line: &[u8], fields: &[&[u8]], rows: usize) -> Parsed<Option<([usize; 2], bool)>> {
     let used = fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1);
-    let (first, second, mark) = match fields[..used] {
+    let (first, second, label) = match fields[..used] {
         [] => return Ok(None),
-        [first, second, mark] => (first, second, mark),
-        _ => return Err(format!("{:?} is no pair; {A_LINE}", show(line.trim_ascii()))),
+        [first, second, label] => (first, second, label),
+        _ => return Err(format!("{:?} is not a pair; {EXPECTED_LINE}", show(line.trim_ascii()))),
     };
     let (first, second) = (row(first, rows)?, row(second, rows)?);
     if first == second {
-        return Err(format!("row {first} is paired with itself; a pair joins two rows"));
+        return Err(format!("row {first} is paired with itself; a pair must consist of two different rows"));
     }
-    let similar = match mark {
+    let similar = match label {
         b"1" | b"+1" => true,
         b"-1" | b"0" => false,
-        _ => return Err(format!("{:?} where 1 (similar), or -1 or 0 (dissimilar), should be", show(mark))),
+        _ => {
+            return Err(format!(
+                "invalid pair label {:?}; expected 1 (similar), or -1 or 0 (dissimilar)",
+                show(label)
+            ));
+        }
     };
     Ok(Some(([first, second], similar)))
 }
 
 fn row(word: &[u8], rows: usize) -> Parsed<usize> {
     let shown = || show(word);
-    let row = whole(word).ok_or_else(|| format!("row {:?}; rows are whole numbers from 0", shown()))?;
+    let row = whole(word).ok_or_else(|| format!("invalid row {:?}; expected an integer from 0", shown()))?;
     usize::try_from(row).ok().filter(|row| *row < rows).ok_or_else(|| {
         let (rows, last) = (grouped(rows as u64), rows.saturating_sub(1));
         format!("row {}; the training data have {rows} rows, numbered from 0 to {last}", shown())
@@ -109,14 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_pairs() {
+    fn each_line_is_parsed_as_a_pair() {
         let list = parse(b"# rows\n0 1 1\n\n3\t2 -1 # far\r\n  4 0 +1\n1 4 0\n1 0 1").unwrap();
         assert_eq!(list.pairs, [[0, 1], [3, 2], [4, 0], [1, 4], [1, 0]]);
         assert_eq!(list.similar, [true, false, true, false, true]);
     }
 
     #[test]
-    fn tables_of_spreadsheets_are_read_as_such() {
+    fn spreadsheet_exports_are_accepted() {
         for text in [
             "0,1,1\n3,2,-1\n",
             "first;second;similar\r\n0;1;1\r\n3;2;-1\r\n;;\r\n",
@@ -129,28 +136,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_pair_is_refused_with_its_line() {
-        let wrong: [(&str, &[&str]); 11] = [
+    fn invalid_pairs_are_reported_with_their_line() {
+        let cases: [(&str, &[&str]); 11] = [
             ("0 1 1\n0 2\n", &["p:2", "\"0 2\"", "row row -1"]),
             ("0 1 1 1\n", &["p:1", "\"0 1 1 1\""]),
             ("0 1 2\n", &["p:1", "\"2\"", "1 (similar)", "-1 or 0"]),
             ("0 5 1\n", &["p:1", "row 5", "5 rows", "0 to 4"]),
             ("99999999999999999999 0 1\n", &["p:1", "99999999999999999999"]),
             ("-1 0 1\n", &["p:1", "\"-1\"", "from 0"]),
-            ("a 0 1\n", &["p:1", "\"a\"", "whole"]),
+            ("a 0 1\n", &["p:1", "\"a\"", "integer"]),
             ("3 3 -1\n", &["p:1", "row 3", "itself"]),
             ("0 1 1\n2 3 1\n1 0 -1\n", &["p:3", "dissimilar here", "similar in line 1"]),
             ("", &["p: no pairs", "row row 1"]),
             ("\n# nothing\n", &["p: no pairs"]),
         ];
-        for (text, parts) in wrong {
+        for (text, parts) in cases {
             let error = parse(text.as_bytes()).unwrap_err().to_string();
             assert!(parts.iter().all(|part| error.contains(part)), "{text:?}: {error}");
         }
     }
 
     #[test]
-    fn no_bytes_make_it_panic() {
+    fn random_bytes_do_not_panic() {
         for seed in 0..2000 {
             let mut rng = stream(seed, "pair bytes", &[]);
             let alphabet = b"0123456789 -+#\t\r\n\n1 \xff\x00a.";

@@ -1,8 +1,8 @@
-//! Pairs of labelled rows, for models that learn from them.
+//! Pairs of labeled rows, for metric learning.
 //!
-//! A pair joins two rows anywhere in the data, but a lane sees its own blocks alone. So data are cut by pair, not by
-//! row: each block carries its pairs together with the rows that they join, copied where pairs of several blocks
-//! join the same row. Which pairs there are depends on the rows alone, never on blocks, lanes or workers.
+//! A pair may join any two rows, but a lane sees only its own blocks. The data are therefore partitioned by
+//! pair instead of by row: each block holds its pairs and a copy of every row that they refer to. The set of
+//! pairs depends only on the rows, never on blocks, lanes or workers.
 
 use super::cut::cut;
 use super::mix::gather;
@@ -13,17 +13,18 @@ use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::path::PathBuf;
 
-/// What makes pairs of labelled rows as they are read.
+/// The rule for pairing labeled rows while reading.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Pairing {
-    /// Nothing: rows stay rows.
+    /// Rows are not paired.
     #[default]
     None,
-    /// Training rows stay rows. Each test row is paired with a random one of its own class and one of another, out
-    /// of all test rows ([`PairList::of_classes`]).
+    /// Training rows are not paired. Each test row is paired with a random test row of its own class and one
+    /// of another class ([`PairList::of_classes`]).
     Labels,
-    /// Rows 2r and 2r + 1 of the file are a pair, similar if their labels are equal; test rows likewise.
+    /// Rows 2r and 2r + 1 form a pair, which is similar if their labels are equal. This applies to training
+    /// and test data.
     Adjacent,
     /// Training pairs are listed in this file; test rows are paired as with `Labels`.
     File(PathBuf),
@@ -32,20 +33,20 @@ pub enum Pairing {
 /// The pairs of a block.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RowPairs {
-    /// The rows that are joined, each once: [`Contents::Sparse`] or [`Contents::Dense`].
+    /// The distinct rows that the pairs refer to: [`Contents::Sparse`] or [`Contents::Dense`].
     pub rows: Box<Contents>,
     /// The two rows of each pair, as positions in `rows`.
     pub pairs: Vec<[u32; 2]>,
-    /// Whether the rows of each pair belong together.
+    /// Whether each pair is similar.
     pub similar: Vec<bool>,
 }
 
-/// Pairs of rows that are counted over the whole data, from 0.
+/// Pairs of zero-based row indices into the whole dataset.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PairList {
     /// The two rows of each pair.
     pub pairs: Vec<[usize; 2]>,
-    /// Whether they belong together.
+    /// Whether each pair is similar.
     pub similar: Vec<bool>,
 }
 
@@ -56,9 +57,9 @@ impl PairList {
         self.similar.push(similar);
     }
 
-    /// For each row a pair with a random row of its class and one with a row of another class, where there are
-    /// such. Rows of unknown class are left out. Random numbers are keyed by the row: the same rows give the same
-    /// pairs, and any row can be asked on its own.
+    /// Pairs each row with a random row of its class and a random row of another class, where these exist.
+    /// Rows of unknown class are skipped. Each row has its own random stream, so its pairs are reproducible
+    /// and can be computed independently.
     pub fn of_classes(classes: &[u32]) -> PairList {
         let (by_class, mut list) = (ByClass::new(classes), PairList::default());
         for at in 0..by_class.len() {
@@ -71,7 +72,8 @@ impl PairList {
         list
     }
 
-    /// Rows 2r and 2r + 1; without pairs of two unknown classes, which may be one class or two.
+    /// Pairs rows 2r and 2r + 1. Two rows of unknown class are skipped, because their classes may or may not
+    /// be equal.
     fn adjacent(classes: &[u32]) -> PairList {
         let mut list = PairList::default();
         for (pair, classes) in classes.chunks_exact(2).enumerate() {
@@ -82,8 +84,9 @@ impl PairList {
         list
     }
 
-    /// In random order, the same every time: a list is often sorted, and lanes should see of everything.
-    fn mixed(self) -> PairList {
+    /// Shuffles the pairs deterministically. Pair lists are often sorted, and each lane should get a
+    /// representative sample.
+    fn shuffled(self) -> PairList {
         let mut order: Vec<usize> = (0..self.pairs.len()).collect();
         stream(0, "mix", &[self.pairs.len() as u64]).shuffle(&mut order);
         PairList {
@@ -93,17 +96,17 @@ impl PairList {
     }
 }
 
-/// Rows sorted by class, to draw from.
+/// An index of rows sorted by class, for sampling pairs.
 #[derive(Clone, Debug)]
 pub struct ByClass {
-    /// Rows whose class is known, by class.
+    /// The rows with a known class, sorted by class.
     order: Vec<usize>,
-    /// For each of them the range of its class in `order`.
+    /// For each element of `order`, the range of its class in `order`.
     ranges: Vec<(usize, usize)>,
 }
 
 impl ByClass {
-    /// The rows whose class is known.
+    /// Indexes the rows whose class is known.
     pub fn new(classes: &[u32]) -> ByClass {
         let mut order: Vec<usize> = (0..classes.len()).filter(|row| classes[*row] != UNKNOWN).collect();
         order.sort_by_key(|row| classes[*row]);
@@ -115,35 +118,35 @@ impl ByClass {
         ByClass { order, ranges }
     }
 
-    /// Rows whose class is known.
+    /// Returns the number of indexed rows.
     pub fn len(&self) -> usize {
         self.order.len()
     }
 
-    /// True if there are none.
+    /// Returns whether no row is indexed.
     pub fn is_empty(&self) -> bool {
         self.order.is_empty()
     }
 
-    /// The row at a place from 0 to [`ByClass::len`].
+    /// Returns the row at position `at`, which must be below [`ByClass::len`].
     pub fn row(&self, at: usize) -> usize {
         self.order[at]
     }
 
-    /// True if there is another row of the class of the row at `at`.
+    /// Returns whether another row has the same class as the row at `at`.
     pub fn has_alike(&self, at: usize) -> bool {
         let (start, end) = self.ranges[at];
         end - start > 1
     }
 
-    /// Another random row of the class of the row at `at`; `None` if it is the only one.
+    /// Samples another row with the same class as the row at `at`. Returns `None` if there is none.
     pub fn alike(&self, at: usize, rng: &mut Stream) -> Option<usize> {
         let (start, end) = self.ranges[at];
         let other = self.has_alike(at).then(|| start + rng.below(end - start - 1))?;
         Some(self.order[other + usize::from(other >= at)])
     }
 
-    /// A random row of another class than the row at `at`; `None` if there is one class alone.
+    /// Samples a row with a different class than the row at `at`. Returns `None` if there is only one class.
     pub fn unlike(&self, at: usize, rng: &mut Stream) -> Option<usize> {
         let (start, end) = self.ranges[at];
         let others = self.order.len() - (end - start);
@@ -152,12 +155,13 @@ impl ByClass {
     }
 }
 
-/// Makes pairs of `data` that were read from `source`, as `pairing` says; other data than labelled rows stay as
-/// they are. The shape of training data then counts two rows for each pair, and each pair as one sample.
+/// Pairs the rows of `data`, which were read from `source`, according to `pairing`. Data other than labeled
+/// rows are returned unchanged. In the shape of paired training data, each pair counts as two rows and one
+/// sample.
 ///
 /// # Errors
-/// [`Error::Data`] for what is wrong with the file of pairs, for an odd number of adjacent rows, and for test rows of
-/// which no two make a pair.
+/// Returns [`Error::Data`] if the pair file is invalid, if adjacent pairing gets an odd number of rows, or if
+/// no pair can be formed from the test rows.
 pub fn pair(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_test: bool) -> Result<Data> {
     let Some(classes) = classes(&data) else { return Ok(data) };
     let list = match (pairing, is_test) {
@@ -165,7 +169,8 @@ pub fn pair(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_test:
         (Pairing::Adjacent, _) if classes.len() % 2 == 1 => {
             let rows = classes.len();
             return Err(Error::Data(format!(
-                "{source}: {rows} rows; with source=adjacent every two rows are a pair, and the last one is alone"
+                "{source}: {rows} rows; source=adjacent pairs consecutive rows and requires an even \
+                 number of them"
             )));
         }
         (Pairing::Adjacent, _) => PairList::adjacent(&classes),
@@ -178,7 +183,7 @@ pub fn pair(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_test:
             classes.len()
         )));
     }
-    let list = if is_test { list } else { list.mixed() };
+    let list = if is_test { list } else { list.shuffled() };
     let blocks = join(&data.blocks, &list, blocks);
     let mut shape = data.shape;
     if !is_test {
@@ -188,7 +193,7 @@ pub fn pair(data: Data, source: &str, pairing: &Pairing, blocks: usize, is_test:
     Ok(Data { shape, names: data.names, blocks })
 }
 
-/// The class of every row; `None` if these are no labelled rows.
+/// Returns the class of every row, or `None` if the data are not labeled rows.
 fn classes(data: &Data) -> Option<Vec<u32>> {
     let mut classes = Vec::new();
     for block in &data.blocks {
@@ -201,14 +206,14 @@ fn classes(data: &Data) -> Option<Vec<u32>> {
     Some(classes)
 }
 
-/// Blocks of pairs with the rows that they join.
+/// Partitions the pairs into blocks and copies the rows that each block refers to.
 fn join(rows: &[Block], list: &PairList, blocks: usize) -> Vec<Block> {
-    let place = |row: usize| {
+    let locate = |row: usize| {
         let number = rows.partition_point(|block| block.end_row <= row);
         (number, row - rows[number].first_row)
     };
     let entries = |row: usize| {
-        let (number, row) = place(row);
+        let (number, row) = locate(row);
         match &rows[number].contents {
             Contents::Sparse(rows) => u64::from(rows.offsets[row + 1] - rows.offsets[row]),
             Contents::Dense(rows) => rows.width as u64,
@@ -217,11 +222,11 @@ fn join(rows: &[Block], list: &PairList, blocks: usize) -> Vec<Block> {
     };
     let weights: Vec<u64> =
         list.pairs.iter().map(|[first, second]| entries(*first) + entries(*second)).collect();
-    let one = |(id, range): (usize, std::ops::Range<usize>)| {
+    let build_block = |(id, range): (usize, std::ops::Range<usize>)| {
         let (mut known, mut joined) = (HashMap::new(), Vec::new());
         let mut position = |row: usize| {
             *known.entry(row).or_insert_with(|| {
-                joined.push(place(row));
+                joined.push(locate(row));
                 joined.len() as u32 - 1
             })
         };
@@ -230,7 +235,7 @@ fn join(rows: &[Block], list: &PairList, blocks: usize) -> Vec<Block> {
         let contents = Contents::Pairs(RowPairs { rows: Box::new(gather(rows, &joined)), pairs, similar });
         Block { id: id as u32, first_row: 2 * range.start, end_row: 2 * range.end, contents }
     };
-    cut(&weights, blocks).into_iter().enumerate().map(one).collect()
+    cut(&weights, blocks).into_iter().enumerate().map(build_block).collect()
 }
 
 #[cfg(test)]
@@ -238,8 +243,8 @@ mod tests {
     use super::*;
     use crate::data::{ReadOptions, read};
 
-    /// Every pair with its rows: (entries of one, entries of the other, similar).
-    fn spelled(data: &Data) -> Vec<(String, String, bool)> {
+    /// Formats every pair as (first row, second row, similar).
+    fn format_pairs(data: &Data) -> Vec<(String, String, bool)> {
         let row = |rows: &Contents, at: u32| match rows {
             Contents::Dense(rows) => format!("{:?}", &rows.values[at as usize * rows.width..][..rows.width]),
             Contents::Sparse(rows) => {
@@ -260,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_are_the_same_however_rows_and_pairs_are_cut() {
+    fn pairs_are_independent_of_the_number_of_blocks() {
         for source in ["sample:digits-test", "synth:softmax?n=300&columns=50&nonzeros=5&classes=4&seed=2"] {
             let like = read(source, &ReadOptions::default(), None).unwrap();
             let with = |pairing: &Pairing, blocks, is_test| {
@@ -271,10 +276,10 @@ mod tests {
                 if is_test || like.shape.rows.is_multiple_of(2) {
                     let [one, many] = [1, 23].map(|blocks| with(&pairing, blocks, is_test).unwrap());
                     assert_eq!((one.blocks.len(), many.blocks.len()), (1, 23));
-                    assert_eq!(spelled(&one), spelled(&many), "{source} {pairing:?}");
+                    assert_eq!(format_pairs(&one), format_pairs(&many), "{source} {pairing:?}");
                 } else {
                     let error = with(&pairing, 3, is_test).unwrap_err().to_string();
-                    assert!(error.contains("359 rows") && error.contains("alone"), "{error}");
+                    assert!(error.contains("359 rows") && error.contains("even number"), "{error}");
                 }
             }
         }
@@ -291,10 +296,10 @@ mod tests {
                     pairs.filter(|(pair, is)| pair[0] == row && **is == similar).map(|(pair, _)| pair[1]);
                 (own.next(), own.next())
             };
-            let alone = [UNKNOWN, 1, 5].contains(class);
+            let is_singleton = [UNKNOWN, 1, 5].contains(class);
             match own(true) {
                 (Some(other), None) => assert!(other != row && classes[other] == *class),
-                found => assert!(alone && found == (None, None), "{row}: {found:?}"),
+                found => assert!(is_singleton && found == (None, None), "{row}: {found:?}"),
             }
             match own(false) {
                 (Some(other), None) => assert!(classes[other] != *class && classes[other] != UNKNOWN),

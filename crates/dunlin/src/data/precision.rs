@@ -68,7 +68,9 @@ impl PrecisionCheck {
     /// Moves the origin of each affected column to its minimum, if the model allows it. Returns whether any origin moved.
     pub(super) fn move_origins(&self, origins: &mut Vec<f64>, options: &ReadOptions) -> bool {
         let mut moved = false;
-        for column in self.affected().filter(|column| options.from_origins && column.index < far::FIRST) {
+        for column in
+            self.affected().filter(|column| options.from_origins && column.index < far::FIRST_REMAPPED)
+        {
             let index = column.index as usize;
             origins.resize(origins.len().max(index + 1), 0.0);
             origins[index] += column.min;
@@ -80,7 +82,7 @@ impl PrecisionCheck {
     /// Returns a warning if rounding is noticeable. `name` gives the name of a column.
     ///
     /// # Errors
-    /// [`Error::Data`] if the data is read for a model and rounding destroys a column.
+    /// Returns [`Error::Data`] if the data is read for a model and rounding destroys a column.
     pub(super) fn finish(
         &self,
         source: &str,

@@ -6,10 +6,11 @@ use super::{Data, Format, Kind, Missing, Notes, ReadOptions, Reader, docword, id
 use crate::{Error, Result};
 use std::io::{Read, Write};
 
-/// Writes data in a format that other programs read: svmlight, ratings or docword.
+/// Writes data in the svmlight, ratings or docword format.
 ///
 /// # Errors
-/// [`Error::Usage`] if the format does not hold such data, or something in them has no name; [`Error::Io`].
+/// Returns [`Error::Usage`] if the format cannot represent the data or the data contain unknown IDs, and
+/// [`Error::Io`] if writing fails.
 pub fn write(data: &Data, format: Format, out: &mut dyn Write) -> Result<()> {
     match format {
         Format::Svmlight => svmlight::write(data, out),
@@ -18,39 +19,43 @@ pub fn write(data: &Data, format: Format, out: &mut dyn Write) -> Result<()> {
         Format::Idx | Format::Csv | Format::MatrixMarket => {
             let name = format.name();
             Err(Error::Usage(format!(
-                "data are not written as {name}; formats to write: svmlight, ratings, docword"
+                "cannot write data as {name}; supported formats are svmlight, ratings and docword"
             )))
         }
     }
 }
 
-/// Reads a data set: [`read_noting`] without the notes.
+/// Reads a dataset as [`read_noting`] does, and discards the notes.
 ///
 /// # Errors
-/// As [`read_noting`].
+/// Returns the errors of [`read_noting`].
 pub fn read(source: &str, options: &ReadOptions, like: Option<&Data>) -> Result<Data> {
     Ok(read_noting(source, options, like)?.0)
 }
 
-/// Reads a data set from `source`: a path (`.gz` and `.zst` are unpacked), `-` for standard input, a folder of
-/// IDX files, `sample:NAME` for what is compiled in, or `synth:KIND?key=value&...` for what is made up on the
-/// spot. With `like`, the training data, these are test data: ids, words and classes are mapped to its.
-/// Use a [`Reader`] to also apply the encoding and number format of the training data.
+/// Reads a dataset from `source` and returns it with notes on how it was interpreted.
+///
+/// The source is a path (`.gz` and `.zst` are decompressed), `-` for standard input, a directory of IDX
+/// files, `sample:NAME` for a built-in sample, or `synth:KIND?key=value&...` for synthetic data.
+///
+/// To read test data, pass the training data as `like`; IDs, words and classes are then mapped to those of
+/// the training data. Use a [`Reader`] to also apply its encoding and number format.
 ///
 /// # Errors
-/// [`Error::Data`] with file, line, what is wrong and what is allowed; [`Error::Usage`] for a source that cannot
-/// be; [`Error::Io`].
+/// Returns [`Error::Data`] with the file and line of invalid input, [`Error::Usage`] for an invalid source,
+/// and [`Error::Io`] if reading fails.
 ///
 /// # Blocking
-/// Waits for standard input to end, if that is the source.
+/// Blocks until standard input ends, if that is the source.
+#[doc(alias = "read_with_notes")]
 pub fn read_noting(source: &str, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
     Reader::like(options, like).read(source).map(|loaded| (loaded.data, loaded.notes))
 }
 
-/// Reads a data set from `reader`; `name` is used in messages and to find out the format.
+/// Reads a dataset from `reader`. `name` is used in messages and to detect the format.
 ///
 /// # Errors
-/// As [`read_noting`].
+/// Returns the errors of [`read_noting`].
 pub fn read_from(
     reader: Box<dyn Read>,
     name: &str,
@@ -61,10 +66,10 @@ pub fn read_from(
     reader.pair(name, reader.read_stream(name, stream)?).map(|loaded| (loaded.data, loaded.notes))
 }
 
-/// Reads IDX images and their labels from two readers: [`read_from`] for the one format that takes two files.
+/// Reads IDX images and their labels from two readers. It replaces [`read_from`] for this two-file format.
 ///
 /// # Errors
-/// As [`read_noting`].
+/// Returns the errors of [`read_noting`].
 pub fn read_idx(
     images: Box<dyn Read>,
     labels: Box<dyn Read>,
@@ -76,7 +81,7 @@ pub fn read_idx(
     Ok((pair(rows, "images", &options.pairing, options.blocks, like.is_some())?, notes))
 }
 
-/// Refuses data of another kind than the model takes, or the training data are.
+/// Rejects data whose kind differs from the kind that the model requires or that the training data have.
 pub(super) fn check_kind(
     name: &str,
     format: &str,
@@ -84,22 +89,23 @@ pub(super) fn check_kind(
     options: &ReadOptions,
     like: Option<&Data>,
 ) -> Result<()> {
-    let wanted = options.kind.or(like.map(|like| like.shape.kind));
-    match wanted {
-        Some(wanted) if wanted != kind => Err(Error::Data(format!(
-            "{name}: holds {} ({format}); wanted here are {} (`dunlin models` says what each model takes)",
-            spelled(kind),
-            spelled(wanted)
+    let expected = options.kind.or(like.map(|like| like.shape.kind));
+    match expected {
+        Some(expected) if expected != kind => Err(Error::Data(format!(
+            "{name}: contains {} ({format}), but {} are required (`dunlin models` lists the input of \
+             each model)",
+            kind_name(kind),
+            kind_name(expected)
         ))),
         _ => Ok(()),
     }
 }
 
-/// Refuses options that say nothing about data in `format`. Test data may be in another format than the training data
-/// that the options are for.
+/// Rejects options that do not apply to `format`. Callers check only training data, since test data may have
+/// another format.
 ///
 /// # Errors
-/// [`Error::Usage`] with the option and where it applies.
+/// Returns [`Error::Usage`] with the option and the formats that it applies to.
 pub(super) fn check_relevant(name: &str, format: &str, options: &ReadOptions) -> Result<()> {
     let given = [
         ("--zero-based", options.zero_based, &[Format::Svmlight][..]),
@@ -114,27 +120,27 @@ pub(super) fn check_relevant(name: &str, format: &str, options: &ReadOptions) ->
         ("--header", options.header.is_some(), &[Format::Csv, Format::Ratings]),
         ("--decimal", options.decimal_comma.is_some(), &[Format::Csv, Format::Ratings]),
     ];
-    for (flag, is_given, wanted) in given {
-        let wanted: Vec<&str> = wanted.iter().map(|wanted| wanted.name()).collect();
-        if is_given && !wanted.contains(&format) {
-            let wanted = wanted.join(" and ");
-            return Err(Error::Usage(format!("{flag} applies to {wanted} files; {name} is {format}")));
+    for (flag, is_given, expected) in given {
+        let expected: Vec<&str> = expected.iter().map(|expected| expected.name()).collect();
+        if is_given && !expected.contains(&format) {
+            let expected = expected.join(" and ");
+            return Err(Error::Usage(format!("{flag} applies to {expected} files; {name} is {format}")));
         }
     }
     Ok(())
 }
 
-fn spelled(kind: Kind) -> &'static str {
+fn kind_name(kind: Kind) -> &'static str {
     match kind {
-        Kind::Labelled => "labelled rows",
+        Kind::Labelled => "labeled rows",
         Kind::Ratings => "ratings",
         Kind::Documents => "documents",
     }
 }
 
-/// An error for an unknown word, with near ones and all there are.
-pub(super) fn unknown(what: &str, word: &str, known: &[&str]) -> Error {
-    let close = near(word, known.iter().copied());
-    let hint = close.first().map(|near| format!("did you mean {near}? ")).unwrap_or_default();
-    Error::Usage(format!("{what} {word:?} is not known; {hint}there are: {}", known.join(", ")))
+/// Creates an error for an unknown name, with a suggestion and the list of valid names.
+pub(super) fn unknown(what: &str, name: &str, known: &[&str]) -> Error {
+    let similar = near(name, known.iter().copied());
+    let hint = similar.first().map(|near| format!("did you mean {near}? ")).unwrap_or_default();
+    Error::Usage(format!("unknown {what} {name:?}; {hint}valid names: {}", known.join(", ")))
 }

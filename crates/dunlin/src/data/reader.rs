@@ -106,17 +106,18 @@ impl<'a> Reader<'a> {
     /// Reads any source that [`read_noting`](super::read_noting) accepts.
     ///
     /// # Errors
-    /// [`Error::Data`] with the file and line, ending in a [`Fix`](super::Fix) if options can resolve it; [`Error::Usage`];
-    /// [`Error::Io`].
+    /// Returns [`Error::Data`] with the file and line of invalid input, ending in a [`Fix`](super::Fix) if
+    /// options can resolve it. Returns [`Error::Usage`] for an invalid source or option, and [`Error::Io`] if
+    /// reading fails.
     pub fn read(self, source: &str) -> Result<Loaded> {
         self.pair(source, self.read_rows(source)?)
     }
 
-    /// Reads a data frame that was serialized as UTF-8 CSV with a header. `name` is used in messages.
-    /// A caller that formats fractions itself must set [`ReadOptions::decimal_comma`].
+    /// Reads a data frame that was serialized as UTF-8 CSV with a header. `name` is used in messages. A
+    /// caller that formats fractions itself must set [`ReadOptions::decimal_comma`].
     ///
     /// # Errors
-    /// As [`Reader::read`].
+    /// Returns the errors of [`Reader::read`].
     pub fn read_frame(self, name: &str, csv: Vec<u8>) -> Result<Loaded> {
         let options = &ReadOptions {
             format: Some(if self.options.kind == Some(Kind::Ratings) {
@@ -140,8 +141,8 @@ impl<'a> Reader<'a> {
     pub(super) fn read_rows(self, source: &str) -> Result<Loaded> {
         let Reader { options, like, .. } = self;
         if source.is_empty() {
-            let wanted = "a file, - for standard input, sample:NAME or synth:KIND";
-            return Err(Error::Usage(format!("the name of the data is empty; give {wanted}")));
+            let expected = "a file, - for standard input, sample:NAME or synth:KIND";
+            return Err(Error::Usage(format!("the data source is empty; expected {expected}")));
         }
         if source == "-" {
             return self.read_stream("standard input", Box::new(std::io::stdin()));
@@ -153,12 +154,12 @@ impl<'a> Reader<'a> {
             return sample::read(name, self);
         }
         let (path, is_test) = (Path::new(source), like.is_some());
-        if let Some(images) = idx::images_in(path, is_test) {
+        if let Some(images) = idx::find_images(path, is_test) {
             return self.parse(Replay::new(|_| Input::open(&images.to_string_lossy())));
         }
-        if idx::images_in(path, !is_test).is_some() {
-            let wanted = if is_test { "t10k" } else { "train" };
-            return Err(Error::Data(format!("{source} is a directory without {wanted}-images-idx3-ubyte")));
+        if idx::find_images(path, !is_test).is_some() {
+            let expected = if is_test { "t10k" } else { "train" };
+            return Err(Error::Data(format!("{source} is a directory without {expected}-images-idx3-ubyte")));
         }
         if is_pipe(source) {
             return self.read_stream(source, Box::new(std::fs::File::open(path).map_err(Error::io(source))?));
@@ -218,15 +219,18 @@ impl<'a> Reader<'a> {
         };
         if input.has_more() {
             let name = format.name();
-            return Err(input.whole_fault(format!("one of several files; {name} data are read from one")));
+            return Err(
+                input.whole_fault(format!("{name} data must be in a single file, but several were given"))
+            );
         }
         if self.purpose == Purpose::Evaluation && !options.any_labels && loaded.notes.unlabelled > 0 {
             return Err(input.whole_fault(format!(
-                "{} without a label to compare with (`dunlin predict` needs none; --label NAME says which column it is)",
+                "{} without a label to compare with (`dunlin predict` needs no labels; --label NAME \
+                 selects the label column)",
                 counted(loaded.notes.unlabelled, "row")
             )));
         }
-        loaded.notes.understood.letters(input.found());
+        loaded.notes.understood.record_encoding(input.found());
         loaded.schema.encoding.clone_from(&loaded.notes.understood.encoding);
         Ok(loaded)
     }

@@ -1,32 +1,32 @@
-//! Rows of features, however a block stores them.
+//! A uniform view of dense and sparse feature rows.
 
 use super::{Block, Contents};
 
-/// The rows of a block, in the way it stores them.
+/// A borrowed view of the feature rows of a block.
 #[derive(Clone, Copy, Debug)]
 pub enum Rows<'a> {
-    /// Every value, row after row.
+    /// Dense rows in row-major order.
     Dense {
-        /// Values of a row.
+        /// The number of values per row.
         width: usize,
         /// All values.
         values: &'a [f32],
-        /// Rows.
+        /// The number of rows.
         count: usize,
     },
-    /// Non-zeros.
+    /// Compressed sparse rows.
     Sparse {
-        /// Where each row starts, and where the last ends.
+        /// The start of each row, followed by the end of the last row.
         offsets: &'a [u32],
-        /// Column of each value, from 0.
+        /// The zero-based column of each value.
         columns: &'a [u32],
-        /// All values that are not zero.
+        /// The non-zero values.
         values: &'a [f32],
     },
 }
 
 impl<'a> Rows<'a> {
-    /// The rows of `block`; `None` if it holds no rows of features.
+    /// Returns a view of `block`, or `None` if it has no feature rows.
     pub fn of(block: &'a Block) -> Option<Rows<'a>> {
         match &block.contents {
             Contents::Dense(rows) => {
@@ -39,7 +39,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// How many there are.
+    /// Returns the number of rows.
     pub fn count(&self) -> usize {
         match self {
             Rows::Dense { count, .. } => *count,
@@ -47,7 +47,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// How many values of row `row` are stored.
+    /// Returns the number of stored values in `row`.
     #[inline(always)]
     pub fn stored(&self, row: usize) -> usize {
         match self {
@@ -56,7 +56,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// Calls `each` with (column, value) of row `row`.
+    /// Calls `each` with the column and value of every stored entry of `row`.
     #[inline(always)]
     pub fn each(&self, row: usize, mut each: impl FnMut(usize, f32)) {
         match self {
@@ -72,19 +72,19 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// ‖x‖² of row `row`.
+    /// Returns the squared norm ‖x‖² of `row`.
     pub fn square(&self, row: usize) -> f64 {
         let mut sum = 0.0;
         self.each(row, |_, value| sum += f64::from(value) * f64::from(value));
         sum
     }
 
-    /// ‖x‖² of every row.
+    /// Returns the squared norm ‖x‖² of every row.
     pub fn squares(&self) -> Vec<f64> {
         (0..self.count()).map(|row| self.square(row)).collect()
     }
 
-    /// totals += row `row`, column by column; columns beyond the totals are left out.
+    /// Adds `row` to `totals` elementwise. Columns beyond the end of `totals` are ignored.
     #[inline(always)]
     pub fn add_to(&self, row: usize, totals: &mut [f64]) {
         match self {

@@ -1,4 +1,4 @@
-//! What comes with the program: a small real set of handwritten digits, and made-up ratings and documents.
+//! The built-in sample datasets: a small set of real handwritten digits, and synthetic ratings and documents.
 
 use super::read::unknown;
 use super::{Loaded, Reader};
@@ -7,20 +7,21 @@ use crate::Result;
 const DIGITS: &[u8] = include_bytes!("../../data/optdigits.train.svm.gz");
 const DIGITS_TEST: &[u8] = include_bytes!("../../data/optdigits.test.svm.gz");
 
-/// The sources `sample:NAME`, each with one line about it.
+/// The name and one-line description of each `sample:NAME` source.
 pub const SAMPLES: [(&str, &str); 6] = [
     ("digits", "1,438 handwritten digits of 8 x 8 pixels, ten classes (UCI optdigits, CC BY 4.0)"),
-    ("digits-test", "359 more of them"),
-    ("ratings", "made up: 50,000 ratings by 1,000 users of 500 items"),
-    ("ratings-test", "5,000 more of them"),
-    ("documents", "made up: 1,000 documents on 10 topics"),
-    ("documents-test", "100 more of them"),
+    ("digits-test", "359 test digits"),
+    ("ratings", "synthetic: 50,000 ratings by 1,000 users of 500 items"),
+    ("ratings-test", "5,000 test ratings"),
+    ("documents", "synthetic: 1,000 documents on 10 topics"),
+    ("documents-test", "100 test documents"),
 ];
 
 /// Reads the sample called `name`.
 ///
 /// # Errors
-/// [`crate::Error::Usage`] if there is none; [`crate::Error::Data`] if it is of another kind than is wanted.
+/// Returns [`crate::Error::Usage`] if there is no such sample, or [`crate::Error::Data`] if it is not of the
+/// required kind.
 pub(super) fn read(name: &str, reader: Reader) -> Result<Loaded> {
     let digits = |bytes: &'static [u8]| reader.read_stream(&format!("sample:{name}.svm"), Box::new(bytes));
     match name {

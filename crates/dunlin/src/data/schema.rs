@@ -20,7 +20,7 @@ pub struct Schema {
     pub(super) has_subheader: bool,
     /// Whether the decimal mark is a comma; `None` if the table does not show it.
     pub(super) decimal_comma: Option<bool>,
-    /// The same for each column that has a decimal mark of its own.
+    /// Whether the decimal mark is a comma, for each column that has a decimal mark of its own.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) column_decimal_comma: BTreeMap<String, bool>,
     /// The names of all columns in file order, including the label and ignored columns.

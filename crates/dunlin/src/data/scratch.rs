@@ -1,13 +1,14 @@
-//! Scratch files: bytes that do not fit into memory, on disk for as long as somebody holds them.
+//! Scratch files: temporary storage for data that do not fit in memory.
 //!
-//! A scratch file loses its name as soon as it is made: no other run can mistake it for its own, and the system frees
-//! its space when the last holder is gone, however the program ends. What is written is never changed. Every piece
-//! starts at a multiple of 4096 bytes and carries an xxh3 of its bytes, which is checked when it is read:
+//! A scratch file is unlinked as soon as it is created, so no other run can open it, and the operating system
+//! frees its space when the last handle closes, even after a crash. Files are append-only. Each chunk
+//! ([`Piece`]) starts at a multiple of 4096 bytes and has an XXH3 checksum that is verified on every read:
 //!
 //! ```text
-//! | piece 0, parts one after the other | zeros up to 4096 | piece 1 ...
+//! | chunk 0, its parts concatenated | zero padding to 4096 | chunk 1 ...
 //! ```
-//! Read with `pread`: no mapping, whose pages would count as memory of the process and whose end would be a crash.
+//! Reads use `pread` rather than `mmap`, because mapped pages count toward the memory of the process and a
+//! truncated mapping crashes it.
 
 use crate::{Error, Result};
 use std::fs::{File, OpenOptions};
@@ -18,49 +19,50 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use twox_hash::XxHash3_64;
 
-/// Bytes at whose multiples pieces start.
+/// The alignment of chunks, in bytes.
 const ALIGNMENT: u64 = 4096;
 
-/// Makes names of scratch files differ within a process.
-static COUNT: AtomicU64 = AtomicU64::new(0);
+/// A counter that makes scratch file names unique within the process.
+static NEXT_FILE_ID: AtomicU64 = AtomicU64::new(0);
 
-/// A folder in which scratch files are made.
+/// A directory in which scratch files are created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scratch {
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Scratch {
-    /// Scratch files go to `folder`, which must be there.
-    pub fn new(folder: &Path) -> Scratch {
-        Scratch { folder: folder.into() }
+    /// Uses the existing directory `directory` for scratch files.
+    pub fn new(directory: &Path) -> Scratch {
+        Scratch { directory: directory.into() }
     }
 
-    /// A new file for `what`, a word.
+    /// Creates a scratch file. `what` is a short label for its name.
     ///
     /// # Errors
-    /// [`Error::Io`] with the place.
+    /// Returns [`Error::Io`] with the path if the file cannot be created.
     pub fn file(&self, what: &str) -> Result<Arc<ScratchFile>> {
         self.aligned(what, ALIGNMENT)
     }
 
-    /// The same for many small pieces, which follow each other without gaps.
-    pub(super) fn packed(&self, what: &str) -> Result<Arc<ScratchFile>> {
+    /// Creates a scratch file without alignment padding, for many small chunks.
+    pub(super) fn unaligned_file(&self, what: &str) -> Result<Arc<ScratchFile>> {
         self.aligned(what, 1)
     }
 
     fn aligned(&self, what: &str, alignment: u64) -> Result<Arc<ScratchFile>> {
-        let (process, number) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let path = self.folder.join(format!(".dunlin-{what}-{process}-{number}"));
+        let (process, number) = (std::process::id(), NEXT_FILE_ID.fetch_add(1, Ordering::Relaxed));
+        let path = self.directory.join(format!(".dunlin-{what}-{process}-{number}"));
         let place = path.display().to_string();
-        let made = OpenOptions::new().read(true).write(true).create_new(true).open(&path);
-        let file = made.map_err(Error::io(format!("cannot make the scratch file {place} (--memory)")))?;
+        let created = OpenOptions::new().read(true).write(true).create_new(true).open(&path);
+        let file =
+            created.map_err(Error::io(format!("cannot create the scratch file {place} (--memory)")))?;
         std::fs::remove_file(&path).map_err(Error::io(format!("cannot unlink the scratch file {place}")))?;
         Ok(Arc::new(ScratchFile { file, place, alignment, end: AtomicU64::new(0) }))
     }
 }
 
-/// A file of pieces. Threads may write and read at once.
+/// An append-only file of checksummed chunks. Threads may append and read concurrently.
 #[derive(Debug)]
 pub struct ScratchFile {
     file: File,
@@ -69,7 +71,7 @@ pub struct ScratchFile {
     end: AtomicU64,
 }
 
-/// Where a piece is, and what its bytes add up to.
+/// The offset and checksum of a chunk in a [`ScratchFile`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Piece {
     offset: u64,
@@ -77,65 +79,66 @@ pub struct Piece {
 }
 
 impl ScratchFile {
-    /// Where it is, or was before it lost its name.
+    /// Returns the path that the file had before it was unlinked.
     pub fn place(&self) -> &str {
         &self.place
     }
 
-    /// Bytes that it takes.
+    /// Returns the size of the file in bytes, including padding.
     pub fn bytes(&self) -> u64 {
         self.end.load(Ordering::Relaxed)
     }
 
-    /// Adds a piece: `parts`, one after the other.
+    /// Appends a chunk that consists of the concatenated `parts`.
     ///
     /// # Errors
-    /// [`Error::Io`] with the place, such as for a disk that is full.
+    /// Returns [`Error::Io`] with the path if writing fails, for example because the disk is full.
     pub fn append(&self, parts: &[&[u8]]) -> Result<Piece> {
         let length: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let offset = self.end.fetch_add(length.next_multiple_of(self.alignment), Ordering::Relaxed);
         let mut at = offset;
         for part in parts {
-            let failed = |error| self.write_fault(at, error);
+            let failed = |error| self.write_error(at, error);
             self.file.write_all_at(part, at).map_err(failed)?;
             at += part.len() as u64;
         }
-        Ok(Piece { offset, sum: sum_of(parts.iter().copied()) })
+        Ok(Piece { offset, sum: checksum_of(parts.iter().copied()) })
     }
 
-    /// Reads a piece into parts of the lengths that it was written in.
+    /// Reads a chunk into `parts`, which must have the lengths that it was written with.
     ///
     /// # Errors
-    /// [`Error::Damaged`] with the place if the file ends before or the bytes are not those that were written;
-    /// [`Error::Io`].
+    /// Returns [`Error::Damaged`] with the path if the file is truncated or the checksum does not match, and
+    /// [`Error::Io`] if reading fails.
     pub fn read(&self, piece: Piece, parts: &mut [&mut [u8]]) -> Result<()> {
         let mut at = piece.offset;
         for part in parts.iter_mut() {
             let length = part.len() as u64;
-            self.file.read_exact_at(part, at).map_err(|error| self.read_fault(at, length, error))?;
+            self.file.read_exact_at(part, at).map_err(|error| self.read_error(at, length, error))?;
             at += length;
         }
-        if sum_of(parts.iter().map(|part| &**part)) == piece.sum {
+        if checksum_of(parts.iter().map(|part| &**part)) == piece.sum {
             return Ok(());
         }
         Err(Error::Damaged(format!(
-            "{}: the bytes from {} to {at} are not those that were written: the disk, or somebody else, has changed \
-             them; start the run again",
+            "{}: checksum mismatch in bytes {} to {at}; the disk or another process corrupted the \
+             scratch file; restart the run",
             self.place, piece.offset
         )))
     }
 
     #[cold]
-    fn write_fault(&self, at: u64, source: std::io::Error) -> Error {
-        let what = format!("writing what does not fit into --memory to {}, at byte {at}", self.place);
+    fn write_error(&self, at: u64, source: std::io::Error) -> Error {
+        let what = format!("spilling data that exceed --memory to {}, at byte {at}", self.place);
         Error::Io { what, source }
     }
 
     #[cold]
-    fn read_fault(&self, at: u64, length: u64, source: std::io::Error) -> Error {
+    fn read_error(&self, at: u64, length: u64, source: std::io::Error) -> Error {
         match source.kind() {
             ErrorKind::UnexpectedEof => Error::Damaged(format!(
-                "{}: ends before the {length} bytes at {at}: it was cut short while the run went on; start the run again",
+                "{}: cannot read {length} bytes at offset {at}; the scratch file was truncated during \
+                 the run; restart the run",
                 self.place
             )),
             _ => Error::Io { what: format!("reading {} at byte {at}", self.place), source },
@@ -143,9 +146,9 @@ impl ScratchFile {
     }
 }
 
-fn sum_of<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
-    let filled = parts.filter(|part| !part.is_empty());
-    filled.fold(0, XxHash3_64::oneshot_with_seed)
+fn checksum_of<'a>(parts: impl Iterator<Item = &'a [u8]>) -> u64 {
+    let non_empty = parts.filter(|part| !part.is_empty());
+    non_empty.fold(0, XxHash3_64::oneshot_with_seed)
 }
 
 #[cfg(test)]
@@ -157,11 +160,11 @@ mod tests {
     }
 
     #[test]
-    fn pieces_come_back_and_nothing_is_left_in_the_folder() {
+    fn chunks_round_trip_and_the_file_is_unlinked() {
         let file = file();
         let pieces: Vec<Piece> = (0..9u8).map(|n| file.append(&[&[n; 3000], &[n + 1; 5]]).unwrap()).collect();
         assert_eq!(file.bytes(), 9 * 4096);
-        assert!(!Path::new(file.place()).exists(), "it has no name any more");
+        assert!(!Path::new(file.place()).exists(), "the file must be unlinked");
         for (n, piece) in pieces.into_iter().enumerate().rev() {
             let (mut first, mut second) = ([0; 3000], [0; 5]);
             file.read(piece, &mut [&mut first, &mut second]).unwrap();
@@ -170,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_cut_short_and_a_changed_byte_are_told() {
+    fn truncation_and_corruption_are_detected() {
         let file = file();
         let piece = file.append(&[&[7; 5000]]).unwrap();
         let mut back = [0; 5000];
@@ -180,11 +183,11 @@ mod tests {
         assert!(error.to_string().contains(file.place()), "{error}");
         file.file.set_len(4999).unwrap();
         let error = file.read(piece, &mut [&mut back]).unwrap_err().to_string();
-        assert!(error.contains(file.place()) && error.contains("cut short"), "{error}");
+        assert!(error.contains(file.place()) && error.contains("truncated"), "{error}");
     }
 
     #[test]
-    fn a_full_disk_and_a_missing_folder_are_told_with_their_place() {
+    fn full_disk_and_missing_directory_errors_name_the_path() {
         let full = OpenOptions::new().read(true).write(true).open("/dev/full").unwrap();
         let place = "/somewhere/blocks".into();
         let file = ScratchFile { file: full, place, alignment: 1, end: AtomicU64::new(0) };

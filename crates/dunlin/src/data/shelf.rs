@@ -1,8 +1,8 @@
-//! Reading what does not fit into memory: what readers gather waits on disk, and so do the blocks that come of it.
+//! Out-of-core reading: the readers' intermediate buffers and the finished blocks are spilled to disk.
 //!
-//! The blocks are the same, to the bit and in the same order, as those of a reader that has memory for all. What stays
-//! in memory while reading: 8 bytes a row of features, 16 a document, the names of users, items and words, and two
-//! blocks.
+//! The blocks are bitwise identical to those of an in-memory read, and in the same order. While reading,
+//! memory holds only 8 bytes per feature row, 16 bytes per document, the names of users, items and words, and
+//! two blocks.
 
 use super::scratch::Scratch;
 use super::store::Store;
@@ -10,8 +10,9 @@ use super::{Block, Data, Loaded, Notes, Pairing, ReadOptions, Reader};
 use crate::{Error, Result};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Where a reader leaves its blocks: part of [`ReadOptions`].
+/// The destination to which a reader spills its blocks; see [`ReadOptions::shelf`].
 #[derive(Clone, Debug)]
+#[doc(alias = "SpillTarget")]
 pub struct Shelf {
     scratch: Scratch,
     blocks: Arc<Mutex<Store>>,
@@ -24,12 +25,13 @@ impl PartialEq for Shelf {
 }
 
 impl ReadOptions {
-    /// Where the reader is to let things wait, if not in memory.
+    /// Returns the directory for spilling intermediate buffers, or `None` if they stay in memory.
     pub(super) fn scratch(&self) -> Option<&Scratch> {
         self.shelf.as_ref().map(|shelf| &shelf.scratch)
     }
 
-    /// A block that is ready, to be kept: as it is, or without its contents, which are on the shelf.
+    /// Stores a finished block. Returns it unchanged when reading into memory; otherwise spills it and
+    /// returns an empty stub.
     pub(super) fn keep(&self, block: Block) -> Result<Block> {
         let Some(shelf) = &self.shelf else { return Ok(block) };
         let mut blocks = shelf.blocks.lock().unwrap_or_else(PoisonError::into_inner);
@@ -38,15 +40,15 @@ impl ReadOptions {
     }
 }
 
-/// [`super::read_noting`] for data that need not fit into memory: what is read waits in `scratch`. The blocks of the data
-/// that it gives have no contents; the store has them, in the same order.
+/// Reads a dataset as [`super::read_noting`] does, but spills it to `scratch`, so that it need not fit in
+/// memory. The blocks of the returned data are empty, and the store has their contents in the same order.
 ///
 /// # Errors
-/// As [`super::read_noting`]; [`Error::Usage`] for pairs, which join rows from anywhere; [`Error::Io`] with the place
-/// of a scratch file.
+/// Returns the errors of [`super::read_noting`], [`Error::Usage`] if rows are to be paired, and [`Error::Io`]
+/// if a scratch file fails.
 ///
 /// # Blocking
-/// As [`super::read_noting`].
+/// Blocks until standard input ends, if that is the source.
 pub fn read_to_disk(
     source: &str,
     options: &ReadOptions,
@@ -58,16 +60,16 @@ pub fn read_to_disk(
 }
 
 impl Reader<'_> {
-    /// Reads `source` into files of `scratch`. The returned blocks are empty, and the store has their contents.
+    /// Reads `source` into files of `scratch`. The returned blocks are empty, and the store has their
+    /// contents.
     ///
     /// # Errors
-    /// As [`read_to_disk`].
+    /// Returns the errors of [`read_to_disk`].
     pub fn read_to_disk(self, source: &str, scratch: &Scratch) -> Result<(Loaded, Store)> {
         if self.options.pairing != Pairing::None {
             return Err(Error::Usage(
-            "--memory: pairs join rows from anywhere in the data, which must fit into memory for that; leave --memory out"
-                .into(),
-        ));
+                "--memory: pairs may join any two rows, so all data must fit in memory; omit --memory".into(),
+            ));
         }
         let blocks = Arc::new(Mutex::new(Store::new(scratch)?));
         let shelf = Shelf { scratch: scratch.clone(), blocks: blocks.clone() };
@@ -92,8 +94,8 @@ mod tests {
         Data { blocks, ..outline }
     }
 
-    /// Blocks, shape, names and notes are those of a reader with memory for all, for training and test data, mixed
-    /// and not.
+    /// Blocks, shape, names and notes match an in-memory read, for training and test data, with and without
+    /// shuffling.
     #[test]
     fn blocks_are_the_same_as_in_memory() {
         let scratch = Scratch::new(&std::env::temp_dir());
@@ -109,21 +111,21 @@ mod tests {
         for (train, test) in sources {
             for blocks in [1, 7, 64] {
                 let options = ReadOptions { blocks, ..ReadOptions::default() };
-                let (whole, _) = read_noting(train, &options, None).unwrap();
+                let (in_memory, _) = read_noting(train, &options, None).unwrap();
                 let (outline, _, store) = read_to_disk(train, &options, None, &scratch).unwrap();
-                assert_eq!(loaded(outline.clone(), &store), whole, "{train}");
-                let (whole_test, wanted) = read_noting(test, &options, Some(&whole)).unwrap();
+                assert_eq!(loaded(outline.clone(), &store), in_memory, "{train}");
+                let (in_memory_test, expected) = read_noting(test, &options, Some(&in_memory)).unwrap();
                 let (outline_test, notes, test_store) =
                     read_to_disk(test, &options, Some(&outline), &scratch).unwrap();
-                assert_eq!((loaded(outline_test, &test_store), notes), (whole_test, wanted), "{test}");
+                assert_eq!((loaded(outline_test, &test_store), notes), (in_memory_test, expected), "{test}");
                 let (outline, store) = mix_on_disk(outline, store, &scratch).unwrap();
-                assert_eq!(loaded(outline, &store), mix(whole), "{train} mixed");
+                assert_eq!(loaded(outline, &store), mix(in_memory), "{train} shuffled");
             }
         }
     }
 
     #[test]
-    fn weights_come_back_with_their_rows() {
+    fn weights_stay_with_their_rows_on_disk() {
         let path = std::env::temp_dir().join(format!("dunlin-weights-{}.csv", std::process::id()));
         let source = path.to_string_lossy().into_owned();
         let options = ReadOptions { weight: Some("w".into()), blocks: 7, ..ReadOptions::default() };
@@ -133,17 +135,17 @@ mod tests {
                 .unwrap();
             let options = ReadOptions { targets, ..options.clone() };
             let scratch = Scratch::new(&std::env::temp_dir());
-            let whole = mix(read_noting(&source, &options, None).unwrap().0);
+            let in_memory = mix(read_noting(&source, &options, None).unwrap().0);
             let (outline, _, store) = read_to_disk(&source, &options, None, &scratch).unwrap();
             let (outline, store) = mix_on_disk(outline, store, &scratch).unwrap();
-            assert!(whole.blocks.iter().all(|block| block.weights().len() == block.rows()));
-            assert_eq!(loaded(outline, &store), whole);
+            assert!(in_memory.blocks.iter().all(|block| block.weights().len() == block.rows()));
+            assert_eq!(loaded(outline, &store), in_memory);
         }
         std::fs::remove_file(&path).unwrap();
     }
 
     #[test]
-    fn pairs_are_refused() {
+    fn pairs_are_rejected() {
         let options = ReadOptions { pairing: Pairing::Adjacent, ..ReadOptions::default() };
         let scratch = Scratch::new(&std::env::temp_dir());
         let error = read_to_disk("sample:digits", &options, None, &scratch).unwrap_err().to_string();

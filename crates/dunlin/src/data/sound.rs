@@ -1,11 +1,13 @@
-//! Whether a block that came from another rank can be worked on: every index is looked at before it is used.
+//! Bounds checks for blocks received from another rank, which run before any index is used.
 
 use super::{Block, Contents, Shape, UNKNOWN};
 use std::ops::Range;
 
 impl Block {
-    /// What is wrong with a block, or a cell of one, of data of this `shape` whose entries are in `columns`; `None` if
-    /// nothing. Blocks of test data may have rows, columns and classes that training did not see.
+    /// Validates a block or cell of a dataset with this `shape`, whose entries must lie in `columns`. Returns
+    /// a description of the problem, or `None` if the block is valid. Test blocks may contain rows, columns
+    /// and classes not seen in training.
+    #[doc(alias = "validate")]
     pub fn fault(&self, shape: &Shape, columns: &Range<usize>, is_test: bool) -> Option<String> {
         let is_known =
             |id: u32, range: &Range<usize>| range.contains(&(id as usize)) || (is_test && id == UNKNOWN);
@@ -16,10 +18,10 @@ impl Block {
             return Some(format!("rows {} to {} of {}", self.first_row, self.end_row, shape.rows));
         }
         let rows = self.rows();
-        let are_marks = |targets: &[f32], weights: &[f32]| {
-            [targets, weights].iter().all(|marks| marks.is_empty() || marks.len() == rows)
+        let have_row_count = |targets: &[f32], weights: &[f32]| {
+            [targets, weights].iter().all(|values| values.is_empty() || values.len() == rows)
         };
-        let is_sound = match &self.contents {
+        let is_valid = match &self.contents {
             Contents::Ratings(ratings) => {
                 let users = if is_test { 0..shape.rows } else { self.first_row..self.end_row };
                 ratings.users.len() == ratings.ratings.len()
@@ -38,22 +40,22 @@ impl Block {
                     && are_columns(&sparse.columns)
                     && sparse.classes.len() == rows
                     && are_classes(&sparse.classes)
-                    && are_marks(&sparse.targets, &sparse.weights)
+                    && have_row_count(&sparse.targets, &sparse.weights)
             }
             Contents::Dense(dense) => {
                 dense.width == shape.columns
                     && Some(dense.values.len()) == rows.checked_mul(dense.width)
                     && dense.classes.len() == rows
                     && are_classes(&dense.classes)
-                    && are_marks(&dense.targets, &dense.weights)
+                    && have_row_count(&dense.targets, &dense.weights)
             }
-            Contents::Pairs(_) => false, // they stay where they were drawn
+            Contents::Pairs(_) => false, // Pairs are never sent between ranks.
         };
-        (!is_sound).then(|| format!("block {} whose numbers do not fit together", self.id))
+        (!is_valid).then(|| format!("block {} with inconsistent lengths or indices", self.id))
     }
 }
 
-/// True for rows + 1 positions that go up from 0 to `entries`.
+/// Returns whether `offsets` has `rows + 1` non-decreasing elements from 0 to `entries`.
 fn are_offsets(offsets: &[u32], rows: usize, entries: usize) -> bool {
     offsets.len() == rows.saturating_add(1)
         && offsets.first() == Some(&0)
@@ -74,7 +76,7 @@ mod tests {
     ];
 
     #[test]
-    fn blocks_and_cells_as_they_were_read_are_sound() {
+    fn freshly_read_blocks_and_cells_are_valid() {
         for source in SOURCES {
             let data = read(source, &ReadOptions { blocks: 7, ..ReadOptions::default() }, None).unwrap();
             let (shape, all) = (&data.shape, 0..data.shape.columns);
@@ -94,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_do_not_fit_are_told() {
+    fn corrupted_blocks_are_detected() {
         for (at, source) in SOURCES.into_iter().enumerate() {
             let data = read(source, &ReadOptions { blocks: 7, ..ReadOptions::default() }, None).unwrap();
             for seed in 0..200 {
@@ -123,7 +125,7 @@ mod tests {
                         1 => documents.offsets[0] = 1,
                         _ => drop(documents.counts.pop()),
                     },
-                    Contents::Pairs(_) => unreachable!("no pairs among these"),
+                    Contents::Pairs(_) => unreachable!("these sources have no pairs"),
                 }
                 let fault = block.fault(&data.shape, &(0..data.shape.columns), false);
                 assert!(fault.is_some(), "{source}, seed {seed}");

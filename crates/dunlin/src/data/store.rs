@@ -1,4 +1,4 @@
-//! Blocks on disk: written once, read back one at a time into memory that is used again.
+//! On-disk block storage. Blocks are written once and read back one at a time into reusable buffers.
 
 use super::scratch::{Piece, Scratch, ScratchFile};
 use super::{Block, Contents, DenseRows, Documents, Ratings, SparseRows};
@@ -7,21 +7,21 @@ use bytemuck::{cast_slice, cast_slice_mut};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Blocks in scratch files, in the order in which they were put there.
+/// A list of blocks in scratch files, in insertion order.
 #[derive(Clone, Debug)]
 pub struct Store {
-    /// Where the next block goes.
+    /// The file to which new blocks are appended.
     file: Arc<ScratchFile>,
     entries: Vec<Entry>,
 }
 
-/// What is known of a block without reading it.
+/// The in-memory metadata of a stored block.
 #[derive(Clone, Debug)]
 struct Entry {
-    /// The block with empty contents of its kind.
+    /// The block with empty contents of the same kind.
     stub: Block,
     lengths: [usize; 6],
-    /// Its place is free again once nobody has an entry of it.
+    /// The file that holds the block. Its disk space is freed when no entry refers to it.
     file: Arc<ScratchFile>,
     piece: Piece,
 }
@@ -33,24 +33,26 @@ impl Entry {
 }
 
 impl Store {
-    /// No blocks yet.
+    /// Creates an empty store.
     ///
     /// # Errors
-    /// [`Error::Io`] with the place.
+    /// Returns [`Error::Io`] if the scratch file cannot be created.
     pub fn new(scratch: &Scratch) -> Result<Store> {
         Ok(Store { file: scratch.file("blocks")?, entries: Vec::new() })
     }
 
-    /// Has the blocks that come next go to a file of their own, so that they can be given up without those before.
+    /// Starts a new scratch file, so that the following blocks can be freed independently of the earlier
+    /// ones.
     ///
     /// # Errors
-    /// [`Error::Io`] with the place.
+    /// Returns [`Error::Io`] if the scratch file cannot be created.
     pub fn begin_file(&mut self, scratch: &Scratch) -> Result<()> {
         self.file = scratch.file("blocks")?;
         Ok(())
     }
 
-    /// The blocks of these ranges of stores, in this order, where they are; `None` if there are none.
+    /// Concatenates ranges of blocks from several stores without copying their data. Returns `None` if all
+    /// ranges are empty.
     pub fn gathered<'a>(parts: impl IntoIterator<Item = (&'a Store, Range<usize>)>) -> Option<Store> {
         let parts = parts.into_iter();
         let entries: Vec<Entry> = parts.flat_map(|(store, range)| store.entries[range].to_vec()).collect();
@@ -58,37 +60,38 @@ impl Store {
         Some(Store { file, entries })
     }
 
-    /// Number of blocks.
+    /// Returns the number of blocks.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// True if there are none.
+    /// Returns whether the store has no blocks.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Bytes of the block at `at` once it is in memory.
+    /// Returns the in-memory size in bytes of the block at `at`.
     pub fn block_bytes(&self, at: usize) -> usize {
         self.entries[at].bytes()
     }
 
-    /// The block at `at` without its contents: what they are is known, and that is all.
+    /// Returns the block at `at` with its ID, row range and kind, but with empty contents.
     pub fn stub(&self, at: usize) -> &Block {
         &self.entries[at].stub
     }
 
-    /// The same, where the numbers of blocks have `mark` in them too.
+    /// Returns the store with the bits of `mark` set in every block ID.
     #[must_use]
     pub fn marked(mut self, mark: u32) -> Store {
         self.entries.iter_mut().for_each(|entry| entry.stub.id |= mark);
         self
     }
 
-    /// Adds a block at the end.
+    /// Appends a block.
     ///
     /// # Errors
-    /// [`Error::Usage`] for pairs, which are not kept on disk; [`Error::Io`] with the place.
+    /// Returns [`Error::Usage`] for pairs, which cannot be stored on disk, and [`Error::Io`] if writing
+    /// fails.
     pub fn push(&mut self, block: &Block) -> Result<()> {
         let (parts, empty): ([&[u8]; 6], _) = match &block.contents {
             Contents::Sparse(rows) => (
@@ -135,7 +138,7 @@ impl Store {
                 ],
                 Contents::Documents(Documents::default()),
             ),
-            Contents::Pairs(_) => return Err(no_pairs()),
+            Contents::Pairs(_) => return Err(pairs_unsupported()),
         };
         let (lengths, piece) = (parts.map(|part| part.len() / 4), self.file.append(&parts)?);
         let stub =
@@ -144,10 +147,10 @@ impl Store {
         Ok(())
     }
 
-    /// Reads the block at `at`. `spare`, contents that nobody needs any more, gives it its memory.
+    /// Reads the block at `at`, reusing the buffers of `spare` if it is of the same kind.
     ///
     /// # Errors
-    /// [`Error::Damaged`] with the file's place if these are not the bytes that were written; [`Error::Io`].
+    /// Returns [`Error::Damaged`] with the path if the data are corrupt, and [`Error::Io`] if reading fails.
     pub fn load(&self, at: usize, spare: Option<Contents>) -> Result<Block> {
         let Entry { stub, lengths: [first, second, third, fourth, fifth, sixth], piece, .. } =
             &self.entries[at];
@@ -159,12 +162,12 @@ impl Store {
                 };
                 let SparseRows { offsets, columns, values, classes, targets, weights } = &mut rows;
                 let parts = [
-                    sized(offsets, *first),
-                    sized(columns, *second),
-                    sized(values, *third),
-                    sized(classes, *fourth),
-                    sized(targets, *fifth),
-                    sized(weights, *sixth),
+                    resize_as_bytes(offsets, *first),
+                    resize_as_bytes(columns, *second),
+                    resize_as_bytes(values, *third),
+                    resize_as_bytes(classes, *fourth),
+                    resize_as_bytes(targets, *fifth),
+                    resize_as_bytes(weights, *sixth),
                 ];
                 self.read(*piece, parts, at)?;
                 Contents::Sparse(rows)
@@ -177,10 +180,10 @@ impl Store {
                 rows.width = empty.width;
                 let DenseRows { values, classes, targets, weights, .. } = &mut rows;
                 let parts = [
-                    sized(values, *first),
-                    sized(classes, *second),
-                    sized(targets, *third),
-                    sized(weights, *fourth),
+                    resize_as_bytes(values, *first),
+                    resize_as_bytes(classes, *second),
+                    resize_as_bytes(targets, *third),
+                    resize_as_bytes(weights, *fourth),
                 ];
                 self.read(*piece, parts, at)?;
                 Contents::Dense(rows)
@@ -191,7 +194,11 @@ impl Store {
                     _ => Ratings::default(),
                 };
                 let Ratings { users, items, ratings: values } = &mut ratings;
-                let parts = [sized(users, *first), sized(items, *second), sized(values, *third)];
+                let parts = [
+                    resize_as_bytes(users, *first),
+                    resize_as_bytes(items, *second),
+                    resize_as_bytes(values, *third),
+                ];
                 self.read(*piece, parts, at)?;
                 Contents::Ratings(ratings)
             }
@@ -201,11 +208,15 @@ impl Store {
                     _ => Documents::default(),
                 };
                 let Documents { offsets, words, counts } = &mut documents;
-                let parts = [sized(offsets, *first), sized(words, *second), sized(counts, *third)];
+                let parts = [
+                    resize_as_bytes(offsets, *first),
+                    resize_as_bytes(words, *second),
+                    resize_as_bytes(counts, *third),
+                ];
                 self.read(*piece, parts, at)?;
                 Contents::Documents(documents)
             }
-            Contents::Pairs(_) => return Err(no_pairs()),
+            Contents::Pairs(_) => return Err(pairs_unsupported()),
         };
         Ok(Block { id: stub.id, first_row: stub.first_row, end_row: stub.end_row, contents })
     }
@@ -220,8 +231,8 @@ impl Store {
     }
 }
 
-/// `list` with `length` numbers of any value, as bytes.
-fn sized<T: bytemuck::Pod>(list: &mut Vec<T>, length: usize) -> &mut [u8] {
+/// Resizes `list` to `length` elements with unspecified values and returns its bytes.
+fn resize_as_bytes<T: bytemuck::Pod>(list: &mut Vec<T>, length: usize) -> &mut [u8] {
     list.truncate(length);
     list.reserve_exact(length - list.len());
     list.resize(length, T::zeroed());
@@ -229,10 +240,9 @@ fn sized<T: bytemuck::Pod>(list: &mut Vec<T>, length: usize) -> &mut [u8] {
 }
 
 #[cold]
-fn no_pairs() -> Error {
+fn pairs_unsupported() -> Error {
     Error::Usage(
-        "--memory: pairs of rows are not kept on disk; leave --memory out, or learn from labelled rows"
-            .into(),
+        "--memory: pairs of rows cannot be stored on disk; omit --memory, or train on labeled rows".into(),
     )
 }
 
@@ -242,7 +252,7 @@ mod tests {
     use crate::data::{ReadOptions, read};
 
     #[test]
-    fn every_kind_of_block_comes_back_also_into_used_memory() {
+    fn all_block_kinds_round_trip_with_reused_buffers() {
         let sources = [
             "sample:digits",
             "synth:softmax?n=300&columns=50&nonzeros=5&classes=4",
@@ -268,9 +278,9 @@ mod tests {
         }
     }
 
-    /// A file goes once the last block in it is given up, and no sooner.
+    /// A file is closed exactly when the last block in it is dropped.
     #[test]
-    fn blocks_of_several_files_are_gathered_and_their_files_given_up() {
+    fn gathered_stores_keep_only_the_files_they_use() {
         let options = ReadOptions { blocks: 6, ..ReadOptions::default() };
         let blocks = read("synth:mf?n=900&users=50&items=20", &options, None).unwrap().blocks;
         let scratch = Scratch::new(&std::env::temp_dir());

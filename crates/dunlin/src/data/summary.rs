@@ -1,4 +1,4 @@
-//! What a data set is like, in numbers, for people and for machines, and how its text was understood.
+//! Summary statistics of a dataset, and a description of how its text was interpreted.
 
 use super::text::grouped;
 use super::{Contents, Data, Kind, Notes, UNKNOWN};
@@ -6,70 +6,73 @@ use dunlin_text::{Found, How};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// What a data set is like.
+/// The summary statistics of a dataset.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Summary {
-    /// What kind it is.
+    /// The kind of data.
     pub kind: Kind,
-    /// Rows, users or documents.
+    /// The number of rows, users or documents.
     pub rows: usize,
-    /// Features, items or words.
+    /// The number of features, items or words.
     pub columns: usize,
-    /// Entries that are not zero: features, ratings, or (document, word) pairs.
+    /// The number of non-zero entries: features, ratings, or (document, word) pairs.
     pub nonzeros: usize,
-    /// Rows of labelled data, ratings, or tokens.
+    /// The number of labeled rows, ratings or tokens.
     pub samples: usize,
-    /// non-zeros / (rows · columns).
+    /// The fraction of non-zero entries: nonzeros / (rows · columns).
     pub density: f64,
-    /// True if rows are stored with every value.
+    /// Whether the rows use the dense layout.
     pub dense: bool,
-    /// Label and number of rows of each class, in the order of classes.
+    /// The label and number of rows of each class, in class order.
     pub classes: Vec<(String, usize)>,
-    /// Least, mean and greatest target, of rows with targets instead of classes.
+    /// The minimum, mean and maximum target, if the rows have regression targets.
     pub targets: Option<[f64; 3]>,
-    /// Rows whose class, or ratings whose user or item, the training data lack.
+    /// The number of rows whose class, or ratings whose user or item, was not seen in training.
     pub unknown: usize,
-    /// Least stored value: a non-zero feature, a rating, a count.
+    /// The minimum stored value: a non-zero feature, a rating or a count.
     pub min: f64,
-    /// Mean of the stored values.
+    /// The mean of the stored values.
     pub mean: f64,
-    /// Greatest stored value.
+    /// The maximum stored value.
     pub max: f64,
-    /// Number of blocks.
+    /// The number of blocks.
     pub blocks: usize,
-    /// Stored entries of the smallest block.
+    /// The number of stored entries in the smallest block.
     pub smallest_block: usize,
-    /// Stored entries of the largest block.
+    /// The number of stored entries in the largest block.
     pub largest_block: usize,
 }
 
-/// How a text was understood: what could have been taken otherwise.
+/// The detected properties of an input text that could have been interpreted differently.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "DetectedFormat")]
 pub struct Understood {
-    /// Whether a line was taken for names of columns, where a format may have one.
+    /// Whether a header was read, for formats that may have one.
     pub header: Option<bool>,
-    /// The column that was taken for the label.
+    /// The column that was used as the label.
     pub label: Option<String>,
     /// The encoding, if it is not UTF-8.
     pub encoding: Option<String>,
-    /// What else a person would want to know, each a few words.
+    /// Other short remarks for the user.
     pub remarks: Vec<String>,
 }
 
 impl Understood {
-    /// Adds what was found out about letters and lines.
-    pub(super) fn letters(&mut self, found: Found) {
+    /// Records the detected encoding, with a remark if it was guessed.
+    pub(super) fn record_encoding(&mut self, found: Found) {
         let encoding = found.encoding.map(|encoding| encoding.name()).filter(|name| name != "utf-8");
         if let Some(name) = &encoding
             && found.how == How::Guessed
         {
-            self.remarks.push(format!("the text looks like {name} (if it is not: --encoding NAME)"));
+            self.remarks.push(format!("the text looks like {name} (to override: --encoding NAME)"));
         }
         self.encoding = encoding;
     }
 }
 
-/// How training data were understood, in one line: `1,438 rows, 64 features, label "species": 3 classes, header read`.
+/// Describes in one line how training data were interpreted: `1,438 rows, 64 features, label "species": 3
+/// classes, header read`.
+#[doc(alias = "describe")]
 pub fn told(data: &Data, notes: &Notes) -> String {
     let count =
         |count: usize, what: &str| match (count, what.strip_suffix("es").filter(|one| one.ends_with("ss"))) {
@@ -98,10 +101,10 @@ pub fn told(data: &Data, notes: &Notes) -> String {
     parts.join(", ") + &remarks
 }
 
-/// Sums up a data set: one pass over all blocks.
+/// Computes the summary statistics of a dataset in one pass over its blocks.
 pub fn summary(data: &Data) -> Summary {
-    let mut tally = Tally { counts: vec![0; data.shape.classes.len()], ..Tally::default() };
-    data.blocks.iter().for_each(|block| tally.add(&block.contents));
+    let mut totals = Accumulator { counts: vec![0; data.shape.classes.len()], ..Accumulator::default() };
+    data.blocks.iter().for_each(|block| totals.add(&block.contents));
     let rows = data.blocks.iter().map(|block| block.rows()).sum();
     let cells = rows as f64 * data.shape.columns as f64;
     let entries = || data.blocks.iter().map(|block| block.entries());
@@ -111,18 +114,18 @@ pub fn summary(data: &Data) -> Summary {
         kind: data.shape.kind,
         rows,
         columns: data.shape.columns,
-        nonzeros: tally.nonzeros,
+        nonzeros: totals.nonzeros,
         samples: data.blocks.iter().map(|block| block.samples()).sum(),
-        density: if cells > 0.0 { tally.nonzeros as f64 / cells } else { 0.0 },
+        density: if cells > 0.0 { totals.nonzeros as f64 / cells } else { 0.0 },
         dense: data.blocks.iter().any(|block| block.contents.is_dense()),
-        classes: data.shape.classes.iter().enumerate().map(name).zip(tally.counts).collect(),
-        targets: tally.has_targets.then(|| {
+        classes: data.shape.classes.iter().enumerate().map(name).zip(totals.counts).collect(),
+        targets: totals.has_targets.then(|| {
             [f64::from(data.shape.min_target), data.shape.mean_target, f64::from(data.shape.max_target)]
         }),
-        unknown: tally.unknown,
-        min: tally.least.unwrap_or(0.0),
-        mean: if tally.nonzeros > 0 { tally.sum / tally.nonzeros as f64 } else { 0.0 },
-        max: tally.most.unwrap_or(0.0),
+        unknown: totals.unknown,
+        min: totals.smallest.unwrap_or(0.0),
+        mean: if totals.nonzeros > 0 { totals.sum / totals.nonzeros as f64 } else { 0.0 },
+        max: totals.largest.unwrap_or(0.0),
         blocks: data.blocks.len(),
         smallest_block: entries().min().unwrap_or(0),
         largest_block: entries().max().unwrap_or(0),
@@ -130,17 +133,17 @@ pub fn summary(data: &Data) -> Summary {
 }
 
 #[derive(Default)]
-struct Tally {
+struct Accumulator {
     counts: Vec<usize>,
     has_targets: bool,
     unknown: usize,
     nonzeros: usize,
     sum: f64,
-    least: Option<f64>,
-    most: Option<f64>,
+    smallest: Option<f64>,
+    largest: Option<f64>,
 }
 
-impl Tally {
+impl Accumulator {
     fn add(&mut self, contents: &Contents) {
         match contents {
             Contents::Sparse(rows) => {
@@ -164,7 +167,7 @@ impl Tally {
         }
     }
 
-    /// Rows with targets have no classes to count.
+    /// Counts the rows of each class. Rows with targets have no classes.
     fn labels(&mut self, classes: &[u32], targets: &[f32]) {
         self.has_targets |= !targets.is_empty();
         for class in classes.iter().filter(|_| targets.is_empty()) {
@@ -178,15 +181,15 @@ impl Tally {
     fn value(&mut self, value: f64) {
         self.nonzeros += 1;
         self.sum += value;
-        self.least = Some(self.least.map_or(value, |least| least.min(value)));
-        self.most = Some(self.most.map_or(value, |most| most.max(value)));
+        self.smallest = Some(self.smallest.map_or(value, |smallest| smallest.min(value)));
+        self.largest = Some(self.largest.map_or(value, |largest| largest.max(value)));
     }
 }
 
 impl fmt::Display for Summary {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (title, rows, columns, nonzeros, values) = match self.kind {
-            Kind::Labelled => ("labelled rows", "rows", "features", "non-zeros", "non-zero values"),
+            Kind::Labelled => ("labeled rows", "rows", "features", "non-zeros", "non-zero values"),
             Kind::Ratings => ("ratings", "users", "items", "ratings", "ratings"),
             Kind::Documents => ("documents", "documents", "words", "entries", "counts"),
         };
@@ -203,7 +206,7 @@ impl fmt::Display for Summary {
         if self.kind == Kind::Documents {
             line(out, "tokens", count(self.samples))?;
         }
-        // Shown as the f32 they are.
+        // Print the values with the single precision in which they are stored.
         let (min, mean, max) = (self.min as f32, self.mean, self.max as f32);
         line(out, values, format!("{min} to {max}, mean {mean:.4}"))?;
         if !self.classes.is_empty() {
@@ -215,13 +218,13 @@ impl fmt::Display for Summary {
                 line(out, "", format!("… and {} more", count(self.classes.len() - 20)))?;
             }
         }
-        if let Some([least, mean, most]) = self.targets {
-            line(out, "targets", format!("{} to {}, mean {mean:.4}", least as f32, most as f32))?;
+        if let Some([smallest, mean, largest]) = self.targets {
+            line(out, "targets", format!("{} to {}, mean {mean:.4}", smallest as f32, largest as f32))?;
         }
         if self.unknown > 0 {
             line(out, "not in training", count(self.unknown))?;
         }
-        let (least, most) = (count(self.smallest_block), count(self.largest_block));
-        write!(out, "{:<16} {} of {least} to {most} entries", "blocks", count(self.blocks))
+        let (smallest, largest) = (count(self.smallest_block), count(self.largest_block));
+        write!(out, "{:<16} {} of {smallest} to {largest} entries", "blocks", count(self.blocks))
     }
 }

@@ -1,9 +1,8 @@
-//! The svmlight / libsvm format: `label index:value index:value ... # comment`, one row a line.
+//! The svmlight / libsvm format: `label index:value index:value ... # comment`, one row per line.
 //!
-//! Indices start at 1 (or 0, if asked) and ascend within a row; a label is a whole number, however written, or any
-//! number where targets are asked for. A
-//! `qid:` word after the label is passed over: it groups rows for ranking, which no model here does. Values that
-//! are 0 are not stored.
+//! Indices start at 1 (or at 0 with `--zero-based`) and ascend within a row. A label is an integer in any
+//! notation, or any number if targets are requested. A `qid:` token after the label is skipped, because it
+//! groups rows for ranking, which no model supports. Zero values are not stored.
 
 use super::far;
 use super::input::Input;
@@ -17,10 +16,10 @@ use super::{Contents, Data, Names, Notes};
 use crate::{Error, Result};
 use std::io::Write;
 
-/// Reads rows.
+/// Reads labeled rows.
 ///
 /// # Errors
-/// [`Error::Data`] with file and line.
+/// Returns [`Error::Data`] with the file and line of invalid input.
 pub(super) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result<(Data, Notes)> {
     let Reader { options, like, .. } = reader;
     let mut names =
@@ -85,24 +84,24 @@ fn row(
         return Ok(None);
     }
     let end = word_end(line, at);
-    let word = &line[at..end];
+    let token = &line[at..end];
     let label = match labels {
-        Some(labels) => Label::Class(labels.position(label(word)?)),
-        None => Label::Target(target(word)?),
+        Some(labels) => Label::Class(labels.position(label(token)?)),
+        None => Label::Target(target(token)?),
     };
     at = skip_blanks(line, end);
     if line[at..].starts_with(b"qid:") {
         at = skip_blanks(line, word_end(line, at));
     }
-    let mut least = first;
+    let mut min_index = first;
     while at < line.len() {
         let Some((index, colon)) = digits(line, at).filter(|(_, end)| line.get(*end) == Some(&b':')) else {
             return Err(bad_pair(line, at));
         };
-        if index < least || index - first > LAST_COLUMN {
-            return Err(bad_index(index, first, least));
+        if index < min_index || index - first > LAST_COLUMN {
+            return Err(bad_index(index, first, min_index));
         }
-        least = index + 1;
+        min_index = index + 1;
         let value = match number(line, colon + 1) {
             Some((value, end))
                 if (value as f32).is_finite() && (end == line.len() || is_blank(line[end])) =>
@@ -117,41 +116,40 @@ fn row(
     Ok(Some(label))
 }
 
-fn target(word: &[u8]) -> Parsed<f64> {
-    if word.contains(&b':') { Err(bad_label(word)) } else { real(word, "target") }
+fn target(token: &[u8]) -> Parsed<f64> {
+    if token.contains(&b':') { Err(bad_label(token)) } else { real(token, "target") }
 }
 
 #[cold]
 fn bad_pair(line: &[u8], at: usize) -> String {
-    let word = show(&line[at..word_end(line, at)]);
-    if word.starts_with('-') && word.contains(':') {
-        return format!("{word:?}: a feature index cannot be negative");
+    let token = show(&line[at..word_end(line, at)]);
+    if token.starts_with('-') && token.contains(':') {
+        return format!("{token:?}: a feature index cannot be negative");
     }
-    format!("{word:?} is not index:value; a row is: label index:value index:value ...")
+    format!("{token:?} is not index:value; expected label index:value index:value ...")
 }
 
 #[cold]
-fn bad_index(index: u64, first: u64, least: u64) -> String {
+fn bad_index(index: u64, first: u64, min_index: u64) -> String {
     if index < first {
         "feature index 0; indices start at 1 (for files that start at 0: --zero-based)".into()
     } else if index - first > LAST_COLUMN {
-        format!("feature index {index}; at most {}", LAST_COLUMN + first)
-    } else if index + 1 == least {
-        format!("feature index {index} twice in one row")
+        format!("feature index {index}; the maximum is {}", LAST_COLUMN + first)
+    } else if index + 1 == min_index {
+        format!("feature index {index} occurs twice in one row")
     } else {
-        format!("feature index {index} after {}; indices must ascend within a row", least - 1)
+        format!("feature index {index} after {}; indices must ascend within a row", min_index - 1)
     }
 }
 
-/// Writes labelled rows, indices from 1.
+/// Writes labeled rows with one-based indices.
 ///
 /// # Errors
-/// [`Error::Usage`] if a row's class is not known, or rows have weights; [`Error::Io`].
+/// Returns [`Error::Usage`] if a row's class is unknown or the rows have weights, and [`Error::Io`] if
+/// writing fails.
 pub(super) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
     if data.shape.total_weight > 0.0 {
-        return Err(Error::Usage(
-            "svmlight has no weights of rows, and these have some; leave --weight out".into(),
-        ));
+        return Err(Error::Usage("svmlight cannot store row weights; omit --weight".into()));
     }
     let failed = |error| Error::io("writing svmlight rows")(error);
     for block in &data.blocks {
@@ -168,7 +166,7 @@ pub(super) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
                     let entries = values.iter().copied().enumerate().filter(|(_, value)| *value != 0.0);
                     write_row(data, (&rows.classes, &rows.targets), row, entries, out)?.map_err(failed)?;
                 }
-                _ => return Err(Error::Usage("only labelled rows can be written as svmlight".into())),
+                _ => return Err(Error::Usage("only labeled rows can be written as svmlight".into())),
             }
         }
     }
@@ -184,7 +182,7 @@ fn write_row(
 ) -> Result<std::io::Result<()>> {
     let label = data.shape.classes.get(classes[row] as usize).map(i64::to_string);
     let Some(mut line) = targets.get(row).map(f32::to_string).or(label) else {
-        return Err(Error::Usage("a row whose class the training data lack cannot be written".into()));
+        return Err(Error::Usage("cannot write a row whose class was not seen in training".into()));
     };
     for (column, value) in entries {
         line.push_str(&format!(" {}:{value}", far::number(&data.names.far_columns, column) + 1));

@@ -1,4 +1,4 @@
-//! Tests over all readers: what bad input says, that no bytes panic, that what is written reads back the same.
+//! Tests across all readers: error messages, robustness against arbitrary bytes, and write-read round trips.
 
 mod any_bytes;
 mod files;
@@ -7,7 +7,7 @@ mod made_up;
 use super::*;
 use crate::rng::{Stream, stream};
 use crate::{Error, Result};
-use files::{Folder, gzip, idx, parse_idx};
+use files::{TestDir, gzip, idx, parse_idx};
 use std::io::Write;
 
 fn parse_with(name: &str, bytes: &[u8], options: &ReadOptions, like: Option<&Data>) -> Result<Data> {
@@ -18,14 +18,14 @@ fn parse(name: &str, text: &str) -> Result<Data> {
     parse_with(name, text.as_bytes(), &ReadOptions::default(), None)
 }
 
-fn wanting(kind: Kind) -> ReadOptions {
+fn options_for(kind: Kind) -> ReadOptions {
     ReadOptions { kind: Some(kind), ..ReadOptions::default() }
 }
 
 #[track_caller]
-fn refused(result: Result<Data>, expected: &str) {
+fn assert_rejected(result: Result<Data>, expected: &str) {
     match result {
-        Ok(data) => panic!("read as {:?}, though {expected:?}", data.shape),
+        Ok(data) => panic!("read as {:?}; expected the error {expected:?}", data.shape),
         Err(Error::Data(message) | Error::Usage(message)) => {
             assert!(message.contains(expected), "{message:?} lacks {expected:?}");
         }
@@ -34,41 +34,41 @@ fn refused(result: Result<Data>, expected: &str) {
 }
 
 #[test]
-fn bad_svmlight_is_refused_with_its_place() {
+fn invalid_svmlight_is_reported_with_its_line() {
     for (text, expected) in [
         (
             "1 1:1\n2 0:1\n",
             "a.svm:2: feature index 0; indices start at 1 (for files that start at 0: --zero-based)",
         ),
         ("1 2:1 1:1\n", "a.svm:1: feature index 1 after 2; indices must ascend within a row"),
-        ("1 2:1 2:1\n", "a.svm:1: feature index 2 twice in one row"),
+        ("1 2:1 2:1\n", "a.svm:1: feature index 2 occurs twice in one row"),
         ("1 1:nan\n", "a.svm:1: value nan; it must be a finite number"),
         ("1 1:-inf\n", "a.svm:1: value -inf; it must be a finite number"),
         ("1 1:1e39\n", "a.svm:1: value 1e39 is too large"),
         ("1 1:x\n", "a.svm:1: value \"x\" is not a number"),
         ("1 1:\n", "a.svm:1: value \"\" is not a number"),
-        ("1,2 1:1\n", "a.svm:1: several labels (1,2); each row has one class"),
-        ("1.5 1:1\n", "a.svm:1: label 1.5; labels are classes"),
-        ("x 1:1\n", "a.svm:1: label \"x\" is not a whole number"),
-        ("1:1 2:1\n", "a.svm:1: \"1:1\" where the label should be"),
+        ("1,2 1:1\n", "a.svm:1: several labels (1,2); each row must have one class"),
+        ("1.5 1:1\n", "a.svm:1: label 1.5 is not an integer"),
+        ("x 1:1\n", "a.svm:1: label \"x\" is not an integer"),
+        ("1:1 2:1\n", "a.svm:1: expected a label, found \"1:1\""),
         ("1 -3:1\n", "a.svm:1: \"-3:1\": a feature index cannot be negative"),
         ("1 3\n", "a.svm:1: \"3\" is not index:value"),
-        ("1 3000000000:1\n", "a.svm:1: feature index 3000000000; at most 2147483647"),
+        ("1 3000000000:1\n", "a.svm:1: feature index 3000000000; the maximum is 2147483647"),
         ("1 99999999999999999999999:1\n", "is not index:value"),
         ("", "a.svm: the file is empty"),
         ("# nothing\n\n", "a.svm: no rows"),
         ("1\n2\n", "a.svm: no row has a feature"),
     ] {
-        refused(parse("a.svm", text), expected);
+        assert_rejected(parse("a.svm", text), expected);
     }
-    refused(
-        parse_with("a.svm", b"3 1:1\n3 2:1\n", &wanting(Kind::Labelled), None),
+    assert_rejected(
+        parse_with("a.svm", b"3 1:1\n3 2:1\n", &options_for(Kind::Labelled), None),
         "a.svm: all 2 rows have the label 3; there must be at least two classes",
     );
 }
 
 #[test]
-fn times_of_day_do_not_make_svmlight() {
+fn times_of_day_are_not_detected_as_svmlight() {
     for (separator, time) in [
         (",", "2024-03-01 00:30:00"),
         (";", "01.03.2024 00:30"),
@@ -87,7 +87,7 @@ fn times_of_day_do_not_make_svmlight() {
             };
             let rows: Vec<String> = (1..9).map(|size| row(size).join(separator)).collect();
             let text = format!("{}\n{}\n", columns.join(separator), rows.join("\n"));
-            let options = ReadOptions { ignore: vec!["time".into()], ..wanting(Kind::Labelled) };
+            let options = ReadOptions { ignore: vec!["time".into()], ..options_for(Kind::Labelled) };
             let data = parse_with("measured.txt", text.as_bytes(), &options, None).unwrap();
             assert_eq!((data.shape.rows, data.shape.columns), (8, 1), "{text}");
         }
@@ -95,7 +95,7 @@ fn times_of_day_do_not_make_svmlight() {
 }
 
 #[test]
-fn svmlight_takes_labels_comments_queries_and_line_ends_as_they_come() {
+fn svmlight_accepts_label_variants_comments_qids_and_crlf() {
     let text = "\u{feff}+1 qid:7 1:0.5 3:-2e-1 # c:1\r\n\r\n-1 2:1e0\t4:0\n1.0\n7 1:.5";
     let data = parse("a.svm", text).unwrap();
     assert_eq!((data.shape.rows, data.shape.columns, &data.shape.classes[..]), (4, 4, &[-1, 1, 7][..]));
@@ -129,15 +129,15 @@ fn test_rows_are_mapped_to_the_training_data() {
         })
         .collect();
     assert_eq!(classes, [1, UNKNOWN]);
-    refused(
+    assert_rejected(
         parse_with("b", b"1 1 3\n", &ReadOptions::default(), Some(&train)),
-        "wanted here are labelled rows",
+        "but labeled rows are required",
     );
 }
 
-/// Hashed words and ids have great numbers, few of which are in use.
+/// Hashed words and IDs produce large feature indices, few of which occur.
 #[test]
-fn columns_with_great_numbers_take_no_room_for_those_that_are_absent() {
+fn large_sparse_feature_ids_are_compacted() {
     let train = parse("a.svm", "1 3:1 70000:2 100000000:3\n0 2147483647:4\n").unwrap();
     assert_eq!(train.shape.columns, 65_536 + 3);
     let names: Vec<String> = [2, 65_536, 65_537, 65_538].map(|column| train.names.column(column)).into();
@@ -145,25 +145,25 @@ fn columns_with_great_numbers_take_no_room_for_those_that_are_absent() {
     let mut written = Vec::new();
     write(&train, Format::Svmlight, &mut written).unwrap();
     assert_eq!(String::from_utf8(written).unwrap(), "1 3:1 70000:2 100000000:3\n0 2147483647:4\n");
-    // Of test rows, columns are found by their number, and one that no training row has is dropped.
+    // Test columns are matched by their original ID, and IDs not seen in training are dropped.
     let (test, notes) = read_from(
         Box::new(std::io::Cursor::new(b"0 3:5 70001:6 100000000:7\n".to_vec())),
         "b.svm",
-        &wanting(Kind::Labelled),
+        &options_for(Kind::Labelled),
         Some(&train),
     )
     .unwrap();
     let Contents::Sparse(rows) = &test.blocks[0].contents else { panic!("{test:?}") };
     assert_eq!((&rows.columns[..], &rows.values[..]), (&[2, 65_537][..], &[5.0, 7.0][..]));
     assert_eq!(notes.dropped_entries, 1);
-    // Where many are in use, all have their place.
+    // If many of the IDs occur, none is remapped.
     let row: String = (1..20_000).map(|at| format!(" {}:1", 4 * at)).collect();
     let many = parse("c.svm", &format!("1{row}\n0 1:1\n")).unwrap();
     assert_eq!((many.shape.columns, many.names.column(79_995).as_str()), (79_996, "79996"));
 }
 
 #[test]
-fn bad_ratings_are_refused_with_their_place() {
+fn invalid_ratings_are_reported_with_their_line() {
     let options = ReadOptions { format: Some(Format::Ratings), ..ReadOptions::default() };
     for (text, expected) in [
         ("1\t2\t3\n1\t2\n", "r:2: \"1\\t2\"; a line is: user item rating [time], separated by tabs"),
@@ -174,10 +174,10 @@ fn bad_ratings_are_refused_with_their_place() {
         ("user,item,rating\n", "r: no ratings"),
         ("1,2,1e39\n", "too large"),
     ] {
-        refused(parse_with("r", text.as_bytes(), &options, None), expected);
+        assert_rejected(parse_with("r", text.as_bytes(), &options, None), expected);
     }
-    let asked = ReadOptions { encoding: Some("utf-8".into()), ..options };
-    refused(parse_with("r", b"1,\xff,3\n", &asked, None), "byte 0xff is no utf-8");
+    let explicit = ReadOptions { encoding: Some("utf-8".into()), ..options };
+    assert_rejected(parse_with("r", b"1,\xff,3\n", &explicit, None), "byte 0xff is no utf-8");
 }
 
 #[test]
@@ -205,8 +205,8 @@ fn ratings_are_read_with_any_separator_and_any_ids() {
 }
 
 #[test]
-fn test_ratings_lie_in_the_blocks_of_their_users() {
-    let options = ReadOptions { blocks: 3, ..wanting(Kind::Ratings) };
+fn test_ratings_are_in_the_blocks_of_their_users() {
+    let options = ReadOptions { blocks: 3, ..options_for(Kind::Ratings) };
     let train = parse_with("r", b"1 1 1\n2 1 2\n3 2 3\n", &options, None).unwrap();
     let test = parse_with("t", b"3 1 5\n1 9 4\n8 1 3\n", &options, Some(&train)).unwrap();
     let bounds = |data: &Data| data.blocks.iter().map(|b| (b.id, b.first_row, b.end_row)).collect::<Vec<_>>();
@@ -221,44 +221,54 @@ fn test_ratings_lie_in_the_blocks_of_their_users() {
 }
 
 #[test]
-fn counts_that_would_fill_the_memory_are_refused_where_they_do() {
+fn excessive_token_counts_are_rejected_at_their_line() {
     let lines: String = (1..=200).map(|word| format!("1 {word} 1000000\n")).collect();
-    let expected = "docword.x.txt:104: the counts up to here make 101,000,000 tokens; at most 100,010,100";
-    refused(parse("docword.x.txt", &format!("1\n200\n200\n{lines}")), expected);
+    let expected =
+        "docword.x.txt:104: the counts so far add up to 101,000,000 tokens; the limit is 100,010,100";
+    assert_rejected(parse("docword.x.txt", &format!("1\n200\n200\n{lines}")), expected);
 }
 
 #[test]
-fn bad_documents_are_refused_with_their_place() {
+fn invalid_documents_are_reported_with_their_line() {
     for (text, expected) in [
-        ("2\n3\n1\n1 4 1\n", "docword.x.txt:4: word 4; words go from 1 to 3 (line 2)"),
-        ("2\n3\n1\n3 1 1\n", "docword.x.txt:4: document 3; documents go from 1 to 2 (line 1)"),
+        ("2\n3\n1\n1 4 1\n", "docword.x.txt:4: word 4 is out of range; expected 1 to 3 (line 2)"),
+        ("2\n3\n1\n3 1 1\n", "docword.x.txt:4: document 3 is out of range; expected 1 to 2 (line 1)"),
         ("2\n3\n1\n1 1 0\n", "docword.x.txt:4: count 0"),
         ("2\n3\n1\n1 0 1\n", "docword.x.txt:4: word 0"),
-        ("2\n3\n2\n1 1 1\n1 1 2\n", "word 1 twice in document 1"),
-        ("2\n3\n2\n2 1 1\n1 1 2\n", "docword.x.txt:5: document 1 after 2; documents must ascend"),
-        ("2\n3\n3\n1 1 1\n", "1 entries, but line 3 says 3; is the file complete?"),
-        ("2\n3\n1\n1 1\n", "docword.x.txt:4: \"1 1\"; a line is: document word count"),
-        ("2\n3\n1\n1 1 1.5\n", "three whole numbers"),
-        ("2\nx\n1\n", "docword.x.txt:2: \"x\" where the number of words should be"),
-        ("2\n", "docword.x.txt:2: the file ends where the number of words should be"),
-        ("1000000000000\n3\n1\n1 1 1\n", "docword.x.txt:1: 1000000000000 documents; at most"),
+        ("2\n3\n2\n1 1 1\n1 1 2\n", "word 1 occurs twice in document 1"),
+        (
+            "2\n3\n2\n2 1 1\n1 1 2\n",
+            "docword.x.txt:5: document 1 after 2; documents must be in ascending order",
+        ),
+        ("2\n3\n3\n1 1 1\n", "1 entries, but line 3 declares 3; is the file complete?"),
+        (
+            "2\n3\n1\n1 1\n",
+            "docword.x.txt:4: invalid line \"1 1\"; expected three integers: document word count",
+        ),
+        ("2\n3\n1\n1 1 1.5\n", "expected three integers"),
+        ("2\nx\n1\n", "docword.x.txt:2: expected the number of words, found \"x\""),
+        ("2\n", "docword.x.txt:2: unexpected end of file; expected the number of words"),
+        ("1000000000000\n3\n1\n1 1 1\n", "docword.x.txt:1: 1000000000000 documents; the maximum is"),
         (
             "2000000000\n3\n1\n1 1 1\n",
-            "line 1 says 2,000,000,000 documents; with only 1 entries at most 1,000,064",
+            "line 1 declares 2,000,000,000 documents; the limit for 1 entries is 1,000,064",
         ),
         (
             "1\n2000000000\n1\n1 1 1\n",
-            "line 2 says 2,000,000,000 words; with only 1 entries at most 1,000,064",
+            "line 2 declares 2,000,000,000 words; the limit for 1 entries is 1,000,064",
         ),
         ("2\n3\n7\n1 1 1\n", "docword.x.txt:3: 7 entries; 2 documents of 3 words have at most 6"),
         ("2\n3\n18446744073709551615\n1 1 1\n", "docword.x.txt:3: "),
-        ("2\n3\n1\n1 1 4294967295\n", "docword.x.txt:4: count 4294967295; counts go from 1 to 1000000"),
+        (
+            "2\n3\n1\n1 1 4294967295\n",
+            "docword.x.txt:4: count 4294967295 is out of range; expected 1 to 1000000",
+        ),
         ("2\n3\n1\n1 1 99999999999999999999\n", "docword.x.txt:4: "),
         ("2000000000\n3\n1\n2000000000 1 1\n", "after only 1 entries"),
-        ("2\n3\n0\n", "no document has a word"),
+        ("2\n3\n0\n", "all documents are empty"),
         ("0\n3\n0\n", "docword.x.txt: no documents"),
     ] {
-        refused(parse("docword.x.txt", text), expected);
+        assert_rejected(parse("docword.x.txt", text), expected);
     }
 }
 
@@ -271,20 +281,23 @@ fn documents_may_be_empty_and_words_unsorted() {
 }
 
 #[test]
-fn words_of_test_documents_are_found_by_name() {
-    let folder = Folder::new("words");
-    folder.file("docword.a.train.txt", b"1\n2\n2\n1 1 1\n1 2 1\n");
-    folder.file("vocab.a.txt", b"apple\npear\n");
-    let train = read(&folder.path("docword.a.train.txt"), &ReadOptions::default(), None).unwrap();
+fn test_vocabulary_is_matched_by_name() {
+    let directory = TestDir::new("words");
+    directory.file("docword.a.train.txt", b"1\n2\n2\n1 1 1\n1 2 1\n");
+    directory.file("vocab.a.txt", b"apple\npear\n");
+    let train = read(&directory.path("docword.a.train.txt"), &ReadOptions::default(), None).unwrap();
     assert_eq!(train.names.columns, ["apple", "pear"]);
-    folder.file("docword.b.txt", b"1\n2\n2\n1 1 3\n1 2 4\n");
-    folder.file("vocab.b.txt", b"pear\nplum\n");
+    directory.file("docword.b.txt", b"1\n2\n2\n1 1 3\n1 2 4\n");
+    directory.file("vocab.b.txt", b"pear\nplum\n");
     let (test, notes) =
-        read_noting(&folder.path("docword.b.txt"), &ReadOptions::default(), Some(&train)).unwrap();
+        read_noting(&directory.path("docword.b.txt"), &ReadOptions::default(), Some(&train)).unwrap();
     let expected = Documents { offsets: vec![0, 1], words: vec![1], counts: vec![3] };
     assert_eq!((&test.blocks[0].contents, notes.dropped_entries), (&Contents::Documents(expected), 1));
-    folder.file("vocab.b.txt", b"pear\n");
-    refused(read(&folder.path("docword.b.txt"), &ReadOptions::default(), None), "vocab.b.txt: 1 words, but");
+    directory.file("vocab.b.txt", b"pear\n");
+    assert_rejected(
+        read(&directory.path("docword.b.txt"), &ReadOptions::default(), None),
+        "vocab.b.txt: 1 words, but",
+    );
 }
 
 #[test]
@@ -318,7 +331,7 @@ fn csv_is_read_by_its_header() {
 }
 
 #[test]
-fn bad_csv_is_refused_with_its_place() {
+fn invalid_csv_is_reported_with_its_line() {
     for (text, expected) in [
         ("a,b\n1,2\n1\n", "x.csv:3: 1 fields; the header has 2"),
         ("a,b\nx,2\n3,4\n", "x.csv:2: value \"x\" is not a number (column \"a\")"),
@@ -328,19 +341,19 @@ fn bad_csv_is_refused_with_its_place() {
         ("a\n1\n", "x.csv:1: one column"),
         ("a,a\n1,2\n", "x.csv:1: two columns are called \"a\"; rename"),
         ("a,b\n", "x.csv: no rows"),
-        ("a,b\n\"1,2\n", "x.csv:2: a quote that does not end"),
+        ("a,b\n\"1,2\n", "x.csv:2: unterminated quote"),
     ] {
-        refused(parse("x.csv", text), expected);
+        assert_rejected(parse("x.csv", text), expected);
     }
     let options = ReadOptions { label: Some("lable".into()), ..ReadOptions::default() };
-    refused(parse_with("x.csv", b"a,label\n1,2\n", &options, None), "did you mean label?");
+    assert_rejected(parse_with("x.csv", b"a,label\n1,2\n", &options, None), "did you mean label?");
     let train = parse("x.csv", "a,b,class\n1,2,0\n").unwrap();
-    let lacking = parse_with("y.csv", b"a,class\n1,0\n", &ReadOptions::default(), Some(&train));
-    refused(lacking, "y.csv:1: no column \"b\", which the training data have");
+    let missing_column = parse_with("y.csv", b"a,class\n1,0\n", &ReadOptions::default(), Some(&train));
+    assert_rejected(missing_column, "y.csv:1: no column \"b\", which the training data have");
 }
 
 #[test]
-fn a_summary_counts_what_is_there() {
+fn summary_reports_counts_and_statistics() {
     let options = ReadOptions { blocks: 2, ..ReadOptions::default() };
     let data = parse_with("a.svm", b"1 1:1 5:3\n2 2:-1\n2\n", &options, None).unwrap();
     let sum = summary(&data);
@@ -354,15 +367,15 @@ fn a_summary_counts_what_is_there() {
 }
 
 #[test]
-fn targets_are_read_where_a_model_asks_for_them() {
-    let options = ReadOptions { targets: true, blocks: 2, ..wanting(Kind::Labelled) };
+fn labels_are_read_as_targets_on_request() {
+    let options = ReadOptions { targets: true, blocks: 2, ..options_for(Kind::Labelled) };
     let targets = |data: &Data| -> Vec<f32> {
-        let of = |block: &Block| match &block.contents {
+        let block_targets = |block: &Block| match &block.contents {
             Contents::Sparse(rows) => rows.targets.clone(),
             Contents::Dense(rows) => rows.targets.clone(),
             _ => panic!("labelled"),
         };
-        data.blocks.iter().flat_map(of).collect()
+        data.blocks.iter().flat_map(block_targets).collect()
     };
     let svm = parse_with("a.svm", b"-6.5 1:1\n2e-1 2:3\n7 1:2 2:1\n", &options, None).unwrap();
     assert_eq!(targets(&svm), [-6.5, 0.2, 7.0]);
@@ -371,29 +384,30 @@ fn targets_are_read_where_a_model_asks_for_them() {
     assert_eq!((svm.blocks.len(), summary(&svm).unknown), (2, 0));
     let csv = parse_with("a.csv", b"x,target,z\n1,-6.5,2\n3,0.2,0\n1,7,9\n", &options, None).unwrap();
     assert_eq!((targets(&csv), csv.shape.columns), (vec![-6.5, 0.2, 7.0], 2));
-    let mut mixed = targets(&mix(csv.clone()));
-    mixed.sort_by(f32::total_cmp);
-    assert_eq!(mixed, [-6.5, 0.2, 7.0]);
+    let mut shuffled = targets(&mix(csv.clone()));
+    shuffled.sort_by(f32::total_cmp);
+    assert_eq!(shuffled, [-6.5, 0.2, 7.0]);
     let test = parse_with("b.svm", b"99.25 1:1 3:4\n", &options, Some(&svm)).unwrap();
     assert_eq!((targets(&test), &test.shape), (vec![99.25], &svm.shape));
     let mut written = Vec::new();
     write(&svm, Format::Svmlight, &mut written).unwrap();
     assert_eq!(written, b"-6.5 1:1\n0.2 2:3\n7 1:2 2:1\n");
-    // Without the wish labels are classes as ever; class labels make targets where a format has nothing else.
+    // Labels are classes unless targets are requested. A source with only class labels supplies them as
+    // targets.
     assert!(targets(&parse("a.svm", "1 1:1\n2 1:1\n").unwrap()).is_empty());
-    let made = read("synth:softmax?n=20&columns=5&nonzeros=5&classes=3", &options, None).unwrap();
-    assert!(targets(&made).iter().all(|target| [1.0, 2.0, 3.0].contains(target)));
-    // All alike is no fault of a target.
+    let synthetic = read("synth:softmax?n=20&columns=5&nonzeros=5&classes=3", &options, None).unwrap();
+    assert!(targets(&synthetic).iter().all(|target| [1.0, 2.0, 3.0].contains(target)));
+    // Unlike class labels, targets may all be equal.
     assert_eq!(targets(&parse_with("a.svm", b"3 1:1\n3 2:1\n", &options, None).unwrap()), [3.0, 3.0]);
     for (name, text, expected) in [
         ("a.svm", "1 1:1\nnan 1:1\n", "a.svm:2: target nan; it must be a finite number"),
         ("a.svm", "inf 1:1\n", "a.svm:1: target inf; it must be a finite number"),
         ("a.svm", "1e39 1:1\n", "a.svm:1: target 1e39 is too large"),
         ("a.svm", "x 1:1\n", "a.svm:1: target \"x\" is not a number"),
-        ("a.svm", "1:1 2:1\n", "a.svm:1: \"1:1\" where the label should be"),
+        ("a.svm", "1:1 2:1\n", "a.svm:1: expected a label, found \"1:1\""),
         ("a.csv", "x,y\n1,2\n1,nan\n", "a.csv:3: no label in column \"y\""),
         ("a.csv", "x,y\n1,\n", "a.csv:2: no label in column \"y\""),
     ] {
-        refused(parse_with(name, text.as_bytes(), &options, None), expected);
+        assert_rejected(parse_with(name, text.as_bytes(), &options, None), expected);
     }
 }

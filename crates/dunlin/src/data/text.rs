@@ -1,21 +1,21 @@
-//! Numbers and words out of bytes, without allocation. Messages are made only where something is wrong.
+//! Allocation-free parsing of numbers and tokens from bytes, and formatting helpers for messages.
 
-/// What a line gave, or what is wrong with it; the reader adds file and line number.
+/// The result of parsing a line. The reader adds the file name and line number to an error.
 pub(super) type Parsed<T> = std::result::Result<T, String>;
 
-/// Powers of ten that a double holds exactly.
+/// The powers of ten that an `f64` represents exactly.
 const POWERS: [f64; 23] = [
     1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18,
     1e19, 1e20, 1e21, 1e22,
 ];
 
-/// True for what separates words within a line.
+/// Returns whether `byte` separates tokens within a line.
 #[inline(always)]
 pub(super) fn is_blank(byte: u8) -> bool {
     byte == b' ' || byte == b'\t' || byte == b'\r'
 }
 
-/// `at`, moved past blanks.
+/// Returns the first position from `at` on that is not whitespace.
 #[inline(always)]
 pub(super) fn skip_blanks(line: &[u8], mut at: usize) -> usize {
     while at < line.len() && is_blank(line[at]) {
@@ -24,7 +24,7 @@ pub(super) fn skip_blanks(line: &[u8], mut at: usize) -> usize {
     at
 }
 
-/// One past the word that starts at `at`.
+/// Returns the end of the token that starts at `at`.
 #[inline(always)]
 pub(super) fn word_end(line: &[u8], mut at: usize) -> usize {
     while at < line.len() && !is_blank(line[at]) {
@@ -33,12 +33,13 @@ pub(super) fn word_end(line: &[u8], mut at: usize) -> usize {
     at
 }
 
-/// The words of a line.
+/// Returns the whitespace-separated tokens of a line.
 pub(super) fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
-    line.split(|byte| is_blank(*byte)).filter(|word| !word.is_empty())
+    line.split(|byte| is_blank(*byte)).filter(|token| !token.is_empty())
 }
 
-/// The digits from `at`: their value and where they end; `None` if there are none, or more than 18.
+/// Parses the digits at `at` and returns their value and end position. Returns `None` if there are none or
+/// more than 18.
 #[inline(always)]
 pub(super) fn digits(line: &[u8], at: usize) -> Option<(u64, usize)> {
     let mut value = 0u64;
@@ -50,23 +51,23 @@ pub(super) fn digits(line: &[u8], at: usize) -> Option<(u64, usize)> {
     (end > at && end - at <= 18).then_some((value, end))
 }
 
-/// A whole word of digits; `None` if it is anything else or has more than 18.
+/// Parses a token that consists of 1 to 18 digits.
 #[inline(always)]
-pub(super) fn whole(word: &[u8]) -> Option<u64> {
-    digits(word, 0).filter(|(_, end)| *end == word.len()).map(|(value, _)| value)
+pub(super) fn whole(token: &[u8]) -> Option<u64> {
+    digits(token, 0).filter(|(_, end)| *end == token.len()).map(|(value, _)| value)
 }
 
-/// The number from `at` up to the next blank: the nearest double, and where it ends. `None` if it is no finite
-/// number.
+/// Parses the number from `at` up to the next whitespace, and returns the nearest `f64` and the end position.
+/// Returns `None` unless it is a finite number.
 #[inline(always)]
 pub(super) fn number(line: &[u8], at: usize) -> Option<(f64, usize)> {
     number_to::<b'.'>(line, at, b' ')
 }
 
-/// [`number`] up to the next blank or `stop`, with `POINT` in front of decimals.
+/// Parses a number as [`number`] does, but also stops at `stop` and uses `POINT` as the decimal mark.
 ///
-/// A mantissa below 2^53 and a power of ten up to 22 are both exact as doubles, so that one multiplication or
-/// division rounds correctly; everything else takes the library's way, which knows no other point.
+/// A mantissa below 2^53 and a power of ten up to 10^22 are both exact as `f64`, so a single division rounds
+/// correctly. Other numbers fall back to the standard library, which supports only `.` as the decimal mark.
 #[inline(always)]
 pub(super) fn number_to<const POINT: u8>(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
     let mut end = at;
@@ -103,69 +104,70 @@ pub(super) fn number_to<const POINT: u8>(line: &[u8], at: usize, stop: u8) -> Op
 fn slow_number(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
     let ends = |byte: &u8| is_blank(*byte) || *byte == stop;
     let end = line[at..].iter().position(ends).map_or(line.len(), |length| at + length);
-    let word = std::str::from_utf8(&line[at..end]).ok()?;
-    // The library also takes "inf" and "nan"; those are not finite.
-    word.parse::<f64>().ok().filter(|value| value.is_finite()).map(|value| (value, end))
+    let token = std::str::from_utf8(&line[at..end]).ok()?;
+    // The standard library also accepts "inf" and "nan".
+    token.parse::<f64>().ok().filter(|value| value.is_finite()).map(|value| (value, end))
 }
 
 /// Parses a number within the range of `f32`, without rounding it to single precision.
 ///
 /// # Errors
-/// Not a number, not finite, or beyond the range of f32; `what` says whose value it is.
+/// Returns a message that starts with `what` if the token is not a finite number within that range.
 #[inline(always)]
-pub(super) fn real(word: &[u8], what: &str) -> Parsed<f64> {
-    match number(word, 0) {
-        Some((value, end)) if end == word.len() && (value as f32).is_finite() => Ok(value),
-        _ => Err(bad_number(word, what)),
+pub(super) fn real(token: &[u8], what: &str) -> Parsed<f64> {
+    match number(token, 0) {
+        Some((value, end)) if end == token.len() && (value as f32).is_finite() => Ok(value),
+        _ => Err(bad_number(token, what)),
     }
 }
 
-/// Why `word` is no number that we take.
+/// Returns the message that explains why `token` is not a valid number.
 #[cold]
-pub(super) fn bad_number(word: &[u8], what: &str) -> String {
-    let shown = show(word);
+pub(super) fn bad_number(token: &[u8], what: &str) -> String {
+    let shown = show(token);
     let bare = shown.trim_start_matches(['+', '-']).to_ascii_lowercase();
     if ["nan", "inf", "infinity"].contains(&bare.as_str()) {
         return format!("{what} {shown}; it must be a finite number");
     }
     match shown.parse::<f64>() {
-        Ok(_) => format!("{what} {shown} is too large; at most 3.4e38 either side of 0"),
+        Ok(_) => format!("{what} {shown} is too large; the maximum magnitude is 3.4e38"),
         Err(_) => format!("{what} {shown:?} is not a number"),
     }
 }
 
-/// A class label: a whole number, also written `+1` or `1.0`.
+/// Parses a class label: an integer, which may also be written as `+1` or `1.0`.
 ///
 /// # Errors
-/// Anything else, with a hint for several labels and for regression targets.
-pub(super) fn label(word: &[u8]) -> Parsed<i64> {
+/// Returns a message for any other token, with specific hints for multiple labels and regression targets.
+pub(super) fn label(token: &[u8]) -> Parsed<i64> {
     let limit = (1u64 << 53) as f64;
-    match number(word, 0) {
-        Some((value, end)) if end == word.len() && value.fract() == 0.0 && value.abs() <= limit => {
+    match number(token, 0) {
+        Some((value, end)) if end == token.len() && value.fract() == 0.0 && value.abs() <= limit => {
             Ok(value as i64)
         }
-        _ => Err(bad_label(word)),
+        _ => Err(bad_label(token)),
     }
 }
 
-/// Why `word` is no label that we take.
+/// Returns the message that explains why `token` is not a valid label.
 #[cold]
-pub(super) fn bad_label(word: &[u8]) -> String {
-    let shown = show(word);
-    if word.contains(&b',') {
-        format!("several labels ({shown}); each row has one class")
-    } else if word.contains(&b':') {
-        format!("{shown:?} where the label should be; a row is: label index:value index:value ...")
-    } else if number(word, 0).is_some_and(|(_, end)| end == word.len()) {
+pub(super) fn bad_label(token: &[u8]) -> String {
+    let shown = show(token);
+    if token.contains(&b',') {
+        format!("several labels ({shown}); each row must have one class")
+    } else if token.contains(&b':') {
+        format!("expected a label, found {shown:?}; the row format is label index:value index:value ...")
+    } else if number(token, 0).is_some_and(|(_, end)| end == token.len()) {
         format!(
-            "label {shown}; labels are classes: whole numbers such as -1, 1, 7 (for regression, use lasso, mlp with --set task=regression, or `dunlin data --targets`)"
+            "label {shown} is not an integer; labels are classes such as -1, 1, 7 (for regression, use \
+             lasso, mlp with --set task=regression, or `dunlin data --targets`)"
         )
     } else {
-        format!("label {shown:?} is not a whole number; labels are classes such as -1, 1, 7")
+        format!("label {shown:?} is not an integer; labels are classes such as -1, 1, 7")
     }
 }
 
-/// `bytes` for a message: as text, cut where it is long.
+/// Converts `bytes` to text for a message, truncated to 40 characters.
 #[cold]
 pub(super) fn show(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(&bytes[..bytes.len().min(160)]);
@@ -176,7 +178,7 @@ pub(super) fn show(bytes: &[u8]) -> String {
     shown
 }
 
-/// What to say of `rows` that were left out.
+/// Returns the warning about `rows` that were dropped because of missing values, if there are any.
 pub(super) fn left_out(rows: &[u64]) -> Option<String> {
     match rows.len() {
         0 => None,
@@ -199,7 +201,7 @@ pub(super) fn listed(mut items: impl Iterator<Item = String>) -> String {
     }
 }
 
-/// `count` with thousands separated.
+/// Formats `count` with thousands separators.
 pub(super) fn grouped(count: u64) -> String {
     let plain = count.to_string();
     let mut shown = String::new();
@@ -233,25 +235,25 @@ mod tests {
                 _ => assert_eq!(number(text.as_bytes(), 0), None, "{text}"),
             }
         }
-        for odd in ["", "-", ".", "1e", "+-1", "1_0", "0x1", "1.2.3", "e5", "nan", "-inf", "1e999"] {
-            assert_eq!(number(odd.as_bytes(), 0), None, "{odd}");
+        for invalid in ["", "-", ".", "1e", "+-1", "1_0", "0x1", "1.2.3", "e5", "nan", "-inf", "1e999"] {
+            assert_eq!(number(invalid.as_bytes(), 0), None, "{invalid}");
         }
     }
 
     #[test]
-    fn labels_are_whole_however_written() {
+    fn labels_accept_any_integer_notation() {
         for (text, expected) in [("1", 1), ("+1", 1), ("-1", -1), ("1.0", 1), ("7.", 7), ("1e3", 1000)] {
             assert_eq!(label(text.as_bytes()), Ok(expected), "{text}");
         }
         for (text, part) in
-            [("1,2", "several"), ("2.5", "classes"), ("3:1", "index:value"), ("x", "whole number")]
+            [("1,2", "several"), ("2.5", "classes"), ("3:1", "index:value"), ("x", "not an integer")]
         {
             assert!(label(text.as_bytes()).is_err_and(|message| message.contains(part)), "{text}");
         }
     }
 
     #[test]
-    fn messages_say_what_is_wrong_with_a_number() {
+    fn invalid_numbers_get_specific_messages() {
         assert!(real(b"NaN", "value").is_err_and(|m| m.contains("finite")));
         assert!(real(b"1e39", "value").is_err_and(|m| m.contains("too large")));
         assert!(real(b"1e999", "value").is_err_and(|m| m.contains("too large")));

@@ -1,21 +1,22 @@
-//! Rows with every value at hand.
+//! Datasets built from dense arrays.
 
-use super::pages::room_for;
-use super::{Marks, Rows, Weighted, check_sizes};
+use super::pages::with_huge_pages;
+use super::{RowLabels, Rows, Weighted, check_sizes};
 use crate::data::precision::PrecisionCheck;
 use crate::data::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};
 use crate::{Error, Result};
 use std::ops::Range;
 
-/// Rows that are looked at to find out where a column is to be counted from.
-const LOOKED_AT: usize = 1000;
+/// The maximum number of rows sampled to choose the origins of the columns.
+const MAX_SAMPLED_ROWS: usize = 1000;
 
 impl Data {
-    /// Rows of `columns` numbers each, one row after the other, with [`Labels`](super::Labels) and, if they are
-    /// [`weighted`](super::Labels::weighted), weights. With `like`, rows to be tested or predicted by what was trained on that.
+    /// Builds a dataset from row-major `values` with `columns` values per row, and [`Labels`](super::Labels)
+    /// that may be [`weighted`](super::Labels::weighted). For evaluation or prediction, pass the training
+    /// data as `like`.
     ///
     /// # Errors
-    /// [`Error::Data`] with row and column of a value that cannot be used, or what labels lack.
+    /// Returns [`Error::Data`] if the labels are unusable, or with the row and column of an invalid value.
     ///
     /// # Examples
     /// ```
@@ -37,16 +38,18 @@ impl Data {
         check_sizes(rows, columns, like)?;
         if rows * columns != values.len() {
             let count = values.len();
-            return Err(Error::Data(format!("{count} values do not make whole rows of {columns} columns")));
+            return Err(Error::Data(format!(
+                "{count} values cannot be divided into rows of {columns} columns"
+            )));
         }
-        let marks = Marks::new(labels.into(), rows, options, like)?;
-        let counted: Vec<T>;
-        let (values, rows) = match marks.counted() {
+        let row_labels = RowLabels::new(labels.into(), rows, options, like)?;
+        let kept_rows: Vec<T>;
+        let (values, rows) = match row_labels.kept_rows() {
             None => (values, rows),
             Some(rows) => {
                 let row = |row: &usize| values[row * columns..][..columns].iter().copied();
-                counted = rows.iter().flat_map(row).collect();
-                (&counted[..], rows.len())
+                kept_rows = rows.iter().flat_map(row).collect();
+                (&kept_rows[..], rows.len())
             }
         };
         let mut origins = origins(values, columns, options, like);
@@ -61,17 +64,18 @@ impl Data {
             }
         }
         if !origins.is_empty() {
-            origins.resize(columns, 0.0); // the one-hot features of a table have none
+            origins.resize(columns, 0.0); // The one-hot features of a table have no origin.
         }
         let table = Table { values, columns, origins };
         let names = Names { origins: table.origins.clone(), ..Names::default() };
-        let mut rows = Rows { marks, count: rows, columns, lengths: Vec::new(), names, options, like };
-        // Entries that are enough for dense rows are no fewer with the rest of the rows.
+        let mut rows = Rows { row_labels, count: rows, columns, lengths: Vec::new(), names, options, like };
+        // Stop counting once there are enough entries for the dense layout, since more rows can only add
+        // entries.
         let mut entries = 0;
         while rows.lengths.len() < rows.count && !rows.is_dense(entries) {
-            let filled = table.filled(rows.lengths.len());
-            entries += u64::from(filled);
-            rows.lengths.push(filled);
+            let nonzeros = table.nonzeros(rows.lengths.len());
+            entries += u64::from(nonzeros);
+            rows.lengths.push(nonzeros);
         }
         rows.cut(
             |range, entries| match entries {
@@ -79,7 +83,7 @@ impl Data {
                 Some(entries) => table.sparse(range, entries),
             },
             |contents, at| match contents {
-                Contents::Sparse(rows) => rows.place(at),
+                Contents::Sparse(rows) => rows.locate(at),
                 _ => (at / columns, at % columns),
             },
         )
@@ -89,31 +93,31 @@ impl Data {
 struct Table<'a, T> {
     values: &'a [T],
     columns: usize,
-    /// Of each column; empty if all are 0.
+    /// The origin of each column. Empty if all are 0.
     origins: Vec<f64>,
 }
 
 impl<T: Copy + Into<f64>> Table<'_, T> {
-    /// Gives `take` all values of a row.
+    /// Calls `visit` with each value of a row, minus its origin.
     #[inline(always)]
-    fn each(&self, row: usize, mut take: impl FnMut(f32)) {
+    fn for_each_value(&self, row: usize, mut visit: impl FnMut(f32)) {
         let values = &self.values[row * self.columns..][..self.columns];
         if self.origins.is_empty() {
-            values.iter().for_each(|value| take((*value).into() as f32));
+            values.iter().for_each(|value| visit((*value).into() as f32));
             return;
         }
-        values.iter().zip(&self.origins).for_each(|(value, origin)| take(((*value).into() - origin) as f32));
+        values.iter().zip(&self.origins).for_each(|(value, origin)| visit(((*value).into() - origin) as f32));
     }
 
-    /// How many values of a row are not 0.
-    fn filled(&self, row: usize) -> u32 {
-        let mut filled = 0;
-        self.each(row, |value| filled += u32::from(value != 0.0));
-        filled
+    /// Returns the number of non-zero values in a row.
+    fn nonzeros(&self, row: usize) -> u32 {
+        let mut nonzeros = 0;
+        self.for_each_value(row, |value| nonzeros += u32::from(value != 0.0));
+        nonzeros
     }
 
     fn dense(&self, rows: Range<usize>) -> Contents {
-        let mut values = room_for(rows.len() * self.columns);
+        let mut values = with_huge_pages(rows.len() * self.columns);
         let from = &self.values[rows.start * self.columns..rows.end * self.columns];
         match self.origins.is_empty() {
             true => values.extend(from.iter().map(|value| (*value).into() as f32)),
@@ -125,14 +129,15 @@ impl<T: Copy + Into<f64>> Table<'_, T> {
         Contents::Dense(DenseRows { width: self.columns, values, ..DenseRows::default() })
     }
 
-    /// The rows without their zeros, of which `entries` are left.
+    /// Returns the rows in the sparse layout. `entries` is their number of non-zeros.
     fn sparse(&self, rows: Range<usize>, entries: usize) -> Contents {
-        // Every value is written down, and the next in its place if it was 0: no branch has to be foretold.
+        // Every value is written, and a zero is overwritten by the next value. This avoids an unpredictable
+        // branch.
         let (mut columns, mut values) = (vec![0; entries + 1], vec![0.0; entries + 1]);
         let (mut offsets, mut at) = (vec![0], 0);
         for row in rows {
             let mut column = 0;
-            self.each(row, |value| {
+            self.for_each_value(row, |value| {
                 (columns[at], values[at]) = (column, value);
                 at += usize::from(value != 0.0);
                 column += 1;
@@ -146,15 +151,16 @@ impl<T: Copy + Into<f64>> Table<'_, T> {
 }
 
 impl SparseRows {
-    /// Row and column of entry `at`.
-    pub(super) fn place(&self, at: usize) -> (usize, usize) {
+    /// Returns the row and column of entry `at`.
+    pub(super) fn locate(&self, at: usize) -> (usize, usize) {
         let row = self.offsets.partition_point(|offset| *offset as usize <= at) - 1;
         (row, self.columns[at] as usize)
     }
 }
 
-/// Where the values of each column are counted from, as in tables that are read: 0, or its first value if single precision would move
-/// some of the values by more than a millionth of what they span. Empty if all are 0.
+/// Returns the origin of each column, by the same rule as for CSV tables. The origin is the column's first
+/// value if rounding to single precision would change a value by more than a millionth of the column's range,
+/// and 0 otherwise. Empty if all origins are 0.
 fn origins<T: Copy + Into<f64>>(
     values: &[T],
     columns: usize,
@@ -168,28 +174,29 @@ fn origins<T: Copy + Into<f64>>(
         return Vec::new();
     }
     let rows = values.len() / columns;
-    let (mut least, mut most) = (vec![f64::INFINITY; columns], vec![f64::NEG_INFINITY; columns]);
-    // How far single precision moves a value of the column at most.
-    let mut moved = vec![0.0f64; columns];
-    for (seen, row) in values.chunks_exact(columns).step_by(rows.div_ceil(LOOKED_AT)).enumerate() {
-        // Rounding moves a value by 6e-8 of itself, and none is further from 0 than the first and the span together: a column that spans a
-        // tenth of its first value needs no origin, whatever comes.
-        let is_wide = |column: usize| most[column] - least[column] >= 0.1 * values[column].into().abs();
+    let (mut min, mut max) = (vec![f64::INFINITY; columns], vec![f64::NEG_INFINITY; columns]);
+    // The largest rounding error in each column.
+    let mut max_error = vec![0.0f64; columns];
+    for (seen, row) in values.chunks_exact(columns).step_by(rows.div_ceil(MAX_SAMPLED_ROWS)).enumerate() {
+        // The relative rounding error is at most 6e-8, and no magnitude exceeds that of the first value plus
+        // the range. A column whose range is a tenth of its first value therefore needs no origin, whatever
+        // values follow.
+        let is_wide = |column: usize| max[column] - min[column] >= 0.1 * values[column].into().abs();
         if seen.is_power_of_two() && (0..columns).all(is_wide) {
             return Vec::new();
         }
-        for (((value, least), most), moved) in row.iter().zip(&mut least).zip(&mut most).zip(&mut moved) {
+        for (((value, min), max), max_error) in row.iter().zip(&mut min).zip(&mut max).zip(&mut max_error) {
             let value: f64 = (*value).into();
-            let way = (value - f64::from(value as f32)).abs();
-            *least = if value < *least { value } else { *least };
-            *most = if value > *most { value } else { *most };
-            *moved = if way > *moved { way } else { *moved };
+            let error = (value - f64::from(value as f32)).abs();
+            *min = if value < *min { value } else { *min };
+            *max = if value > *max { value } else { *max };
+            *max_error = if error > *max_error { error } else { *max_error };
         }
     }
     let origin = |column: usize| {
         let first: f64 = values[column].into();
-        let is_moved = moved[column] > 1e-6 * (most[column] - least[column]);
-        if is_moved && first.is_finite() { first } else { 0.0 }
+        let needs_origin = max_error[column] > 1e-6 * (max[column] - min[column]);
+        if needs_origin && first.is_finite() { first } else { 0.0 }
     };
     let origins: Vec<f64> = (0..columns).map(origin).collect();
     if origins.iter().all(|origin| *origin == 0.0) { Vec::new() } else { origins }

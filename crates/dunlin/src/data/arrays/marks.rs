@@ -1,4 +1,4 @@
-//! What rows in memory are told apart by, and what each counts.
+//! Labels and sample weights of in-memory rows.
 
 use crate::data::labelled::{Labels as Positions, Targets, number_classes, shift_targets};
 use crate::data::{Contents, Data, ReadOptions, UNKNOWN};
@@ -9,16 +9,16 @@ use std::ops::Range;
 /// The labels of rows in memory.
 #[derive(Clone, Copy, Debug, Default)]
 pub enum Labels<'a> {
-    /// None: for rows that are to be predicted, and for models that look at none.
+    /// No labels, for prediction and for unsupervised models.
     #[default]
     None,
-    /// A whole number for each row: equal ones are one class.
+    /// An integer class label for each row.
     Classes(&'a [i64]),
-    /// A number for each row, to be learned as such.
+    /// A regression target for each row.
     Targets(&'a [f64]),
 }
 
-/// Labels of rows in memory, and what each row counts.
+/// The labels of in-memory rows, with optional sample weights.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Weighted<'a> {
     labels: Labels<'a>,
@@ -26,7 +26,8 @@ pub struct Weighted<'a> {
 }
 
 impl<'a> Labels<'a> {
-    /// With a weight for each row, a finite number from 0 on: one of weight w counts like w rows. Training rows of weight 0 are left out.
+    /// Attaches a finite, non-negative weight to each row. A row of weight w counts as w rows. Training rows
+    /// of weight 0 are dropped.
     ///
     /// # Examples
     /// ```
@@ -47,49 +48,50 @@ impl<'a> From<Labels<'a>> for Weighted<'a> {
     }
 }
 
-/// Labels and weights that were understood, of the rows that count.
-pub(super) struct Marks {
-    /// The rows that count, if some do not.
-    counted: Option<Vec<usize>>,
-    /// For each row, or empty.
+/// The validated labels and weights of the rows that remain after dropping training rows of weight 0.
+pub(super) struct RowLabels {
+    /// The original indices of the remaining rows, or `None` if no row was dropped.
+    kept_rows: Option<Vec<usize>>,
+    /// The weight of each row. Empty if the rows are unweighted.
     weights: Vec<f32>,
-    /// For each row.
+    /// The class index of each row.
     classes: Vec<u32>,
-    /// For each row, or empty.
+    /// The target of each row. Empty if the rows have classes.
     targets: Vec<f32>,
-    /// The labels that occur, ascending.
+    /// The distinct labels in ascending order.
     pub(super) labels: Vec<i64>,
     pub(super) range: Targets,
     /// The offset that was subtracted from the targets.
     pub(super) target_origin: f64,
 }
 
-impl Marks {
-    /// Of `rows` rows.
+impl RowLabels {
+    /// Validates the labels and weights of `rows` rows.
     ///
     /// # Errors
-    /// [`Error::Data`] if a model of these `options` cannot learn from them.
+    /// Returns [`Error::Data`] if a model with these `options` cannot be trained on them.
     pub(super) fn new(
         Weighted { labels, weights }: Weighted,
         rows: usize,
         options: &ReadOptions,
         like: Option<&Data>,
-    ) -> Result<Marks> {
+    ) -> Result<RowLabels> {
         let given = match labels {
             Labels::None => rows,
             Labels::Classes(classes) => classes.len(),
             Labels::Targets(targets) => targets.len(),
         };
         if given != rows {
-            return Err(Error::Data(format!("{rows} rows, but {given} labels; there must be one a row")));
+            return Err(Error::Data(format!("{rows} rows, but {given} labels; expected one label per row")));
         }
-        let (weights, counted) = weights.map_or(Ok(Default::default()), |all| weighed(all, rows, like))?;
-        let count = counted.as_ref().map_or(rows, Vec::len);
-        let none = if options.wants_classes() { UNKNOWN } else { 0 };
-        let unmarked = Marks {
-            counted,
+        let (weights, kept_rows) =
+            weights.map_or(Ok(Default::default()), |all| validate_weights(all, rows, like))?;
+        let count = kept_rows.as_ref().map_or(rows, Vec::len);
+        let default_class = if options.wants_classes() { UNKNOWN } else { 0 };
+        let unlabeled = RowLabels {
+            kept_rows,
             weights,
-            classes: vec![none; count],
+            classes: vec![default_class; count],
             targets: Vec::new(),
             labels: Vec::new(),
             range: Targets::default(),
@@ -97,75 +99,78 @@ impl Marks {
         };
         match labels {
             Labels::None if like.is_none() && (options.wants_classes() || options.targets) => {
-                Err(Error::Data("there are no labels to learn from".into()))
+                Err(Error::Data("no labels were given, but this model requires them".into()))
             }
-            Labels::None => Ok(unmarked),
+            Labels::None => Ok(unlabeled),
             Labels::Targets(_) if options.wants_classes() => Err(Error::Data(
-                "these labels are targets; wanted here are classes, which are whole numbers (for regression, use lasso, or mlp with \
-                 the setting task=regression)".into(),
+                "these labels are regression targets, but the model requires integer classes (for \
+                 regression, use lasso, or mlp with the setting task=regression)"
+                    .into(),
             )),
-            Labels::Targets(targets) => unmarked.with_targets(targets, options, like),
+            Labels::Targets(targets) => unlabeled.with_targets(targets, options, like),
             Labels::Classes(classes) if options.targets => {
                 let targets: Vec<f64> = classes.iter().map(|label| *label as f64).collect();
-                unmarked.with_targets(&targets, options, like)
+                unlabeled.with_targets(&targets, options, like)
             }
             Labels::Classes(classes) => {
-                let classes = unmarked.of(classes);
+                let classes = unlabeled.select(classes);
                 let mut positions = Positions::default();
-                let marks: Vec<u32> = classes.iter().map(|label| positions.position(*label)).collect();
+                let label_positions: Vec<u32> =
+                    classes.iter().map(|label| positions.position(*label)).collect();
                 let (labels, numbers) = number_classes(&positions.values, like);
                 if let (true, None, [only]) = (options.wants_classes(), like, labels.as_slice()) {
                     return Err(Error::Data(format!(
-                        "all {count} rows have the label {only}; there must be at least two classes to tell apart"
+                        "all {count} rows have the label {only}; there must be at least two classes"
                     )));
                 }
-                let classes: Vec<u32> = marks.into_iter().map(|mark| numbers[mark as usize]).collect();
-                let mut weights = unmarked.weights.clone();
+                let classes: Vec<u32> =
+                    label_positions.into_iter().map(|position| numbers[position as usize]).collect();
+                let mut weights = unlabeled.weights.clone();
                 if like.is_none() {
                     let names: Vec<String> = labels.iter().map(i64::to_string).collect();
                     options.class_weight.weigh(&mut weights, &classes, &names)?;
                 }
-                Ok(Marks { weights, classes, labels, ..unmarked })
+                Ok(RowLabels { weights, classes, labels, ..unlabeled })
             }
         }
     }
 
     /// Validates and stores the regression targets, which include those of rows with weight zero.
-    fn with_targets(self, targets: &[f64], options: &ReadOptions, like: Option<&Data>) -> Result<Marks> {
+    fn with_targets(self, targets: &[f64], options: &ReadOptions, like: Option<&Data>) -> Result<RowLabels> {
         if let Some(row) = targets.iter().position(|target| !(*target as f32).is_finite()) {
             return Err(Error::Data(format!(
-                "row {row}: target {}; finite numbers that single precision can hold are wanted",
+                "row {row}: target {}; expected a finite number within the range of single precision",
                 targets[row]
             )));
         }
-        let (target_origin, targets) = shift_targets(&self.of(targets), options, like);
-        Ok(Marks { range: Targets::of(&targets), targets, target_origin, ..self })
+        let (target_origin, targets) = shift_targets(&self.select(targets), options, like);
+        Ok(RowLabels { range: Targets::of(&targets), targets, target_origin, ..self })
     }
 
-    /// The rows that count, if some do not.
-    pub(super) fn counted(&self) -> Option<&[usize]> {
-        self.counted.as_deref()
+    /// Returns the original indices of the remaining rows, or `None` if no row was dropped.
+    pub(super) fn kept_rows(&self) -> Option<&[usize]> {
+        self.kept_rows.as_deref()
     }
 
-    /// Where row `row` of those that count is among all.
-    pub(super) fn place(&self, row: usize) -> usize {
-        self.counted.as_ref().map_or(row, |counted| counted[row])
+    /// Returns the original index of the remaining row `row`.
+    pub(super) fn original_row(&self, row: usize) -> usize {
+        self.kept_rows.as_ref().map_or(row, |kept_rows| kept_rows[row])
     }
 
-    /// What there is of the rows that count, of `all` rows.
-    fn of<'a, T: Copy>(&self, all: &'a [T]) -> Cow<'a, [T]> {
-        self.counted
+    /// Selects the elements of `all` that belong to the remaining rows.
+    fn select<'a, T: Copy>(&self, all: &'a [T]) -> Cow<'a, [T]> {
+        self.kept_rows
             .as_ref()
-            .map_or(Cow::Borrowed(all), |counted| counted.iter().map(|row| all[*row]).collect())
+            .map_or(Cow::Borrowed(all), |kept_rows| kept_rows.iter().map(|row| all[*row]).collect())
     }
 
-    /// 0 if all rows count alike.
+    /// Returns the sum of the weights, or 0 if the rows are unweighted.
     pub(super) fn total_weight(&self) -> f64 {
         self.weights.iter().map(|weight| f64::from(*weight)).sum()
     }
 
-    /// Gives the rows of a block their labels and weights.
-    pub(super) fn put(&self, contents: &mut Contents, rows: Range<usize>) {
+    /// Copies the labels and weights of `rows` into the contents of their block.
+    pub(super) fn copy_to(&self, contents: &mut Contents, rows: Range<usize>) {
         let (classes, targets, weights) = match contents {
             Contents::Dense(rows) => (&mut rows.classes, &mut rows.targets, &mut rows.weights),
             Contents::Sparse(rows) => (&mut rows.classes, &mut rows.targets, &mut rows.weights),
@@ -177,23 +182,32 @@ impl Marks {
     }
 }
 
-/// Weights in single precision, and the rows that count, if some training rows do not.
-fn weighed(weights: &[f64], rows: usize, like: Option<&Data>) -> Result<(Vec<f32>, Option<Vec<usize>>)> {
+/// Validates the weights and converts them to single precision. If some training rows have weight 0, also
+/// returns the indices of the other rows.
+fn validate_weights(
+    weights: &[f64],
+    rows: usize,
+    like: Option<&Data>,
+) -> Result<(Vec<f32>, Option<Vec<usize>>)> {
     if weights.len() != rows {
         let given = weights.len();
-        return Err(Error::Data(format!("{rows} rows, but {given} weights; there must be one a row")));
+        return Err(Error::Data(format!("{rows} rows, but {given} weights; expected one weight per row")));
     }
-    let narrow: Vec<f32> = weights.iter().map(|weight| *weight as f32).collect();
-    if let Some(row) = narrow.iter().position(|weight| !weight.is_finite() || *weight < 0.0) {
+    let rounded: Vec<f32> = weights.iter().map(|weight| *weight as f32).collect();
+    if let Some(row) = rounded.iter().position(|weight| !weight.is_finite() || *weight < 0.0) {
         let weight = weights[row];
-        return Err(Error::Data(format!("row {row}: weight {weight}; finite numbers from 0 on are wanted")));
+        return Err(Error::Data(format!(
+            "row {row}: weight {weight}; expected a finite, non-negative number"
+        )));
     }
-    if like.is_some() || !narrow.contains(&0.0) {
-        return Ok((narrow, None));
+    if like.is_some() || !rounded.contains(&0.0) {
+        return Ok((rounded, None));
     }
-    let counted: Vec<usize> = (0..rows).filter(|row| narrow[*row] > 0.0).collect();
-    match counted.is_empty() {
-        true => Err(Error::Data(format!("all {rows} rows have the weight 0; some must have more"))),
-        false => Ok((counted.iter().map(|row| narrow[*row]).collect(), Some(counted))),
+    let kept_rows: Vec<usize> = (0..rows).filter(|row| rounded[*row] > 0.0).collect();
+    match kept_rows.is_empty() {
+        true => Err(Error::Data(format!(
+            "all {rows} rows have the weight 0; at least one weight must be positive"
+        ))),
+        false => Ok((kept_rows.iter().map(|row| rounded[*row]).collect(), Some(kept_rows))),
     }
 }

@@ -1,22 +1,24 @@
-//! Memory for large blocks. Linux gives it 4 KiB at a time unless asked otherwise, which takes three times as long as filling it.
+//! Huge-page allocation for large blocks. By default Linux maps memory 4 KiB at a time, which takes three
+//! times as long as filling it.
 
-/// Bytes of a large page on x86-64, and a multiple of the small ones everywhere.
-const LARGE: usize = 2 << 20;
+/// The size of a huge page on x86-64 in bytes. It is a multiple of the base page size on every platform.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// An empty vector with room for `count` numbers, in large pages where the system has them. All of it is meant to be filled.
+/// Returns an empty vector with capacity for `count` numbers, backed by huge pages where available. The
+/// caller should fill all of it.
 #[allow(unsafe_code)]
-pub(super) fn room_for(count: usize) -> Vec<f32> {
-    let mut room = Vec::<f32>::with_capacity(count);
-    let before = room.as_ptr().align_offset(LARGE).min(count);
-    let within = &mut room.spare_capacity_mut()[before..];
-    let bytes = size_of_val(within) / LARGE * LARGE;
+pub(super) fn with_huge_pages(count: usize) -> Vec<f32> {
+    let mut buffer = Vec::<f32>::with_capacity(count);
+    let padding = buffer.as_ptr().align_offset(HUGE_PAGE_BYTES).min(count);
+    let aligned = &mut buffer.spare_capacity_mut()[padding..];
+    let bytes = size_of_val(aligned) / HUGE_PAGE_BYTES * HUGE_PAGE_BYTES;
     if bytes > 0 {
-        // SAFETY: whole pages within the vector's own memory, and this advice changes neither what they hold nor who may use them.
-        // A system that refuses it gives small ones.
+        // SAFETY: The range consists of whole pages within the vector's allocation, and this advice changes
+        // neither their contents nor their protection. If the call fails, the kernel uses base pages.
         #[cfg(target_os = "linux")]
         let _ = unsafe {
-            rustix::mm::madvise(within.as_mut_ptr().cast(), bytes, rustix::mm::Advice::LinuxHugepage)
+            rustix::mm::madvise(aligned.as_mut_ptr().cast(), bytes, rustix::mm::Advice::LinuxHugepage)
         };
     }
-    room
+    buffer
 }

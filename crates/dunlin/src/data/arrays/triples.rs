@@ -1,15 +1,17 @@
-//! Ratings as three lists.
+//! Datasets built from arrays of users, items and ratings.
 
 use crate::data::ratings::{blocks_of, dealt};
 use crate::data::{Data, Names, Ratings, ReadOptions, UNKNOWN};
 use crate::{Error, Result};
 
 impl Data {
-    /// Ratings of users and items, which are numbers of rows and columns in `names`. With `like`, test ratings, in which [`UNKNOWN`]
-    /// stands for who or what was not there in training; then `names` are not looked at.
+    /// Builds a dataset from ratings whose users and items are indices into the rows and columns of `names`.
+    ///
+    /// For test data, pass the training data as `like`. `names` is then ignored, and [`UNKNOWN`] marks a user
+    /// or item not seen in training.
     ///
     /// # Errors
-    /// [`Error::Data`] with the place of a rating that cannot be used.
+    /// Returns [`Error::Data`] with the index of an invalid rating.
     ///
     /// # Examples
     /// ```
@@ -31,7 +33,8 @@ impl Data {
         if users.len() != values.len() || items.len() != values.len() {
             let (users, items, values) = (users.len(), items.len(), values.len());
             return Err(Error::Data(format!(
-                "{users} users, {items} items and {values} ratings; there must be as many of each"
+                "{users} users, {items} items and {values} ratings; the three arrays must have the same \
+                 length"
             )));
         }
         if values.is_empty() {
@@ -48,7 +51,7 @@ impl Data {
                 )));
             }
             if !value.is_finite() {
-                return Err(Error::Data(format!("rating {at}: {value}; finite numbers are wanted")));
+                return Err(Error::Data(format!("rating {at}: {value}; expected a finite number")));
             }
         }
         Ok(match like {

@@ -1,4 +1,4 @@
-//! Batches of columns as lines of CSV.
+//! Conversion of Arrow record batches to CSV.
 
 use super::Opened;
 use crate::data::{Data, Format, Kind, ReadOptions, ratings};
@@ -14,43 +14,44 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{BufReader, ErrorKind, Read, Write};
 
-/// Rows of a batch of Parquet; Arrow files have batches of their own.
-const BATCH: usize = 8192;
+/// The number of rows per batch for Parquet. Arrow files define their own batches.
+const BATCH_ROWS: usize = 8192;
 
 type Batches = Box<dyn Iterator<Item = std::result::Result<RecordBatch, ArrowError>>>;
 
-/// Opens tables that have the same columns, as one.
+/// Opens files with the same columns as a single table.
 pub(super) fn open(files: &[String], options: &ReadOptions, like: Option<&Data>) -> Result<Opened> {
     let first = files.first().map_or("", String::as_str);
     let schema = schema(first)?;
     let names: Vec<String> = schema.fields().iter().map(|field| field.name().clone()).collect();
     let kind = options.kind.or(like.map(|like| like.shape.kind));
-    let of_ratings = ratings::named(&names, options);
+    let rating_columns = ratings::named(&names, options);
     let is_ratings = match (options.format, kind) {
         (Some(format), _) => format == Format::Ratings,
         (None, Some(kind)) => kind == Kind::Ratings,
-        (None, None) => of_ratings.is_some(),
+        (None, None) => rating_columns.is_some(),
     };
     let mut columns = Vec::new();
     for (at, field) in schema.fields().iter().enumerate() {
         let name = field.name();
-        // pandas keeps its row numbers in columns of such names.
-        let is_left_out = name.starts_with("__index_level_") || !is_ratings && options.ignore.contains(name);
-        let is_needed = of_ratings.is_none_or(|three| !is_ratings || three.contains(&at));
-        if is_left_out || !is_needed {
+        // pandas stores its row index in columns with this prefix.
+        let is_ignored = name.starts_with("__index_level_") || !is_ratings && options.ignore.contains(name);
+        let is_needed = rating_columns.is_none_or(|positions| !is_ratings || positions.contains(&at));
+        if is_ignored || !is_needed {
             continue;
         }
-        if can_be_read(field.data_type()) {
+        if is_supported(field.data_type()) {
             columns.push(name.clone());
         } else if !is_ratings && like.is_none() {
             return Err(Error::Data(format!(
-                "{first}: column {name:?} holds {}, which is neither a number nor a text; --ignore {name:?} leaves it out",
+                "{first}: column {name:?} has type {}, which is neither numeric nor text; --ignore \
+                 {name:?} skips the column",
                 field.data_type()
             )));
         }
     }
     if columns.is_empty() {
-        return Err(Error::Data(format!("{first}: no column that can be read")));
+        return Err(Error::Data(format!("{first}: no numeric or text columns to read")));
     }
     let options = ReadOptions {
         format: Some(if is_ratings { Format::Ratings } else { Format::Csv }),
@@ -61,7 +62,7 @@ pub(super) fn open(files: &[String], options: &ReadOptions, like: Option<&Data>)
         ..options.clone()
     };
     let mut text =
-        Text { files: files.iter().cloned().collect(), columns, batches: None, text: Vec::new(), at: 0 };
+        CsvStream { files: files.iter().cloned().collect(), columns, batches: None, text: Vec::new(), at: 0 };
     text.names();
     Ok((Box::new(text), options))
 }
@@ -75,46 +76,48 @@ fn open_file(file: &str) -> Result<File> {
     File::open(file).map_err(Error::io(file))
 }
 
-/// An error about a file.
-fn damaged<E: std::fmt::Display>(file: &str) -> impl Fn(E) -> Error {
+/// Returns a function that converts a decoding error into an [`Error::Data`] that names `file`.
+fn decode_error<E: std::fmt::Display>(file: &str) -> impl Fn(E) -> Error {
     move |error| Error::Data(format!("{file}: {error}"))
 }
 
 fn schema(file: &str) -> Result<Schema> {
     let schema = if is_parquet(file) {
-        let builder = ParquetRecordBatchReaderBuilder::try_new(open_file(file)?).map_err(damaged(file))?;
+        let builder =
+            ParquetRecordBatchReaderBuilder::try_new(open_file(file)?).map_err(decode_error(file))?;
         builder.schema().clone()
     } else {
-        FileReader::try_new(BufReader::new(open_file(file)?), None).map_err(damaged(file))?.schema()
+        FileReader::try_new(BufReader::new(open_file(file)?), None).map_err(decode_error(file))?.schema()
     };
     Ok(schema.as_ref().clone())
 }
 
-/// The batches of a file, with these columns alone.
+/// Returns the record batches of a file, restricted to `columns`.
 ///
 /// # Errors
-/// [`Error::Data`] if it lacks one.
+/// Returns [`Error::Data`] if a column is missing.
 fn batches(file: &str, columns: &[String]) -> Result<Batches> {
     let schema = schema(file)?;
-    let place = |name: &String| {
-        let lacking = || Error::Data(format!("{file}: no column {name:?}, which the first file has"));
-        schema.fields().iter().position(|field| field.name() == name).ok_or_else(lacking)
+    let position = |name: &String| {
+        let missing = || Error::Data(format!("{file}: no column {name:?}, which the first file has"));
+        schema.fields().iter().position(|field| field.name() == name).ok_or_else(missing)
     };
-    let places: Vec<usize> = columns.iter().map(place).collect::<Result<_>>()?;
+    let positions: Vec<usize> = columns.iter().map(position).collect::<Result<_>>()?;
     if !is_parquet(file) {
-        let reader =
-            FileReader::try_new(BufReader::new(open_file(file)?), Some(places)).map_err(damaged(file))?;
+        let reader = FileReader::try_new(BufReader::new(open_file(file)?), Some(positions))
+            .map_err(decode_error(file))?;
         return Ok(Box::new(reader));
     }
-    let builder = ParquetRecordBatchReaderBuilder::try_new(open_file(file)?).map_err(damaged(file))?;
-    let mask = ProjectionMask::roots(builder.parquet_schema(), places);
-    let reader = builder.with_projection(mask).with_batch_size(BATCH).build().map_err(damaged(file))?;
+    let builder = ParquetRecordBatchReaderBuilder::try_new(open_file(file)?).map_err(decode_error(file))?;
+    let mask = ProjectionMask::roots(builder.parquet_schema(), positions);
+    let reader =
+        builder.with_projection(mask).with_batch_size(BATCH_ROWS).build().map_err(decode_error(file))?;
     Ok(Box::new(reader))
 }
 
-fn can_be_read(held: &DataType) -> bool {
-    match held {
-        DataType::Dictionary(_, values) => can_be_read(values),
+fn is_supported(data_type: &DataType) -> bool {
+    match data_type {
+        DataType::Dictionary(_, values) => is_supported(values),
         DataType::Null | DataType::Boolean | DataType::Utf8 | DataType::LargeUtf8 | DataType::Utf8View => {
             true
         }
@@ -123,26 +126,26 @@ fn can_be_read(held: &DataType) -> bool {
     }
 }
 
-/// Files as CSV: names of columns, then a line for each row.
-struct Text {
+/// A CSV stream over several files: a header, then one line per row.
+struct CsvStream {
     files: VecDeque<String>,
     columns: Vec<String>,
     batches: Option<(String, Batches)>,
-    /// Lines that are ready, from `at` on.
+    /// Converted lines. The bytes from `at` on have not been read yet.
     text: Vec<u8>,
     at: usize,
 }
 
-impl Text {
+impl CsvStream {
     fn names(&mut self) {
         for (at, name) in self.columns.iter().enumerate() {
             self.text.extend(if at > 0 { &b","[..] } else { b"" });
-            quoted(&mut self.text, name);
+            write_quoted(&mut self.text, name);
         }
         self.text.push(b'\n');
     }
 
-    /// Makes more lines; false after the last.
+    /// Converts the next batch. Returns false at the end of the last file.
     fn fill(&mut self) -> Result<bool> {
         loop {
             let Some((file, batches)) = &mut self.batches else {
@@ -153,7 +156,7 @@ impl Text {
             };
             match batches.next() {
                 Some(batch) => {
-                    let batch = batch.map_err(damaged(file))?;
+                    let batch = batch.map_err(decode_error(file))?;
                     (self.text, self.at) = (lines(&batch, &self.columns), 0);
                     return Ok(true);
                 }
@@ -163,7 +166,7 @@ impl Text {
     }
 }
 
-impl Read for Text {
+impl Read for CsvStream {
     fn read(&mut self, out: &mut [u8]) -> std::io::Result<usize> {
         while self.at == self.text.len() {
             let more = self
@@ -180,7 +183,7 @@ impl Read for Text {
     }
 }
 
-/// The rows of a batch, their fields in the order of `columns`.
+/// Formats the rows of a batch as CSV, with fields in the order of `columns`.
 fn lines(batch: &RecordBatch, columns: &[String]) -> Vec<u8> {
     let columns: Vec<Column> =
         columns.iter().filter_map(|name| batch.column_by_name(name)).map(Column::new).collect();
@@ -195,13 +198,13 @@ fn lines(batch: &RecordBatch, columns: &[String]) -> Vec<u8> {
     text
 }
 
-fn quoted(text: &mut Vec<u8>, field: &str) {
+fn write_quoted(text: &mut Vec<u8>, field: &str) {
     text.push(b'"');
     text.extend(field.replace('"', "\"\"").bytes());
     text.push(b'"');
 }
 
-/// The values of a column, and which of them each row has where rows share them.
+/// A column's values and, if it is dictionary-encoded, the key of each row.
 struct Column<'a> {
     rows: &'a ArrayRef,
     values: &'a ArrayRef,
@@ -218,18 +221,18 @@ impl Column<'_> {
         }
     }
 
-    /// Writes the field of `row`: nothing where there is no value.
+    /// Writes the field of `row`. A null becomes an empty field.
     fn write(&self, row: usize, text: &mut Vec<u8>) {
         let at = self.keys.as_ref().map_or(row, |keys| keys[row]);
         if self.rows.is_null(row) || self.values.is_null(at) {
             return;
         }
         macro_rules! number {
-            ($held:ty) => {
-                write!(text, "{}", self.values.as_primitive::<$held>().value(at))
+            ($data_type:ty) => {
+                write!(text, "{}", self.values.as_primitive::<$data_type>().value(at))
             };
         }
-        // Writing into memory does not fail.
+        // Writing to a `Vec` cannot fail.
         let _ = match self.values.data_type() {
             DataType::Boolean => write!(text, "{}", u8::from(self.values.as_boolean().value(at))),
             DataType::Int8 => number!(Int8Type),
@@ -250,15 +253,15 @@ impl Column<'_> {
                 write!(text, "{}", self.values.as_primitive::<Decimal256Type>().value_as_string(at))
             }
             DataType::Utf8 => {
-                quoted(text, self.values.as_string::<i32>().value(at));
+                write_quoted(text, self.values.as_string::<i32>().value(at));
                 Ok(())
             }
             DataType::LargeUtf8 => {
-                quoted(text, self.values.as_string::<i64>().value(at));
+                write_quoted(text, self.values.as_string::<i64>().value(at));
                 Ok(())
             }
             DataType::Utf8View => {
-                quoted(text, self.values.as_string_view().value(at));
+                write_quoted(text, self.values.as_string_view().value(at));
                 Ok(())
             }
             _ => Ok(()),
@@ -272,8 +275,12 @@ mod tests {
     use arrow_array::{ArrayRef, Float32Array, Int64Array, RecordBatch, StringArray, TimestampSecondArray};
     use std::sync::Arc;
 
-    /// Writes the columns as Parquet and as Arrow and reads both with the same options.
-    fn both(name: &str, columns: Vec<(&str, ArrayRef)>, options: &ReadOptions) -> Vec<crate::Result<Data>> {
+    /// Writes the columns as Parquet and as Arrow, and reads both files with the same options.
+    fn read_both_formats(
+        name: &str,
+        columns: Vec<(&str, ArrayRef)>,
+        options: &ReadOptions,
+    ) -> Vec<crate::Result<Data>> {
         let batch = RecordBatch::try_from_iter(columns).unwrap();
         let path = std::env::temp_dir().join(format!("dunlin-{name}-{}", std::process::id()));
         let file = || std::fs::File::create(&path).unwrap();
@@ -291,14 +298,14 @@ mod tests {
     }
 
     #[test]
-    fn ratings_are_found_by_the_names_of_columns() {
+    fn rating_columns_are_detected_by_name() {
         let columns: Vec<(&str, ArrayRef)> = vec![
             ("when", Arc::new(TimestampSecondArray::from(vec![5, 6, 7]))),
             ("rating", Arc::new(Float32Array::from(vec![4.5, 3.0, 1.5]))),
             ("movieId", Arc::new(StringArray::from(vec!["Heat, \"The\"", "Alien", "Alien"]))),
             ("userId", Arc::new(Int64Array::from(vec![2, 1, 2]))),
         ];
-        for data in both("ratings", columns, &ReadOptions::default()) {
+        for data in read_both_formats("ratings", columns, &ReadOptions::default()) {
             let data = data.unwrap();
             assert_eq!((data.names.rows, data.shape.mean_target), (vec!["1".to_string(), "2".into()], 3.0));
             assert_eq!(data.names.columns, ["Heat, \"The\"", "Alien"]);
@@ -306,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn features_are_all_columns_but_those_to_ignore() {
+    fn all_columns_except_ignored_ones_are_features() {
         let columns = |last: Option<i64>| -> Vec<(&str, ArrayRef)> {
             vec![
                 ("x", Arc::new(Float32Array::from(vec![0.1, 2.5]))),
@@ -316,7 +323,7 @@ mod tests {
             ]
         };
         let ignore = ReadOptions { ignore: vec!["day".into()], ..ReadOptions::default() };
-        for data in both("features", columns(Some(4)), &ignore) {
+        for data in read_both_formats("features", columns(Some(4)), &ignore) {
             let data = data.unwrap();
             assert_eq!(
                 (data.names.columns, data.names.classes),
@@ -326,7 +333,7 @@ mod tests {
         for (options, part) in
             [(ignore, "no value in column \"y\""), (ReadOptions::default(), "--ignore \"day\"")]
         {
-            for data in both("odd", columns(None), &options) {
+            for data in read_both_formats("odd", columns(None), &options) {
                 let error = data.unwrap_err().to_string();
                 assert!(error.contains(part), "{error}");
             }

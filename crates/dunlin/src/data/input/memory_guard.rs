@@ -23,11 +23,11 @@ impl MemoryGuard {
         }
     }
 
-    /// Checks that there is room for `extra` bytes and for a copy of the parsed rows, which partitioning them into blocks makes.
-    /// `buffered` bytes of the growth are unparsed text and are not copied.
+    /// Checks that there is room for `extra` bytes and for a copy of the parsed rows, which partitioning them
+    /// into blocks makes. `buffered` bytes of the growth are unparsed text and are not copied.
     ///
     /// # Errors
-    /// A message with the required size and the limit.
+    /// Returns a message with the memory usage and the limit if there is not.
     pub(super) fn check(&self, buffered: usize, extra: usize) -> Result<(), String> {
         let Some(now) = Usage::current() else { return Ok(()) };
         for (used, start, limit, source) in [

@@ -1,24 +1,24 @@
-//! What rows are told apart by: labels, which become classes, and targets.
+//! Class numbering and target statistics.
 
 use crate::data::{Data, UNKNOWN};
 use std::collections::HashMap;
 
-/// What the labels of [`Rows`] mean.
+/// The distinct labels that the rows of a [`Rows`](super::Rows) refer to by position.
 #[derive(Debug, Default)]
 pub(in crate::data) struct Labels {
-    /// Value of each label, in order of appearance.
+    /// The value of each label, in order of appearance.
     pub(in crate::data) values: Vec<i64>,
     positions: HashMap<i64, u32>,
     last: Option<(i64, u32)>,
 }
 
 impl Labels {
-    /// Labels whose positions are given by someone else.
+    /// Creates the list from labels whose positions the caller has already assigned.
     pub(in crate::data) fn of(values: Vec<i64>) -> Labels {
         Labels { values, ..Labels::default() }
     }
 
-    /// Position of a label, new or known.
+    /// Returns the position of a label, adding it if it is new.
     #[inline]
     pub(in crate::data) fn position(&mut self, label: i64) -> u32 {
         if let Some((last, position)) = self.last
@@ -36,7 +36,7 @@ impl Labels {
     }
 }
 
-/// Mean, least and greatest of targets; 0 where there are none.
+/// The mean, minimum and maximum of the targets, or 0 if there are none.
 #[derive(Default)]
 pub(in crate::data) struct Targets {
     pub(in crate::data) mean: f64,
@@ -52,23 +52,28 @@ impl Targets {
         Targets { mean: sum / targets.len() as f64, min: fold(f32::min), max: fold(f32::max) }
     }
 
-    /// A remark if they are large, and single precision has fewer than a thousand numbers from the least to the greatest.
-    pub(super) fn coarse(&self) -> Option<String> {
+    /// Returns a warning if the targets are large and their range spans fewer than a thousand
+    /// single-precision values.
+    pub(super) fn precision_warning(&self) -> Option<String> {
         let Targets { min, max, .. } = *self;
         let step = min.abs().next_up() - min.abs();
         (min.abs() >= 1e4 && max - min < 1e3 * step).then(|| {
-            format!("targets near {min} are rounded to steps of {step}, which hardly tell them apart; subtract {min} from them first")
+            format!(
+                "targets near {min} are rounded to steps of {step}, which loses most of their variation; \
+             subtract {min} from them first"
+            )
         })
     }
 }
 
-/// The classes in ascending order, and for each label by position its class: the training data's, if given.
+/// Returns the classes in ascending order and the class index of each of `values`. If `like` is given, its
+/// classes are used.
 pub(in crate::data) fn number_classes(values: &[i64], like: Option<&Data>) -> (Vec<i64>, Vec<u32>) {
     let classes = like.map_or_else(
         || {
             let mut classes = values.to_vec();
             classes.sort_unstable();
-            // "1" and "1.0" are two words for one label.
+            // Different spellings such as "1" and "1.0" denote the same label.
             classes.dedup();
             classes
         },

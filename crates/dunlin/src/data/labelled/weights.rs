@@ -1,19 +1,19 @@
-//! What rows of each class count: a factor that is multiplied into the weights of the rows, so that models know of these alone.
+//! Class weights. They are multiplied into the row weights while reading, so models see only row weights.
 
 use crate::util::humanize::did_you_mean;
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
 
-/// What rows of each class count, beside weights of their own.
+/// The weight of each class, applied in addition to any row weights.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum ClassWeights {
-    /// `none`: all alike.
+    /// `none`: every class has weight 1.
     #[default]
     None,
-    /// `balanced`: every class counts as much as the next, Σ w / (classes · Σ w of the class).
+    /// `balanced`: all classes get the same total weight, by the factor Σ w / (classes · Σ w of the class).
     Balanced,
-    /// `a=2,b=1`: names of classes with what their rows count; those of others count 1.
+    /// `a=2,b=1`: weights by class name. Other classes have weight 1.
     Named(Vec<(String, f64)>),
 }
 
@@ -31,8 +31,8 @@ impl TryFrom<String> for ClassWeights {
             "balanced" => Ok(ClassWeights::Balanced),
             _ => {
                 let pairs = text.split(',').map(pair).collect::<Option<_>>().map(ClassWeights::Named);
-                let wanted = "none, balanced, or classes with numbers above 0 up to 1e9, such as a=2,b=1";
-                pairs.ok_or_else(|| format!("{text:?}; allowed: {wanted}"))
+                let expected = "none, balanced, or class weights above 0 and up to 1e9, such as a=2,b=1";
+                pairs.ok_or_else(|| format!("{text:?}; expected {expected}"))
             }
         }
     }
@@ -51,10 +51,11 @@ impl From<ClassWeights> for String {
 }
 
 impl ClassWeights {
-    /// Multiplies what the rows' classes count into `weights`, which are empty if all rows count alike. `names` are those of the classes.
+    /// Multiplies the weight of each row's class into `weights`, which is empty if the rows are unweighted.
+    /// `names` are the class names.
     ///
     /// # Errors
-    /// [`Error::Usage`] for a class that there is not.
+    /// Returns [`Error::Usage`] if a weight is given for an unknown class.
     pub(in crate::data) fn weigh(
         &self,
         weights: &mut Vec<f32>,
@@ -75,7 +76,8 @@ impl ClassWeights {
     }
 }
 
-/// For each of `count` classes the mean weight of a class by its own.
+/// Returns the factor for each of `count` classes: the mean total weight of a class divided by the total
+/// weight of this class.
 fn balanced(weights: &[f32], classes: &[u32], count: usize) -> Vec<f64> {
     let mut totals = vec![0.0; count];
     for (row, class) in classes.iter().enumerate() {
@@ -91,10 +93,10 @@ fn named(pairs: &[(String, f64)], names: &[String]) -> Result<Vec<f64>> {
     let mut factors = vec![1.0; names.len()];
     for (name, weight) in pairs {
         let Some(class) = names.iter().position(|known| known == name) else {
-            let near = did_you_mean(name, names);
+            let suggestion = did_you_mean(name, names);
             let known = names.iter().take(100).cloned().collect::<Vec<_>>().join(", ");
             return Err(Error::Usage(format!(
-                "class_weight: there is no class {name}{near} (there is {known})"
+                "class_weight: there is no class {name}{suggestion} (classes: {known})"
             )));
         };
         factors[class] = *weight;
@@ -111,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn words_mean_what_they_say_and_come_back() {
+    fn class_weights_parse_and_round_trip() {
         for text in ["none", "balanced", "a=2,b=0.5", "a=b=2"] {
             assert_eq!(String::from(weights(text).unwrap()), text);
         }
@@ -122,10 +124,10 @@ mod tests {
     }
 
     #[test]
-    fn classes_are_weighed_with_their_rows() {
+    fn class_weights_multiply_row_weights() {
         let names = ["knot", "owl"].map(String::from);
-        let weigh = |text: &str, mut own: Vec<f32>| {
-            weights(text).unwrap().weigh(&mut own, &[0, 0, 0, 1], &names).map(|()| own)
+        let weigh = |text: &str, mut row_weights: Vec<f32>| {
+            weights(text).unwrap().weigh(&mut row_weights, &[0, 0, 0, 1], &names).map(|()| row_weights)
         };
         // 4 / (2 · 3) and 4 / (2 · 1); then 6 / (2 · 5) and 6 / (2 · 1).
         assert_eq!(weigh("balanced", vec![]).unwrap(), [2.0 / 3.0, 2.0 / 3.0, 2.0 / 3.0, 2.0]);

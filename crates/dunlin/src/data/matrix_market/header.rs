@@ -1,15 +1,15 @@
-//! The banner and the line of sizes.
+//! The MatrixMarket banner and size line.
 
 use crate::Result;
 use crate::data::input::Input;
 use crate::data::text::{Parsed, show, skip_blanks, whole, words};
 
-/// The most rows or columns.
-const MOST: u64 = i32::MAX as u64;
-/// Comment lines before the sizes that are passed over.
-const MOST_COMMENTS: usize = 1_000_000;
+/// The maximum number of rows or columns.
+const MAX_DIMENSION: u64 = i32::MAX as u64;
+/// The maximum number of comment lines before the size line.
+const MAX_COMMENT_LINES: usize = 1_000_000;
 
-/// How the values of one triangle give the other.
+/// The rule that derives one triangle of the matrix from the other.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Symmetry {
     General,
@@ -17,7 +17,7 @@ pub(super) enum Symmetry {
     Skew,
 }
 
-/// The banner.
+/// The layout, field type and symmetry declared on the first line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Banner {
     pub(super) is_array: bool,
@@ -27,7 +27,7 @@ pub(super) struct Banner {
     pub(super) symmetry: Symmetry,
 }
 
-/// The line of sizes, and where it stands.
+/// The contents and line number of the size line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sizes {
     pub(super) rows: u64,
@@ -36,7 +36,7 @@ pub(super) struct Sizes {
     pub(super) line: u64,
 }
 
-/// Reads up to the line of sizes.
+/// Reads the banner, the comments and the size line.
 pub(super) fn header(input: &mut Input) -> Result<(Banner, Sizes)> {
     let Some(line) = input.next_line()? else { return Err(input.whole_fault("the file is empty")) };
     let banner = banner(line).map_err(|message| input.fault(message))?;
@@ -48,11 +48,11 @@ pub(super) fn header(input: &mut Input) -> Result<(Banner, Sizes)> {
             let sizes = sizes(line, banner, at).map_err(|message| input.fault(message))?;
             return Ok((banner, sizes));
         }
-        if at as usize > MOST_COMMENTS {
-            return Err(input.fault(format!("no line of sizes within {MOST_COMMENTS} lines")));
+        if at as usize > MAX_COMMENT_LINES {
+            return Err(input.fault(format!("no size line within the first {MAX_COMMENT_LINES} lines")));
         }
     }
-    Err(input.fault("the file ends where the line of sizes should be"))
+    Err(input.fault("unexpected end of file; expected the size line"))
 }
 
 fn banner(line: &[u8]) -> Parsed<Banner> {
@@ -64,8 +64,8 @@ fn banner(line: &[u8]) -> Parsed<Banner> {
     }
     let mut choice = |what: &str, allowed: &[&str]| {
         let given = fields.next().unwrap_or("nothing").to_string();
-        let refused = || format!("{given} as {what}; allowed: {}", allowed.join(", "));
-        allowed.iter().position(|word| *word == given).ok_or_else(refused)
+        let unsupported = || format!("unsupported {what} ({given}); expected one of: {}", allowed.join(", "));
+        allowed.iter().position(|word| *word == given).ok_or_else(unsupported)
     };
     choice("object", &["matrix"])?;
     let is_array = choice("layout", &["coordinate", "array"])? == 1;
@@ -75,47 +75,51 @@ fn banner(line: &[u8]) -> Parsed<Banner> {
         1 => Symmetry::Symmetric,
         _ => Symmetry::Skew,
     };
-    if let Some(more) = fields.next() {
-        return Err(format!("{more:?} after the symmetry; a banner has five words"));
+    if let Some(extra) = fields.next() {
+        return Err(format!("unexpected {extra:?} after the symmetry; a banner has five words"));
     }
     let (is_integer, is_unsigned, is_pattern) = ([1, 2].contains(&field), field == 2, field == 3);
     if is_pattern && (is_array || symmetry == Symmetry::Skew) {
-        return Err("pattern goes with coordinate, and with general or symmetric".into());
+        return Err("pattern requires the coordinate layout and general or symmetric symmetry".into());
     }
     if is_unsigned && symmetry == Symmetry::Skew {
-        return Err("unsigned-integer goes with general or symmetric: of a skew-symmetric matrix one triangle is negative".into());
+        return Err(
+            "unsigned-integer cannot be skew-symmetric, because one triangle would be negative".into()
+        );
     }
     Ok(Banner { is_array, is_pattern, is_integer, is_unsigned, symmetry })
 }
 
 fn sizes(line: &[u8], banner: Banner, at: u64) -> Parsed<Sizes> {
-    let (wanted, form) = if banner.is_array {
+    let (expected, form) = if banner.is_array {
         (2, "rows columns")
     } else {
-        (3, "rows columns entries, whole numbers of up to 18 digits")
+        (3, "rows columns entries, as integers of up to 18 digits")
     };
     let numbers: Vec<Option<u64>> = words(line).take(4).map(whole).collect();
     let numbers: Option<Vec<u64>> = numbers.into_iter().collect();
-    let Some(numbers) = numbers.filter(|numbers| numbers.len() == wanted) else {
-        return Err(format!("{:?}; the line of sizes is: {form}", show(line)));
+    let Some(numbers) = numbers.filter(|numbers| numbers.len() == expected) else {
+        return Err(format!("invalid size line {:?}; expected {form}", show(line)));
     };
     let (rows, columns) = (numbers[0], numbers[1]);
     for (count, what) in [(rows, "rows"), (columns, "columns")] {
-        if count == 0 || count > MOST {
-            return Err(format!("{count} {what}; allowed are 1 to {MOST}"));
+        if count == 0 || count > MAX_DIMENSION {
+            return Err(format!("{count} {what}; expected 1 to {MAX_DIMENSION}"));
         }
     }
     if banner.symmetry != Symmetry::General && rows != columns {
-        return Err(format!("{rows} rows and {columns} columns; a symmetric matrix is square"));
+        return Err(format!("{rows} rows and {columns} columns; a symmetric matrix must be square"));
     }
-    let most = match banner.symmetry {
+    let max_entries = match banner.symmetry {
         Symmetry::General => rows * columns,
         Symmetry::Symmetric => rows * (rows + 1) / 2,
         Symmetry::Skew => rows * (rows - 1) / 2,
     };
-    let entries = numbers.get(2).copied().unwrap_or(most);
-    if entries > most {
-        return Err(format!("{entries} entries; {rows} rows of {columns} columns list at most {most}"));
+    let entries = numbers.get(2).copied().unwrap_or(max_entries);
+    if entries > max_entries {
+        return Err(format!(
+            "{entries} entries; {rows} rows of {columns} columns can have at most {max_entries}"
+        ));
     }
     Ok(Sizes { rows, columns, entries, line: at })
 }

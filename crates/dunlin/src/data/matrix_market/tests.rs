@@ -1,4 +1,5 @@
-//! Every layout, field and symmetry, as every kind of data; and what is refused, with its place.
+//! Tests of every MatrixMarket layout, field type and symmetry, read as every kind of data, and of the error
+//! messages.
 
 use crate::Error;
 use crate::data::*;
@@ -10,11 +11,11 @@ fn parse(kind: Option<Kind>, text: &str) -> crate::Result<Data> {
     Ok(read_from(Box::new(Cursor::new(text.as_bytes().to_vec())), "a.mtx", &options, None)?.0)
 }
 
-/// Rows of (column, value), the columns that there are.
+/// Returns the rows as (column, value) entries, and the number of columns.
 fn rows(text: &str) -> (Vec<Vec<(u32, f32)>>, usize) {
     let data = parse(Some(Kind::Labelled), text).unwrap();
     let [Block { contents: Contents::Sparse(rows), .. }] = &data.blocks[..] else {
-        panic!("one block of sparse rows")
+        panic!("expected one block of sparse rows")
     };
     let row = |pair: &[u32]| {
         let range = pair[0] as usize..pair[1] as usize;
@@ -33,21 +34,21 @@ fn entries_may_come_in_any_order() {
     assert_eq!(rows(pattern).0, [[(1, 1.0)], [(0, 1.0)]]);
     let counts = "%%MatrixMarket matrix coordinate unsigned-integer general\n2 2 2\n2 1 7\n1 2 1\n";
     assert_eq!(rows(counts).0, [[(1, 1.0)], [(0, 7.0)]]);
-    refused(
+    assert_rejected(
         Kind::Labelled,
         &counts.replace('7', "-7"),
-        "a.mtx:3: value -7; the banner says unsigned-integer",
+        "a.mtx:3: value -7 is negative, but the banner declares unsigned-integer",
     );
 }
 
 #[test]
-fn an_array_goes_column_by_column() {
+fn array_layout_is_column_major() {
     let text = "%%MatrixMarket matrix array integer general\n2 3\n1\n2\n3\n4\n0\n6\n";
     assert_eq!(rows(text).0, [vec![(0, 1.0), (1, 3.0)], vec![(0, 2.0), (1, 4.0), (2, 6.0)]]);
 }
 
 #[test]
-fn one_triangle_gives_the_other() {
+fn symmetric_matrices_are_mirrored() {
     let both = [vec![(0, 1.0), (1, 2.0)], vec![(0, 2.0), (2, 5.0)], vec![(1, 5.0), (2, 6.0)]];
     let listed = "coordinate real symmetric\n3 3 4\n1 1 1\n2 1 2\n3 2 5\n3 3 6\n";
     let array = "array real symmetric\n3 3\n1\n2\n0\n0\n5\n6\n";
@@ -63,10 +64,10 @@ fn one_triangle_gives_the_other() {
 }
 
 #[test]
-fn a_matrix_is_what_the_model_asks_for() {
+fn matrix_is_read_as_the_requested_kind() {
     let text = "%%MatrixMarket matrix coordinate integer general\n4 3 4\n4 1 2\n2 3 5\n2 1 1\n1 3 0\n";
     let ratings = parse(Some(Kind::Ratings), text).unwrap();
-    // A user without a rating is not there, an entry of 0 is a rating of 0.
+    // A user without ratings is omitted, and an explicit 0 is a rating of 0.
     assert_eq!(ratings.names.rows, ["1", "2", "4"]);
     assert_eq!(ratings.names.columns, ["1", "3"]);
     let expected =
@@ -99,66 +100,73 @@ fn test_data_are_mapped_to_the_training_data() {
 
 #[test]
 fn columns_may_have_names() {
-    let folder = std::env::temp_dir().join(format!("dunlin-mtx-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    let path = folder.join("a.mtx.gz");
+    let directory = std::env::temp_dir().join(format!("dunlin-mtx-{}", std::process::id()));
+    std::fs::create_dir_all(&directory).unwrap();
+    let path = directory.join("a.mtx.gz");
     let text = b"%%MatrixMarket matrix coordinate pattern general\n2 2 2\n1 1\n2 2\n";
-    let mut packed = flate2::write::GzEncoder::new(std::fs::File::create(&path).unwrap(), Default::default());
-    packed.write_all(text).unwrap();
-    packed.finish().unwrap();
-    let words = folder.join("words.txt");
+    let mut encoder =
+        flate2::write::GzEncoder::new(std::fs::File::create(&path).unwrap(), Default::default());
+    encoder.write_all(text).unwrap();
+    encoder.finish().unwrap();
+    let words = directory.join("words.txt");
     std::fs::write(&words, "ibis\nstint\n").unwrap();
     let options = ReadOptions { vocabulary: Some(words.clone()), ..ReadOptions::default() };
     let data = read(&path.to_string_lossy(), &options, None).unwrap();
     assert_eq!((data.shape.rows, &data.names.columns[..]), (2, &["ibis".to_string(), "stint".into()][..]));
     std::fs::write(&words, "ibis\n").unwrap();
     let error = read(&path.to_string_lossy(), &options, None).unwrap_err().to_string();
-    assert!(error.contains("words.txt: 1 words, but") && error.contains("a.mtx.gz says 2"), "{error}");
-    std::fs::remove_dir_all(&folder).unwrap();
+    assert!(error.contains("words.txt: 1 words, but") && error.contains("a.mtx.gz declares 2"), "{error}");
+    std::fs::remove_dir_all(&directory).unwrap();
 }
 
 #[track_caller]
-fn refused(kind: Kind, text: &str, expected: &str) {
+fn assert_rejected(kind: Kind, text: &str, expected: &str) {
     match parse(Some(kind), text) {
-        Ok(data) => panic!("{text:?} read as {:?}, though {expected:?}", data.shape),
+        Ok(data) => panic!("{text:?} was read as {:?}; expected the error {expected:?}", data.shape),
         Err(Error::Data(message)) => assert!(message.contains(expected), "{message:?} lacks {expected:?}"),
         Err(other) => panic!("{other}"),
     }
 }
 
 #[test]
-fn banners_and_sizes_are_refused_in_words() {
+fn invalid_banners_and_sizes_are_rejected() {
     for (text, expected) in [
         ("1 2 3\n", "a.mtx:1: \"1 2 3\"; a MatrixMarket file begins with %%MatrixMarket"),
-        ("%%MatrixMarket vector\n", "a.mtx:1: vector as object; allowed: matrix"),
-        ("%%MatrixMarket matrix\n", "a.mtx:1: nothing as layout; allowed: coordinate, array"),
+        ("%%MatrixMarket vector\n", "a.mtx:1: unsupported object (vector); expected one of: matrix"),
+        (
+            "%%MatrixMarket matrix\n",
+            "a.mtx:1: unsupported layout (nothing); expected one of: coordinate, array",
+        ),
         (
             "%%MatrixMarket matrix array complex general\n",
-            "complex as field; allowed: real, integer, unsigned-integer, pattern",
+            "unsupported field (complex); expected one of: real, integer, unsigned-integer, pattern",
         ),
         (
             "%%MatrixMarket matrix array real hermitian\n",
-            "hermitian as symmetry; allowed: general, symmetric",
+            "unsupported symmetry (hermitian); expected one of: general, symmetric",
         ),
-        ("%%MatrixMarket matrix array pattern general\n", "a.mtx:1: pattern goes with coordinate"),
-        ("%%MatrixMarket matrix array real general more\n", "a.mtx:1: \"more\" after the symmetry"),
-        ("%%MatrixMarket matrix array real general\n% only\n", "where the line of sizes should be"),
+        ("%%MatrixMarket matrix array pattern general\n", "a.mtx:1: pattern requires the coordinate layout"),
+        (
+            "%%MatrixMarket matrix array real general more\n",
+            "a.mtx:1: unexpected \"more\" after the symmetry",
+        ),
+        ("%%MatrixMarket matrix array real general\n% only\n", "expected the size line"),
         (
             "%%MatrixMarket matrix array real general\n2 2 4\n",
-            "a.mtx:2: \"2 2 4\"; the line of sizes is: rows columns",
+            "a.mtx:2: invalid size line \"2 2 4\"; expected rows columns",
         ),
-        (
-            "%%MatrixMarket matrix coordinate real general\n2 2\n",
-            "the line of sizes is: rows columns entries",
-        ),
+        ("%%MatrixMarket matrix coordinate real general\n2 2\n", "expected rows columns entries"),
         (
             "%%MatrixMarket matrix coordinate real general\n0 2 0\n",
-            "a.mtx:2: 0 rows; allowed are 1 to 2147483647",
+            "a.mtx:2: 0 rows; expected 1 to 2147483647",
         ),
-        ("%%MatrixMarket matrix coordinate real general\n2 9999999999 1\n", "9999999999 columns; allowed"),
+        (
+            "%%MatrixMarket matrix coordinate real general\n2 9999999999 1\n",
+            "9999999999 columns; expected 1 to",
+        ),
         (
             "%%MatrixMarket matrix coordinate real general\n2 2 5\n",
-            "5 entries; 2 rows of 2 columns list at most 4",
+            "5 entries; 2 rows of 2 columns can have at most 4",
         ),
         (
             "%%MatrixMarket matrix coordinate real symmetric\n2 3 1\n",
@@ -166,46 +174,58 @@ fn banners_and_sizes_are_refused_in_words() {
         ),
         (
             "%%MatrixMarket matrix array real skew-symmetric\n1 1\n1\n",
-            "a.mtx:3: more entries than the 0 of line 2",
+            "a.mtx:3: more entries than the 0 declared on line 2",
         ),
     ] {
-        refused(Kind::Labelled, text, expected);
+        assert_rejected(Kind::Labelled, text, expected);
     }
 }
 
 #[test]
-fn entries_are_refused_with_their_line() {
+fn invalid_entries_are_reported_with_their_line() {
     for (text, expected) in [
-        ("2 2 2\n1 1 1\n", "a.mtx: 1 entries, but line 2 makes it 2; is the file complete?"),
-        ("2 2 1\n1 1 1\n\n2 2 1\n", "a.mtx:5: more entries than the 1 of line 2"),
-        ("2 2 1\n0 1 1\n", "a.mtx:3: row 0; rows go from 1 to 2 (line 2)"),
-        ("2 2 1\n1 3 1\n", "a.mtx:3: column 3; columns go from 1 to 2"),
+        ("2 2 2\n1 1 1\n", "a.mtx: 1 entries, but line 2 declares 2; is the file complete?"),
+        ("2 2 1\n1 1 1\n\n2 2 1\n", "a.mtx:5: more entries than the 1 declared on line 2"),
+        ("2 2 1\n0 1 1\n", "a.mtx:3: row 0 is out of range; expected 1 to 2 (line 2)"),
+        ("2 2 1\n1 3 1\n", "a.mtx:3: column 3 is out of range; expected 1 to 2"),
         ("2 2 1\n1 1\n", "a.mtx:3: value \"\" is not a number"),
         ("2 2 1\n1 1 nan\n", "a.mtx:3: value nan; it must be a finite number"),
-        ("2 2 1\n1 1 1 1\n", "a.mtx:3: \"1\" behind the entry"),
-        ("2 2 1\n1.5 1 1\n", "a line is: row column value, both from 1"),
-        ("2 2 3\n1 1 1\n\n2 2 1\n1 1 4\n", "a.mtx:6: row 1, column 1 is there already, on line 3"),
-        ("5000000 2 1\n1 1 1\n", "a.mtx:2: 5,000,000 rows; with only 1 entries at most 1,000,064"),
+        ("2 2 1\n1 1 1 1\n", "a.mtx:3: unexpected \"1\" after the entry"),
+        ("2 2 1\n1.5 1 1\n", "expected row column value, with indices from 1"),
+        ("2 2 3\n1 1 1\n\n2 2 1\n1 1 4\n", "a.mtx:6: row 1, column 1 duplicates the entry on line 3"),
+        ("5000000 2 1\n1 1 1\n", "a.mtx:2: 5,000,000 rows; the limit for 1 entries is 1,000,064"),
         ("2147483647 2147483647 900000000000000000\n1 1 1\n", "is the file complete?"),
-        ("2147483647 2147483647 1000000000000000000\n1 1 1\n", "whole numbers of up to 18 digits"),
+        ("2147483647 2147483647 1000000000000000000\n1 1 1\n", "integers of up to 18 digits"),
     ] {
-        refused(Kind::Labelled, &format!("%%MatrixMarket matrix coordinate real general\n{text}"), expected);
+        assert_rejected(
+            Kind::Labelled,
+            &format!("%%MatrixMarket matrix coordinate real general\n{text}"),
+            expected,
+        );
     }
     let integer = "%%MatrixMarket matrix coordinate integer general\n2 2 1\n1 1 0.5\n";
-    refused(Kind::Labelled, integer, "a.mtx:3: value 0.5; the banner says integer");
+    assert_rejected(
+        Kind::Labelled,
+        integer,
+        "a.mtx:3: value 0.5 is not an integer, but the banner declares integer",
+    );
     let twice = "%%MatrixMarket matrix coordinate real symmetric\n2 2 2\n2 1 1\n1 2 1\n";
-    refused(Kind::Labelled, twice, "a.mtx:4: row 1, column 2 is there already, on line 3");
+    assert_rejected(Kind::Labelled, twice, "a.mtx:4: row 1, column 2 duplicates the entry on line 3");
     let diagonal = "%%MatrixMarket matrix coordinate real skew-symmetric\n2 2 1\n2 2 1\n";
-    refused(Kind::Labelled, diagonal, "a.mtx:3: row 2, column 2: the diagonal");
+    assert_rejected(Kind::Labelled, diagonal, "a.mtx:3: row 2, column 2: the diagonal");
     let array = "%%MatrixMarket matrix array real general\n1 2\n1\n2 3\n";
-    refused(Kind::Labelled, array, "a.mtx:4: \"2 3\"; an array has one value a line");
+    assert_rejected(Kind::Labelled, array, "a.mtx:4: invalid line \"2 3\"; an array has one value per line");
 }
 
 #[test]
-fn counts_and_labels_are_asked_for_where_they_matter() {
+fn documents_require_counts_and_classifiers_require_labels() {
     for (value, expected) in [("-1", "count -1"), ("0.5", "count 0.5"), ("1000001", "count 1000001")] {
         let text = format!("%%MatrixMarket matrix coordinate real general\n2 2 1\n2 1 {value}\n");
-        refused(Kind::Documents, &text, &format!("a.mtx: row 2: column 1: {expected}; counts are whole"));
+        assert_rejected(
+            Kind::Documents,
+            &text,
+            &format!("a.mtx: row 2: column 1: {expected}; expected an integer"),
+        );
     }
     let options = ReadOptions { kind: Some(Kind::Labelled), ..ReadOptions::default() };
     let text = b"%%MatrixMarket matrix coordinate pattern general\n1 1 1\n1 1\n";

@@ -1,7 +1,10 @@
-//! Sparse columns whose neighbours are correlated, and targets: the set on which scheduling was shown (Lee et al. 2014).
-//! A column has `nonzeros` values. With probability `keep` it is the column before it plus noise of `jitter` times its
-//! size, scaled back; else its rows and normal values are new. Targets are x·w + noise: w is normal on `support`
-//! columns, the noise is `noise` times the deviation of x·w.
+//! Sparse regression data with correlated neighboring columns, as used to evaluate scheduling by Lee et al.
+//! (2014).
+//!
+//! Each column has `nonzeros` values. With probability `keep`, it is the previous column plus noise of
+//! relative size `jitter`, rescaled to the same variance; otherwise its rows and normal values are drawn
+//! anew. The targets are x·w + noise, where w is normal on `support` columns and the noise has `noise` times
+//! the standard deviation of x·w.
 
 use super::{Generator, Keys, rounded};
 use crate::Result;
@@ -11,7 +14,8 @@ use crate::rng::{Stream, stream};
 
 pub(super) const GENERATOR: Generator = Generator {
     name: "correlated",
-    about: "sparse rows with a target: columns that are the one before plus noise, a sparse linear model",
+    about: "sparse regression: each column is the previous one plus noise, with targets from a sparse linear \
+     model",
     keys: &[
         ("n", "5000"),
         ("columns", "10000"),
@@ -32,21 +36,21 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
     let (keep, jitter, support) =
         (keys.real("keep")?, keys.real("jitter")?, keys.count("support", 0, columns)?);
     if keep > 1.0 {
-        return Err(keys.refuse(format!("keep={keep}; a probability from 0 to 1")));
+        return Err(keys.usage_error(format!("keep={keep}; expected a probability from 0 to 1")));
     }
     let weights = weights(keys.seed()?, columns, support);
     let mut rng = keys.rows("synth correlated columns")?;
     let mut entries: Vec<Vec<(u32, f32)>> = vec![Vec::new(); count];
-    let (mut places, mut values, mut targets) = (Vec::new(), Vec::new(), vec![0.0; count]);
+    let (mut row_indices, mut values, mut targets) = (Vec::new(), Vec::new(), vec![0.0; count]);
     for (column, weight) in weights.iter().enumerate() {
         if column > 0 && rng.unit() < keep {
             let scale = 1.0 / (1.0 + jitter * jitter).sqrt();
             values.iter_mut().for_each(|value: &mut f64| *value = scale * (*value + jitter * rng.normal()));
         } else {
-            places = rows_of_a_column(&mut rng, count, nonzeros);
+            row_indices = sample_rows(&mut rng, count, nonzeros);
             values = (0..nonzeros).map(|_| rng.normal()).collect();
         }
-        for (row, value) in places.iter().zip(&values) {
+        for (row, value) in row_indices.iter().zip(&values) {
             let value = rounded(*value);
             entries[*row].push((column as u32, value));
             targets[*row] += weight * f64::from(value);
@@ -63,16 +67,16 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
     rows.finish(&keys.source, &Labels::default(), Names::default(), options, like)
 }
 
-/// `wanted` different ones of `count` rows.
-fn rows_of_a_column(rng: &mut Stream, count: usize, wanted: usize) -> Vec<usize> {
-    if wanted * 2 > count {
+/// Samples `sample_size` distinct rows out of `count`.
+fn sample_rows(rng: &mut Stream, count: usize, sample_size: usize) -> Vec<usize> {
+    if sample_size * 2 > count {
         let mut all: Vec<usize> = (0..count).collect();
         rng.shuffle(&mut all);
-        all.truncate(wanted);
+        all.truncate(sample_size);
         return all;
     }
-    let mut rows: Vec<usize> = Vec::with_capacity(wanted);
-    while rows.len() < wanted {
+    let mut rows: Vec<usize> = Vec::with_capacity(sample_size);
+    while rows.len() < sample_size {
         let row = rng.below(count);
         if !rows.contains(&row) {
             rows.push(row);
@@ -81,7 +85,7 @@ fn rows_of_a_column(rng: &mut Stream, count: usize, wanted: usize) -> Vec<usize>
     rows
 }
 
-/// Weights of all columns, of which `support`, drawn at random, are not zero.
+/// Returns the weights of all columns, of which `support` randomly chosen ones are non-zero.
 fn weights(seed: u64, columns: usize, support: usize) -> Vec<f64> {
     let mut rng = stream(seed, "synth correlated weights", &[]);
     let mut weights = vec![0.0; columns];

@@ -1,6 +1,6 @@
-//! Rows for metric learning: classes differ in a hidden subspace of `hidden` dimensions only, within which their
-//! points lie close around their centres; in all other directions all classes have the same spread, so that plain
-//! distances say little. A random rotation hides the subspace.
+//! Synthetic rows for metric learning. The classes differ only in a subspace of `hidden` dimensions, where
+//! the points cluster tightly around their class centers. In all other directions every class has the same
+//! spread, so Euclidean distance is uninformative. A random rotation hides the subspace.
 
 use super::{Generator, Keys, rounded};
 use crate::Result;
@@ -10,7 +10,7 @@ use crate::rng::{Stream, stream};
 
 pub(super) const GENERATOR: Generator = Generator {
     name: "dml",
-    about: "labelled rows: classes apart in a hidden subspace, noise in all other directions",
+    about: "labeled rows: classes separated in a hidden subspace, with noise in all other directions",
     keys: &[("n", "2000"), ("columns", "32"), ("classes", "5"), ("hidden", "4"), ("spread", "3")],
     kind: Kind::Labelled,
     make,
@@ -24,7 +24,7 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
     let (spread, seed) = (keys.real("spread")?, keys.seed()?);
     let rotation = rotation(&mut stream(seed, "synth dml rotation", &[]), columns);
     let mut rng = stream(seed, "synth dml centres", &[]);
-    let centres: Vec<f64> = (0..classes * hidden).map(|_| 2.0 * rng.normal()).collect();
+    let centers: Vec<f64> = (0..classes * hidden).map(|_| 2.0 * rng.normal()).collect();
     let mut rng = keys.rows("synth dml rows")?;
     let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
     rows.at_least(columns);
@@ -32,8 +32,8 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
         let class = rng.below(classes);
         let mut row = vec![0.0; columns];
         for (at, axis) in rotation.iter().enumerate() {
-            let along = match centres[class * hidden..][..hidden].get(at) {
-                Some(centre) => centre + 0.5 * rng.normal(),
+            let along = match centers[class * hidden..][..hidden].get(at) {
+                Some(center) => center + 0.5 * rng.normal(),
                 None => spread * rng.normal(),
             };
             row.iter_mut().zip(axis).for_each(|(value, direction)| *value += along * direction);
@@ -44,7 +44,7 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
     rows.finish(&keys.source, &labels, Names::default(), options, like)
 }
 
-/// An orthonormal basis in random directions (Gram and Schmidt, twice over for accuracy).
+/// Returns a random orthonormal basis, by Gram-Schmidt orthogonalization applied twice for accuracy.
 fn rotation(rng: &mut Stream, dimensions: usize) -> Vec<Vec<f64>> {
     let mut axes: Vec<Vec<f64>> = Vec::with_capacity(dimensions);
     while axes.len() < dimensions {

@@ -1,5 +1,6 @@
-//! Dense normal rows whose neighbouring columns have a given correlation, and targets x·w + noise: w is normal on
-//! `support` columns drawn at random and zero elsewhere, the noise is `noise` times the deviation of x·w.
+//! Dense regression data whose neighboring normal columns have a given correlation. The targets are x·w +
+//! noise, where w is normal on `support` random columns and zero elsewhere, and the noise has `noise` times
+//! the standard deviation of x·w.
 
 use super::{Generator, Keys, rounded};
 use crate::Result;
@@ -9,7 +10,7 @@ use crate::rng::stream;
 
 pub(super) const GENERATOR: Generator = Generator {
     name: "lasso",
-    about: "rows with a target: a sparse linear model of correlated normal columns, and noise",
+    about: "dense regression: a sparse linear model of correlated normal columns, plus noise",
     keys: &[
         ("n", "1000"),
         ("columns", "1000"),
@@ -27,7 +28,7 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
     keys.limit("n x columns", &[count, columns], 1 << 33)?;
     let correlation = keys.real("correlation")?;
     if correlation > 1.0 {
-        return Err(keys.refuse(format!("correlation={correlation}; a number from 0 to 1")));
+        return Err(keys.usage_error(format!("correlation={correlation}; expected a number from 0 to 1")));
     }
     let weights = weights(keys.seed()?, columns, support);
     let noise = keys.real("noise")? * deviation(&weights, correlation);
@@ -51,7 +52,7 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
     rows.finish(&keys.source, &Labels::default(), Names::default(), options, like)
 }
 
-/// Column and weight of the `support` columns that count, by column.
+/// Returns the `support` non-zero weights as (column, weight), sorted by column.
 fn weights(seed: u64, columns: usize, support: usize) -> Vec<(usize, f64)> {
     let mut rng = stream(seed, "synth lasso weights", &[]);
     let mut order: Vec<usize> = (0..columns).collect();
@@ -61,7 +62,7 @@ fn weights(seed: u64, columns: usize, support: usize) -> Vec<(usize, f64)> {
     weights
 }
 
-/// The deviation of x·w, where columns j and k have the correlation c^|j − k|.
+/// Returns the standard deviation of x·w, where columns j and k have the correlation c^|j − k|.
 fn deviation(weights: &[(usize, f64)], correlation: f64) -> f64 {
     let (mut variance, mut carried, mut last) = (0.0, 0.0, 0);
     for (at, weight) in weights {

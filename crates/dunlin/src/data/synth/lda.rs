@@ -1,8 +1,9 @@
-//! Documents from the model of latent Dirichlet allocation: topics ~ Dirichlet(beta) over words, each document
-//! mixes them by Dirichlet(alpha) and has from half to one and a half times `length` tokens.
+//! Documents sampled from the latent Dirichlet allocation model. Topics are drawn from Dirichlet(beta) over
+//! the words. Each document has a topic mixture drawn from Dirichlet(alpha), and between 0.5 and 1.5 times
+//! `length` tokens.
 
 use super::{Generator, Keys};
-use crate::data::docword::Bags;
+use crate::data::docword::DocumentsBuilder;
 use crate::data::{Data, Kind, Notes, ReadOptions};
 use crate::rng::{Stream, stream};
 use crate::{Error, Result};
@@ -32,7 +33,7 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
     let topic_words: Vec<Vec<f32>> = (0..topics).map(|_| cumulative(&mut rng, beta, words)).collect();
     let mut rng = keys.rows("synth lda rows")?;
     let columns = like.map_or(words, |like| like.shape.columns);
-    let (mut bags, mut notes) = (Bags::new(options), Notes::default());
+    let (mut builder, mut notes) = (DocumentsBuilder::new(options), Notes::default());
     let mut tokens: Vec<u32> = Vec::new();
     for _ in 0..documents {
         let mixture = cumulative(&mut rng, alpha, topics);
@@ -44,22 +45,24 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
         tokens.sort_unstable();
         for run in tokens.chunk_by(|left, right| left == right) {
             if (run[0] as usize) < columns {
-                bags.word(run[0], run.len() as u32);
+                builder.word(run[0], run.len() as u32);
             } else {
                 notes.dropped_entries += 1;
             }
         }
-        bags.end_document().map_err(|word| Error::Data(format!("word {word} twice in one document")))?;
+        builder
+            .end_document()
+            .map_err(|word| Error::Data(format!("word {word} occurs twice in one document")))?;
     }
-    Ok((bags.finish(&keys.source, words, Vec::new(), options, like)?, notes))
+    Ok((builder.finish(&keys.source, words, Vec::new(), options, like)?, notes))
 }
 
-/// A draw from the symmetric Dirichlet distribution, as cumulative sums that end at 1.
+/// Samples from the symmetric Dirichlet distribution and returns the cumulative sums, which end at 1.
 fn cumulative(rng: &mut Stream, concentration: f64, length: usize) -> Vec<f32> {
     let weights: Vec<f64> = (0..length).map(|_| gamma(rng, concentration)).collect();
     let total: f64 = weights.iter().sum();
     if total <= 0.0 {
-        // All underflowed, as they do for a very small concentration: all weight is on one.
+        // All weights underflowed, which happens for a very small concentration. Put all mass on one element.
         let only = rng.below(length);
         return (0..length).map(|at| if at < only { 0.0 } else { 1.0 }).collect();
     }
@@ -76,7 +79,8 @@ fn draw(rng: &mut Stream, cumulative: &[f32]) -> usize {
     cumulative.partition_point(|sum| *sum <= unit).min(cumulative.len() - 1)
 }
 
-/// A draw from Gamma(shape, 1): Marsaglia and Tsang (2000), section 6 for shapes below 1.
+/// Samples from Gamma(shape, 1) by the method of Marsaglia and Tsang (2000); see their section 6 for shapes
+/// below 1.
 fn gamma(rng: &mut Stream, shape: f64) -> f64 {
     if shape < 1.0 {
         let below = (1.0 - rng.unit()).powf(1.0 / shape);
@@ -98,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gamma_has_its_mean_and_variance() {
+    fn gamma_samples_have_the_expected_mean_and_variance() {
         for shape in [0.1, 0.7, 1.0, 4.5] {
             let mut rng = stream(3, "gamma", &[]);
             let draws: Vec<f64> = (0..200_000).map(|_| gamma(&mut rng, shape)).collect();

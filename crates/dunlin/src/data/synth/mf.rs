@@ -1,5 +1,5 @@
-//! Ratings 3.5 + p·q + noise: factors are normal with p·q of variance 1, users are drawn evenly and items by a
-//! power law. No model can do better on new ratings than an RMSE of `noise`.
+//! Synthetic ratings 3.5 + p·q + noise. The factors are normal and scaled so that p·q has variance 1. Users
+//! are sampled uniformly and items by a power law. The best achievable test RMSE is `noise`.
 
 use super::{Generator, Keys, rounded};
 use crate::Result;
@@ -26,19 +26,21 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
     let mut gatherer = Gatherer::new(options, like);
     for _ in 0..count {
         let user = rng.below(users);
-        // x = u^2.5 has density x^-0.6: few items are popular, most are not.
+        // x = u^2.5 has a density proportional to x^-0.6, so a few items are much more popular than the rest.
         let unit = rng.unit();
         let item = ((unit * unit * unit.sqrt() * items as f64) as usize).min(items - 1);
         let (p, q) = (&user_factors[user * rank..][..rank], &item_factors[item * rank..][..rank]);
         let product: f64 = p.iter().zip(q).map(|(p, q)| f64::from(p * q)).sum();
         let rating = rounded(3.5 + product + noise * rng.normal());
         let (user, item) = ((user + 1).to_string(), (item + 1).to_string());
-        gatherer.add(user.as_bytes(), item.as_bytes(), rating).map_err(|message| keys.refuse(message))?;
+        gatherer
+            .add(user.as_bytes(), item.as_bytes(), rating)
+            .map_err(|message| keys.usage_error(message))?;
     }
     gatherer.finish(&keys.source, options, like)
 }
 
-/// (count, rank) normal numbers of variance 1/√rank.
+/// Returns a (count, rank) matrix of normal numbers with variance 1/√rank.
 fn factors(seed: u64, purpose: &str, count: usize, rank: usize) -> Vec<f32> {
     let mut rng = stream(seed, purpose, &[]);
     let scale = (rank as f64).powf(-0.25);

@@ -1,5 +1,6 @@
-//! Rows whose labels are drawn from a softmax of `scale` · W·x with normal weights W: with few `nonzeros`, sparse
-//! rows of unit length with low columns the more frequent; with `nonzeros` = `columns`, dense normal rows.
+//! Synthetic rows whose labels are sampled from softmax(`scale` · W·x) with normal weights W. With few
+//! `nonzeros`, the rows are sparse with unit norm, and low column indices are more frequent. With `nonzeros`
+//! = `columns`, they are dense normal rows.
 
 use super::{Generator, Keys, rounded};
 use crate::Result;
@@ -9,7 +10,7 @@ use crate::rng::{Stream, stream};
 
 pub(super) const GENERATOR: Generator = Generator {
     name: "softmax",
-    about: "labelled rows: classes drawn from a multinomial logistic model (dense if nonzeros = columns)",
+    about: "labeled rows: classes drawn from a multinomial logistic model (dense if nonzeros = columns)",
     keys: &[("n", "10000"), ("columns", "1000"), ("nonzeros", "20"), ("classes", "10"), ("scale", "8")],
     kind: Kind::Labelled,
     make,
@@ -42,11 +43,11 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
     rows.finish(&keys.source, &labels, Names::default(), options, like)
 }
 
-/// `count` different columns, ascending; low ones the more often.
+/// Samples `count` distinct columns in ascending order, favoring low indices.
 fn choose(rng: &mut Stream, columns: usize, count: usize, chosen: &mut Vec<u32>) {
     chosen.clear();
     if count * 4 > columns {
-        // Selection sampling: each column with the probability that still fills the row.
+        // Selection sampling: take each column with probability (still needed) / (still available).
         for column in 0..columns {
             if rng.below(columns - column) < count - chosen.len() {
                 chosen.push(column as u32);
@@ -56,7 +57,8 @@ fn choose(rng: &mut Stream, columns: usize, count: usize, chosen: &mut Vec<u32>)
     }
     while chosen.len() < count {
         let unit = rng.unit();
-        // Half by a square law, half evenly, so that a row fills even where low columns are few.
+        // Half of the draws follow a square law and half are uniform, so that a row fills even if there are
+        // few low columns.
         let unit = if rng.next() & 1 == 0 { unit * unit } else { unit };
         chosen.push((unit * columns as f64) as u32);
         if chosen.len() == count {
@@ -66,7 +68,7 @@ fn choose(rng: &mut Stream, columns: usize, count: usize, chosen: &mut Vec<u32>)
     }
 }
 
-/// Normal numbers scaled to length 1; none is 0.
+/// Returns non-zero normal numbers scaled to unit norm.
 fn unit_row(rng: &mut Stream, count: usize) -> Vec<f32> {
     let values: Vec<f64> = (0..count).map(|_| rng.normal()).collect();
     let length = values.iter().map(|value| value * value).sum::<f64>().sqrt().max(1e-9);
@@ -74,14 +76,14 @@ fn unit_row(rng: &mut Stream, count: usize) -> Vec<f32> {
     values.into_iter().map(|value| fixed(value / length)).collect()
 }
 
-/// A class drawn from the softmax of `scores`.
+/// Samples a class from the softmax of `scores`.
 fn draw(rng: &mut Stream, scores: &mut [f64]) -> usize {
-    let most = scores.iter().copied().fold(f64::NEG_INFINITY, f64::max);
+    let max_score = scores.iter().copied().fold(f64::NEG_INFINITY, f64::max);
     let mut total = 0.0;
     for score in scores.iter_mut() {
-        total += (*score - most).exp();
+        total += (*score - max_score).exp();
         *score = total;
     }
-    let mark = rng.unit() * total;
-    scores.partition_point(|sum| *sum <= mark).min(scores.len() - 1)
+    let threshold = rng.unit() * total;
+    scores.partition_point(|sum| *sum <= threshold).min(scores.len() - 1)
 }

@@ -1,8 +1,8 @@
-//! Whatever bytes come: a reader refuses them or gives data that are sound.
+//! Fuzz tests: for any input, a reader returns either an error or valid data.
 
 use super::*;
 
-/// One small valid file of each format.
+/// Returns small valid files that cover every format.
 fn valid() -> Vec<(Format, Vec<u8>)> {
     let written = |source: &str, format| {
         let data = read(source, &ReadOptions::default(), None).unwrap();
@@ -26,7 +26,7 @@ fn valid() -> Vec<(Format, Vec<u8>)> {
 }
 
 fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
-    const PIECES: [&[u8]; 14] = [
+    const FRAGMENTS: [&[u8]; 14] = [
         b"nan",
         b"-",
         b":",
@@ -48,7 +48,7 @@ fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
             0 if at < bytes.len() => bytes[at] = rng.next() as u8,
             1 if at < bytes.len() => bytes[at] ^= 1 << rng.below(8),
             2 => bytes.truncate(at),
-            3 => drop(bytes.splice(at..at, PIECES[rng.below(PIECES.len())].iter().copied())),
+            3 => drop(bytes.splice(at..at, FRAGMENTS[rng.below(FRAGMENTS.len())].iter().copied())),
             4 => drop(bytes.drain(at..(at + 1 + rng.below(9)).min(bytes.len()))),
             _ => {
                 let piece = bytes[rng.below(at + 1)..at].to_vec();
@@ -59,10 +59,10 @@ fn mutate(rng: &mut Stream, bytes: &mut Vec<u8>) {
 }
 
 #[test]
-fn no_bytes_make_a_reader_panic() {
+fn mutated_files_do_not_panic() {
     let files = valid();
     let labels = idx(&[3], &[1, 0, 1]);
-    let (mut read, mut refused) = (0, 0);
+    let (mut read, mut rejected) = (0, 0);
     for seed in 0..20_000u64 {
         let mut rng = stream(seed, "mutations", &[]);
         let (format, valid) = &files[rng.below(files.len())];
@@ -83,21 +83,21 @@ fn no_bytes_make_a_reader_panic() {
             }
             Ok(Err(error)) => {
                 assert!(!error.to_string().is_empty());
-                refused += 1;
+                rejected += 1;
             }
             Err(_) => panic!("seed {seed}: panicked on {:?}", String::from_utf8_lossy(&bytes)),
         }
     }
-    assert!(read > 1000 && refused > 1000, "{read} read, {refused} refused");
+    assert!(read > 1000 && rejected > 1000, "{read} read, {rejected} rejected");
 }
 
 #[test]
-fn no_packed_bytes_make_a_reader_panic() {
+fn mutated_compressed_files_do_not_panic() {
     let plain = &valid()[0].1;
-    for (what, packed) in [("gzip", gzip(plain)), ("zstd", zstd::encode_all(&plain[..], 3).unwrap())] {
+    for (what, compressed) in [("gzip", gzip(plain)), ("zstd", zstd::encode_all(&plain[..], 3).unwrap())] {
         for seed in 0..2_000u64 {
             let mut rng = stream(seed, "packed mutations", &[]);
-            let mut bytes = packed.clone();
+            let mut bytes = compressed.clone();
             mutate(&mut rng, &mut bytes);
             let outcome = std::panic::catch_unwind(|| parse_with("x", &bytes, &ReadOptions::default(), None));
             assert!(outcome.is_ok(), "{what}, seed {seed}");
@@ -105,7 +105,7 @@ fn no_packed_bytes_make_a_reader_panic() {
     }
 }
 
-/// What every data set promises, whatever it was read from.
+/// Asserts the invariants that hold for every dataset.
 fn check(data: &Data) {
     let mut row = 0;
     let (mut entries, mut samples) = (0, 0);
@@ -130,7 +130,7 @@ fn check(data: &Data) {
                 assert_eq!(rows.values.len(), rows.width * block.rows());
                 assert!(rows.classes.iter().all(|class| (*class as usize) < data.shape.classes.len()));
             }
-            Contents::Pairs(_) => unreachable!("nobody asked for pairs"),
+            Contents::Pairs(_) => unreachable!("pairing was not requested"),
             Contents::Ratings(ratings) => {
                 assert!(below(&ratings.items) && ratings.users.is_sorted());
                 assert!(
@@ -152,7 +152,7 @@ fn check(data: &Data) {
 }
 
 #[test]
-fn what_is_written_reads_back_the_same() {
+fn written_data_round_trip() {
     for (source, format) in [
         ("synth:softmax?n=500&columns=300&nonzeros=30", Format::Svmlight),
         ("synth:softmax?n=300&columns=12&nonzeros=12", Format::Svmlight),
@@ -166,7 +166,7 @@ fn what_is_written_reads_back_the_same() {
         let mut bytes = Vec::new();
         write(&data, format, &mut bytes).unwrap();
         let mut back = parse_with("back", &bytes, &ReadOptions::default(), None).unwrap();
-        // Squares are added up in the order of the file.
+        // The squares are summed in file order, which may differ.
         assert!(
             (back.shape.mean_square / data.shape.mean_square - 1.0).abs() < 1e-12
                 || format == Format::Docword

@@ -1,15 +1,15 @@
-//! Files that are packed, of several parts, or no data at all.
+//! Tests of compressed files, IDX file pairs, and paths that are not data files.
 
 use super::*;
 
-/// A folder that goes when it is dropped.
-pub(super) struct Folder(std::path::PathBuf);
+/// A temporary directory that is removed on drop.
+pub(super) struct TestDir(std::path::PathBuf);
 
-impl Folder {
-    pub(super) fn new(name: &str) -> Folder {
-        let folder = std::env::temp_dir().join(format!("dunlin-data-{name}-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        Folder(folder)
+impl TestDir {
+    pub(super) fn new(name: &str) -> TestDir {
+        let directory = std::env::temp_dir().join(format!("dunlin-data-{name}-{}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
+        TestDir(directory)
     }
 
     pub(super) fn path(&self, name: &str) -> String {
@@ -21,34 +21,34 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for TestDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
 pub(super) fn gzip(bytes: &[u8]) -> Vec<u8> {
-    let mut packer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-    packer.write_all(bytes).unwrap();
-    packer.finish().unwrap()
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+    encoder.write_all(bytes).unwrap();
+    encoder.finish().unwrap()
 }
 
 #[test]
-fn packed_files_are_read_and_broken_ones_named() {
+fn compressed_files_are_read_and_corrupt_ones_rejected() {
     let text: String = (0..3000).map(|row| format!("{} {}:{}\n", row % 2, row % 7 + 1, row)).collect();
     let plain = parse("a.svm", &text).unwrap();
-    let packed = gzip(text.as_bytes());
+    let compressed = gzip(text.as_bytes());
     let (first, second) = text.as_bytes().split_at(700);
     let members = [gzip(first), gzip(second)].concat();
     let zstandard = zstd::encode_all(text.as_bytes(), 3).unwrap();
-    for bytes in [&packed, &members, &zstandard] {
+    for bytes in [&compressed, &members, &zstandard] {
         assert_eq!(parse_with("a.svm", bytes, &ReadOptions::default(), None).unwrap(), plain);
     }
-    for (bytes, what) in [(&packed, "gzip"), (&zstandard, "Zstandard")] {
-        let cut = &bytes[..bytes.len() - bytes.len() / 3];
-        refused(
-            parse_with("a.svm", cut, &ReadOptions::default(), None),
-            &format!("the {what} file is truncated, or something that is not {what} follows in it"),
+    for (bytes, what) in [(&compressed, "gzip"), (&zstandard, "Zstandard")] {
+        let truncated = &bytes[..bytes.len() - bytes.len() / 3];
+        assert_rejected(
+            parse_with("a.svm", truncated, &ReadOptions::default(), None),
+            &format!("the {what} file is truncated, or is followed by data that is not {what}"),
         );
         let mut damaged = bytes.to_vec();
         let middle = damaged.len() / 2;
@@ -59,30 +59,30 @@ fn packed_files_are_read_and_broken_ones_named() {
 }
 
 #[test]
-fn what_is_no_data_file_is_told_apart() {
-    let folder = Folder::new("names");
-    folder.file("train.svm", b"1 1:1\n");
+fn unusable_sources_get_specific_errors() {
+    let directory = TestDir::new("names");
+    directory.file("train.svm", b"1 1:1\n");
     let options = ReadOptions::default();
-    refused(
-        read(&folder.path("trian.svm"), &options, None),
-        "no such file; in that folder there is train.svm",
+    assert_rejected(
+        read(&directory.path("trian.svm"), &options, None),
+        "no such file; did you mean train.svm?",
     );
-    refused(read(&folder.path("zzz"), &options, None), "zzz: no such file");
-    refused(read(&folder.path("no/such"), &options, None), "nor a folder");
-    std::fs::create_dir(folder.path("empty")).unwrap();
-    refused(read(&folder.path("empty"), &options, None), "is a directory without files of data");
-    refused(parse("x", "\0\u{1}\u{2}garbage"), "this is no text");
-    refused(parse("x", "some words\n"), "the format cannot be told from the first line");
-    refused(parse("x", ""), "x: the file is empty");
-    refused(
-        parse_with("x", b"1 1 3\n2 1 3\n", &wanting(Kind::Documents), None),
-        "holds ratings (ratings); wanted here are documents",
+    assert_rejected(read(&directory.path("zzz"), &options, None), "zzz: no such file");
+    assert_rejected(read(&directory.path("no/such"), &options, None), "does not exist");
+    std::fs::create_dir(directory.path("empty")).unwrap();
+    assert_rejected(read(&directory.path("empty"), &options, None), "is a directory without data files");
+    assert_rejected(parse("x", "\0\u{1}\u{2}garbage"), "unsupported binary file");
+    assert_rejected(parse("x", "some words\n"), "cannot detect the format from the first line");
+    assert_rejected(parse("x", ""), "x: the file is empty");
+    assert_rejected(
+        parse_with("x", b"1 1 3\n2 1 3\n", &options_for(Kind::Documents), None),
+        "contains ratings (ratings), but documents are required",
     );
-    refused(
-        parse_with("x", b"1 1:1\n", &wanting(Kind::Ratings), None),
-        "holds labelled rows (svmlight); wanted here are ratings",
+    assert_rejected(
+        parse_with("x", b"1 1:1\n", &options_for(Kind::Ratings), None),
+        "contains labeled rows (svmlight), but ratings are required",
     );
-    refused(read("sample:digit", &options, None), "did you mean digits?");
+    assert_rejected(read("sample:digit", &options, None), "did you mean digits?");
 }
 
 pub(super) fn idx(sizes: &[u32], bytes: &[u8]) -> Vec<u8> {
@@ -98,49 +98,49 @@ pub(super) fn parse_idx(images: &[u8], labels: &[u8]) -> Result<Data> {
 }
 
 #[test]
-fn idx_files_must_fit_each_other() {
+fn idx_images_and_labels_must_match() {
     let labels = idx(&[2], &[1, 0]);
     let data = parse_idx(&idx(&[2, 1, 2], &[0, 255, 51, 0]), &labels).unwrap();
     assert_eq!((data.shape.rows, data.shape.columns), (2, 2));
     let first = DenseRows { width: 2, values: vec![0.0, 1.0], classes: vec![1], ..DenseRows::default() };
     assert_eq!(data.blocks[0].contents, Contents::Dense(first));
     for (sizes, bytes, expected) in [
-        (&[3, 1, 2][..], &[0; 6][..], "labels: sizes [2]; images has 3 images"),
+        (&[3, 1, 2][..], &[0; 6][..], "labels: dimensions [2] do not match images, which has 3 images"),
         (&[2, 1, 2], &[0; 3], "images: the file ends within item 1 of 2"),
-        (&[2, 1, 2], &[0; 5], "images: more bytes than its 2 items"),
-        (&[2, u32::MAX, u32::MAX], &[0; 5], "1 to 67108864 an item"),
-        (&[2, u32::MAX, u32::MAX, u32::MAX], &[0; 5], "1 to 67108864 an item"),
-        (&[2, 0, 5], &[], "1 to 67108864 an item"),
+        (&[2, 1, 2], &[0; 5], "images: unexpected data after the last of 2 items"),
+        (&[2, u32::MAX, u32::MAX], &[0; 5], "1 to 67108864 elements per item"),
+        (&[2, u32::MAX, u32::MAX, u32::MAX], &[0; 5], "1 to 67108864 elements per item"),
+        (&[2, 0, 5], &[], "1 to 67108864 elements per item"),
     ] {
-        refused(parse_idx(&idx(sizes, bytes), &labels), expected);
+        assert_rejected(parse_idx(&idx(sizes, bytes), &labels), expected);
     }
-    refused(parse_idx(b"\0\0\x0a\x01", &labels), "IDX files start with 00 00");
-    refused(parse_idx(&idx(&[2, 1], &[1, 2])[..6], &labels), "ends within its header");
+    assert_rejected(parse_idx(b"\0\0\x0a\x01", &labels), "IDX files start with 00 00");
+    assert_rejected(parse_idx(&idx(&[2, 1], &[1, 2])[..6], &labels), "ends within its header");
 }
 
 #[test]
-fn an_idx_folder_has_training_and_test_images() {
-    let folder = Folder::new("idx");
-    folder.file("train-images-idx3-ubyte.gz", &gzip(&idx(&[2, 1, 2], &[0, 255, 51, 0])));
-    folder.file("train-labels-idx1-ubyte", &idx(&[2], &[1, 0]));
-    folder.file("t10k-images-idx3-ubyte", &idx(&[1, 1, 2], &[0, 255]));
-    let train = read(&folder.path(""), &ReadOptions::default(), None).unwrap();
-    let new = read(&folder.path(""), &ReadOptions::default(), Some(&train)).unwrap();
-    assert_eq!(new.blocks[0].classes(), [UNKNOWN], "what is to be predicted needs no labels");
-    folder.file("t10k-labels-idx1-ubyte", &idx(&[1], &[9]));
-    // The labels are found whatever the endings say of elements; a file without an ending is passed over.
-    folder.file("own-images-idx3-short", &idx(&[1, 1, 2], &[0, 255]));
-    folder.file("own-labels", &[]);
-    refused(
-        read(&folder.path("own-images-idx3-short"), &ReadOptions::default(), None),
+fn idx_directory_provides_training_and_test_images() {
+    let directory = TestDir::new("idx");
+    directory.file("train-images-idx3-ubyte.gz", &gzip(&idx(&[2, 1, 2], &[0, 255, 51, 0])));
+    directory.file("train-labels-idx1-ubyte", &idx(&[2], &[1, 0]));
+    directory.file("t10k-images-idx3-ubyte", &idx(&[1, 1, 2], &[0, 255]));
+    let train = read(&directory.path(""), &ReadOptions::default(), None).unwrap();
+    let new = read(&directory.path(""), &ReadOptions::default(), Some(&train)).unwrap();
+    assert_eq!(new.blocks[0].classes(), [UNKNOWN], "prediction needs no labels");
+    directory.file("t10k-labels-idx1-ubyte", &idx(&[1], &[9]));
+    // The labels file is found whatever its type suffix is. A file without a suffix is ignored.
+    directory.file("own-images-idx3-short", &idx(&[1, 1, 2], &[0, 255]));
+    directory.file("own-labels", &[]);
+    assert_rejected(
+        read(&directory.path("own-images-idx3-short"), &ReadOptions::default(), None),
         "no labels for these",
     );
-    folder.file("own-labels-idx1-ubyte-v2", &idx(&[1], &[1]));
+    directory.file("own-labels-idx1-ubyte-v2", &idx(&[1], &[1]));
     assert_eq!(
-        read(&folder.path("own-images-idx3-short"), &ReadOptions::default(), None).unwrap().shape.classes,
+        read(&directory.path("own-images-idx3-short"), &ReadOptions::default(), None).unwrap().shape.classes,
         [1]
     );
-    let test = read(&folder.path(""), &ReadOptions::default(), Some(&train)).unwrap();
+    let test = read(&directory.path(""), &ReadOptions::default(), Some(&train)).unwrap();
     let expected =
         DenseRows { width: 2, values: vec![0.0, 1.0], classes: vec![UNKNOWN], ..DenseRows::default() };
     assert_eq!(test.blocks[0].contents, Contents::Dense(expected));

@@ -1,25 +1,25 @@
-//! Data that are made up, and samples.
+//! Tests of synthetic data and the built-in samples.
 
 use super::*;
 
 #[test]
-fn generators_refuse_what_they_do_not_know() {
+fn generators_reject_invalid_parameters() {
     for (source, expected) in [
         ("synth:softmx", "did you mean softmax?"),
         ("synth:mf?user=3", "did you mean users?"),
-        ("synth:mf?users", "wanted is key=value"),
-        ("synth:mf?users=0", "users=0; a whole number from 1 to"),
-        ("synth:mf?n=1.5", "n=1.5; a whole number"),
-        ("synth:mf?noise=nan", "noise=nan; a number from 0"),
-        ("synth:mf?part=half", "part=half; train or test"),
+        ("synth:mf?users", "expected key=value"),
+        ("synth:mf?users=0", "users=0; expected an integer from 1 to"),
+        ("synth:mf?n=1.5", "n=1.5; expected an integer"),
+        ("synth:mf?noise=nan", "noise=nan; expected a number from 0"),
+        ("synth:mf?part=half", "part=half; expected train or test"),
         ("synth:lda?words=1e9&topics=1e6", "too many numbers"),
-        ("synth:softmax?nonzeros=2000", "nonzeros=2000; a whole number from 1 to 1000"),
+        ("synth:softmax?nonzeros=2000", "nonzeros=2000; expected an integer from 1 to 1000"),
     ] {
-        refused(read(source, &ReadOptions::default(), None), expected);
+        assert_rejected(read(source, &ReadOptions::default(), None), expected);
     }
-    refused(
-        read("synth:mf", &wanting(Kind::Documents), None),
-        "holds ratings (made up); wanted here are documents",
+    assert_rejected(
+        read("synth:mf", &options_for(Kind::Documents), None),
+        "contains ratings (synthetic), but documents are required",
     );
     assert_eq!(read("synth:mf?n=1e3", &ReadOptions::default(), None).unwrap().shape.samples, 1000);
     for (source, _) in generators() {
@@ -28,7 +28,7 @@ fn generators_refuse_what_they_do_not_know() {
 }
 
 #[test]
-fn held_out_parts_share_the_truth_and_not_the_rows() {
+fn test_part_shares_the_ground_truth_but_not_the_rows() {
     let train = read("synth:mf?noise=0", &ReadOptions::default(), None).unwrap();
     let test = read("synth:mf?noise=0&part=test&n=5000", &ReadOptions::default(), Some(&train)).unwrap();
     let cells = |data: &Data| {
@@ -44,7 +44,8 @@ fn held_out_parts_share_the_truth_and_not_the_rows() {
     let (train, test) = (cells(&train), cells(&test));
     let both = test.iter().filter_map(|(cell, rating)| train.get(cell).map(|other| (rating, other)));
     let both: Vec<_> = both.collect();
-    // With no noise the same cell has the same rating in both parts; and most cells are in one only.
+    // Without noise, a (user, item) pair has the same rating in both parts. Most pairs occur in only one
+    // part.
     assert!(
         both.len() > 100 && both.len() < 2500 && both.iter().all(|(test, train)| test == train),
         "{}",
@@ -53,9 +54,9 @@ fn held_out_parts_share_the_truth_and_not_the_rows() {
 }
 
 #[test]
-fn samples_are_there() {
-    let train = read("sample:digits", &wanting(Kind::Labelled), None).unwrap();
-    let test = read("sample:digits-test", &wanting(Kind::Labelled), Some(&train)).unwrap();
+fn built_in_samples_load() {
+    let train = read("sample:digits", &options_for(Kind::Labelled), None).unwrap();
+    let test = read("sample:digits-test", &options_for(Kind::Labelled), Some(&train)).unwrap();
     assert_eq!((train.shape.rows, train.shape.columns, train.shape.classes.len()), (1438, 64, 10));
     assert_eq!(test.blocks.iter().map(Block::rows).sum::<usize>(), 359);
     for (name, _) in SAMPLES {
@@ -64,7 +65,7 @@ fn samples_are_there() {
 }
 
 #[test]
-fn made_up_regression_data_have_their_noise() {
+fn synthetic_regression_data_have_targets_and_validated_parameters() {
     let options = ReadOptions { targets: true, ..ReadOptions::default() };
     let source = "synth:lasso?n=2000&columns=8&support=8&correlation=0.9&noise=0";
     let data = read(source, &options, None).unwrap();
@@ -73,7 +74,13 @@ fn made_up_regression_data_have_their_noise() {
     assert_ne!(data.blocks[0].contents, part.blocks[0].contents);
     let Contents::Dense(rows) = &data.blocks[0].contents else { panic!("dense") };
     assert_eq!(rows.targets.len(), rows.values.len() / 8);
-    refused(read(source, &wanting(Kind::Labelled), None), "wanted here are rows with classes");
-    refused(read("synth:lasso?correlation=2", &options, None), "correlation=2; a number from 0 to 1");
-    refused(read("synth:lasso?support=2000", &options, None), "support=2000; a whole number from 0 to 1000");
+    assert_rejected(read(source, &options_for(Kind::Labelled), None), "the model requires classes");
+    assert_rejected(
+        read("synth:lasso?correlation=2", &options, None),
+        "correlation=2; expected a number from 0 to 1",
+    );
+    assert_rejected(
+        read("synth:lasso?support=2000", &options, None),
+        "support=2000; expected an integer from 0 to 1000",
+    );
 }
