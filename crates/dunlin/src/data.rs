@@ -24,22 +24,22 @@ mod buckets;
 mod cells;
 mod columnar;
 mod csv;
-mod cut;
 mod detect;
 mod docword;
-mod far;
+mod feature_remap;
 mod files;
 mod fix;
-mod hold;
+mod holdout;
 mod idx;
 mod input;
 mod labelled;
-mod many;
 mod matrix_market;
-mod mix;
+mod multi_file;
 mod options;
 mod pair_file;
 mod pairs;
+mod parse;
+mod partition;
 mod precision;
 mod ratings;
 mod read;
@@ -48,35 +48,35 @@ mod rows;
 mod sample;
 mod schema;
 mod scratch;
-mod shelf;
-mod sound;
+mod shuffle;
+mod spill;
 mod store;
 mod summary;
 mod svmlight;
 mod synth;
 #[cfg(test)]
 mod tests;
-mod text;
 mod tsv;
+mod validate;
 
 pub use arrays::{Csr, Labels, Weighted};
 pub use cells::{ColumnCounts, cut_columns, join_columns};
-pub use cut::cut;
 pub use files::{below, files_of};
 pub use fix::Fix;
-pub use hold::{HoldOut, hold_out, hold_out_on_disk};
+pub use holdout::{HoldOut, hold_out, hold_out_on_disk};
 pub use labelled::ClassWeights;
-pub(crate) use mix::each_mixed;
-pub use mix::{mix, mix_on_disk};
 pub use options::{Format, Layout, Missing, Notes, ReadOptions, Units};
 pub use pairs::{ByClass, PairList, Pairing, RowPairs, pair};
+pub use partition::cut;
 pub use read::{read, read_from, read_idx, read_noting, write};
 pub use reader::{Loaded, Reader};
 pub use rows::Rows;
 pub use sample::SAMPLES;
 pub use schema::Schema;
 pub use scratch::{Piece, Scratch, ScratchFile};
-pub use shelf::{Shelf, read_to_disk};
+pub(crate) use shuffle::each_mixed;
+pub use shuffle::{mix, mix_on_disk};
+pub use spill::{Shelf, read_to_disk};
 pub use store::Store;
 pub use summary::{Summary, Understood, summary, told};
 pub use synth::generators;
@@ -382,7 +382,9 @@ impl Names {
     /// Returns the unescaped name of a column, or its number in the file.
     pub fn column_name(&self, column: usize) -> String {
         match self.columns.is_empty() {
-            true => (far::number(&self.far_columns, column) + self.first_column as usize).to_string(),
+            true => {
+                (feature_remap::number(&self.far_columns, column) + self.first_column as usize).to_string()
+            }
             false => name_or_index(&self.columns, column),
         }
     }

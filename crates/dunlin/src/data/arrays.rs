@@ -4,20 +4,20 @@
 //! labels are targets, and which values the model rejects. Messages number rows and columns from 0.
 
 mod dense;
-mod marks;
-mod pages;
+mod huge_pages;
+mod labels;
 mod sparse;
 #[cfg(test)]
 mod tests;
 mod triples;
 
-pub use marks::{Labels, Weighted};
+pub use labels::{Labels, Weighted};
 pub use sparse::Csr;
 
-use super::cut::cut_rows;
+use super::partition::cut_rows;
 use super::{Block, Contents, Data, Kind, Layout, Names, ReadOptions, Shape};
 use crate::{Error, Result};
-use marks::RowLabels;
+use labels::RowLabels;
 use std::ops::Range;
 
 /// The metadata of the rows before they are partitioned into blocks.

@@ -1,7 +1,7 @@
 //! Format detection from a file's name and first lines.
 
 use super::input::{Input, base_name};
-use super::text::words;
+use super::parse::words;
 use super::{Format, Kind, ReadOptions, csv, idx, matrix_market, ratings};
 use crate::Result;
 use dunlin_text::{Hints, Separator, rows, sniff};
@@ -45,7 +45,7 @@ pub(super) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     let kind = options.kind.or(has_table_options.then_some(Kind::Labelled));
     detect_from_lines(&lines, kind, has_suffix(&[".csv"])).ok_or_else(|| {
         let names = Format::NAMES.map(|(name, _)| name).join(", ");
-        let shown = lines.first().map(|line| super::text::show(line)).unwrap_or_default();
+        let shown = lines.first().map(|line| super::parse::show(line)).unwrap_or_default();
         input.whole_fault(format!(
             "cannot detect the format from the first line {shown:?}; specify one of {names}"
         ))
@@ -64,7 +64,7 @@ fn first_lines(head: &[u8]) -> Vec<&[u8]> {
 }
 
 fn detect_from_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Option<Format> {
-    let all_integers = |line: &[u8]| words(line).all(|word| super::text::whole(word).is_some());
+    let all_integers = |line: &[u8]| words(line).all(|word| super::parse::whole(word).is_some());
     let count = |line: &[u8]| words(line).count();
     if lines.iter().take(3).all(|line| all_integers(line) && count(line) == 1)
         && lines.get(3).is_none_or(|line| all_integers(line) && count(line) == 3)
@@ -110,11 +110,11 @@ fn is_delimited(lines: &[&[u8]]) -> bool {
 /// not pairs.
 fn is_pairs(line: &[u8]) -> bool {
     let is_pair = |word: &&[u8]| {
-        let value = super::text::digits(word, 0).and_then(|(_, end)| word[end..].strip_prefix(b":"));
+        let value = super::parse::digits(word, 0).and_then(|(_, end)| word[end..].strip_prefix(b":"));
         value.is_some_and(|value| !value.iter().any(|byte| b":,;|\"".contains(byte)))
     };
     let is_label = |part: &[u8]| match part.first() {
-        Some(b'0'..=b'9') => super::text::number(part, 0).is_some_and(|(_, end)| end == part.len()),
+        Some(b'0'..=b'9') => super::parse::number(part, 0).is_some_and(|(_, end)| end == part.len()),
         Some(_) => !part.iter().any(|byte| b"\";|".contains(byte)),
         None => false,
     };

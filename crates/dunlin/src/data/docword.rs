@@ -4,10 +4,10 @@
 //! count`, with one-based IDs and documents in ascending order. The vocabulary is a separate file in which
 //! line n is word n.
 
-use super::cut::{ChunkQueue, cut};
 use super::input::{Input, base_name, find_maybe_compressed};
 use super::labelled::offsets;
-use super::text::{Parsed, digits, grouped, is_blank, show, skip_blanks, whole, words};
+use super::parse::{Parsed, digits, grouped, is_blank, show, skip_blanks, whole, words};
+use super::partition::{ChunkQueue, cut};
 use super::{Block, Contents, Data, Documents, Kind, Names, Notes, ReadOptions, Shape};
 use crate::{Error, Result};
 use std::collections::HashMap;

@@ -1,7 +1,7 @@
 //! The list of files that make up a dataset, for staging them on other hosts.
 
 use super::input::Input;
-use super::{Pairing, ReadOptions, docword, idx, many};
+use super::{Pairing, ReadOptions, docword, idx, multi_file};
 use crate::Result;
 use std::path::{Component, Path, PathBuf};
 
@@ -15,7 +15,7 @@ pub fn files_of(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>> {
         |source: &str| source == "-" || source.starts_with("synth:") || source.starts_with("sample:");
     let named = match is_virtual(source) {
         true => Vec::new(), // A generator's query string may look like a glob pattern.
-        false => many::files(source)?.unwrap_or_else(|| vec![source.to_string()]),
+        false => multi_file::files(source)?.unwrap_or_else(|| vec![source.to_string()]),
     };
     let mut files = Vec::new();
     for name in named.iter().filter(|name| !is_virtual(name)) {

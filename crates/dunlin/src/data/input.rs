@@ -3,8 +3,8 @@
 
 mod memory_guard;
 
-use super::many::{RemainingFiles, skip_header};
-use super::text::Parsed;
+use super::multi_file::{RemainingFiles, skip_header};
+use super::parse::Parsed;
 use crate::util::location::require_local;
 use crate::{Error, Result};
 use dunlin_text::{Decoded, Encoding, Form, Found, Hints, NotText, unpack};

@@ -5,9 +5,9 @@ mod labels;
 mod target_origin;
 mod weights;
 
-use super::cut::{ChunkQueue, cut_rows};
-use super::far;
-use super::text::grouped;
+use super::feature_remap;
+use super::parse::grouped;
+use super::partition::{ChunkQueue, cut_rows};
 use super::{
     Block, Contents, Data, DenseRows, Kind, Layout, Names, Notes, ReadOptions, Shape, SparseRows, UNKNOWN,
 };
@@ -38,9 +38,9 @@ pub(super) struct Rows {
     entries: u64,
     /// The number of columns: the largest index seen, plus one.
     width: usize,
-    /// The feature IDs from [`far::FIRST_REMAPPED`] on that occur in these rows. `training_ids` lists those of the
+    /// The feature IDs from [`feature_remap::FIRST_REMAPPED`] on that occur in these rows. `training_ids` lists those of the
     /// training data.
-    far: far::UsedIds,
+    far: feature_remap::UsedIds,
     training_ids: Vec<u32>,
     /// Entries in this and later columns are dropped, and counted in `dropped`.
     limit: usize,
@@ -62,7 +62,7 @@ impl Rows {
     /// width.
     #[inline(always)]
     pub(super) fn entry(&mut self, column: u32, value: f32) {
-        match column < far::FIRST_REMAPPED {
+        match column < feature_remap::FIRST_REMAPPED {
             true => self.place(column, value),
             false => self.large_id_entry(column, value),
         }
@@ -70,7 +70,7 @@ impl Rows {
 
     fn large_id_entry(&mut self, column: u32, value: f32) {
         if !self.training_ids.is_empty() {
-            match far::place(&self.training_ids, column) {
+            match feature_remap::place(&self.training_ids, column) {
                 Some(place) => self.place(place, value),
                 None => self.dropped += 1,
             }
@@ -170,7 +170,7 @@ impl Rows {
             names.far_columns = self.far.ids_if_sparse(original_width);
         }
         if !names.far_columns.is_empty() {
-            self.width = far::FIRST_REMAPPED as usize + names.far_columns.len();
+            self.width = feature_remap::FIRST_REMAPPED as usize + names.far_columns.len();
         }
         // Number columns from 1 by default, as svmlight, MatrixMarket and the writers do.
         names.first_column = u32::from(!options.zero_based);
@@ -320,7 +320,7 @@ impl Rows {
             let (mut columns, mut values) = (self.columns.take(count)?, self.values.take(count)?);
             if self.training_ids.is_empty() && !names.far_columns.is_empty() {
                 for column in &mut columns {
-                    *column = far::place(&names.far_columns, *column).unwrap_or(*column);
+                    *column = feature_remap::place(&names.far_columns, *column).unwrap_or(*column);
                 }
             }
             for (value, column) in values.iter_mut().zip(&columns).filter(|_| !self.means.is_empty()) {

@@ -1,6 +1,6 @@
 //! Options for reading data, and the notes that reading produces.
 
-use super::text::counted;
+use super::parse::counted;
 use super::{ClassWeights, Kind, Pairing, Shelf, Understood};
 use crate::{Error, Result};
 use dunlin_text::{Decimals, Hints};

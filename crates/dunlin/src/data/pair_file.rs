@@ -7,7 +7,7 @@
 
 use super::input::Input;
 use super::pairs::PairList;
-use super::text::{Parsed, grouped, show, whole};
+use super::parse::{Parsed, grouped, show, whole};
 use crate::{Error, Result};
 use dunlin_text::{Cutter, Hints, Separator, sniff};
 use std::collections::HashMap;

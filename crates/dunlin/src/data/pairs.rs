@@ -4,8 +4,8 @@
 //! pair instead of by row: each block holds its pairs and a copy of every row that they refer to. The set of
 //! pairs depends only on the rows, never on blocks, lanes or workers.
 
-use super::cut::cut;
-use super::mix::gather;
+use super::partition::cut;
+use super::shuffle::gather;
 use super::{Block, Contents, Data, UNKNOWN, pair_file};
 use crate::rng::{Stream, stream};
 use crate::{Error, Result};

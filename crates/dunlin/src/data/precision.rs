@@ -1,6 +1,6 @@
 //! Detection of features whose variation is lost when they are stored as `f32`, such as an hour of Unix times.
 
-use super::{ReadOptions, far};
+use super::{ReadOptions, feature_remap};
 use crate::{Error, Result};
 
 /// The rounding error, as a fraction of a column's range, above which the column gets an origin or a warning.
@@ -68,8 +68,9 @@ impl PrecisionCheck {
     /// Moves the origin of each affected column to its minimum, if the model allows it. Returns whether any origin moved.
     pub(super) fn move_origins(&self, origins: &mut Vec<f64>, options: &ReadOptions) -> bool {
         let mut moved = false;
-        for column in
-            self.affected().filter(|column| options.from_origins && column.index < far::FIRST_REMAPPED)
+        for column in self
+            .affected()
+            .filter(|column| options.from_origins && column.index < feature_remap::FIRST_REMAPPED)
         {
             let index = column.index as usize;
             origins.resize(origins.len().max(index + 1), 0.0);

@@ -22,8 +22,8 @@ mod tests;
 
 use super::csv::is_missing_class;
 use super::input::Input;
+use super::parse::{self, Parsed, bad_number, is_blank, number_to, show, skip_blanks, word_end};
 use super::reader::{Loaded, Purpose, Reader};
-use super::text::{self, Parsed, bad_number, is_blank, number_to, show, skip_blanks, word_end};
 use super::{Contents, Data, Missing, Notes, ReadOptions, Schema, UNKNOWN, Understood};
 use crate::{Error, Result};
 pub(super) use columns::Likeness;
@@ -334,9 +334,9 @@ pub(super) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
     })?;
     let mut remarks: Vec<String> = table.places.remark.into_iter().chain(warning).collect();
     let left_out = table.left_out;
-    remarks.extend(text::left_out(&left_out));
+    remarks.extend(parse::left_out(&left_out));
     if table.trailing_empty_rows > 0 {
-        let rows = text::counted(table.trailing_empty_rows, "empty row");
+        let rows = parse::counted(table.trailing_empty_rows, "empty row");
         remarks.push(format!("skipped {rows} at the end of the table"));
     }
     let unlabelled = table.unrated;

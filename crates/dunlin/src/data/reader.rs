@@ -2,11 +2,11 @@
 
 use super::detect::detect;
 use super::input::Input;
+use super::parse::counted;
 use super::read::{check_kind, check_relevant};
-use super::text::counted;
 use super::{
-    Data, Format, Kind, Notes, ReadOptions, Schema, columnar, csv, docword, idx, many, matrix_market, pair,
-    ratings, sample, svmlight, synth,
+    Data, Format, Kind, Notes, ReadOptions, Schema, columnar, csv, docword, idx, matrix_market, multi_file,
+    pair, ratings, sample, svmlight, synth,
 };
 use crate::{Error, Result};
 use std::io::Read;
@@ -164,7 +164,7 @@ impl<'a> Reader<'a> {
         if is_pipe(source) {
             return self.read_stream(source, Box::new(std::fs::File::open(path).map_err(Error::io(source))?));
         }
-        let files = many::files(source)?;
+        let files = multi_file::files(source)?;
         let all = files.clone().unwrap_or_else(|| vec![source.to_string()]);
         if let Some((_, as_csv)) = columnar::open(&all, options, like)? {
             let replay = Replay::new(|_| match columnar::open(&all, options, like)? {

@@ -1,6 +1,6 @@
 //! Summary statistics of a dataset, and a description of how its text was interpreted.
 
-use super::text::grouped;
+use super::parse::grouped;
 use super::{Contents, Data, Kind, Notes, UNKNOWN};
 use dunlin_text::{Found, How};
 use serde::{Deserialize, Serialize};

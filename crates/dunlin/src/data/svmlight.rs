@@ -4,14 +4,14 @@
 //! notation, or any number if targets are requested. A `qid:` token after the label is skipped, because it
 //! groups rows for ranking, which no model supports. Zero values are not stored.
 
-use super::far;
+use super::feature_remap;
 use super::input::Input;
 use super::labelled::{LAST_COLUMN, Labels, Rows};
-use super::precision::{PrecisionCheck, SparseOrigins};
-use super::reader::{Reader, Replay};
-use super::text::{
+use super::parse::{
     Parsed, bad_label, bad_number, digits, is_blank, label, number, real, show, skip_blanks, word_end,
 };
+use super::precision::{PrecisionCheck, SparseOrigins};
+use super::reader::{Reader, Replay};
 use super::{Contents, Data, Names, Notes};
 use crate::{Error, Result};
 use std::io::Write;
@@ -185,7 +185,7 @@ fn write_row(
         return Err(Error::Usage("cannot write a row whose class was not seen in training".into()));
     };
     for (column, value) in entries {
-        line.push_str(&format!(" {}:{value}", far::number(&data.names.far_columns, column) + 1));
+        line.push_str(&format!(" {}:{value}", feature_remap::number(&data.names.far_columns, column) + 1));
     }
     line.push('\n');
     Ok(out.write_all(line.as_bytes()))

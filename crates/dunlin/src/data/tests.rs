@@ -2,7 +2,7 @@
 
 mod any_bytes;
 mod files;
-mod made_up;
+mod synthetic;
 
 use super::*;
 use crate::rng::{Stream, stream};

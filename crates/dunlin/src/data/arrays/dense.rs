@@ -1,6 +1,6 @@
 //! Datasets built from dense arrays.
 
-use super::pages::with_huge_pages;
+use super::huge_pages::with_huge_pages;
 use super::{RowLabels, Rows, Weighted, check_sizes};
 use crate::data::precision::PrecisionCheck;
 use crate::data::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};

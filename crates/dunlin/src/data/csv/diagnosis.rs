@@ -2,8 +2,8 @@
 
 use super::columns::{Columns, Plan, Use};
 use super::profile::{ColumnType, Profile};
+use crate::data::parse::{grouped, listed};
 use crate::data::reader::Purpose;
-use crate::data::text::{grouped, listed};
 use crate::data::{Fix, Missing};
 
 /// The maximum number of categorical columns that a fix names; beyond that it uses `auto`.

@@ -4,7 +4,7 @@ use super::columns::Plan;
 use super::vocabulary::Vocabulary;
 use crate::data::Reader;
 use crate::data::labelled::Labels;
-use crate::data::text::{self, Parsed};
+use crate::data::parse::{self, Parsed};
 use dunlin_text::{Decimals, is_missing, number};
 use std::collections::HashMap;
 
@@ -72,7 +72,7 @@ pub(super) fn settle(
     let decimals = plan.label().map_or(plan.decimals(), |at| plan.column_decimals(at));
     let integer = |label: &String| match number(label, decimals).filter(|_| !reader.legacy_rules) {
         Some(value) => (value.fract() == 0.0 && value.abs() < (1u64 << 53) as f64).then_some(value as i64),
-        None => text::label(label.as_bytes()).ok(),
+        None => parse::label(label.as_bytes()).ok(),
     };
     let keeps_text = match reader.like {
         Some(_) => known.is_some(),
@@ -108,8 +108,8 @@ pub(super) fn settle(
 
 /// What is said of a label that a classifier cannot learn.
 pub(super) fn no_class(words: &Words, title: &str) -> String {
-    let label = words.list.iter().find(|word| text::label(word).is_err());
-    let shown = text::show(label.map_or(b"", Vec::as_slice));
+    let label = words.list.iter().find(|word| parse::label(word).is_err());
+    let shown = parse::show(label.map_or(b"", Vec::as_slice));
     format!(
         "label {shown} in column {title:?} is a number, not a class; for regression, use lasso, or mlp with --set task=regression; \
          --label NAME selects another column"
@@ -120,6 +120,6 @@ pub(super) fn no_class(words: &Words, title: &str) -> String {
 pub(super) fn weight(field: &[u8], decimals: Decimals, title: &str) -> Parsed<f32> {
     let weight = number(std::str::from_utf8(field).unwrap_or("?"), decimals).map(|weight| weight as f32);
     weight.filter(|weight| weight.is_finite() && *weight >= 0.0).ok_or_else(|| {
-        format!("weight {:?} in column {title:?}; allowed: finite numbers from 0 on", text::show(field))
+        format!("weight {:?} in column {title:?}; allowed: finite numbers from 0 on", parse::show(field))
     })
 }

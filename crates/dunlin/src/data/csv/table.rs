@@ -10,9 +10,9 @@ use super::vocabulary::Vocabulary;
 use crate::Result;
 use crate::data::input::Input;
 use crate::data::labelled::{Labels, Rows};
+use crate::data::parse::{self, Parsed, is_blank, number_to};
 use crate::data::precision::PrecisionCheck;
 use crate::data::reader::{Loaded, Purpose, Reader};
-use crate::data::text::{self, Parsed, is_blank, number_to};
 use crate::data::{Category, Missing, Names, Notes, ReadOptions, Schema, UNKNOWN, Understood};
 use dunlin_text::{Decimals, Form};
 use fields::Unusable;
@@ -407,10 +407,10 @@ impl<'a> Table<'a> {
             let needed = if self.plan.uses.contains(&Use::Weight) { "label or weight" } else { "label" };
             remarks.push(format!(
                 "dropped {} without a {needed}",
-                text::counted(self.left_out.len() as u64, "row")
+                parse::counted(self.left_out.len() as u64, "row")
             ));
         } else {
-            remarks.extend(text::left_out(&self.left_out));
+            remarks.extend(parse::left_out(&self.left_out));
         }
         for Category { column, words } in
             self.plan.names.categories.iter().filter(|_| self.reader.like.is_none())
@@ -422,7 +422,7 @@ impl<'a> Table<'a> {
             }
         }
         if self.weightless > 0 {
-            let count = text::grouped(self.weightless);
+            let count = parse::grouped(self.weightless);
             remarks.push(format!("rows of weight 0 were left out, {count} of them"));
         }
         let variances = std::mem::take(&mut self.plan.variances);
@@ -442,10 +442,10 @@ impl<'a> Table<'a> {
                 .push(format!("column {:?}: text counts as missing in {values}", self.plan.titles[*place]));
         }
         if self.repeated_headers > 0 {
-            remarks.push(format!("skipped {}", text::counted(self.repeated_headers, "repeated header")));
+            remarks.push(format!("skipped {}", parse::counted(self.repeated_headers, "repeated header")));
         }
         if let Some((_, lines)) = self.footnotes {
-            remarks.push(format!("skipped {} of text below the table", text::counted(lines, "line")));
+            remarks.push(format!("skipped {} of text below the table", parse::counted(lines, "line")));
         }
         if let (Some(total), 1) = self.total {
             remarks.push(format!(
@@ -453,7 +453,7 @@ impl<'a> Table<'a> {
             ));
         }
         if let Some((_, rows)) = self.pending {
-            remarks.push(format!("skipped {} at the end of the table", text::counted(rows, "empty row")));
+            remarks.push(format!("skipped {} at the end of the table", parse::counted(rows, "empty row")));
         }
         remarks
     }

@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::data::input::Input;
-use crate::data::text::{Parsed, show, skip_blanks, whole, words};
+use crate::data::parse::{Parsed, show, skip_blanks, whole, words};
 
 /// The maximum number of rows or columns.
 const MAX_DIMENSION: u64 = i32::MAX as u64;

@@ -4,7 +4,7 @@
 use super::gather::{Gatherer, Tally};
 use super::ids::Ids;
 use crate::data::buckets::Buckets;
-use crate::data::cut::cut;
+use crate::data::partition::cut;
 use crate::data::scratch::{Piece, Scratch, ScratchFile};
 use crate::data::{Block, Contents, Data, Names, Notes, Ratings, ReadOptions, UNKNOWN};
 use crate::{Error, Result};

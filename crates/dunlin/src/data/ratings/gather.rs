@@ -3,8 +3,8 @@
 use super::external;
 use super::ids::Ids;
 use super::lookup::KnownIds;
-use crate::data::cut::cut;
-use crate::data::text::Parsed;
+use crate::data::parse::Parsed;
+use crate::data::partition::cut;
 use crate::data::{Block, Contents, Data, Kind, Names, Notes, Ratings, ReadOptions, Shape, UNKNOWN};
 use crate::{Error, Result};
 

@@ -1,7 +1,7 @@
 //! Ids of users and items.
 
 use crate::data::UNKNOWN;
-use crate::data::text::{Parsed, show, whole};
+use crate::data::parse::{Parsed, show, whole};
 use std::collections::HashMap;
 
 /// The most users or items.

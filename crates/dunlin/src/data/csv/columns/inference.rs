@@ -3,7 +3,7 @@
 use super::{Columns, Plan, Use};
 use crate::data::csv::numbers::{DecimalEvidence, Formatted, plain};
 use crate::data::csv::profile::{ColumnType, MIN_IDENTIFIER_ROWS, Profile, is_numeric_date};
-use crate::data::text::listed;
+use crate::data::parse::listed;
 use dunlin_text::{Decimals, Separator, is_missing, number};
 use std::collections::HashSet;
 

@@ -2,8 +2,8 @@
 
 use super::{Columns, Plan, Use};
 use crate::data::csv::profile::Profile;
+use crate::data::parse::listed;
 use crate::data::reader::{Purpose, Reader};
-use crate::data::text::listed;
 use crate::data::{Data, ReadOptions};
 use crate::{Error, Result};
 use std::collections::{HashMap, HashSet};

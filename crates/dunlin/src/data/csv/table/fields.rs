@@ -6,8 +6,8 @@ use crate::data::csv::columns::Use;
 use crate::data::csv::labels::{is_missing_class, weight};
 use crate::data::csv::numbers::{self, Formatted};
 use crate::data::csv::vocabulary::without_zero_fraction;
+use crate::data::parse::{Parsed, bad_number, counted, show};
 use crate::data::reader::Purpose;
-use crate::data::text::{Parsed, bad_number, counted, show};
 use dunlin_text::{Decimals, is_missing};
 use std::fmt;
 

@@ -7,7 +7,7 @@
 //! never held out.
 
 use super::labelled::sum_of_squares;
-use super::mix::gather;
+use super::shuffle::gather;
 use super::{Block, Contents, Data, Documents, Kind, Ratings, ReadOptions, Scratch, Shape, Store, pair};
 use crate::rng::{Stream, stream};
 use crate::{Error, Result};
