@@ -1,4 +1,4 @@
-//! Any bytes into the frame decoder: what decodes encodes to the same bytes.
+//! Fuzzes the frame decoder. Every decoded frame must encode back to the same bytes.
 #![no_main]
 
 use dunlin::comm::wire::decode;

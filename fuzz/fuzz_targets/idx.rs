@@ -1,5 +1,5 @@
-//! Any bytes into the IDX reader: two bytes say how long the labels file is (little-endian), then come labels and
-//! images.
+//! Fuzzes the IDX reader. The input is the length of the label file (two bytes, little-endian), the label
+//! file, and the image file.
 #![no_main]
 
 use dunlin::data::{ReadOptions, read_idx};

@@ -1,4 +1,4 @@
-//! Any bytes into the MatrixMarket reader: an error or data, never a panic.
+//! Fuzzes the Matrix Market reader, which must return data or an error and never panic.
 #![no_main]
 
 use dunlin::data::{Format, Kind, ReadOptions, read_from, summary};

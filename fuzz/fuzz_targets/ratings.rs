@@ -1,4 +1,4 @@
-//! Any bytes into the ratings reader: an error or data, never a panic.
+//! Fuzzes the ratings reader, which must return data or an error and never panic.
 #![no_main]
 
 use dunlin::data::{Format, ReadOptions, read_from, summary};

@@ -1,4 +1,4 @@
-//! Any bytes into the reader of prices, and what it accepts into means.
+//! Fuzzes the spot price reader and computes mean prices for every series that it accepts.
 #![no_main]
 
 use dunlin_spot::market::PriceSeries;

@@ -1,4 +1,4 @@
-//! Any bytes into the reader of profiles, and what it accepts into the price list.
+//! Fuzzes the profile reader and builds a cost model from every profile that it accepts.
 #![no_main]
 
 use dunlin_spot::cost::CostModel;

@@ -1,4 +1,4 @@
-//! Any bytes into the reader of traces of machines, and what it accepts into the statistics.
+//! Fuzzes the availability trace reader and computes statistics for every trace that it accepts.
 #![no_main]
 
 use dunlin_spot::trace::{ReadOptions, Statistics, read};

@@ -1,12 +1,12 @@
-//! Which encoding a text has: by its mark, by what it says, or by what its first bytes are like.
+//! Detection of a text's encoding from an option, a byte order mark (BOM) or its first bytes.
 
 use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
 use encoding_rs::WINDOWS_1251;
 use encoding_rs::{BIG5, EUC_JP, EUC_KR, GB18030, GBK, SHIFT_JIS, UTF_8, UTF_16BE, UTF_16LE};
 use std::fmt;
 
-/// Encodings that messages name, by their names in the Encoding Standard (<https://encoding.spec.whatwg.org>), which also has
-/// other names for them and a few more.
+/// The encodings that error messages list, named as in the Encoding Standard
+/// (<https://encoding.spec.whatwg.org>). The standard's other encodings and aliases are accepted too.
 const NAMES: [&str; 22] = [
     "utf-8",
     "utf-16le",
@@ -32,8 +32,8 @@ const NAMES: [&str; 22] = [
     "ibm866",
 ];
 
-/// Names that Windows and Python use and the standard lacks.
-const OTHER_NAMES: [(&str, &str); 9] = [
+/// Aliases that Windows and Python use but the standard does not define.
+const ALIASES: [(&str, &str); 9] = [
     ("ansi", "windows-1252"),
     ("cp874", "windows-874"),
     ("cp932", "shift_jis"),
@@ -45,10 +45,10 @@ const OTHER_NAMES: [(&str, &str); 9] = [
     ("utf-16-be", "utf-16be"),
 ];
 
-/// Letters beyond ASCII with which a guess may fail.
-const FEW: usize = 200;
+/// The number of non-UTF-8 bytes from which a guess is trusted even if another encoding is plausible.
+const MIN_RELIABLE_BYTES: usize = 200;
 
-/// An encoding of text.
+/// A text encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Encoding(pub(crate) &'static encoding_rs::Encoding);
 
@@ -56,146 +56,156 @@ impl Encoding {
     /// UTF-8.
     pub const UTF_8: Encoding = Encoding(UTF_8);
 
-    /// The encoding called `name`, such as `windows-1251`, `cp1251`, `latin1` or `shift_jis`.
+    /// Returns the encoding called `name`, such as `windows-1251`, `cp1251`, `latin1` or `shift_jis`.
     ///
     /// # Errors
-    /// A message with near names, or with those there are.
+    /// Returns a message with the closest name and the common encodings if `name` is unknown.
     pub fn from_name(name: &str) -> Result<Encoding, String> {
-        let wanted = name.trim().to_ascii_lowercase();
-        let other = OTHER_NAMES.iter().find(|(other, _)| *other == wanted.replace('_', "-"));
-        let label = other.map_or(wanted.as_str(), |(_, label)| label);
+        let lowercase = name.trim().to_ascii_lowercase();
+        let other = ALIASES.iter().find(|(other, _)| *other == lowercase.replace('_', "-"));
+        let label = other.map_or(lowercase.as_str(), |(_, label)| label);
         let found = [label.to_string(), label.replace('_', "-"), label.replace(' ', "-")];
         let found =
             found.iter().find_map(|label| encoding_rs::Encoding::for_label_no_replacement(label.as_bytes()));
         found.map(Encoding).ok_or_else(|| {
-            let near = NAMES.iter().map(|known| (strsim::jaro_winkler(&wanted, known), *known));
-            let near = near.filter(|(score, _)| *score > 0.85).max_by(|a, b| a.0.total_cmp(&b.0));
-            let hint = near.map(|(_, near)| format!("did you mean {near}? ")).unwrap_or_default();
-            format!("encoding {name:?} is not known; {hint}there are: {}", NAMES.join(", "))
+            let closest = NAMES.iter().map(|known| (strsim::jaro_winkler(&lowercase, known), *known));
+            let closest = closest.filter(|(score, _)| *score > 0.85).max_by(|a, b| a.0.total_cmp(&b.0));
+            let hint = closest.map(|(_, closest)| format!("did you mean {closest}? ")).unwrap_or_default();
+            format!("unknown encoding {name:?}; {hint}expected one of: {}", NAMES.join(", "))
         })
     }
 
-    /// Its name in small letters, as [`Encoding::from_name`] takes it.
+    /// Returns the lowercase name, which [`Encoding::from_name`] accepts.
     pub fn name(self) -> String {
         self.0.name().to_ascii_lowercase()
     }
 }
 
-/// How an encoding was found.
+/// The way in which an encoding was determined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
-    /// The text is what most are, UTF-8, or was told by a mark at its start.
+    /// The text is UTF-8 or starts with a byte order mark.
     Told,
-    /// Somebody said so.
+    /// The caller specified the encoding.
     Asked,
-    /// From what the first bytes are like: it may be another.
+    /// The encoding was guessed from the first bytes and may be wrong.
     Guessed,
 }
 
-/// What was found out about the letters and lines of a text.
+/// The detected encoding and line ending of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The encoding; `None` for bytes that are no text.
+    /// The encoding; `None` for binary data.
     pub encoding: Option<Encoding>,
-    /// How it was found.
+    /// How the encoding was determined.
     pub how: How,
-    /// True if lines end in carriage returns alone.
+    /// Whether lines end in a carriage return without a line feed.
     pub returns: bool,
 }
 
 impl fmt::Display for Found {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(encoding) = self.encoding else { return write!(out, "no text") };
+        let Some(encoding) = self.encoding else { return write!(out, "binary data") };
         write!(out, "{}", encoding.name())?;
         match self.how {
-            How::Guessed => write!(out, " (guessed; --encoding NAME decides)"),
+            How::Guessed => write!(out, " (guessed; override it with --encoding NAME)"),
             How::Told | How::Asked => Ok(()),
         }
     }
 }
 
-/// Finds out what `head`, the start of a text, is like, and how many bytes of it are a mark.
+/// Detects the encoding and line ending from `head`, the start of a text. Also returns the length of the BOM.
 ///
 /// # Errors
-/// Both encodings that a few letters can have.
-pub(crate) fn find(head: &[u8], asked: Option<Encoding>, is_whole: bool) -> Result<(Found, usize), NotText> {
-    let marked = encoding_rs::Encoding::for_bom(head);
-    let (encoding, how, mark) = match (asked, marked) {
-        // The mark of UTF-16 in a text of another encoding would be two odd letters: nobody writes that.
-        (Some(asked), Some((marked, length))) if marked == asked.0 => (Some(asked.0), How::Asked, length),
-        (Some(asked), _) => (Some(asked.0), How::Asked, 0),
-        (None, Some((marked, length))) => (Some(marked), How::Told, length),
+/// Returns [`NotText`], with both candidates, if the sample is too short to choose between two encodings.
+pub(crate) fn find(
+    head: &[u8],
+    requested: Option<Encoding>,
+    is_complete: bool,
+) -> Result<(Found, usize), NotText> {
+    let bom = encoding_rs::Encoding::for_bom(head);
+    let (encoding, how, bom_length) = match (requested, bom) {
+        // A BOM is skipped only if it belongs to the requested encoding.
+        (Some(requested), Some((bom, length))) if bom == requested.0 => {
+            (Some(requested.0), How::Asked, length)
+        }
+        (Some(requested), _) => (Some(requested.0), How::Asked, 0),
+        (None, Some((bom, length))) => (Some(bom), How::Told, length),
         (None, None) => {
-            let (encoding, how) = guess(head, is_whole)?;
+            let (encoding, how) = guess(head, is_complete)?;
             (encoding, how, 0)
         }
     };
-    // In UTF-16 the other half of these letters is 0, so that the same search tells.
-    let ends = |byte| memchr::memchr(byte, head).is_some();
-    let returns = encoding.is_some() && ends(b'\r') && !ends(b'\n');
-    Ok((Found { encoding: encoding.map(Encoding), how, returns }, mark))
+    // This also works for UTF-16, where the other byte of these characters is 0.
+    let contains = |byte| memchr::memchr(byte, head).is_some();
+    let returns = encoding.is_some() && contains(b'\r') && !contains(b'\n');
+    Ok((Found { encoding: encoding.map(Encoding), how, returns }, bom_length))
 }
 
-/// The encoding of a text without a mark; `None` if it is no text.
-fn guess(head: &[u8], is_whole: bool) -> Result<(Option<&'static encoding_rs::Encoding>, How), NotText> {
+/// Guesses the encoding of a text without a BOM. The encoding is `None` for binary data.
+fn guess(head: &[u8], is_complete: bool) -> Result<(Option<&'static encoding_rs::Encoding>, How), NotText> {
     if head.contains(&0) {
-        // IDX files begin with two zeros, and their numbers may look like letters of UTF-16.
-        return Ok((wide(head).filter(|_| !head.starts_with(&[0, 0])), How::Guessed));
+        // IDX files start with two zero bytes, and their numbers can look like UTF-16.
+        return Ok((detect_utf16(head).filter(|_| !head.starts_with(&[0, 0])), How::Guessed));
     }
-    let (mut good, mut bad) = (0, 0);
+    let (mut valid, mut invalid) = (0, 0);
     for chunk in head.utf8_chunks() {
-        good += chunk.valid().chars().filter(|letter| !letter.is_ascii()).count();
-        bad += chunk.invalid().len();
+        valid += chunk.valid().chars().filter(|letter| !letter.is_ascii()).count();
+        invalid += chunk.invalid().len();
     }
-    let cut = !is_whole && std::str::from_utf8(head).is_err_and(|error| error.error_len().is_none());
-    // A few odd bytes among many letters of UTF-8 are damage, to be told with their line.
-    if bad == 0 || cut && bad <= 3 || good > 2 * bad {
+    let ends_mid_character =
+        !is_complete && std::str::from_utf8(head).is_err_and(|error| error.error_len().is_none());
+    // A few invalid bytes among many valid UTF-8 characters are corruption, which the decoder reports at its
+    // line.
+    if invalid == 0 || ends_mid_character && invalid <= 3 || valid > 2 * invalid {
         return Ok((Some(UTF_8), How::Told));
     }
-    let (found, rival) = likely(head, is_whole);
-    match rival.filter(|_| bad < FEW) {
-        Some(rival) => Err(NotText::either(head, [found, rival])),
+    let (found, alternative) = likely(head, is_complete);
+    match alternative.filter(|_| invalid < MIN_RELIABLE_BYTES) {
+        Some(alternative) => Err(NotText::ambiguous(head, [found, alternative])),
         None => Ok((Some(found), How::Guessed)),
     }
 }
 
-/// UTF-16, if every other byte of nearly all letters is 0, as in tables of numbers.
-fn wide(head: &[u8]) -> Option<&'static encoding_rs::Encoding> {
+/// Detects UTF-16 from a zero byte in most code units, which is typical of numeric tables.
+fn detect_utf16(head: &[u8]) -> Option<&'static encoding_rs::Encoding> {
     let zeros = |from: usize| head.iter().skip(from).step_by(2).filter(|byte| **byte == 0).count();
     let (first, second, pairs) = (zeros(0), zeros(1), head.len() / 2);
-    let most = |zeros: usize, others: usize| pairs > 1 && zeros * 2 > pairs && others * 20 <= pairs;
-    if most(second, first) { Some(UTF_16LE) } else { most(first, second).then_some(UTF_16BE) }
+    let is_zero_half = |zeros: usize, others: usize| pairs > 1 && zeros * 2 > pairs && others * 20 <= pairs;
+    if is_zero_half(second, first) { Some(UTF_16LE) } else { is_zero_half(first, second).then_some(UTF_16BE) }
 }
 
-/// True for a byte that may be one of a letter.
+/// Returns whether a byte can be part of a letter.
 fn is_letter(byte: &u8) -> bool {
     byte.is_ascii_alphabetic() || !byte.is_ascii()
 }
 
-/// What `bytes`, which are not UTF-8, are most likely to be, and Cyrillic if that is as likely: a few of its letters pass for
-/// Hebrew, Greek or odd Western ones.
+/// Returns the most likely encoding of `bytes`, which are not UTF-8. Also returns Windows-1251 if it is
+/// equally plausible: a few Cyrillic letters can pass for Hebrew, Greek or accented Latin ones.
 pub(crate) fn likely(
     bytes: &[u8],
-    is_whole: bool,
+    is_complete: bool,
 ) -> (&'static encoding_rs::Encoding, Option<&'static encoding_rs::Encoding>) {
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
-    detector.feed(bytes, is_whole);
+    detector.feed(bytes, is_complete);
     let guess = |country: Option<&[u8]>| match detector.guess(country, Utf8Detection::Deny) {
-        // All of GBK and more.
+        // GB18030 is a superset of GBK.
         found if found == GBK => GB18030,
         found => found,
     };
     let found = guess(None);
-    // Words in Latin letters are never of odd ones alone, and double bytes are told apart well.
+    // Words in the Latin script do not consist only of non-ASCII letters, and double-byte encodings are
+    // detected reliably.
     let mut words = bytes.split(|byte| !is_letter(byte));
-    let odd = words.find(|word| word.len() > 1 && word.iter().all(|byte| !byte.is_ascii()));
-    let is_sure = [WINDOWS_1251, GB18030, BIG5, SHIFT_JIS, EUC_JP, EUC_KR].contains(&found);
-    let Some(odd) = odd.filter(|_| !is_sure) else { return (found, None) };
-    let is_latin = found.decode_without_bom_handling(odd).0.chars().all(|letter| letter < '\u{250}');
+    let non_ascii = words.find(|word| word.len() > 1 && word.iter().all(|byte| !byte.is_ascii()));
+    let is_reliable = [WINDOWS_1251, GB18030, BIG5, SHIFT_JIS, EUC_JP, EUC_KR].contains(&found);
+    let Some(non_ascii) = non_ascii.filter(|_| !is_reliable) else { return (found, None) };
+    let is_latin = found.decode_without_bom_handling(non_ascii).0.chars().all(|letter| letter < '\u{250}');
     (found, (is_latin || guess(Some(b"ru")) == WINDOWS_1251).then_some(WINDOWS_1251))
 }
 
-/// Bytes that do not fit the encoding of a text, or fit several; the cause of an [`std::io::Error`].
+/// The error for bytes that are invalid in a text's encoding, or whose encoding is ambiguous. Readers wrap it
+/// in a [`std::io::Error`].
 #[derive(Clone, Debug)]
 pub struct NotText(pub(crate) String);
 
@@ -208,27 +218,28 @@ impl fmt::Display for NotText {
 impl std::error::Error for NotText {}
 
 impl NotText {
-    /// A text that is `from` on no letter of the encoding `found`.
+    /// Creates the error for `from`, whose first bytes are invalid in the encoding `found`.
     #[cold]
     pub(crate) fn at(from: &[u8], found: Found) -> NotText {
         let line = &from[..memchr::memchr(b'\n', from).unwrap_or(from.len())];
         let likely = Encoding(likely(line, true).0);
         let likely = if Some(likely) == found.encoding { Encoding::UTF_8 } else { likely };
-        let why = match found.how {
-            How::Asked => "which --encoding asks for",
-            How::Told => "which the text before it is",
-            How::Guessed => "which the text before it seems to be",
+        let origin = match found.how {
+            How::Asked => "the encoding set with --encoding",
+            How::Told => "the encoding of the preceding text",
+            How::Guessed => "the guessed encoding of the preceding text",
         };
         NotText(format!(
-            "byte 0x{:02x} is no {}, {why}; mend this line, or say what all of the file is, such as --encoding {}",
+            "byte 0x{:02x} is not valid {}, {origin}; fix this line or specify the file's encoding, for \
+             example --encoding {}",
             from.first().copied().unwrap_or(0),
             found.encoding.unwrap_or(Encoding::UTF_8).name(),
             likely.name()
         ))
     }
 
-    /// A text that may have either encoding, with its first word in both.
-    fn either(head: &[u8], encodings: [&'static encoding_rs::Encoding; 2]) -> NotText {
+    /// Creates the error for an ambiguous encoding. It shows one word decoded in both candidates.
+    fn ambiguous(head: &[u8], encodings: [&'static encoding_rs::Encoding; 2]) -> NotText {
         let words = head.split(|byte| !is_letter(byte));
         let word =
             words.max_by_key(|word| word.iter().filter(|byte| !byte.is_ascii()).count()).unwrap_or(head);
@@ -236,6 +247,6 @@ impl NotText {
             let text = encoding.decode_without_bom_handling(&word[..word.len().min(40)]).0;
             format!("{} ({text})", Encoding(encoding).name())
         });
-        NotText(format!("the text is {one} or {other}; say which: --encoding NAME"))
+        NotText(format!("the encoding could be {one} or {other}; choose one with --encoding NAME"))
     }
 }

@@ -1,9 +1,9 @@
-//! What a text file looks like: the one place that knows.
+//! Format detection for text files: compression, encoding, line endings, separators and headers.
 //!
-//! Bytes go through [`unpack`] (gzip and others), then [`Decoded`] (any encoding and line end to UTF-8 with `\n`).
-//! [`sniff`] finds out from the first lines what separates fields, how numbers are written and whether columns have
-//! names: a [`Form`], or [`Unclear`] with both readings where there are two. [`rows`] cuts a small text into rows of
-//! such a form; readers of large files cut for themselves.
+//! Bytes pass through [`unpack`], which decompresses them, and then through [`Decoded`], which converts them
+//! to UTF-8 with `\n` line endings. [`sniff`] detects the separator, the number format and the header from
+//! the first lines. It returns a [`Form`], or [`Unclear`] if there are two interpretations. [`rows`] splits a
+//! small text into rows; readers of large files use [`Cutter`] or split lines themselves.
 //!
 //! # Examples
 //! ```
@@ -16,14 +16,14 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod compression;
 mod decode;
 mod encoding;
-mod packing;
 mod sniff;
 mod table;
 
+pub use compression::{PACKED_ENDINGS, Unpacked, archive, unpack};
 pub use decode::{Decoded, decode};
 pub use encoding::{Encoding, Found, How, NotText};
-pub use packing::{PACKED_ENDINGS, Unpacked, archive, unpack};
 pub use sniff::{Hints, LABEL_NAMES, Unclear, is_missing, number, sniff};
 pub use table::{Cutter, Decimals, Form, Row, Separator, rows};

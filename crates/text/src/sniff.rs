@@ -1,17 +1,16 @@
-//! What the first lines of a text are like, as a table: what separates fields, how numbers are written, and which line, if
-//! any, names the columns.
+//! Detection of a table's separator, number format and header from its first lines.
 
-use crate::table::{Decimals, Form, Row, Separator, cut};
+use crate::table::{Decimals, Form, Row, Separator, split_rows};
 use std::collections::HashSet;
 use std::fmt;
 
-/// Rows that are looked at.
-const ROWS: usize = 200;
+/// The number of rows that are sampled.
+const SAMPLE_ROWS: usize = 200;
 
 /// The maximum number of rows in a stacked header.
 const MAX_HEADER_ROWS: usize = 4;
 
-/// The separators that files have, the likelier first.
+/// The candidate separators, most likely first.
 const SEPARATORS: [Separator; 6] = [
     Separator::Byte(b','),
     Separator::Byte(b';'),
@@ -21,41 +20,42 @@ const SEPARATORS: [Separator; 6] = [
     Separator::Blanks,
 ];
 
-/// What is known of a table before it is looked at.
+/// Properties of a table that are known in advance and need not be detected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Hints {
-    /// Whether a line names the columns; found out if `None`.
+    /// Whether the table has a header; auto-detected if `None`.
     pub header: Option<bool>,
-    /// How numbers are written, [`Decimals::Point`] or [`Decimals::Comma`]; found out if `None`.
+    /// The number format, [`Decimals::Point`] or [`Decimals::Comma`]; auto-detected if `None`.
     pub decimals: Option<Decimals>,
-    /// True if columns are never called by numbers, as years or places are in tables of features.
+    /// Whether column names are never numbers. In feature tables they can be, for example years or positions.
     pub worded: bool,
 }
 
-/// A table that can be read in two ways. As text: the line, both readings, and the flag that decides.
+/// The error for a table that can be parsed in two ways. Its message gives the line, both interpretations,
+/// and the flags that select them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unclear {
-    /// The line that can be read in two ways, from 1.
+    /// The one-based number of the ambiguous line.
     pub line: usize,
-    /// What it can be.
+    /// The two interpretations, as fragments of a question.
     pub readings: [String; 2],
-    /// What to say for the first and for the second reading.
+    /// The flags that select the first and the second interpretation.
     pub flags: [&'static str; 2],
 }
 
 impl fmt::Display for Unclear {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ([one, other], [first, second]) = (&self.readings, self.flags);
-        write!(out, "line {}: {one}, or {other}? Say {first} or {second}", self.line)
+        write!(out, "line {}: {one}, or {other}? Use {first} or {second}", self.line)
     }
 }
 
 impl std::error::Error for Unclear {}
 
-/// Finds out how `head`, the first whole lines of a text, is to be read.
+/// Detects how to parse a table from `head`, its first complete lines.
 ///
 /// # Errors
-/// [`Unclear`] if there are two ways.
+/// Returns [`Unclear`] if the header or the decimal mark is ambiguous.
 pub fn sniff(head: &str, hints: &Hints) -> Result<Form, Unclear> {
     let (separator, mut rows) = separator(head);
     let comment = take_comments(&mut rows, separator);
@@ -75,23 +75,23 @@ pub fn sniff(head: &str, hints: &Hints) -> Result<Form, Unclear> {
     if let Some(count) = stacked {
         form.names = stacked_names(&rows[..count]);
         form.first_line = rows[count].line;
-    } else if hints.header.map_or_else(|| names_columns(&rows, decimals, hints), Ok)? {
+    } else if hints.header.map_or_else(|| has_header(&rows, decimals, hints), Ok)? {
         form.names = names(&rows, width);
-        // Behind the header; a name may have a line end in it.
+        // The header can span several lines, because a quoted name may contain a newline.
         form.first_line = rows.get(1).map_or(first.line + 1, |row| row.line);
     }
     Ok(form)
 }
 
-/// The names in the first row. Where rows have one field more, the first has no name (R writes names of rows so, which are all
-/// different), or else the last.
+/// Returns the column names in the first row. If the other rows have one more field, an empty name is added:
+/// at the front if the first column holds distinct row names, as R writes them, and otherwise at the end.
 fn names(rows: &[Row], width: usize) -> Vec<String> {
     let mut names = rows[0].fields.clone();
     if names.len() + 1 == width {
         let ends_empty = rows[1..].iter().all(|row| row.fields.get(width - 1).is_none_or(String::is_empty));
         let mut seen = HashSet::new();
-        let names_rows = rows[1..].iter().all(|row| seen.insert(&row.fields[0]));
-        names.insert(if ends_empty || !names_rows { names.len() } else { 0 }, String::new());
+        let has_row_names = rows[1..].iter().all(|row| seen.insert(&row.fields[0]));
+        names.insert(if ends_empty || !has_row_names { names.len() } else { 0 }, String::new());
     }
     names
 }
@@ -151,33 +151,36 @@ fn is_year_header(numbers: &[f64], below: impl Iterator<Item = f64>) -> bool {
     are_years && (has_steps(1.0) || has_steps(-1.0)) && far.len() > 9 * near.len()
 }
 
-/// The separator that cuts `head` best, and its rows.
+/// Returns the separator that fits `head` best, and the rows that it produces.
 fn separator(head: &str) -> (Separator, Vec<Row>) {
-    let rows = |separator| cut(head, separator).take(ROWS).map_while(Result::ok).collect::<Vec<Row>>();
+    let rows =
+        |separator| split_rows(head, separator).take(SAMPLE_ROWS).map_while(Result::ok).collect::<Vec<Row>>();
     let first = head.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
-    if let Some(told) = told(first) {
-        let mut rows = rows(told);
+    if let Some(declared) = declared_separator(first) {
+        let mut rows = rows(declared);
         rows.remove(0);
-        return (told, rows);
+        return (declared, rows);
     }
     let mut best: (f64, Separator, Option<Vec<Row>>) = (0.0, SEPARATORS[0], None);
-    let is_there = |separator: &Separator| match separator {
+    let is_present = |separator: &Separator| match separator {
         Separator::Byte(byte) => {
             *separator == SEPARATORS[0] || memchr::memchr(*byte, head.as_bytes()).is_some()
         }
         Separator::Colons => head.contains("::"),
         Separator::Blanks => true,
     };
-    for separator in SEPARATORS.into_iter().filter(is_there) {
+    for separator in SEPARATORS.into_iter().filter(is_present) {
         let rows = rows(separator);
         let score = score(&rows);
-        // `ann;Heat;3,5` has a greater share of numbers when it is cut at its comma, but the line of names above it has none.
+        // `ann;Heat;3,5` has a greater share of numbers when it is split at its comma, but the header has no
+        // comma.
         let has_decimal_commas = best.1 == SEPARATORS[0]
             && !first.contains(',')
             && matches!(separator, Separator::Byte(_))
             && score > 0.0
             && is_uniform(&rows);
-        // `950 €;a` has a greater share of numbers when it is cut at its space, but then the header has too few fields.
+        // `950 €;a` has a greater share of numbers when it is split at its space, but then the header has too
+        // few fields.
         let splits_values = separator == Separator::Blanks
             && best.0 > 0.0
             && best.2.as_deref().is_some_and(is_uniform)
@@ -193,36 +196,39 @@ fn is_uniform(rows: &[Row]) -> bool {
     rows.iter().all(|row| row.fields.len() == rows[0].fields.len())
 }
 
-/// The separator that a first line `sep=;` tells spreadsheets.
-fn told(line: &str) -> Option<Separator> {
+/// Returns the separator that a first line such as `sep=;` declares, a spreadsheet convention.
+fn declared_separator(line: &str) -> Option<Separator> {
     let line = line.trim_matches('"');
-    let is_told = line.len() <= 5 && line.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("sep="));
-    is_told.then(|| Separator::Byte(line.as_bytes().get(4).copied().unwrap_or(b'\t')))
+    let is_declared =
+        line.len() <= 5 && line.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("sep="));
+    is_declared.then(|| Separator::Byte(line.as_bytes().get(4).copied().unwrap_or(b'\t')))
 }
 
-/// How well rows look: many with the same number of fields, at least two, and many numbers in them.
+/// Scores a way of splitting rows. The score grows with the share of rows of the usual width and with the
+/// share of numeric fields. It is 0 if that width is less than two.
 fn score(rows: &[Row]) -> f64 {
     let width = width(rows);
-    let same: Vec<&Row> = rows.iter().filter(|row| row.fields.len() == width).collect();
+    let regular: Vec<&Row> = rows.iter().filter(|row| row.fields.len() == width).collect();
     if width < 2 {
         return 0.0;
     }
     let is_number = |field: &&String| {
         [Decimals::Point, Decimals::Comma].iter().any(|decimals| number(field, *decimals).is_some())
     };
-    let numbers = same.iter().flat_map(|row| &row.fields).filter(is_number).count();
-    let numbers = numbers as f64 / (same.len() * width) as f64;
-    same.len() as f64 / rows.len() as f64 * (0.3 + numbers)
+    let numbers = regular.iter().flat_map(|row| &row.fields).filter(is_number).count();
+    let numbers = numbers as f64 / (regular.len() * width) as f64;
+    regular.len() as f64 / rows.len() as f64 * (0.3 + numbers)
 }
 
-/// The number of fields that most rows have; the greater of equals.
+/// Returns the most common number of fields per row. Ties go to the larger number.
 fn width(rows: &[Row]) -> usize {
     let mut counts = std::collections::BTreeMap::new();
     rows.iter().for_each(|row| *counts.entry(row.fields.len()).or_insert(0) += 1);
     counts.into_iter().max_by_key(|(width, count)| (*count, *width)).map_or(0, |(width, _)| width)
 }
 
-/// Takes the comments off the top. The last may be the names of the columns, as NumPy writes them.
+/// Removes the leading comment rows. Returns the last one if it looks like column names, which NumPy writes
+/// as a comment.
 fn take_comments(rows: &mut Vec<Row>, separator: Separator) -> Option<Vec<String>> {
     let is_comment = |row: &Row| {
         row.fields[0].starts_with('#') && row.fields[0].len() > 1
@@ -237,12 +243,13 @@ fn take_comments(rows: &mut Vec<Row>, separator: Separator) -> Option<Vec<String
     if last[0].is_empty() && separator == Separator::Blanks {
         last.remove(0);
     }
-    let named =
+    let is_header =
         last.len() > 1 && last.iter().all(|name| !name.is_empty() && number(name, Decimals::Plain).is_none());
-    named.then_some(last)
+    is_header.then_some(last)
 }
 
-/// True if the first row is a title above the table: one text alone, or far fewer fields than the table has.
+/// Returns whether the first row is a title above the table: a single text field, or far fewer fields than
+/// the table has.
 fn is_title(rows: &[Row], width: usize) -> bool {
     let [first, rest @ ..] = rows else { return false };
     let mut filled = first.fields.iter().filter(|field| !field.is_empty());
@@ -252,29 +259,31 @@ fn is_title(rows: &[Row], width: usize) -> bool {
     is_text && is_short && rest.iter().any(|row| row.fields.len() == width)
 }
 
-/// What commas in numbers are for, as far as the first rows tell.
+/// Detects whether commas in the sampled numbers are decimal marks or thousands separators.
 fn decimals(rows: &[Row], hints: &Hints) -> Result<Decimals, Unclear> {
     if let Some(decimals) = hints.decimals {
         return Ok(decimals);
     }
     let fields = || rows.iter().flat_map(|row| row.fields.iter().map(|field| (row.line, field)));
-    let is = |field: &str, decimals| number(field, decimals).is_some();
-    // Numbers with a decimal point tell what commas are not for.
+    let parses = |field: &str, decimals| number(field, decimals).is_some();
+    // A number with a decimal point shows that commas are not decimal marks.
     let has_point = || {
         fields().any(|(_, field)| {
-            field.contains('.') && is(field, Decimals::Plain) && !is(field, Decimals::Comma)
+            field.contains('.') && parses(field, Decimals::Plain) && !parses(field, Decimals::Comma)
         })
     };
-    let mut unclear = None;
+    let mut ambiguous = None;
     for (line, field) in fields().filter(|(_, field)| field.contains(',')) {
         match (number(field, Decimals::Point), number(field, Decimals::Comma)) {
             (Some(_), None) => return Ok(Decimals::Point),
             (None, Some(_)) => return Ok(if has_point() { Decimals::Plain } else { Decimals::Comma }),
-            (Some(point), Some(comma)) if unclear.is_none() => unclear = Some((line, field, point, comma)),
+            (Some(point), Some(comma)) if ambiguous.is_none() => {
+                ambiguous = Some((line, field, point, comma))
+            }
             _ => {}
         }
     }
-    match unclear {
+    match ambiguous {
         None => Ok(Decimals::Plain),
         Some(_) if has_point() => Ok(Decimals::Point),
         Some((line, field, point, comma)) => {
@@ -284,8 +293,8 @@ fn decimals(rows: &[Row], hints: &Hints) -> Result<Decimals, Unclear> {
     }
 }
 
-/// True if the first row names the columns.
-fn names_columns(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, Unclear> {
+/// Returns whether the first row is a header.
+fn has_header(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool, Unclear> {
     let [first, rest @ ..] = rows else { return Ok(false) };
     let value = |field: &str| number(field, decimals);
     let numbers: Vec<f64> = first.fields.iter().filter_map(|field| value(field)).collect();
@@ -305,16 +314,17 @@ fn names_columns(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool
         let texts = first.fields.iter().enumerate();
         texts.filter(|(_, field)| !is_missing(field) && value(field).is_none())
     };
-    let unclear = || {
+    let ambiguous = || {
         let shown: Vec<&str> = first.fields.iter().take(6).map(String::as_str).collect();
         let more = if first.fields.len() > 6 { ", …" } else { "" };
-        let readings = [format!("are {}{more} names of columns", shown.join(", ")), "a row".into()];
+        let readings = [format!("are {}{more} column names", shown.join(", ")), "a data row".into()];
         Unclear { line: first.line, readings, flags: ["--header yes", "--header no"] }
     };
     let has_fractions = numbers.iter().any(|number| number.fract() != 0.0);
-    // A word above numbers is a name. Names that are fractions are rare, and so are words among numbers.
+    // Text above a numeric column is a name. If the row also has fractions, it is ambiguous: fractional names
+    // are rare, and so is text in a numeric column.
     if texts().any(|(at, _)| is_numeric(at)) {
-        return if has_fractions && !hints.worded { Err(unclear()) } else { Ok(true) };
+        return if has_fractions && !hints.worded { Err(ambiguous()) } else { Ok(true) };
     }
     if texts().any(|(at, field)| column(at).any(|other| other == field)) {
         return Ok(false);
@@ -332,41 +342,42 @@ fn names_columns(rows: &[Row], decimals: Decimals, hints: &Hints) -> Result<bool
     if first.fields.len() > 2 && is_year_header(&numbers, below.clone()) {
         return Ok(true);
     }
-    // 0, 1, 2 or 2019, 2020, 2021 above numbers that do not go on like that.
-    let counts = |numbers: &[f64]| {
+    // Consecutive numbers such as 0, 1, 2 or 2019, 2020, 2021 may be names, unless the next row is
+    // consecutive too.
+    let is_consecutive = |numbers: &[f64]| {
         let first = numbers.first().copied().unwrap_or(0.0);
-        let is_enough = first == 0.0 && numbers.len() > 2 || (1900.0..2100.0).contains(&first);
-        numbers.len() > 1 && is_enough && numbers.windows(2).all(|pair| pair[1] - pair[0] == 1.0)
+        let has_typical_start = first == 0.0 && numbers.len() > 2 || (1900.0..2100.0).contains(&first);
+        numbers.len() > 1 && has_typical_start && numbers.windows(2).all(|pair| pair[1] - pair[0] == 1.0)
     };
     let second: Vec<f64> = rest[0].fields.iter().filter_map(|field| value(field)).collect();
-    if counts(&numbers) && !counts(&second) {
-        let is_plain = numbers.len() > 4 || below.any(|number| number.fract() != 0.0);
-        return if is_plain && numbers[0] <= 1.0 { Ok(true) } else { Err(unclear()) };
+    if is_consecutive(&numbers) && !is_consecutive(&second) {
+        let is_convincing = numbers.len() > 4 || below.any(|number| number.fract() != 0.0);
+        return if is_convincing && numbers[0] <= 1.0 { Ok(true) } else { Err(ambiguous()) };
     }
-    // A label that no other row has, where the others come again and again.
-    let is_odd = |at: usize| {
+    // A value that occurs only in the first row may be a name if the other values of its column repeat often.
+    let is_repetitive = |at: usize| {
         let mut others: Vec<&String> = column(at).collect();
         others.sort_unstable();
         others.dedup();
         rest.len() > 5 && others.len() * 3 <= rest.len()
     };
-    if texts().any(|(at, _)| is_odd(at)) { Err(unclear()) } else { Ok(false) }
+    if texts().any(|(at, _)| is_repetitive(at)) { Err(ambiguous()) } else { Ok(false) }
 }
 
-/// Names by which a column of labels is known, in small letters.
+/// The conventional names of a label column, in lowercase.
 pub const LABEL_NAMES: [&str; 3] = ["label", "target", "class"];
 
-/// True for what stands in tables where a value is missing: nothing, `NA`, `?`, a spreadsheet's error and the like.
+/// Returns whether a field is a missing value: empty, a marker such as `NA` or `?`, or a spreadsheet error.
 pub fn is_missing(field: &str) -> bool {
-    const WORDS: [&str; 14] =
+    const MARKERS: [&str; 14] =
         ["na", "n/a", "n.a.", "k.a.", "nan", "null", "none", "nil", "missing", "<na>", "-nan", "?", "-", "."];
     let error = || {
         field.len() > 3 && field.starts_with('#') && (field.ends_with(['!', '?']) || field.ends_with("N/A"))
     };
-    field.is_empty() || field.len() <= 7 && WORDS.contains(&field.to_ascii_lowercase().as_str()) || error()
+    field.is_empty() || field.len() <= 7 && MARKERS.contains(&field.to_ascii_lowercase().as_str()) || error()
 }
 
-/// The finite number that a field is, as `decimals` says.
+/// Parses a field as a finite number in the format `decimals`.
 ///
 /// # Examples
 /// ```
@@ -385,23 +396,23 @@ pub fn number(field: &str, decimals: Decimals) -> Option<f64> {
     if !field.ends_with(|last: char| last.is_ascii_digit() || last == point) {
         return None; // "inf", "nan"
     }
-    let (whole, rest) = field.split_at(field.find(point).unwrap_or(field.len()));
+    let (integer, rest) = field.split_at(field.find(point).unwrap_or(field.len()));
     let mut text = String::new();
-    let whole = match group.filter(|group| whole.contains(*group)) {
+    let integer = match group.filter(|group| integer.contains(*group)) {
         Some(group) => {
-            let mut groups = whole.split(group);
+            let mut groups = integer.split(group);
             let first = groups.next()?.trim_start_matches(['+', '-']).len();
             if !(1..=3).contains(&first) || groups.any(|digits| digits.len() != 3) {
                 return None;
             }
-            text.extend(whole.chars().filter(|letter| *letter != group));
+            text.extend(integer.chars().filter(|character| *character != group));
             text.as_str()
         }
-        None => whole,
+        None => integer,
     };
     let number = match point {
         '.' if text.is_empty() => field.parse(),
-        _ => format!("{whole}{}", rest.replacen(point, ".", 1)).parse(),
+        _ => format!("{integer}{}", rest.replacen(point, ".", 1)).parse(),
     };
     number.ok().filter(|number: &f64| number.is_finite())
 }

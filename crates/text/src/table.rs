@@ -1,20 +1,21 @@
-//! Lines to fields: quoted or not, by any separator.
+//! Splitting of lines into fields, with support for quoting and several separators.
 
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder, Terminator};
 use std::borrow::Cow;
 use std::fmt;
 
-/// The longest row with a quote that is still open: a quote too many must not swallow the file.
-const LONGEST_QUOTED: usize = 1 << 20;
+/// The maximum size of a row with an open quote. It keeps a stray quote from consuming the rest of the file.
+const MAX_QUOTED_ROW_BYTES: usize = 1 << 20;
 
-/// What stands between the fields of a line.
+/// The separator between the fields of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Separator {
-    /// A comma, semicolon, tab or bar. Fields may stand in quotes, with `""` for a quote.
+    /// A single byte, such as a comma, semicolon, tab or `|`. Fields may be quoted, with `""` for a literal
+    /// quote.
     Byte(u8),
-    /// `::`, as in MovieLens files. No quotes.
+    /// `::`, as in MovieLens files. Quoting is not supported.
     Colons,
-    /// Any number of blanks and tabs. Fields may stand in quotes.
+    /// Any run of spaces and tabs. Fields may be quoted.
     Blanks,
 }
 
@@ -32,10 +33,10 @@ impl fmt::Display for Separator {
     }
 }
 
-/// How numbers are written.
+/// The decimal mark and thousands separator of numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Decimals {
-    /// `1234.5`; a comma is no part of a number.
+    /// `1234.5`; commas are not allowed in numbers.
     #[default]
     Plain,
     /// `1,234.5`.
@@ -44,22 +45,25 @@ pub enum Decimals {
     Comma,
 }
 
-/// One way to read a text as a table.
+/// The dialect and header of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(alias = "dialect")]
 pub struct Form {
-    /// What separates fields.
+    /// The field separator.
     pub separator: Separator,
-    /// How numbers are written.
+    /// The number format.
     pub decimals: Decimals,
-    /// Fields of a row.
+    /// The number of fields in a row.
     pub width: usize,
-    /// Names of the columns, as many as fields; empty if the file has none.
+    /// The column names, one per field; empty if there is no header.
     pub names: Vec<String>,
-    /// The line of the first row of data, from 1. What is above are names, titles and comments.
+    /// The one-based line number of the first data row. The lines above it are the header, titles and
+    /// comments.
     pub first_line: usize,
 }
 
-/// Cuts lines into fields, one row at a time. A row takes several lines if a quoted field has a line end in it.
+/// A parser that splits lines into fields, one row at a time. A row spans several lines if a quoted field
+/// contains a newline.
 ///
 /// # Examples
 /// ```
@@ -69,6 +73,7 @@ pub struct Form {
 /// assert!(cutter.fields().eq([&b"1"[..], b"two\nlines", b"3"]));
 /// # Ok::<(), String>(())
 /// ```
+#[doc(alias = "tokenizer")]
 pub struct Cutter {
     separator: Separator,
     core: Reader,
@@ -80,7 +85,7 @@ pub struct Cutter {
 }
 
 impl Cutter {
-    /// For lines of this kind.
+    /// Creates a parser for lines with the given separator.
     pub fn new(separator: Separator) -> Cutter {
         let byte = match separator {
             Separator::Byte(byte) => byte,
@@ -90,15 +95,15 @@ impl Cutter {
         Cutter { separator, core, is_open: false, fields: Vec::new(), length: 0, ends: Vec::new(), count: 0 }
     }
 
-    /// True within a row, of which a quoted field goes on in the next line.
+    /// Returns whether a quoted field of the current row continues on the next line.
     pub fn is_open(&self) -> bool {
         self.is_open
     }
 
-    /// Adds a line without its end; true if the row is complete.
+    /// Adds a line without its line ending. Returns whether the row is complete.
     ///
     /// # Errors
-    /// A message if a quote stays open for more than a mebibyte.
+    /// Returns a message if a quote stays open for more than 1 MiB.
     pub fn add(&mut self, line: &[u8]) -> Result<bool, String> {
         if !self.is_open {
             (self.length, self.count) = (0, 0);
@@ -112,16 +117,16 @@ impl Cutter {
                 }
                 self.push(&line[from..]);
             }
-            Separator::Byte(byte) => self.is_open = !self.feed(&tighten(line, byte, self.is_open)),
-            Separator::Blanks => self.is_open = !self.feed(&squeeze(line, self.is_open)),
+            Separator::Byte(byte) => self.is_open = !self.feed(&trim_before_quotes(line, byte, self.is_open)),
+            Separator::Blanks => self.is_open = !self.feed(&collapse_whitespace(line, self.is_open)),
         }
-        if self.is_open && self.length > LONGEST_QUOTED {
-            return Err("a quote that does not end".into());
+        if self.is_open && self.length > MAX_QUOTED_ROW_BYTES {
+            return Err("unterminated quote".into());
         }
         Ok(!self.is_open)
     }
 
-    /// The fields of the row that is complete, without quotes and without blanks around them.
+    /// Returns the fields of the completed row, unquoted and trimmed.
     pub fn fields(&self) -> impl Iterator<Item = &[u8]> + Clone {
         let ends = &self.ends[..self.count];
         let starts = std::iter::once(&0).chain(ends);
@@ -137,27 +142,27 @@ impl Cutter {
         self.count += 1;
     }
 
-    /// Gives a line to the parser; true if that ends the row.
+    /// Feeds a line to the CSV parser. Returns whether the row is complete.
     fn feed(&mut self, line: &[u8]) -> bool {
         if line.is_empty() && !self.is_open {
             self.push(b"");
             return true;
         }
-        let mut whole = [line, b"\n"].into_iter().filter(|piece| !piece.is_empty());
-        let Some(mut piece) = whole.next() else { return false };
+        let mut chunks = [line, b"\n"].into_iter().filter(|chunk| !chunk.is_empty());
+        let Some(mut chunk) = chunks.next() else { return false };
         loop {
-            // Never longer than what goes in.
-            self.fields.resize(self.fields.len().max(self.length + piece.len() + 1), 0);
+            // The output is never longer than the input.
+            self.fields.resize(self.fields.len().max(self.length + chunk.len() + 1), 0);
             self.ends.resize(self.ends.len().max(self.count + 64), 0);
             let (result, read, written, ends) =
-                self.core.read_record(piece, &mut self.fields[self.length..], &mut self.ends[self.count..]);
-            (self.length, self.count, piece) = (self.length + written, self.count + ends, &piece[read..]);
+                self.core.read_record(chunk, &mut self.fields[self.length..], &mut self.ends[self.count..]);
+            (self.length, self.count, chunk) = (self.length + written, self.count + ends, &chunk[read..]);
             if let ReadRecordResult::Record | ReadRecordResult::End = result {
                 return true;
             }
-            if piece.is_empty() {
-                match whole.next() {
-                    Some(next) => piece = next,
+            if chunk.is_empty() {
+                match chunks.next() {
+                    Some(next) => chunk = next,
                     None => return false,
                 }
             }
@@ -165,22 +170,23 @@ impl Cutter {
     }
 }
 
-/// `line` without blanks in front of quotes that begin a field, which would hide the quotes from the parser.
-fn tighten(line: &[u8], separator: u8, mut is_quoted: bool) -> Cow<'_, [u8]> {
+/// Removes whitespace before the opening quote of a field, which would keep the parser from recognizing the
+/// quote.
+fn trim_before_quotes(line: &[u8], separator: u8, mut is_quoted: bool) -> Cow<'_, [u8]> {
     let has_blank = |at: usize| at > 0 && is_blank(line[at - 1], separator);
     if !memchr::memchr_iter(b'"', line).any(has_blank) {
         return Cow::Borrowed(line);
     }
-    let (mut out, mut at, mut begins) = (Vec::with_capacity(line.len()), 0, !is_quoted);
+    let (mut out, mut at, mut at_field_start) = (Vec::with_capacity(line.len()), 0, !is_quoted);
     while at < line.len() {
-        if begins && !is_quoted {
+        if at_field_start && !is_quoted {
             let blanks = line[at..].iter().take_while(|byte| is_blank(**byte, separator)).count();
             if line.get(at + blanks) == Some(&b'"') {
                 at += blanks;
             }
         }
         is_quoted ^= line[at] == b'"';
-        begins = !is_quoted && line[at] == separator;
+        at_field_start = !is_quoted && line[at] == separator;
         out.push(line[at]);
         at += 1;
     }
@@ -191,8 +197,8 @@ fn is_blank(byte: u8, separator: u8) -> bool {
     byte != separator && (byte == b' ' || byte == b'\t')
 }
 
-/// `line` with one blank for every run of them outside quotes, and none at its ends.
-fn squeeze(line: &[u8], mut is_quoted: bool) -> Vec<u8> {
+/// Trims `line` and replaces each run of whitespace outside quotes with one space.
+fn collapse_whitespace(line: &[u8], mut is_quoted: bool) -> Vec<u8> {
     let mut out = Vec::with_capacity(line.len());
     let trimmed = if is_quoted { line } else { line.trim_ascii() };
     for byte in trimmed {
@@ -209,22 +215,23 @@ fn squeeze(line: &[u8], mut is_quoted: bool) -> Vec<u8> {
 /// A row of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The line that it begins on, from 1.
+    /// The one-based number of the line on which the row starts.
     pub line: usize,
-    /// Its fields, without quotes and without blanks around them.
+    /// The fields, unquoted and trimmed.
     pub fields: Vec<String>,
 }
 
-/// The rows of a text that is in memory, behind the names of its columns. Rows without a value are passed over: blank lines
-/// and rows of separators alone.
+/// Returns the data rows of a text that is in memory. Blank lines and rows that contain only separators are
+/// skipped.
 ///
-/// An error is a message that begins with the line; it is the last item.
+/// An error is a message that starts with the line number, and it ends the iteration.
 pub fn rows(text: &str, form: &Form) -> impl Iterator<Item = Result<Row, String>> {
-    cut(text, form.separator).skip_while(|row| row.as_ref().is_ok_and(|row| row.line < form.first_line))
+    split_rows(text, form.separator)
+        .skip_while(|row| row.as_ref().is_ok_and(|row| row.line < form.first_line))
 }
 
-/// All rows of `text` that have a value.
-pub(crate) fn cut(text: &str, separator: Separator) -> impl Iterator<Item = Result<Row, String>> {
+/// Returns all non-empty rows of `text`, including the header.
+pub(crate) fn split_rows(text: &str, separator: Separator) -> impl Iterator<Item = Result<Row, String>> {
     let mut lines = text.lines().zip(1..);
     let mut cutter = Cutter::new(separator);
     std::iter::from_fn(move || {
@@ -234,7 +241,7 @@ pub(crate) fn cut(text: &str, separator: Separator) -> impl Iterator<Item = Resu
             while let Ok(false) = complete {
                 complete = match lines.next() {
                     Some((line, _)) => cutter.add(line.as_bytes()),
-                    None => Err("a quote that does not end".into()),
+                    None => Err("unterminated quote".into()),
                 };
             }
             if let Err(message) = complete {
@@ -261,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_and_blanks_come_off() {
+    fn fields_are_unquoted_and_trimmed() {
         let comma = Separator::Byte(b',');
         assert_eq!(fields("1, 2 ,,\"a,\"\"b\" ,x", comma), ["1", "2", "", "a,\"b", "x"]);
         assert_eq!(fields("a,  \"b, \"\"c\"\", \" , d\"", comma), ["a", "b, \"c\",", "d\""]);
@@ -273,11 +280,11 @@ mod tests {
     }
 
     #[test]
-    fn rows_know_their_lines_and_may_take_several() {
+    fn multiline_rows_report_their_first_line() {
         let text = "a,b\n\n,\n\"x\n\ny\",2\r\n3,4\n5,\"6\n";
-        let found: Vec<_> = cut(text, Separator::Byte(b',')).collect();
+        let found: Vec<_> = split_rows(text, Separator::Byte(b',')).collect();
         let row = |line, fields: [&str; 2]| Ok(Row { line, fields: fields.map(String::from).into() });
         assert_eq!(found[..3], [row(1, ["a", "b"]), row(4, ["x\n\ny", "2"]), row(7, ["3", "4"])]);
-        assert_eq!(found[3..], [Err("line 8: a quote that does not end".into())]);
+        assert_eq!(found[3..], [Err("line 8: unterminated quote".into())]);
     }
 }

@@ -1,4 +1,4 @@
-//! Tables as people write them.
+//! Tests of separator, number format and header detection.
 
 use super::*;
 
@@ -6,14 +6,14 @@ fn form(text: &str) -> Form {
     sniff(text, &Hints::default()).unwrap_or_else(|unclear| panic!("{text}: {unclear}"))
 }
 
-/// Separator, decimals, names (joined by bars) and the line of the first row.
-fn told(text: &str) -> (String, Decimals, String, usize) {
+/// Returns the detected separator, number format, column names (joined by `|`) and first data line.
+fn detect(text: &str) -> (String, Decimals, String, usize) {
     let form = form(text);
     (form.separator.to_string(), form.decimals, form.names.join("|"), form.first_line)
 }
 
 #[test]
-fn separators_and_decimals_are_found() {
+fn separators_and_decimal_marks_are_detected() {
     use Decimals::{Comma, Plain, Point};
     for (text, separator, decimals) in [
         ("a,b,label\n1,2,0\n", "commas", Plain),
@@ -34,13 +34,13 @@ fn separators_and_decimals_are_found() {
         ("sep=;\na;b\n1;2\n", "semicolons", Plain),
         ("one\ntwo\n", "commas", Plain),
     ] {
-        let (found, how, ..) = told(text);
-        assert_eq!((found.as_str(), how), (separator, decimals), "{text}");
+        let (found, detected_decimals, ..) = detect(text);
+        assert_eq!((found.as_str(), detected_decimals), (separator, decimals), "{text}");
     }
 }
 
 #[test]
-fn a_header_is_a_line_that_names_columns() {
+fn headers_are_detected() {
     for (text, names, first) in [
         ("a,b,label\n1,2,x\n", "a|b|label", 2),
         ("5.1,3.4,setosa\n4.9,3.0,setosa\n7,3.2,versicolor\n", "", 1),
@@ -53,12 +53,12 @@ fn a_header_is_a_line_that_names_columns() {
         ("用户,物品,评分\n1,2,5\n", "用户|物品|评分", 2),
         ("\n\na,b\n\n1,2\n", "a|b", 5),
         ("\"a\nb\",c\n1,2\n", "a\nb|c", 3),
-        // R names its rows, but not the column of their names.
+        // R writes row names, but no header for their column.
         ("\"x\" \"y\"\n\"1\" 5.1 3.5\n\"2\" 4.9 3\n", "|x|y", 2),
         ("x,y\n1,2,\n3,4,\n", "x|y|", 2),
-        // A time that the header forgets.
+        // The header omits the timestamp column.
         ("user item rating\n1 7 3 881\n1 8 4 882\n", "user|item|rating|", 2),
-        // NumPy writes names behind a number sign.
+        // NumPy writes the header as a comment.
         ("# a b label\n1.5 2 0\n2.5 3 1\n", "a|b|label", 2),
         ("#a,b\n1,2\n", "a|b", 2),
         ("# Exported: 2022\n# By: me\na,b,c\n1,2,3\n", "a|b|c", 4),
@@ -78,13 +78,13 @@ fn a_header_is_a_line_that_names_columns() {
         ("bill,mass,kind\nunknown,unknown,c\n28,51,a\n31,60,b\n", "bill|mass|kind", 2),
         ("bill,mass,kind\nlong,heavy,a\n28,51,a\n31,60,b\n", "bill|mass|kind", 2),
     ] {
-        let (_, _, found, line) = told(text);
+        let (_, _, found, line) = detect(text);
         assert_eq!((found.as_str(), line), (names, first), "{text}");
     }
 }
 
 #[test]
-fn what_can_be_read_in_two_ways_is_asked() {
+fn ambiguous_tables_require_a_hint() {
     let labels = "1,2,a\n3,4,b\n5,7,a\n8,1,b\n1,1,a\n2,1,b\n";
     for (text, part) in [
         (format!("7,9,species\n{labels}"), "--header yes or --header no"),
@@ -94,18 +94,21 @@ fn what_can_be_read_in_two_ways_is_asked() {
         let unclear = sniff(&text, &Hints::default()).unwrap_err().to_string();
         assert!(unclear.contains(part), "{unclear}");
     }
-    let asked = Hints { header: Some(true), ..Hints::default() };
-    assert_eq!(sniff(&format!("1,2,x\n{labels}"), &asked).unwrap().names, ["1", "2", "x"]);
-    let asked = Hints { decimals: Some(Decimals::Point), ..Hints::default() };
-    assert_eq!(sniff("a;b\n1,234;5\n", &asked).unwrap().decimals, Decimals::Point);
-    // Users, items and ratings have names in words, so that 0, 1, 2 is a rating.
+    let explicit = Hints { header: Some(true), ..Hints::default() };
+    assert_eq!(sniff(&format!("1,2,x\n{labels}"), &explicit).unwrap().names, ["1", "2", "x"]);
+    let explicit = Hints { decimals: Some(Decimals::Point), ..Hints::default() };
+    assert_eq!(sniff("a;b\n1,234;5\n", &explicit).unwrap().decimals, Decimals::Point);
+    // Ratings files have no numeric column names, so 0, 1, 2 is a data row.
     let worded = Hints { worded: true, ..Hints::default() };
     assert!(sniff("0,1,2\n0.5,1.5,2\n", &worded).unwrap().names.is_empty());
-    assert!(sniff("1,2,about 3\n1,3,4\n", &worded).unwrap().names.is_empty(), "a row with an odd value");
+    assert!(
+        sniff("1,2,about 3\n1,3,4\n", &worded).unwrap().names.is_empty(),
+        "a row with an invalid value is not a header"
+    );
 }
 
 #[test]
-fn numbers_are_read_as_written() {
+fn numbers_parse_according_to_their_format() {
     for (text, plain, point, comma) in [
         ("1.5", Some(1.5), Some(1.5), None),
         ("1,5", None, None, Some(1.5)),

@@ -1,89 +1,96 @@
-//! Unpacking. What a stream is packed with is told by its first bytes, never by a name.
+//! Decompression. The format is detected from the first bytes of a stream, never from a file name.
 //!
-//! | packing | first bytes | what else is read |
+//! | Format | Magic bytes | Also supported |
 //! |---|---|---|
-//! | gzip | `1f 8b` | several members, as `pigz`, `bgzip` and `cat` make them; zeros between and behind them |
-//! | Zstandard | `28 b5 2f fd`, or a frame to be skipped: `5? 2a 4d 18` | several frames; windows of up to 2 GiB (`--long=31`) |
-//! | bzip2 | `BZh1` to `BZh9` and the mark of a block | several streams, as `pbzip2` makes them |
-//! | xz | `fd 37 7a 58 5a 00` | several streams |
+//! | gzip | `1f 8b` | multiple members, as from `pigz`, `bgzip` and `cat`; zero padding between and after them |
+//! | Zstandard | `28 b5 2f fd`, or a skippable frame: `5? 2a 4d 18` | multiple frames; windows of up to 2 GiB (`--long=31`) |
+//! | bzip2 | `BZh1` to `BZh9`, then the block magic | multiple streams, as from `pbzip2` |
+//! | xz | `fd 37 7a 58 5a 00` | multiple streams |
 
 use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::GzDecoder;
 use lzma_rust2::XzReader;
 use std::io::{BufRead, BufReader, Cursor, ErrorKind, Read, Result};
 
-/// The endings of packed files' names.
+/// The file name extensions of the supported compression formats.
 pub const PACKED_ENDINGS: [&str; 4] = [".gz", ".zst", ".bz2", ".xz"];
 
-/// Bytes that are enough to tell any packing.
-const MOST_MAGIC: u64 = 7;
-/// Bytes asked of the packed stream at a time.
-const STEP: usize = 128 << 10;
-/// The greatest window of Zstandard, 2^31 bytes. It takes memory only as far as it is filled.
-const WINDOW_LOG: u32 = 31;
+/// The number of bytes needed to identify any supported format.
+const MAX_MAGIC_BYTES: u64 = 7;
+/// The size of the read buffer for compressed input.
+const BUFFER_BYTES: usize = 128 << 10;
+/// The base-2 logarithm of the maximum Zstandard window size. Only the filled part of a window uses memory.
+const MAX_WINDOW_LOG: u32 = 31;
 
-/// Bytes as they were before they were packed.
+/// A decompressed stream.
 pub struct Unpacked {
-    /// Gives them. A packed stream that ends too early is [`ErrorKind::UnexpectedEof`]; one that is damaged, or followed by
-    /// something else, any other kind.
+    /// The decompressed bytes. Reading fails with [`ErrorKind::UnexpectedEof`] if the stream is truncated,
+    /// and with another kind if it is corrupt or followed by other data.
     pub reader: Box<dyn Read>,
-    /// How they were packed, for messages; empty if they were not.
+    /// The name of the compression format, for messages; empty if the input is not compressed.
     pub packing: &'static str,
 }
 
-/// Finds out how `reader` is packed and unpacks it.
+/// Detects the compression format of `reader` and decompresses it. Uncompressed input passes through
+/// unchanged.
 ///
 /// # Errors
-/// What the reader says.
+/// Returns any error from reading the first bytes or creating the decoder.
+#[doc(alias = "decompress")]
 pub fn unpack(mut reader: Box<dyn Read>) -> Result<Unpacked> {
     let mut head = Vec::new();
-    reader.by_ref().take(MOST_MAGIC).read_to_end(&mut head)?;
-    let whole = Cursor::new(head.clone()).chain(reader);
-    let packed = |whole| BufReader::with_capacity(STEP, whole);
+    reader.by_ref().take(MAX_MAGIC_BYTES).read_to_end(&mut head)?;
+    let stream = Cursor::new(head.clone()).chain(reader);
+    let buffered = |stream| BufReader::with_capacity(BUFFER_BYTES, stream);
     let (packing, reader): (_, Box<dyn Read>) = match head[..] {
-        [0x1f, 0x8b, ..] => ("gzip", Box::new(Members { member: Some(GzDecoder::new(packed(whole))) })),
+        [0x1f, 0x8b, ..] => {
+            ("gzip", Box::new(GzipMembers { member: Some(GzDecoder::new(buffered(stream))) }))
+        }
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
-            let mut frames = zstd::Decoder::with_buffer(packed(whole))?;
-            frames.window_log_max(WINDOW_LOG)?;
+            let mut frames = zstd::Decoder::with_buffer(buffered(stream))?;
+            frames.window_log_max(MAX_WINDOW_LOG)?;
             ("Zstandard", Box::new(frames))
         }
-        // A text may begin with BZh1, so that the mark of a block, or of an empty stream, counts too.
+        // Plain text can start with `BZh1`, so the magic of a block or of an empty stream is required too.
         [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59]
         | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, 0x45] => {
-            ("bzip2", Box::new(MultiBzDecoder::new(packed(whole))))
+            ("bzip2", Box::new(MultiBzDecoder::new(buffered(stream))))
         }
-        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => ("xz", Box::new(XzReader::new(packed(whole), true))),
-        _ => ("", Box::new(whole)),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => ("xz", Box::new(XzReader::new(buffered(stream), true))),
+        _ => ("", Box::new(stream)),
     };
     Ok(Unpacked { reader, packing })
 }
 
-/// What a file that begins with `head` is, if it holds other files, and what to do with it: the end of a message.
+/// Identifies an archive or a spreadsheet from its first bytes. Returns a message fragment that names the
+/// format and says what to do.
 pub fn archive(head: &[u8]) -> Option<&'static str> {
-    let says = |wanted: &[u8]| memchr::memmem::find(head, wanted).is_some();
+    let contains = |needle: &[u8]| memchr::memmem::find(head, needle).is_some();
     match head {
-        [b'P', b'K', 3, 4, ..] if says(b"[Content_Types].xml") || says(b"xl/") => {
+        [b'P', b'K', 3, 4, ..] if contains(b"[Content_Types].xml") || contains(b"xl/") => {
             Some("a spreadsheet (.xlsx); save the sheet as CSV")
         }
-        [b'P', b'K', 3, 4, ..] if says(b"opendocument.spreadsheet") => {
+        [b'P', b'K', 3, 4, ..] if contains(b"opendocument.spreadsheet") => {
             Some("a spreadsheet (.ods); save the sheet as CSV")
         }
-        [b'P', b'K', 3 | 5, 4 | 6, ..] => Some("a zip archive; unpack it and give the file in it"),
-        [b'7', b'z', 0xbc, 0xaf, ..] => Some("a 7z archive; unpack it and give the file in it"),
-        [b'R', b'a', b'r', b'!', 0x1a, ..] => Some("a rar archive; unpack it and give the file in it"),
+        [b'P', b'K', 3 | 5, 4 | 6, ..] => Some("a zip archive; extract it and pass the extracted file"),
+        [b'7', b'z', 0xbc, 0xaf, ..] => Some("a 7z archive; extract it and pass the extracted file"),
+        [b'R', b'a', b'r', b'!', 0x1a, ..] => Some("a rar archive; extract it and pass the extracted file"),
         [0xd0, 0xcf, 0x11, 0xe0, ..] => Some("an old spreadsheet (.xls) or document; save the sheet as CSV"),
-        _ if head.get(257..262) == Some(b"ustar") => Some("a tar archive; unpack it and give the file in it"),
+        _ if head.get(257..262) == Some(b"ustar") => {
+            Some("a tar archive; extract it and pass the extracted file")
+        }
         _ => None,
     }
 }
 
-/// The members of a gzip stream, one after another.
-struct Members<R> {
-    /// The one at hand; none after the last.
+/// A reader that decompresses consecutive gzip members.
+struct GzipMembers<R> {
+    /// The current member; `None` after the last one.
     member: Option<GzDecoder<R>>,
 }
 
-impl<R: BufRead> Read for Members<R> {
+impl<R: BufRead> Read for GzipMembers<R> {
     fn read(&mut self, out: &mut [u8]) -> Result<usize> {
         while let Some(member) = &mut self.member {
             let count = member.read(out)?;
@@ -97,7 +104,7 @@ impl<R: BufRead> Read for Members<R> {
     }
 }
 
-/// Passes over zeros, with which tapes and some tools fill up their blocks; false if nothing else follows.
+/// Skips zero padding, which tape archives and some tools add. Returns whether more data follows.
 fn skip_zeros(reader: &mut impl BufRead) -> Result<bool> {
     loop {
         let (zeros, length) = match reader.fill_buf() {
@@ -117,16 +124,16 @@ mod tests {
     use super::*;
     use std::io::Write;
 
-    /// Reads through [`unpack`], from a reader that gives seven bytes at a time.
-    fn read(packed: Vec<u8>) -> (&'static str, Result<Vec<u8>>) {
-        struct Slow(Cursor<Vec<u8>>);
-        impl Read for Slow {
+    /// Decompresses with [`unpack`] from a reader that returns seven bytes at a time.
+    fn read(compressed: Vec<u8>) -> (&'static str, Result<Vec<u8>>) {
+        struct ShortReads(Cursor<Vec<u8>>);
+        impl Read for ShortReads {
             fn read(&mut self, out: &mut [u8]) -> Result<usize> {
                 let count = out.len().min(7);
                 self.0.read(&mut out[..count])
             }
         }
-        let mut unpacked = unpack(Box::new(Slow(Cursor::new(packed)))).unwrap();
+        let mut unpacked = unpack(Box::new(ShortReads(Cursor::new(compressed)))).unwrap();
         let mut text = Vec::new();
         (unpacked.packing, unpacked.reader.read_to_end(&mut text).map(|_| text))
     }
@@ -150,16 +157,16 @@ mod tests {
         writer.finish().unwrap()
     }
 
-    /// A frame of Zstandard that says it needs a window of 2^28 bytes, with one stored block.
+    /// Builds a Zstandard frame with one raw block that declares a window of 2^28 bytes.
     fn long_frame(text: &[u8]) -> Vec<u8> {
         let block = ((text.len() as u32) << 3 | 1).to_le_bytes();
         [&[0x28, 0xb5, 0x2f, 0xfd, 0, (28 - 10) << 3], &block[..3], text].concat()
     }
 
     #[test]
-    fn every_packing_gives_the_text_back_also_in_several_parts() {
+    fn every_format_decompresses_concatenated_streams() {
         let (first, second) = (b"1 2 3\n".repeat(3000), b"4 5 6\n");
-        let whole = [&first[..], second].concat();
+        let expected = [&first[..], second].concat();
         let zstandard = |text: &[u8]| zstd::encode_all(text, 1).unwrap();
         let skipped = [&[0x53, 0x2a, 0x4d, 0x18, 3, 0, 0, 0][..], b"abc"].concat();
         let zeros = vec![0; 700];
@@ -174,12 +181,12 @@ mod tests {
         ];
         for (at, (packing, parts)) in cases.into_iter().enumerate() {
             let (found, text) = read(parts.concat());
-            assert_eq!((found, text.unwrap() == whole), (packing, true), "case {at}");
+            assert_eq!((found, text.unwrap() == expected), (packing, true), "case {at}");
         }
     }
 
     #[test]
-    fn what_is_not_packed_stays_as_it_is() {
+    fn uncompressed_input_passes_through() {
         for text in [&b""[..], b"1", b"BZh1,2,3,4,5\n", b"user,item\n"] {
             let (packing, plain) = read(text.to_vec());
             assert_eq!((packing, &plain.unwrap()[..]), ("", text));
@@ -187,18 +194,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_or_followed_by_something_else_is_an_error() {
+    fn truncation_and_trailing_data_are_errors() {
         let text = b"1 2 3\n".repeat(100);
-        for packed in [gzip(&text), zstd::encode_all(&text[..], 1).unwrap(), bzip2(&text), xz(&text)] {
-            let (packing, cut) = read(packed[..packed.len() - 5].to_vec());
-            assert_eq!(cut.unwrap_err().kind(), ErrorKind::UnexpectedEof, "{packing}");
-            let (_, followed) = read([&packed[..], b"something else"].concat());
+        for compressed in [gzip(&text), zstd::encode_all(&text[..], 1).unwrap(), bzip2(&text), xz(&text)] {
+            let (packing, truncated) = read(compressed[..compressed.len() - 5].to_vec());
+            assert_eq!(truncated.unwrap_err().kind(), ErrorKind::UnexpectedEof, "{packing}");
+            let (_, followed) = read([&compressed[..], b"something else"].concat());
             assert!(followed.is_err(), "{packing}");
         }
     }
 
     #[test]
-    fn archives_are_named() {
+    fn archives_are_identified() {
         assert!(archive(b"PK\x03\x04\x14\0").is_some_and(|text| text.contains("zip")));
         assert!(archive(b"PK\x03\x04\x14\0...[Content_Types].xml").is_some_and(|text| text.contains("xlsx")));
         assert!(archive(b"user,item\n").is_none());
