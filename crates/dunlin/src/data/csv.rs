@@ -10,10 +10,10 @@ mod labels;
 mod layout;
 pub(super) mod numbers;
 mod profile;
+mod scale_check;
 mod table;
 #[cfg(test)]
 mod tests;
-mod units;
 mod vocabulary;
 
 use super::input::Input;
@@ -31,7 +31,7 @@ use table::Table;
 /// The number of rows that the first plan is made from.
 const SAMPLE_ROWS: usize = 200;
 
-/// True if the first lines of a file are a table with numbers in it.
+/// Returns whether the first lines of a file form a table that contains numbers.
 pub(super) fn looks_like(lines: &[&[u8]]) -> bool {
     let text = String::from_utf8_lossy(&lines.join(&b'\n')).into_owned();
     sniff(&text, &Hints::default()).map_or(true, |form| {
@@ -44,7 +44,8 @@ pub(super) fn looks_like(lines: &[&[u8]]) -> bool {
 /// Reads a table from `input`, and from `replay` if it takes more than one pass.
 ///
 /// # Errors
-/// [`Error::Data`] with the file and line; [`Error::Usage`] for an option that names an unknown column.
+/// Returns [`Error::Data`] with the file and line if the table is invalid, and [`Error::Usage`] if an option
+/// names an unknown column.
 pub(super) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result<Loaded> {
     let head = input.first_lines()?;
     let layout = match Layout::detect(&head, reader) {

@@ -1,11 +1,12 @@
-//! What each column of a table is for: a feature, words that become features, the label, or nothing.
+//! Assignment of a role to each column of a table: numeric feature, categorical feature, label, weight or
+//! unused.
 
 mod inference;
 mod matching;
 
 use super::numbers;
 use super::profile::{ColumnType, Profile};
-use super::units::variance;
+use super::scale_check::variance;
 use crate::data::read::unknown;
 use crate::data::text::listed;
 use crate::data::{Category, Names, ReadOptions, Reader, Units};
@@ -14,20 +15,20 @@ use dunlin_text::{Decimals, Form, LABEL_NAMES, Row, number};
 pub(super) use matching::feature_columns;
 use std::collections::{HashMap, HashSet};
 
-/// What a column is for.
+/// The role of a column.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Use {
-    /// The feature of this number.
+pub(super) enum Role {
+    /// A numeric feature, with its feature index.
     Number(u32),
-    /// Its words are features: those of this category.
-    Words(usize),
+    /// A categorical column, with its index in [`Names::categories`]. Each distinct value becomes a feature.
+    Categorical(usize),
     /// The label.
     Label,
-    /// What the row counts.
+    /// The sample weight.
     Weight,
-    /// Nothing.
+    /// An ignored column.
     Skip,
-    /// It has neither a name nor a value.
+    /// A column with neither a name nor values.
     Empty,
 }
 
@@ -42,24 +43,26 @@ pub(super) struct NumberFormat {
     pub(super) decimal_comma: Option<bool>,
 }
 
-/// What all columns are for.
+/// The roles and parsing rules of all columns.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Plan {
-    /// By place in a row.
-    pub(super) uses: Vec<Use>,
-    /// What each column is called; its place from 0 if it has no name.
+    /// The role of each column, by position.
+    pub(super) roles: Vec<Role>,
+    /// The name of each column, or its zero-based position if it has none.
     pub(super) titles: Vec<String>,
-    /// Features that are numbers; those of words come behind them.
+    /// The number of numeric features. One-hot features follow them.
     pub(super) numbers: usize,
-    /// Names of these features, of the label and of columns with words. Of the training data, if there are any.
+    /// The names of the features, the label and the categorical columns. For new data, they are those of the
+    /// training data.
     pub(super) names: Names,
-    /// True if labels are numbers, as far as the first rows tell.
+    /// Whether the labels in the sampled rows are numbers.
     pub(super) is_numeric_label: bool,
-    /// Columns with a name that the training data lack.
+    /// The number of named columns that the training data does not have.
     pub(super) unknown: usize,
-    /// What a person would not expect.
+    /// Warnings and notes for the user.
     pub(super) remarks: Vec<String>,
-    /// Of columns of numbers in the first rows, where units matter to the model.
+    /// The variance and name of each numeric column in the sampled rows. Empty unless the model is sensitive
+    /// to scale.
     pub(super) variances: Vec<(f64, String)>,
     /// The number format of each column.
     pub(super) formats: Vec<NumberFormat>,
@@ -92,7 +95,7 @@ impl Plan {
 
     /// Returns the position of the label column.
     pub(super) fn label(&self) -> Option<usize> {
-        self.uses.iter().position(|used_as| *used_as == Use::Label)
+        self.roles.iter().position(|role| *role == Role::Label)
     }
 
     pub(super) fn questions(&self) -> impl Iterator<Item = &String> {
@@ -101,7 +104,8 @@ impl Plan {
 
     /// Returns whether both plans accept the same values.
     pub(super) fn parses_like(&self, other: &Plan) -> bool {
-        (&self.uses, &self.formats, self.decimal_comma) == (&other.uses, &other.formats, other.decimal_comma)
+        (&self.roles, &self.formats, self.decimal_comma)
+            == (&other.roles, &other.formats, other.decimal_comma)
             && self.questions().eq(other.questions())
     }
 
@@ -136,10 +140,10 @@ pub(super) fn unique_names(names: &[String]) -> Vec<String> {
     unique
 }
 
-/// A table's columns with its first rows.
+/// The columns of a table and a sample of its rows.
 pub(super) struct Columns<'a> {
-    /// File and line of the names of columns, for messages.
-    place: String,
+    /// The file and line of the header, for messages.
+    location: String,
     pub(super) form: &'a Form,
     pub(super) reader: Reader<'a>,
     rows: &'a [Row],
@@ -159,24 +163,25 @@ impl<'a> Columns<'a> {
         let width = form.width.max(form.names.len());
         let from_schema = form.names.is_empty().then(|| matching::training_titles(reader, width)).flatten();
         let names: Vec<String> = from_schema.unwrap_or_else(|| (0..width).map(title).collect());
-        let place = format!("{file}:{}", (form.first_line - 1).max(1));
+        let location = format!("{file}:{}", (form.first_line - 1).max(1));
         let titles = unique_names(&names);
         let renamed = names.into_iter().enumerate().filter(|(at, name)| *name != titles[*at]).collect();
-        Columns { place, form, reader, rows, sample: Profile::of_rows(rows, width), titles, renamed }
+        Columns { location, form, reader, rows, sample: Profile::of_rows(rows, width), titles, renamed }
     }
 
     /// Reports the renamed columns.
     ///
     /// # Errors
-    /// [`Error::Data`] if it is unclear which of two columns is the label or a column of the training data.
+    /// Returns [`Error::Data`] if it is unclear which of two columns is the label or a column of the training
+    /// data.
     fn check_renamed(&self, plan: &mut Plan) -> Result<()> {
         for (at, name) in &self.renamed {
-            let first = self.named(name).map_or(Use::Skip, |first| plan.uses[first]);
-            let uses = [first, plan.uses[*at]];
+            let first = self.named(name).map_or(Role::Skip, |first| plan.roles[first]);
+            let roles = [first, plan.roles[*at]];
             let is_unclear = match self.reader.like {
-                None => uses.contains(&Use::Label) && !uses.contains(&Use::Skip),
+                None => roles.contains(&Role::Label) && !roles.contains(&Role::Skip),
                 Some(_) => {
-                    first != Use::Skip
+                    first != Role::Skip
                         && !self
                             .reader
                             .schema
@@ -186,7 +191,7 @@ impl<'a> Columns<'a> {
             if is_unclear {
                 return Err(Error::Data(format!(
                     "{}: two columns are called {name:?}; rename or remove one",
-                    self.place
+                    self.location
                 )));
             }
         }
@@ -209,8 +214,9 @@ impl<'a> Columns<'a> {
         self.is_unnamed(at) && self.values(at).all(str::is_empty)
     }
 
-    /// True for a first column without a name that numbers or names the rows, as spreadsheets, pandas and R write it.
-    fn names_rows(&self, at: usize) -> bool {
+    /// Returns whether the column is an unnamed first column of row numbers or row names, as spreadsheets,
+    /// pandas and R write it.
+    fn is_row_index(&self, at: usize) -> bool {
         let mut seen = HashSet::new();
         let is_name =
             |value: &str| number(value, self.form.decimals).is_none_or(|value| value.fract() == 0.0);
@@ -220,25 +226,27 @@ impl<'a> Columns<'a> {
             && self.values(at).all(|value| !value.is_empty() && is_name(value) && seen.insert(value))
     }
 
-    /// The column called `name`: exactly so, or but for capitals, or the one at this place from 0.
+    /// Finds a column by exact name, then by case-insensitive name, then by zero-based position.
     pub(super) fn find(&self, name: &str) -> Option<usize> {
-        let place = || name.parse().ok().filter(|at| *at < self.titles.len());
-        self.named(name).or_else(place)
+        let by_position = || name.parse().ok().filter(|at| *at < self.titles.len());
+        self.named(name).or_else(by_position)
     }
 
     fn named(&self, name: &str) -> Option<usize> {
-        let same = self.titles.iter().position(|title| title == name);
-        same.or_else(|| {
+        let exact = self.titles.iter().position(|title| title == name);
+        exact.or_else(|| {
             self.titles.iter().position(|title| title.to_lowercase() == name.trim().to_lowercase())
         })
     }
 
+    /// Finds the column `name`, which the user gave for `option`.
+    ///
     /// # Errors
-    /// [`Error::Usage`] with the flag and near names.
-    fn wanted(&self, what: &str, name: &str) -> Result<usize> {
+    /// Returns [`Error::Usage`], with the option and similar names, if there is no such column.
+    fn require(&self, option: &str, name: &str) -> Result<usize> {
         self.find(name).ok_or_else(|| {
             let names: Vec<&str> = self.titles.iter().map(String::as_str).take(100).collect();
-            unknown(&format!("{}: {what} (a name, or a position from 0)", self.place), name, &names)
+            unknown(&format!("{}: {option} (a name, or a position from 0)", self.location), name, &names)
         })
     }
 
@@ -249,7 +257,8 @@ impl<'a> Columns<'a> {
     /// Decides how to parse each column, given the `profile` of some or all rows.
     ///
     /// # Errors
-    /// [`Error::Usage`] for an option that names an unknown column; [`Error::Data`] if features are absent.
+    /// Returns [`Error::Usage`] if an option names an unknown column, and [`Error::Data`] if features are
+    /// absent.
     pub(super) fn plan(&self, profile: &Profile) -> Result<Plan> {
         let mut plan = match self.reader.like {
             Some(like) => self.plan_like(like, profile)?,
@@ -259,10 +268,10 @@ impl<'a> Columns<'a> {
         Ok(plan)
     }
 
-    fn uniform_plan(&self, used_as: Use) -> Plan {
+    fn uniform_plan(&self, role: Role) -> Plan {
         let width = self.titles.len();
         Plan {
-            uses: vec![used_as; width],
+            roles: vec![role; width],
             formats: vec![NumberFormat::default(); width],
             titles: self.titles.clone(),
             ..Plan::default()
@@ -271,60 +280,60 @@ impl<'a> Columns<'a> {
 
     fn plan_training(&self, profile: &Profile) -> Result<Plan> {
         let (options, width) = (self.reader.options, self.titles.len());
-        let mut plan = self.uniform_plan(Use::Number(0));
+        let mut plan = self.uniform_plan(Role::Number(0));
         for at in 0..width {
             if self.is_empty(at) {
-                plan.uses[at] = Use::Empty;
-            } else if self.names_rows(at) {
-                plan.uses[at] = Use::Skip;
-                plan.remarks.push(
-                    "the first column, which has no name, numbers or names the rows and was left out".into(),
-                );
+                plan.roles[at] = Role::Empty;
+            } else if self.is_row_index(at) {
+                plan.roles[at] = Role::Skip;
+                plan.remarks.push("the unnamed first column is a row index and was left out".into());
             }
         }
         for name in &options.ignore {
-            plan.uses[self.wanted("--ignore", name)?] = Use::Skip;
+            plan.roles[self.require("--ignore", name)?] = Role::Skip;
         }
-        let mut words = Vec::new();
+        let mut categorical = Vec::new();
         for name in options.categorical.iter().filter(|name| *name != "auto") {
-            words.push(self.wanted("--categorical", name)?);
+            categorical.push(self.require("--categorical", name)?);
         }
         for name in options.numeric_columns() {
-            let at = self.wanted("--numeric", &name)?;
-            if words.contains(&at) {
+            let at = self.require("--numeric", &name)?;
+            if categorical.contains(&at) {
                 return Err(Error::Usage(format!(
                     "{}: column {name:?} cannot be both numeric and categorical",
-                    self.place
+                    self.location
                 )));
             }
             plan.formats[at].is_declared = true;
         }
         if let Some(name) = &options.weight {
-            let at = self.wanted("--weight", name)?;
-            plan.uses[at] = Use::Weight;
+            let at = self.require("--weight", name)?;
+            plan.roles[at] = Role::Weight;
             plan.names.weight = Some(self.titles[at].clone());
             plan.remarks.push(format!("column {:?} has the weights of rows", self.titles[at]));
         }
-        let label = self.label(options, &mut plan, &words)?;
+        let label = self.label(options, &mut plan, &categorical)?;
         if let Some(at) = label {
-            if plan.uses[at] == Use::Weight {
+            if plan.roles[at] == Role::Weight {
                 let title = &self.titles[at];
                 return Err(Error::Usage(format!(
-                    "{}: --weight {title:?} and --label {title:?}; a column is one or the other",
-                    self.place
+                    "{}: --weight {title:?} and --label {title:?} name the same column; choose \
+                     different columns",
+                    self.location
                 )));
             }
-            plan.uses[at] = Use::Label;
-            plan.is_label_verbatim = words.contains(&at) && !self.reader.legacy_rules;
+            plan.roles[at] = Role::Label;
+            plan.is_label_verbatim = categorical.contains(&at) && !self.reader.legacy_rules;
             plan.is_numeric_label = !self.is_text(at) && self.sample.columns[at].has_numbers();
             if !options.wants_classes() {
                 self.choose_unit(&mut plan, at, profile);
             }
             plan.names.label = Some(self.titles[at].clone());
         }
-        self.features(&mut plan, &words, profile);
+        self.plan_features(&mut plan, &categorical, profile);
         self.choose_decimals(&mut plan, profile);
-        let numeric: Vec<usize> = (0..width).filter(|at| matches!(plan.uses[*at], Use::Number(_))).collect();
+        let numeric: Vec<usize> =
+            (0..width).filter(|at| matches!(plan.roles[*at], Role::Number(_))).collect();
         if options.from_origins {
             plan.names.origins = numeric.iter().map(|at| origin(&self.numbers(&plan, *at))).collect();
         }
@@ -332,30 +341,34 @@ impl<'a> Columns<'a> {
             plan.names.origins = Vec::new();
         }
         if options.units != Units::NoMatter {
-            let of_column =
+            let column_variance =
                 |at: &usize| (variance(self.numbers(&plan, *at).into_iter()), self.titles[*at].clone());
-            plan.variances = numeric.iter().map(of_column).collect();
+            plan.variances = numeric.iter().map(column_variance).collect();
         }
         Ok(plan)
     }
 
+    /// Checks that at least one feature column remains.
+    ///
     /// # Errors
-    /// [`Error::Data`] if `plan` has no features.
+    /// Returns [`Error::Data`] if `plan` has no features.
     pub(super) fn check_features(&self, plan: &Plan) -> Result<()> {
         if plan.numbers + plan.names.categories.len() > 0 {
             return Ok(());
         }
         let problem = match &self.titles[..] {
-            [only] => format!("one column ({only:?}); features and a label make at least two"),
+            [only] => format!(
+                "the table has only one column ({only:?}); at least one feature and a label are required"
+            ),
             _ => [&["no feature column is left".to_string()], &plan.remarks[..]].concat().join("; "),
         };
-        Err(Error::Data(format!("{}: {problem}", self.place)))
+        Err(Error::Data(format!("{}: {problem}", self.location)))
     }
 
     /// Turns the remaining columns into features. `categorical` has the columns that the user declared so.
-    fn features(&self, plan: &mut Plan, categorical: &[usize], profile: &Profile) {
+    fn plan_features(&self, plan: &mut Plan, categorical: &[usize], profile: &Profile) {
         for (at, (title, column)) in self.titles.iter().zip(&profile.columns).enumerate() {
-            if !matches!(plan.uses[at], Use::Number(_)) {
+            if !matches!(plan.roles[at], Role::Number(_)) {
                 continue;
             }
             let column_type = if categorical.contains(&at) {
@@ -369,13 +382,13 @@ impl<'a> Columns<'a> {
             };
             match column_type {
                 ColumnType::Date | ColumnType::Identifier => {
-                    plan.uses[at] = Use::Skip;
+                    plan.roles[at] = Role::Skip;
                     plan.needs_larger_sample |= column_type == ColumnType::Identifier;
                     let contents = if column_type == ColumnType::Date { "dates" } else { "IDs or free text" };
                     plan.remarks.push(format!("column {title:?} has {contents} and was left out"));
                 }
                 ColumnType::Categorical => {
-                    plan.uses[at] = Use::Words(plan.names.categories.len());
+                    plan.roles[at] = Role::Categorical(plan.names.categories.len());
                     plan.names.categories.push(Category { column: title.clone(), words: Vec::new() });
                     if !categorical.contains(&at) && column.has_numbers() {
                         plan.remarks.push(format!(
@@ -386,7 +399,7 @@ impl<'a> Columns<'a> {
                     plan.needs_larger_sample |= !categorical.contains(&at);
                 }
                 ColumnType::Numeric | ColumnType::MostlyNumeric => {
-                    plan.uses[at] = Use::Number(plan.numbers as u32);
+                    plan.roles[at] = Role::Number(plan.numbers as u32);
                     plan.names.columns.push(title.clone());
                     plan.numbers += 1;
                     self.choose_unit(plan, at, profile);
@@ -418,39 +431,40 @@ impl<'a> Columns<'a> {
         self.values(at).filter_map(|field| plan.number(at, field)).collect()
     }
 
-    /// The column of labels: as asked, or by its name, or the last. Models that do not look at labels take a column as a feature
-    /// rather than that, unless it has words.
+    /// Chooses the label column: by the option, else by a conventional name, else by its contents and
+    /// position (usually the last column). For unsupervised models, only a single text column is guessed to
+    /// be the label.
     ///
     /// # Errors
-    /// [`Error::Usage`] for a column that is not there.
-    fn label(&self, options: &ReadOptions, plan: &mut Plan, words: &[usize]) -> Result<Option<usize>> {
-        if let Some(wanted) = &options.label {
-            return match self.named(wanted) {
-                None if wanted == "none" => Ok(None),
-                _ => self.wanted("label column", wanted).map(Some),
+    /// Returns [`Error::Usage`] if the option names an unknown column.
+    fn label(&self, options: &ReadOptions, plan: &mut Plan, categorical: &[usize]) -> Result<Option<usize>> {
+        if let Some(name) = &options.label {
+            return match self.named(name) {
+                None if name == "none" => Ok(None),
+                _ => self.require("label column", name).map(Some),
             };
         }
-        let is_free = |at: &usize| matches!(plan.uses[*at], Use::Number(_)) && !words.contains(at);
+        let is_free = |at: &usize| matches!(plan.roles[*at], Role::Number(_)) && !categorical.contains(at);
         if let Some(named) = self.label_name().filter(is_free) {
             return Ok(Some(named));
         }
         plan.is_label_guessed = true;
-        let texts: Vec<usize> = (0..self.titles.len())
+        let text_columns: Vec<usize> = (0..self.titles.len())
             .filter(is_free)
             .filter(|at| self.is_text(*at) && !plan.formats[*at].is_declared)
             .collect();
         // Separators at the end of every row of a table without a header make columns without values.
         let is_padding = |at: usize| self.form.names.is_empty() && self.values(at).all(str::is_empty);
-        let last = |texts: bool| {
+        let last = |allows_text: bool| {
             (0..self.titles.len())
                 .filter(is_free)
-                .rfind(|at| !is_padding(*at) && (texts || !self.is_text(*at)))
+                .rfind(|at| !is_padding(*at) && (allows_text || !self.is_text(*at)))
         };
         let has_fractions = |at: usize| {
             self.values(at)
                 .any(|value| number(value, self.form.decimals).is_some_and(|value| value.fract() != 0.0))
         };
-        match (texts.as_slice(), last(true)) {
+        match (text_columns.as_slice(), last(true)) {
             _ if options.targets => Ok(last(false).or(last(true))),
             ([text], Some(last)) if options.any_labels || *text == last || has_fractions(last) => {
                 Ok(Some(*text))

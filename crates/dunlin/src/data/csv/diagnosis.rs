@@ -1,6 +1,6 @@
 //! The error for a table that needs more options: all of its problems, and the options that resolve them.
 
-use super::columns::{Columns, Plan, Use};
+use super::columns::{Columns, Plan, Role};
 use super::profile::{ColumnType, Profile};
 use crate::data::reader::Purpose;
 use crate::data::text::{grouped, listed};
@@ -57,8 +57,8 @@ impl Findings {
         for (at, column) in profile.columns.iter().enumerate() {
             let format = &plan.formats[at];
             let non_numeric = column.non_numeric(&format.unit);
-            let (is_numeric, mut missing) = match plan.uses[at] {
-                Use::Number(_) if is_training && !format.is_declared => match column.column_type() {
+            let (is_numeric, mut missing) = match plan.roles[at] {
+                Role::Number(_) if is_training && !format.is_declared => match column.column_type() {
                     ColumnType::Date => {
                         findings.dates.push(at);
                         continue;
@@ -73,12 +73,12 @@ impl Findings {
                     }
                     _ => (true, column.missing),
                 },
-                Use::Number(_) => (true, column.missing),
-                Use::Label if options.any_labels => continue,
-                Use::Label if options.targets => (column.has_numbers(), column.missing),
-                Use::Label if !plan.is_numeric_label => (false, column.missing_classes),
-                Use::Label | Use::Words(_) | Use::Weight => (false, column.missing),
-                Use::Skip | Use::Empty => continue,
+                Role::Number(_) => (true, column.missing),
+                Role::Label if options.any_labels => continue,
+                Role::Label if options.targets => (column.has_numbers(), column.missing),
+                Role::Label if !plan.is_numeric_label => (false, column.missing_classes),
+                Role::Label | Role::Categorical(_) | Role::Weight => (false, column.missing),
+                Role::Skip | Role::Empty => continue,
             };
             if format.is_declared {
                 missing += non_numeric;

@@ -1,4 +1,4 @@
-//! What the labels of a table mean: classes by number or word, or numbers to be predicted. And what its weights are.
+//! Interpretation of labels (integer classes, text classes or regression targets) and of sample weights.
 
 use super::columns::Plan;
 use super::vocabulary::Vocabulary;
@@ -8,43 +8,43 @@ use crate::data::text::{self, Parsed};
 use dunlin_text::{Decimals, is_missing, number};
 use std::collections::HashMap;
 
-/// Words, numbered by first appearance.
+/// The distinct labels of a table, numbered by first appearance.
 #[derive(Default)]
-pub(super) struct Words {
+pub(super) struct LabelSet {
     positions: HashMap<Vec<u8>, u32>,
     pub(super) list: Vec<Vec<u8>>,
 }
 
-impl Words {
-    pub(super) fn position(&mut self, word: &[u8]) -> u32 {
-        if let Some(position) = self.positions.get(word) {
+impl LabelSet {
+    pub(super) fn position(&mut self, label: &[u8]) -> u32 {
+        if let Some(position) = self.positions.get(label) {
             return *position;
         }
         let next = self.list.len() as u32;
-        self.positions.insert(word.to_vec(), next);
-        self.list.push(word.to_vec());
+        self.positions.insert(label.to_vec(), next);
+        self.list.push(label.to_vec());
         next
     }
 }
 
-/// Two classes whose names are the same but for capitals, full-width letters and a full stop.
-pub(super) fn alike<'a>(mut classes: impl Iterator<Item = &'a String>) -> Option<[&'a String; 2]> {
-    let narrow = |letter: char| match letter as u32 {
-        wide @ 0xff01..=0xff5e => char::from_u32(wide - 0xfee0).unwrap_or(letter),
-        _ => letter,
+/// Finds two names that differ only in case, full-width characters or trailing periods.
+pub(super) fn find_similar<'a>(mut classes: impl Iterator<Item = &'a String>) -> Option<[&'a String; 2]> {
+    let to_half_width = |character: char| match character as u32 {
+        wide @ 0xff01..=0xff5e => char::from_u32(wide - 0xfee0).unwrap_or(character),
+        _ => character,
     };
-    let bare = |name: &String| {
-        name.chars().map(narrow).collect::<String>().to_lowercase().trim_end_matches('.').to_string()
+    let normalize = |name: &String| {
+        name.chars().map(to_half_width).collect::<String>().to_lowercase().trim_end_matches('.').to_string()
     };
     let mut seen = HashMap::new();
-    classes.find_map(|name| seen.insert(bare(name), name).map(|other| [other, name]))
+    classes.find_map(|name| seen.insert(normalize(name), name).map(|other| [other, name]))
 }
 
-/// The labels as numbers, if all are numbers and some not whole.
-pub(super) fn reals(words: &Words, plan: &Plan) -> Option<Vec<f64>> {
+/// Returns the labels as regression targets if all are numbers and at least one is not an integer.
+pub(super) fn regression_targets(labels: &LabelSet, plan: &Plan) -> Option<Vec<f64>> {
     let at = plan.label().filter(|_| !plan.is_label_verbatim)?;
-    let value = |word: &Vec<u8>| plan.number(at, std::str::from_utf8(word).ok()?);
-    let values: Vec<f64> = words.list.iter().map(value).collect::<Option<_>>()?;
+    let value = |label: &Vec<u8>| plan.number(at, std::str::from_utf8(label).ok()?);
+    let values: Vec<f64> = labels.list.iter().map(value).collect::<Option<_>>()?;
     values.iter().any(|value| value.fract() != 0.0).then_some(values)
 }
 
@@ -61,13 +61,13 @@ fn has_leading_zero(label: &str) -> bool {
 
 /// Maps labels to classes: integers if all labels are, else text in alphabetical order, or the classes of the training data.
 /// Also returns the class names, if they are text, and up to ten labels that were not seen in training.
-pub(super) fn settle(
-    words: &Words,
+pub(super) fn resolve_classes(
+    labels: &LabelSet,
     plan: &Plan,
     reader: Reader,
 ) -> Parsed<(Labels, Vec<String>, Vec<String>)> {
     let texts: Vec<String> =
-        words.list.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect();
+        labels.list.iter().map(|label| String::from_utf8_lossy(label).into_owned()).collect();
     let known = reader.like.map(|like| &like.names.classes).filter(|known| !known.is_empty());
     let decimals = plan.label().map_or(plan.decimals(), |at| plan.column_decimals(at));
     let integer = |label: &String| match number(label, decimals).filter(|_| !reader.legacy_rules) {
@@ -86,7 +86,9 @@ pub(super) fn settle(
             (Ok(integers), _) => return Ok((Labels::of(integers), Vec::new(), Vec::new())),
             (Err(bad), Some(like)) => {
                 let classes = like.shape.classes.len();
-                return Err(format!("label {bad:?}; the training data's {classes} labels are whole numbers"));
+                return Err(format!(
+                    "label {bad:?} is not an integer, but the {classes} classes of the training data are"
+                ));
             }
             (Err(_), None) => {}
         }
@@ -106,9 +108,9 @@ pub(super) fn settle(
     Ok((Labels::of(classes), sorted, unknown))
 }
 
-/// What is said of a label that a classifier cannot learn.
-pub(super) fn no_class(words: &Words, title: &str) -> String {
-    let label = words.list.iter().find(|word| text::label(word).is_err());
+/// Returns the error message for a fractional label given to a classifier.
+pub(super) fn fractional_label_error(labels: &LabelSet, title: &str) -> String {
+    let label = labels.list.iter().find(|label| text::label(label).is_err());
     let shown = text::show(label.map_or(b"", Vec::as_slice));
     format!(
         "label {shown} in column {title:?} is a number, not a class; for regression, use lasso, or mlp with --set task=regression; \
@@ -116,10 +118,13 @@ pub(super) fn no_class(words: &Words, title: &str) -> String {
     )
 }
 
-/// How much a row counts that has `field` in the column of weights, called `title`.
+/// Parses `field` of the weight column named `title`.
 pub(super) fn weight(field: &[u8], decimals: Decimals, title: &str) -> Parsed<f32> {
     let weight = number(std::str::from_utf8(field).unwrap_or("?"), decimals).map(|weight| weight as f32);
     weight.filter(|weight| weight.is_finite() && *weight >= 0.0).ok_or_else(|| {
-        format!("weight {:?} in column {title:?}; allowed: finite numbers from 0 on", text::show(field))
+        format!(
+            "invalid weight {:?} in column {title:?}; expected a finite, non-negative number",
+            text::show(field)
+        )
     })
 }

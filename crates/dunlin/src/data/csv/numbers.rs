@@ -17,8 +17,8 @@ pub(super) fn is_currency(unit: &str) -> bool {
 
 /// Parses a number without a unit. `True` and `False` are 1 and 0.
 pub(super) fn plain(field: &str, decimals: Decimals) -> Option<f64> {
-    let word = |word: &str, value| field.eq_ignore_ascii_case(word).then_some(value);
-    number(field, decimals).or_else(|| word("true", 1.0)).or_else(|| word("false", 0.0))
+    let keyword = |keyword: &str, value| field.eq_ignore_ascii_case(keyword).then_some(value);
+    number(field, decimals).or_else(|| keyword("true", 1.0)).or_else(|| keyword("false", 0.0))
 }
 
 /// Parses a field of a numeric column whose values are in `unit`, which may be empty.
@@ -65,7 +65,7 @@ impl<'a> Formatted<'a> {
     }
 
     pub(super) fn value(&self, decimals: Decimals) -> Option<f64> {
-        // No number starts with a thousands group of 0.
+        // A number never starts with a thousands group of 0.
         let zero_group = if decimals == Decimals::Comma { "0." } else { "0," };
         if self.digits.trim_start_matches(['+', '-']).starts_with(zero_group) {
             return None;
@@ -81,12 +81,12 @@ impl<'a> Formatted<'a> {
 
 /// Rewrites a number with Indian grouping, such as `12,50,000`, so that it parses only with a decimal point.
 fn ungroup_lakhs(digits: &str) -> Option<String> {
-    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
-    let (first, rest) = whole.split_once(',')?;
+    let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
+    let (first, rest) = integer.split_once(',')?;
     let (pairs, last) = rest.rsplit_once(',')?;
     let is_grouped =
         (1..=2).contains(&first.len()) && pairs.split(',').all(|pair| pair.len() == 2) && last.len() == 3;
-    is_grouped.then(|| format!("{}.{fraction}", whole.replace(',', "")))
+    is_grouped.then(|| format!("{}.{fraction}", integer.replace(',', "")))
 }
 
 /// Removes the commas of Indian grouping, and spaces or apostrophes between groups of three digits.
@@ -94,10 +94,11 @@ fn ungroup(digits: &str) -> Option<Cow<'_, str>> {
     if !digits.contains(GROUP_SEPARATORS) {
         return Some(ungroup_lakhs(digits).map_or(digits.into(), Cow::Owned));
     }
-    let (whole, fraction) = digits.split_at(digits.find(['.', ',']).unwrap_or(digits.len()));
-    let mut groups = whole.split(GROUP_SEPARATORS);
+    let (integer, fraction) = digits.split_at(digits.find(['.', ',']).unwrap_or(digits.len()));
+    let mut groups = integer.split(GROUP_SEPARATORS);
     let is_grouped = (1..=3).contains(&groups.next()?.len()) && groups.all(|group| group.len() == 3);
-    (is_grouped && !whole.starts_with('0')).then(|| (whole.replace(GROUP_SEPARATORS, "") + fraction).into())
+    (is_grouped && !integer.starts_with('0'))
+        .then(|| (integer.replace(GROUP_SEPARATORS, "") + fraction).into())
 }
 
 /// The evidence that fields give about their decimal mark.

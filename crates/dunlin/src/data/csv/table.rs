@@ -1,11 +1,11 @@
-//! The rows of a table as they are read: features by number, words that become features, labels, and what is missing.
+//! Parsing of a table's rows into numeric features, one-hot features, labels and weights.
 
 mod fields;
 
-use super::columns::{Plan, Use};
-use super::labels::{Words, alike, no_class, reals, settle};
+use super::columns::{Plan, Role};
+use super::labels::{LabelSet, find_similar, fractional_label_error, regression_targets, resolve_classes};
 use super::layout::{ExtraLine, Layout};
-use super::units;
+use super::scale_check;
 use super::vocabulary::Vocabulary;
 use crate::Result;
 use crate::data::input::Input;
@@ -35,16 +35,16 @@ pub(super) struct BadValue {
     pub(super) lines_back: u64,
 }
 
-/// What stands in the label column of a row.
+/// The label of the current row.
 #[derive(Clone, Copy)]
 enum Label {
-    /// The word that waits in [`Table::class`].
+    /// A class, whose text is in [`Table::class`].
     Class,
     Target(f64),
     None,
 }
 
-/// The rows as they are read.
+/// The parser state and the rows parsed so far.
 pub(super) struct Table<'a> {
     plan: Plan,
     decimals: Decimals,
@@ -53,22 +53,23 @@ pub(super) struct Table<'a> {
     targets: bool,
     reader: Reader<'a>,
     rows: Rows,
-    labels: Words,
-    /// Numbers of the row at hand, and the features of its words.
+    labels: LabelSet,
+    /// The numeric features of the current row.
     values: Vec<f64>,
-    words: Vec<u32>,
+    /// The one-hot features that are set in the current row.
+    one_hot: Vec<u32>,
     label: Label,
     class: Vec<u8>,
-    /// What the row at hand counts, if there is a column of weights.
+    /// The weight of the current row, if there is a weight column.
     weight: Option<f32>,
-    /// Training rows that count nothing.
-    weightless: u64,
-    /// True if the row at hand lacks a value and is to be left out.
-    is_left_out: bool,
-    /// Rows that were left out, by their places among all, from 0.
+    /// The number of training rows that were dropped because their weight is 0.
+    zero_weight_rows: u64,
+    /// Whether the current row will be dropped because of a missing value.
+    is_dropped: bool,
+    /// The zero-based positions of the rows that were dropped because of missing values.
     left_out: Vec<u64>,
     unlabelled: u64,
-    /// Feature of each word, by category.
+    /// The feature index of each value, for each categorical column.
     categories: Vec<Vocabulary>,
     features: u32,
     /// Unseen categories, and text in columns that were declared numeric, by column position.
@@ -98,8 +99,8 @@ impl<'a> Table<'a> {
         let known = |category: &Category| {
             Vocabulary::of(category.words.iter().map(|(value, feature)| (value.as_str(), *feature)))
         };
-        let fast_columns = plan.uses.iter().zip(&plan.formats).map(|(used_as, format)| match used_as {
-            Use::Number(column) if format.unit.is_empty() && format.decimal_comma.is_none() => Some(*column),
+        let fast_columns = plan.roles.iter().zip(&plan.formats).map(|(role, format)| match role {
+            Role::Number(column) if format.unit.is_empty() && format.decimal_comma.is_none() => Some(*column),
             _ => None,
         });
         let training_features = if like.is_none() { plan.numbers } else { 0 };
@@ -110,14 +111,14 @@ impl<'a> Table<'a> {
             targets: options.targets,
             reader,
             rows: Rows::new(options, like),
-            labels: Words::default(),
+            labels: LabelSet::default(),
             values: vec![0.0; plan.numbers],
-            words: Vec::new(),
+            one_hot: Vec::new(),
             label: Label::None,
             class: Vec::new(),
             weight: None,
-            weightless: 0,
-            is_left_out: false,
+            zero_weight_rows: 0,
+            is_dropped: false,
             left_out: Vec::new(),
             unlabelled: 0,
             categories: plan.names.categories.iter().map(known).collect(),
@@ -165,7 +166,7 @@ impl<'a> Table<'a> {
                 return parse(self).map_err(|message| {
                     // A wrong number of fields moves values into other columns, so it is the real problem.
                     let count = fields.count();
-                    if count == self.plan.uses.len() || message == EMPTY_ROW {
+                    if count == self.plan.roles.len() || message == EMPTY_ROW {
                         return message;
                     }
                     self.bad_value = None;
@@ -178,12 +179,12 @@ impl<'a> Table<'a> {
 
     fn wrong_width(&self, count: usize) -> String {
         let others = if self.has_header { "the header has" } else { "other rows have" };
-        format!("{count} fields; {others} {}", self.plan.uses.len())
+        format!("{count} fields; {others} {}", self.plan.roles.len())
     }
 
     /// Handles a line without fields, which is a row only in a table of one column.
     pub(super) fn blank_line(&mut self) -> Parsed<()> {
-        if self.plan.uses.len() == 1 { self.empty_row(true) } else { Ok(()) }
+        if self.plan.roles.len() == 1 { self.empty_row(true) } else { Ok(()) }
     }
 
     /// Handles a row without values. It needs a prediction like any other, but files often end in such rows, which must not cause
@@ -204,28 +205,28 @@ impl<'a> Table<'a> {
                 Some(BadValue { message: EMPTY_ROW.into(), lines_back: self.lines - first_line });
             return Err(EMPTY_ROW.into());
         }
-        let width = self.plan.uses.len();
+        let width = self.plan.roles.len();
         for _ in 0..rows {
-            (0..width).try_for_each(|place| self.field(place, b""))?;
+            (0..width).try_for_each(|position| self.field(position, b""))?;
             self.end_row(width)?;
         }
         Ok(())
     }
 
-    /// A row without quotes: numbers are read where they stand.
+    /// Parses a row without quotes. This is the fast path, which parses numbers in place.
     pub(super) fn plain_row(&mut self, line: &[u8], separator: u8) -> Parsed<()> {
         if line.iter().all(|byte| *byte == separator || is_blank(*byte)) {
             return if line.contains(&separator) { self.empty_row(false) } else { self.blank_line() };
         }
         self.add_pending_rows()?;
-        let (mut at, mut place) = (0, 0);
+        let (mut at, mut position) = (0, 0);
         while at <= line.len() {
             while at < line.len() && line[at] == b' ' {
                 at += 1;
             }
             let ends = |end: usize| end == line.len() || line[end] == separator;
-            let number = match self.fast_columns.get(place) {
-                // Between commas there is no decimal comma without quotes.
+            let number = match self.fast_columns.get(position) {
+                // In a comma-separated table, a number with a decimal comma must be quoted.
                 Some(Some(column)) if self.decimals == Decimals::Comma => (separator != b',')
                     .then(|| number_to::<b','>(line, at, separator))
                     .flatten()
@@ -240,16 +241,16 @@ impl<'a> Table<'a> {
                 }
                 _ => {
                     let end = memchr::memchr(separator, &line[at..]).map_or(line.len(), |length| at + length);
-                    self.field(place, line[at..end].trim_ascii())?;
+                    self.field(position, line[at..end].trim_ascii())?;
                     at = end + 1;
                 }
             }
-            place += 1;
+            position += 1;
         }
-        self.end_row(place)
+        self.end_row(position)
     }
 
-    /// A row that is cut into fields already.
+    /// Parses a row that is already split into fields.
     pub(super) fn row<'f>(&mut self, fields: impl Iterator<Item = &'f [u8]> + Clone) -> Parsed<()> {
         if fields.clone().all(<[u8]>::is_empty) {
             return self.empty_row(false);
@@ -271,18 +272,18 @@ impl<'a> Table<'a> {
 
     /// Ends a row of `count` fields.
     fn end_row(&mut self, count: usize) -> Parsed<()> {
-        if count != self.plan.uses.len() {
+        if count != self.plan.roles.len() {
             return Err(self.wrong_width(count));
         }
         let (label, weight) = (std::mem::replace(&mut self.label, Label::None), self.weight.take());
-        if std::mem::take(&mut self.is_left_out) {
-            self.left_out.push((self.rows.len() + self.left_out.len()) as u64 + self.weightless);
-            self.words.clear();
+        if std::mem::take(&mut self.is_dropped) {
+            self.left_out.push((self.rows.len() + self.left_out.len()) as u64 + self.zero_weight_rows);
+            self.one_hot.clear();
             return Ok(());
         }
         if weight == Some(0.0) && self.reader.like.is_none() {
-            self.weightless += 1;
-            self.words.clear();
+            self.zero_weight_rows += 1;
+            self.one_hot.clear();
             return Ok(());
         }
         for ((sum, count), value) in
@@ -292,8 +293,8 @@ impl<'a> Table<'a> {
         }
         self.values.iter().zip(0..).for_each(|(value, column)| self.rows.entry(column, *value as f32));
         self.precision.add(|column| self.values[column as usize]);
-        self.words.sort_unstable();
-        self.words.drain(..).for_each(|feature| self.rows.entry(feature, 1.0));
+        self.one_hot.sort_unstable();
+        self.one_hot.drain(..).for_each(|feature| self.rows.entry(feature, 1.0));
         match label {
             Label::Class => self.rows.end_row(self.labels.position(&self.class)),
             Label::Target(target) => self.rows.end_row_with(target),
@@ -302,7 +303,7 @@ impl<'a> Table<'a> {
                 match (self.targets, self.reader.like) {
                     (true, _) => self.rows.end_row_with(0.0),
                     (false, Some(_)) => self.rows.end_row(UNKNOWN),
-                    (false, None) => self.rows.end_row(0), // the one class of all
+                    (false, None) => self.rows.end_row(0), // unlabeled training rows form a single class
                 }
             }
         }
@@ -332,47 +333,48 @@ impl<'a> Table<'a> {
         let schema = self.schema(layout);
         self.rows.at_least(self.features as usize);
         if self.rows.len() == 0 && self.has_header {
-            let why = match (self.left_out.is_empty(), self.weightless) {
+            let reason = match (self.left_out.is_empty(), self.zero_weight_rows) {
                 (true, 0) if self.pending.is_some() => "all values are missing",
-                (true, 0) => "there are names of columns and nothing below",
-                (false, 0) if self.missing == Missing::Mean => "each lacks a label or weight",
-                (false, 0) => "each lacks a value",
+                (true, 0) => "the file has only a header",
+                (false, 0) if self.missing == Missing::Mean => "every row is missing its label or weight",
+                (false, 0) => "every row has a missing value",
                 _ => "none has a weight above 0",
             };
-            return Err(input.whole_fault(format!("no rows; {why}")));
+            return Err(input.whole_fault(format!("no rows; {reason}")));
         }
-        self.fill_gaps();
-        let looks_at_labels = options.wants_classes();
-        if like.is_none() && self.plan.names.label.is_none() && (looks_at_labels || options.targets) {
-            return Err(input.whole_fault("no column of labels; this model learns from them: --label NAME"));
+        self.impute_means();
+        let needs_classes = options.wants_classes();
+        if like.is_none() && self.plan.names.label.is_none() && (needs_classes || options.targets) {
+            return Err(input
+                .whole_fault("this model needs labels, but no label column is selected; use --label NAME"));
         }
-        let settled = settle(&self.labels, &self.plan, self.reader);
+        let resolved = resolve_classes(&self.labels, &self.plan, self.reader);
         let (mut labels, mut classes, unknown_labels) =
-            settled.map_err(|message| input.whole_fault(message))?;
-        if let Some(targets) = reals(&self.labels, &self.plan).filter(|_| like.is_none()) {
+            resolved.map_err(|message| input.whole_fault(message))?;
+        if let Some(targets) = regression_targets(&self.labels, &self.plan).filter(|_| like.is_none()) {
             let title = self.plan.names.label.clone().unwrap_or_default();
-            if looks_at_labels {
-                return Err(input.whole_fault(no_class(&self.labels, &title)));
+            if needs_classes {
+                return Err(input.whole_fault(fractional_label_error(&self.labels, &title)));
             }
             if !options.any_labels {
                 self.rows.set_targets(&targets);
                 (labels, classes) = (Labels::default(), Vec::new());
             }
         }
-        let none = self.unlabelled == self.rows.len() as u64;
-        if like.is_none() && none {
+        let is_unlabeled = self.unlabelled == self.rows.len() as u64;
+        if like.is_none() && is_unlabeled {
             labels = Labels::of(vec![0]);
         }
         let mut remarks = self.remarks(options);
         remarks.extend(
             self.precision.finish(input.name(), options, |column| self.plan.names.column_name(column))?,
         );
-        if let (Some([one, other]), None) = (alike(classes.iter()), like) {
-            remarks.push(format!("labels {one:?} and {other:?} differ only in how they are written"));
+        if let (Some([one, other]), None) = (find_similar(classes.iter()), like) {
+            remarks.push(format!("labels {one:?} and {other:?} differ only in formatting"));
         }
         let (left_out, unlabelled, rows) = (self.left_out, self.unlabelled, self.rows.len() as u64);
         let names = Names { classes, ..self.plan.names };
-        let label = names.label.clone().filter(|_| like.is_none() || !none);
+        let label = names.label.clone().filter(|_| like.is_none() || !is_unlabeled);
         let (data, notes) = self.rows.finish(input.name(), &labels, names, options, like)?;
         remarks.extend(notes.understood.remarks);
         let understood =
@@ -390,7 +392,7 @@ impl<'a> Table<'a> {
     }
 
     /// Records the means, which new data may need even if the training data is complete, and imputes missing values.
-    fn fill_gaps(&mut self) {
+    fn impute_means(&mut self) {
         if !self.sums.is_empty() {
             let mean = |(sum, count): &(f64, u64)| (sum / (*count).max(1) as f64) as f32;
             self.plan.names.means = self.sums.iter().map(mean).collect();
@@ -400,11 +402,11 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// What the user should know of the rows.
+    /// Returns the warnings and notes about the parsed rows.
     fn remarks(&mut self, options: &ReadOptions) -> Vec<String> {
         let mut remarks = std::mem::take(&mut self.plan.remarks);
         if self.missing == Missing::Mean && !self.left_out.is_empty() {
-            let needed = if self.plan.uses.contains(&Use::Weight) { "label or weight" } else { "label" };
+            let needed = if self.plan.roles.contains(&Role::Weight) { "label or weight" } else { "label" };
             remarks.push(format!(
                 "dropped {} without a {needed}",
                 text::counted(self.left_out.len() as u64, "row")
@@ -416,30 +418,32 @@ impl<'a> Table<'a> {
             self.plan.names.categories.iter().filter(|_| self.reader.like.is_none())
         {
             if let Some([one, other]) =
-                alike(words.iter().map(|(value, _)| value).take(MAX_COMPARED_CATEGORIES))
+                find_similar(words.iter().map(|(value, _)| value).take(MAX_COMPARED_CATEGORIES))
             {
                 remarks.push(format!("column {column:?}: {one:?} and {other:?} are separate categories"));
             }
         }
-        if self.weightless > 0 {
-            let count = text::grouped(self.weightless);
-            remarks.push(format!("rows of weight 0 were left out, {count} of them"));
+        if self.zero_weight_rows > 0 {
+            let count = text::counted(self.zero_weight_rows, "row");
+            remarks.push(format!("dropped {count} with weight 0"));
         }
         let variances = std::mem::take(&mut self.plan.variances);
-        remarks.extend(units::remark(variances, options.units, self.rows.len() as f64));
-        for (place, values) in &self.unusable {
-            let problem = match self.plan.uses[*place] {
-                Use::Words(_) => "categories not seen in training",
+        remarks.extend(scale_check::warning(variances, options.units, self.rows.len() as f64));
+        for (position, values) in &self.unusable {
+            let problem = match self.plan.roles[*position] {
+                Role::Categorical(_) => "categories not seen in training",
                 _ => "non-numeric values",
             };
             remarks.push(format!(
                 "column {:?}: {problem} are treated as missing in {values}",
-                self.plan.titles[*place]
+                self.plan.titles[*position]
             ));
         }
-        for (place, values) in &self.markers {
-            remarks
-                .push(format!("column {:?}: text counts as missing in {values}", self.plan.titles[*place]));
+        for (position, values) in &self.markers {
+            remarks.push(format!(
+                "column {:?}: text counts as missing in {values}",
+                self.plan.titles[*position]
+            ));
         }
         if self.repeated_headers > 0 {
             remarks.push(format!("skipped {}", text::counted(self.repeated_headers, "repeated header")));

@@ -43,17 +43,19 @@ impl Vocabulary {
 
 /// Splits a decimal number at its mark. Returns `None` for text, and for `1.000` and `1,000`, which may be a thousand.
 fn split_number(value: &str) -> Option<(&str, &str)> {
-    let (whole, fraction) = value.split_once(['.', ',']).unwrap_or((value, ""));
-    let digits = whole.strip_prefix('-').unwrap_or(whole);
+    let (integer, fraction) = value.split_once(['.', ',']).unwrap_or((value, ""));
+    let digits = integer.strip_prefix('-').unwrap_or(integer);
     let is_number =
         !digits.is_empty() && digits.bytes().chain(fraction.bytes()).all(|byte| byte.is_ascii_digit());
-    (is_number && fraction.len() != 3).then_some((whole, fraction))
+    (is_number && fraction.len() != 3).then_some((integer, fraction))
 }
 
 /// Turns `1.0` into `1`. pandas writes integers that way when their column has a missing value.
 pub(super) fn without_zero_fraction(value: &str) -> &str {
     match split_number(value) {
-        Some((whole, fraction)) if !value.contains(',') && fraction.bytes().all(|byte| byte == b'0') => whole,
+        Some((integer, fraction)) if !value.contains(',') && fraction.bytes().all(|byte| byte == b'0') => {
+            integer
+        }
         _ => value,
     }
 }
@@ -61,8 +63,8 @@ pub(super) fn without_zero_fraction(value: &str) -> &str {
 /// Removes leading and trailing zeros from a number. It works on text, so that long IDs stay distinct.
 fn normalize(value: &str) -> String {
     match split_number(value) {
-        Some((whole, fraction)) => {
-            format!("0{}.{}", whole.trim_start_matches('0'), fraction.trim_end_matches('0'))
+        Some((integer, fraction)) => {
+            format!("0{}.{}", integer.trim_start_matches('0'), fraction.trim_end_matches('0'))
         }
         None if value.eq_ignore_ascii_case("true") => normalize("1"),
         None if value.eq_ignore_ascii_case("false") => normalize("0"),

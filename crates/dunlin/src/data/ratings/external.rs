@@ -1,7 +1,7 @@
-//! Ratings that do not fit into memory: they wait on disk in the order of the file, are dealt out by block, and sorted
-//! by user within each. The blocks are those that are cut in memory.
+//! Out-of-core construction of rating blocks. Ratings are spilled to disk in file order, distributed to their
+//! blocks, and sorted by user within each block. The result is identical to the in-memory one.
 
-use super::gather::{Gatherer, Tally};
+use super::builder::{Gatherer, RatingStats};
 use super::ids::Ids;
 use crate::data::buckets::Buckets;
 use crate::data::cut::cut;
@@ -12,28 +12,29 @@ use bytemuck::{cast_slice, cast_slice_mut};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Ratings that wait in memory until they are written: 1.5 MB.
-pub(super) const WAITING: usize = 1 << 17;
+/// The number of ratings that are buffered in memory before they are spilled (1.5 MB).
+pub(super) const BUFFERED_RATINGS: usize = 1 << 17;
 
-/// Ratings that wait on disk, in the order of the file.
+/// Ratings spilled to disk, in file order.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct SpilledRatings {
     scratch: Scratch,
     file: Result<Arc<ScratchFile>>,
-    pieces: Vec<(Piece, usize)>,
+    chunks: Vec<(Piece, usize)>,
 }
 
-impl Waiting {
-    pub(super) fn new(scratch: &Scratch) -> Waiting {
-        Waiting { scratch: scratch.clone(), file: scratch.file("reading"), pieces: Vec::new() }
+impl SpilledRatings {
+    pub(super) fn new(scratch: &Scratch) -> SpilledRatings {
+        SpilledRatings { scratch: scratch.clone(), file: scratch.file("reading"), chunks: Vec::new() }
     }
 
-    /// Writes `ratings` and empties them. What goes wrong is told in the end: a line of the file is not to blame.
+    /// Writes `ratings` to disk and clears them. An I/O error is reported at the end, so that it is not
+    /// attributed to an input line.
     pub(super) fn write(&mut self, ratings: &mut Ratings) {
         if let Ok(file) = &self.file {
             let Ratings { users, items, ratings: values } = &*ratings;
             match file.append(&[cast_slice(users), cast_slice(items), cast_slice(values)]) {
-                Ok(piece) => self.pieces.push((piece, users.len())),
+                Ok(piece) => self.chunks.push((piece, users.len())),
                 Err(error) => self.file = Err(error),
             }
         }
@@ -42,72 +43,77 @@ impl Waiting {
         ratings.ratings.clear();
     }
 
-    /// Ratings on disk.
+    /// Returns the number of ratings on disk.
     pub(super) fn len(&self) -> usize {
-        self.pieces.iter().map(|(_, count)| count).sum()
+        self.chunks.iter().map(|(_, count)| count).sum()
     }
 
-    /// Gives all ratings to `take`, some at a time.
-    fn each(&self, mut take: impl FnMut(&Ratings) -> Result<()>) -> Result<()> {
+    /// Passes all ratings to `visit`, one chunk at a time.
+    fn for_each_chunk(&self, mut visit: impl FnMut(&Ratings) -> Result<()>) -> Result<()> {
         let Ok(file) = &self.file else { return Ok(()) };
-        let mut here = Ratings::default();
-        for (piece, count) in &self.pieces {
-            here.users.resize(*count, 0);
-            here.items.resize(*count, 0);
-            here.ratings.resize(*count, 0.0);
-            let Ratings { users, items, ratings } = &mut here;
-            file.read(*piece, &mut [cast_slice_mut(users), cast_slice_mut(items), cast_slice_mut(ratings)])?;
-            take(&here)?;
+        let mut buffer = Ratings::default();
+        for (span, count) in &self.chunks {
+            buffer.users.resize(*count, 0);
+            buffer.items.resize(*count, 0);
+            buffer.ratings.resize(*count, 0.0);
+            let Ratings { users, items, ratings } = &mut buffer;
+            file.read(*span, &mut [cast_slice_mut(users), cast_slice_mut(items), cast_slice_mut(ratings)])?;
+            visit(&buffer)?;
         }
         Ok(())
     }
 }
 
-/// Where an id by number goes: to its final index, or where it is.
-fn placed(index: &[u32], id: u32) -> u32 {
+/// Maps a provisional ID to its final index. An ID that is not in `index` is unchanged.
+fn final_index(index: &[u32], id: u32) -> u32 {
     index.get(id as usize).copied().unwrap_or(id)
 }
 
 impl Gatherer {
-    /// [`Gatherer::finish`] for ratings that wait on disk.
-    pub(super) fn finish_waiting(
+    /// Implements [`Gatherer::finish`] for spilled ratings.
+    pub(super) fn finish_spilled(
         mut self,
-        mut waiting: Waiting,
-        place: &str,
+        mut spilled: SpilledRatings,
+        source: &str,
         options: &ReadOptions,
         like: Option<&Data>,
     ) -> Result<(Data, Notes)> {
-        waiting.write(&mut self.ratings);
-        waiting.file = Ok(waiting.file?);
-        if waiting.pieces.is_empty() {
-            return Err(Error::Data(format!("{place}: no ratings; the file is empty")));
+        spilled.write(&mut self.ratings);
+        spilled.file = Ok(spilled.file?);
+        if spilled.chunks.is_empty() {
+            return Err(Error::Data(format!("{source}: no ratings; the file is empty")));
         }
         if let Some(like) = like {
-            return deal(&waiting, like, options);
+            return assign_to_training_blocks(&spilled, like, options);
         }
-        let [(user_index, rows), (item_index, columns)] = [self.users, self.items].map(Ids::settle);
-        let (mut weights, mut tally) = (vec![0u64; rows.len()], Tally::default());
-        waiting.each(|some| {
-            some.users.iter().for_each(|user| weights[placed(&user_index, *user) as usize] += 1);
-            tally.add(&some.ratings);
+        let [(user_index, rows), (item_index, columns)] = [self.users, self.items].map(Ids::into_index);
+        let (mut weights, mut stats) = (vec![0u64; rows.len()], RatingStats::default());
+        spilled.for_each_chunk(|chunk| {
+            chunk.users.iter().for_each(|user| weights[final_index(&user_index, *user) as usize] += 1);
+            stats.add(&chunk.ratings);
             Ok(())
         })?;
-        let shape = tally.shape(rows.len(), columns.len());
+        let shape = stats.shape(rows.len(), columns.len());
         let ranges = cut(&weights, options.blocks);
         drop(weights);
         let ids = (0..).zip(ranges).collect();
-        let blocks = by_block(&waiting, ids, [&user_index, &item_index], options)?;
+        let blocks = build_blocks(&spilled, ids, [&user_index, &item_index], options)?;
         Ok((Data { shape, names: Names { rows, columns, ..Names::default() }, blocks }, Notes::default()))
     }
 }
 
-/// Test ratings, dealt to the blocks that hold their users; unknown users to the last block, behind the others.
-fn deal(waiting: &Waiting, like: &Data, options: &ReadOptions) -> Result<(Data, Notes)> {
+/// Assigns test ratings to the training blocks that hold their users. Ratings of unknown users go at the end
+/// of the last block.
+fn assign_to_training_blocks(
+    spilled: &SpilledRatings,
+    like: &Data,
+    options: &ReadOptions,
+) -> Result<(Data, Notes)> {
     let mut notes = Notes::default();
-    waiting.each(|some| {
+    spilled.for_each_chunk(|chunk| {
         let unknown = |ids: &[u32]| ids.iter().filter(|id| **id == UNKNOWN).count() as u64;
-        notes.unknown_rows += unknown(&some.users);
-        notes.unknown_columns += unknown(&some.items);
+        notes.unknown_rows += unknown(&chunk.users);
+        notes.unknown_columns += unknown(&chunk.items);
         Ok(())
     })?;
     let mut ranges: Vec<(u32, Range<usize>)> =
@@ -115,22 +121,22 @@ fn deal(waiting: &Waiting, like: &Data, options: &ReadOptions) -> Result<(Data, 
     if ranges.is_empty() {
         ranges.push((0, 0..like.shape.rows));
     }
-    let blocks = by_block(waiting, ranges, [&[], &[]], options)?;
+    let blocks = build_blocks(spilled, ranges, [&[], &[]], options)?;
     Ok((Data { shape: like.shape.clone(), names: like.names.clone(), blocks }, notes))
 }
 
-/// The ratings by block, with users ascending and in the order of the file within each; `blocks` are their ids and
-/// ranges of users, ascending.
-fn by_block(
-    waiting: &Waiting,
+/// Builds the blocks, each sorted by user and in file order within a user. `blocks` has their IDs and user
+/// ranges, in ascending order.
+fn build_blocks(
+    spilled: &SpilledRatings,
     blocks: Vec<(u32, Range<usize>)>,
     [user_index, item_index]: [&[u32]; 2],
     options: &ReadOptions,
 ) -> Result<Vec<Block>> {
-    let mut buckets = Buckets::new(&waiting.scratch, blocks.len())?;
-    waiting.each(|some| {
-        for ((user, item), rating) in some.users.iter().zip(&some.items).zip(&some.ratings) {
-            let (user, item) = (placed(user_index, *user), placed(item_index, *item));
+    let mut buckets = Buckets::new(&spilled.scratch, blocks.len())?;
+    spilled.for_each_chunk(|chunk| {
+        for ((user, item), rating) in chunk.users.iter().zip(&chunk.items).zip(&chunk.ratings) {
+            let (user, item) = (final_index(user_index, *user), final_index(item_index, *item));
             let bucket = blocks.partition_point(|(_, users)| users.end <= user as usize);
             buckets.push(bucket.min(blocks.len() - 1), &[user, item, rating.to_bits()])?;
         }

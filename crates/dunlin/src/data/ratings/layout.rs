@@ -1,6 +1,8 @@
 //! The header, number format and columns of a ratings file. For new data, the training schema resolves what a few rows cannot.
 
-use super::columns::{ABSENT, Places, ROLES, asked, by_names, is_identifier, places, titles};
+use super::columns::{
+    ABSENT, ColumnPositions, ROLES, by_names, detect_columns, is_identifier, requested, titles,
+};
 use crate::Result;
 use crate::data::csv::include_leading_rows;
 use crate::data::csv::numbers::DecimalEvidence;
@@ -14,7 +16,7 @@ const SAMPLE_ROWS: usize = 200;
 
 pub(super) struct Layout {
     pub(super) form: Form,
-    pub(super) places: Places,
+    pub(super) columns: ColumnPositions,
     /// The hints for the remaining files of a dataset.
     pub(super) hints: Hints,
     pub(super) schema: Schema,
@@ -39,12 +41,12 @@ impl Layout {
         }
         let sample: Vec<Row> =
             rows(head, &form).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
-        let mut places = find_columns(input.name(), &form, &sample, reader, stored)?;
+        let mut columns = find_columns(input.name(), &form, &sample, reader, stored)?;
         let mut warning = None;
-        if is_rating_guessed(&form, &places, reader, stored) {
-            let name = &places.rating;
+        if is_rating_guessed(&form, &columns, reader, stored) {
+            let name = &columns.rating;
             if reader.options.deeds && is_identifier(name) && !reader.legacy_rules {
-                (places.of[2], places.remark) = (ABSENT, None);
+                (columns.by_role[2], columns.remark) = (ABSENT, None);
             } else if reader.purpose != Purpose::Prediction {
                 warning = Some(format!(
                     "column {name:?} is used as the rating because it is the only other numeric column"
@@ -52,7 +54,10 @@ impl Layout {
             }
         }
         let mut evidence = DecimalEvidence::default();
-        sample.iter().filter_map(|row| row.fields.get(places.of[2])).for_each(|field| evidence.add(field));
+        sample
+            .iter()
+            .filter_map(|row| row.fields.get(columns.by_role[2]))
+            .for_each(|field| evidence.add(field));
         if form.separator == Separator::Byte(b';')
             && form.decimals == Decimals::Plain
             && stored_decimals.is_none()
@@ -72,19 +77,19 @@ impl Layout {
             roles: ROLES
                 .map(String::from)
                 .into_iter()
-                .zip(places.of)
+                .zip(columns.by_role)
                 .filter(|(_, at)| *at != ABSENT)
                 .collect(),
             ..Schema::default()
         };
-        Ok(Layout { form, places, hints, schema, warning })
+        Ok(Layout { form, columns, hints, schema, warning })
     }
 }
 
 /// Returns whether names identify the user and the item, but the rating is merely the column that remains.
-fn is_rating_guessed(form: &Form, places: &Places, reader: Reader, stored: &Schema) -> bool {
-    let named = asked("", &form.names, reader.options).map(|asked| by_names(&form.names, asked));
-    places.of[2] != ABSENT
+fn is_rating_guessed(form: &Form, columns: &ColumnPositions, reader: Reader, stored: &Schema) -> bool {
+    let named = requested("", &form.names, reader.options).map(|requested| by_names(&form.names, requested));
+    columns.by_role[2] != ABSENT
         && matches!(named, Ok([Some(_), Some(_), None, _]))
         && find_stored_names(&form.names, stored)[2].is_none()
 }
@@ -156,28 +161,34 @@ fn detect_form(
 }
 
 /// Finds the columns: as in the training file if they are present and the options name no others, and otherwise from scratch.
-fn find_columns(file: &str, form: &Form, sample: &[Row], reader: Reader, stored: &Schema) -> Result<Places> {
+fn find_columns(
+    file: &str,
+    form: &Form,
+    sample: &[Row],
+    reader: Reader,
+    stored: &Schema,
+) -> Result<ColumnPositions> {
     let options = reader.options;
     let may_lack_rating = reader.like.is_some() || options.deeds;
     let infer = |roles: &[&str]| {
         let columns =
             options.columns.iter().filter(|(role, _)| roles.contains(&role.as_str())).cloned().collect();
-        places(file, form, sample, &ReadOptions { columns, ..options.clone() }, may_lack_rating)
+        detect_columns(file, form, sample, &ReadOptions { columns, ..options.clone() }, may_lack_rating)
     };
-    let mut inferred = places(file, form, sample, options, may_lack_rating);
+    let mut inferred = detect_columns(file, form, sample, options, may_lack_rating);
     if reader.purpose == Purpose::Prediction {
         inferred = inferred.or_else(|error| infer(&ROLES[..2]).map_err(|_| error));
     }
     let positions @ [Some(user), Some(item), rating] = stored_positions(stored) else { return inferred };
-    let agrees = |asked: [Option<usize>; 4]| {
-        asked.iter().zip(positions).all(|(asked, at)| asked.is_none() || *asked == at)
+    let agrees = |requested: [Option<usize>; 4]| {
+        requested.iter().zip(positions).all(|(requested, at)| requested.is_none() || *requested == at)
     };
-    if !asked(file, &stored.columns, options).is_ok_and(agrees) {
+    if !requested(file, &stored.columns, options).is_ok_and(agrees) {
         return inferred;
     }
     // The options describe the training file, whose column names this file may lack.
     let inferred = inferred.or_else(|error| infer(&[]).map_err(|_| error));
-    let of = match (find_stored_names(&form.names, stored), rating) {
+    let by_role = match (find_stored_names(&form.names, stored), rating) {
         ([Some(user), Some(item), found], _) => {
             let renamed = || rating.and(by_names(&form.names, [Some(user), Some(item), None, None])[2]);
             [user, item, found.or_else(renamed).unwrap_or(ABSENT)]
@@ -192,12 +203,14 @@ fn find_columns(file: &str, form: &Form, sample: &[Row], reader: Reader, stored:
         _ => return inferred,
     };
     let column = |at: usize| sample.iter().filter_map(|row| row.fields.get(at)).map(String::as_str).collect();
-    let known = |of: [usize; 3]| count_known(reader, [column(of[0]), column(of[1])]);
+    let known = |by_role: [usize; 3]| count_known(reader, [column(by_role[0]), column(by_role[1])]);
     // A file without a header may also be in the standard order, which its IDs then show.
-    let fits = |other: &Places| other.of == of || (form.names.is_empty() && known(other.of) > known(of));
-    if inferred.as_ref().is_ok_and(fits) || (of[2] == ABSENT && !may_lack_rating) {
+    let fits = |other: &ColumnPositions| {
+        other.by_role == by_role || (form.names.is_empty() && known(other.by_role) > known(by_role))
+    };
+    if inferred.as_ref().is_ok_and(fits) || (by_role[2] == ABSENT && !may_lack_rating) {
         return inferred;
     }
-    let rating = form.names.get(of[2]).cloned().unwrap_or_default();
-    Ok(Places { of, width: form.width..=form.width, rating, remark: None })
+    let rating = form.names.get(by_role[2]).cloned().unwrap_or_default();
+    Ok(ColumnPositions { by_role, width: form.width..=form.width, rating, remark: None })
 }

@@ -1,6 +1,6 @@
 //! Inference of column types and of the number format.
 
-use super::{Columns, Plan, Use};
+use super::{Columns, Plan, Role};
 use crate::data::csv::numbers::{DecimalEvidence, Formatted, plain};
 use crate::data::csv::profile::{ColumnType, MIN_IDENTIFIER_ROWS, Profile, is_numeric_date};
 use crate::data::text::listed;
@@ -65,10 +65,10 @@ impl Columns<'_> {
     pub(super) fn choose_decimals(&self, plan: &mut Plan, profile: &Profile) {
         let is_numeric = |at: &usize| {
             let column = &profile.columns[*at];
-            matches!(plan.uses[*at], Use::Number(_) | Use::Label | Use::Weight)
+            matches!(plan.roles[*at], Role::Number(_) | Role::Label | Role::Weight)
                 && (!column.is_mostly_text() || column.looks_like_quantities())
         };
-        let numeric: Vec<usize> = (0..plan.uses.len()).filter(is_numeric).collect();
+        let numeric: Vec<usize> = (0..plan.roles.len()).filter(is_numeric).collect();
         let explicit = self.reader.options.decimal_comma;
         // For a data frame, the option also describes how its floats were serialized, which says nothing about its text.
         let allows_column_marks = !self.reader.legacy_rules && (explicit.is_none() || self.reader.is_frame);

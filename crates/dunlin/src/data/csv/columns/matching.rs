@@ -1,6 +1,6 @@
 //! Matching of a new table's columns with those of the training data.
 
-use super::{Columns, Plan, Use};
+use super::{Columns, Plan, Role};
 use crate::data::csv::profile::Profile;
 use crate::data::reader::{Purpose, Reader};
 use crate::data::text::listed;
@@ -34,14 +34,14 @@ pub(super) fn training_titles(reader: Reader, width: usize) -> Option<Vec<String
 }
 
 impl Columns<'_> {
-    /// What the columns are for in data that are like the training data: matched by name, in any order.
+    /// Plans a new table by matching its columns with those of the training data by name, in any order.
     ///
     /// # Errors
-    /// [`Error::Data`] with the columns that are missing.
+    /// Returns [`Error::Data`], with their names, if feature columns are missing.
     pub(super) fn plan_like(&self, like: &Data, profile: &Profile) -> Result<Plan> {
         let (options, names, width) = (self.reader.options, &like.names, self.titles.len());
         let numbers = numeric_features(like);
-        let mut plan = Plan { numbers, names: names.clone(), ..self.uniform_plan(Use::Skip) };
+        let mut plan = Plan { numbers, names: names.clone(), ..self.uniform_plan(Role::Skip) };
         let positions: HashMap<&str, usize> = self.titles.iter().map(String::as_str).zip(0..).collect();
         // Case is ignored, except between training columns such as `x` and `X`.
         let is_other_column = |at: &usize| {
@@ -55,58 +55,59 @@ impl Columns<'_> {
                 .or_else(|| self.named(name).filter(|at| !is_other_column(at)))
         };
         let features = names.columns.get(..numbers).unwrap_or_default();
-        let mut lacking = Vec::new();
+        let mut absent = Vec::new();
         for (name, number) in features.iter().zip(0..) {
             match find(name) {
-                Some(at) => plan.uses[at] = Use::Number(number),
-                None => lacking.push(name.as_str()),
+                Some(at) => plan.roles[at] = Role::Number(number),
+                None => absent.push(name.as_str()),
             }
         }
         for (category, number) in names.categories.iter().zip(0..) {
             match find(&category.column) {
-                Some(at) => plan.uses[at] = Use::Words(number),
-                None => lacking.push(&category.column),
+                Some(at) => plan.roles[at] = Role::Categorical(number),
+                None => absent.push(&category.column),
             }
         }
-        // Rows to predict need none: by its place it would be another column there.
-        let by_place = |name: &String| if self.form.names.is_empty() { self.find(name) } else { None };
+        // The weight column is optional here. In a table with a header, it is not looked up by position,
+        // which could select another column.
+        let by_position = |name: &String| if self.form.names.is_empty() { self.find(name) } else { None };
         let weight = [&options.weight, &names.weight].into_iter().flatten();
-        let weight = weight.into_iter().find_map(|name| self.named(name).or_else(|| by_place(name)));
-        if let Some(at) = weight.filter(|at| plan.uses[*at] == Use::Skip) {
-            plan.uses[at] = Use::Weight;
+        let weight = weight.into_iter().find_map(|name| self.named(name).or_else(|| by_position(name)));
+        if let Some(at) = weight.filter(|at| plan.roles[*at] == Role::Skip) {
+            plan.roles[at] = Role::Weight;
         }
-        let known = !features.is_empty() || !names.categories.is_empty();
-        // Columns without names are those of the training data, in their order.
-        let is_bare = self.form.names.is_empty() && width == numbers && names.categories.is_empty();
-        if known && !lacking.is_empty() && !is_bare {
-            let missing = listed(lacking.iter().map(|name| format!("{name:?}")));
+        let has_feature_names = !features.is_empty() || !names.categories.is_empty();
+        // Columns without names are assumed to be in the order of the training data.
+        let is_positional = self.form.names.is_empty() && width == numbers && names.categories.is_empty();
+        if has_feature_names && !absent.is_empty() && !is_positional {
+            let missing = listed(absent.iter().map(|name| format!("{name:?}")));
             return Err(Error::Data(format!(
-                "{}: no column {missing}, which the training data have",
-                self.place
+                "{}: no column {missing}, which the training data has",
+                self.location
             )));
         }
-        if is_bare && (!known || !lacking.is_empty()) {
-            plan.uses = (0..width as u32).map(Use::Number).collect();
+        if is_positional && (!has_feature_names || !absent.is_empty()) {
+            plan.roles = (0..width as u32).map(Role::Number).collect();
         } else if let Some(at) = self.label_like(options, like, &plan) {
-            plan.uses[at] = Use::Label;
+            plan.roles[at] = Role::Label;
             plan.is_numeric_label = names.classes.is_empty();
-            if !known {
+            if !has_feature_names {
                 let others = (0..width).filter(|other| *other != at && !self.is_empty(*other));
                 others.zip(0..).for_each(|(other, number)| {
-                    plan.uses[other] =
-                        if (number as usize) < numbers { Use::Number(number) } else { Use::Skip };
+                    plan.roles[other] =
+                        if (number as usize) < numbers { Role::Number(number) } else { Role::Skip };
                 });
             }
-        } else if !known {
-            (0..width.min(numbers)).for_each(|at| plan.uses[at] = Use::Number(at as u32));
+        } else if !has_feature_names {
+            (0..width.min(numbers)).for_each(|at| plan.roles[at] = Role::Number(at as u32));
         }
         self.apply_schema(&mut plan);
         self.choose_decimals(&mut plan, profile);
         if self.reader.purpose == Purpose::Prediction {
-            plan.uses
+            plan.roles
                 .iter_mut()
-                .filter(|used_as| matches!(used_as, Use::Label | Use::Weight))
-                .for_each(|used_as| *used_as = Use::Skip);
+                .filter(|role| matches!(role, Role::Label | Role::Weight))
+                .for_each(|role| *role = Role::Skip);
         }
         Ok(plan)
     }
@@ -126,7 +127,7 @@ impl Columns<'_> {
         let expected: HashSet<String> =
             training.iter().chain(&options.ignore).map(|name| name.to_lowercase()).collect();
         let skipped =
-            || (0..self.titles.len()).filter(|at| plan.uses[*at] == Use::Skip && !self.is_unnamed(*at));
+            || (0..self.titles.len()).filter(|at| plan.roles[*at] == Role::Skip && !self.is_unnamed(*at));
         plan.unknown = skipped().filter(|at| !expected.contains(&self.titles[*at].to_lowercase())).count();
         if self.form.names.is_empty() && self.titles.len() < training.len() && skipped().next().is_some() {
             let titles = listed(self.titles.iter().map(|title| format!("{title:?}")));
@@ -147,20 +148,20 @@ impl Columns<'_> {
         }
     }
 
-    /// The column of labels in data that are like the training data, if they have one: new rows often have none.
+    /// Returns the label column of a new table, or `None` if the table has no labels.
     fn label_like(&self, options: &ReadOptions, like: &Data, plan: &Plan) -> Option<usize> {
-        let is_free = |at: &usize| plan.uses[*at] == Use::Skip;
-        let asked = options.label.as_ref().filter(|label| *label != "none");
-        let known = [asked, like.names.label.as_ref()].into_iter().flatten();
-        let named = known
+        let is_free = |at: &usize| plan.roles[*at] == Role::Skip;
+        let requested = options.label.as_ref().filter(|label| *label != "none");
+        let candidates = [requested, like.names.label.as_ref()].into_iter().flatten();
+        let named = candidates
             .clone()
             .filter_map(|name| self.named(name))
-            .chain(known.filter_map(|name| self.find(name)))
+            .chain(candidates.filter_map(|name| self.find(name)))
             .find(is_free);
         if like.names.label.is_some() {
             return named;
         }
-        // Models of older programs do not say what the label was called; other formats have no names.
+        // Models from older releases do not store the label's name, and other formats have no column names.
         let last = || (0..self.titles.len()).rfind(|at| is_free(at) && !self.is_empty(*at));
         let has_more = self.titles.len() > like.shape.columns;
         named

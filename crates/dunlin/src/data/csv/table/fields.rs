@@ -2,7 +2,7 @@
 
 use super::{BadValue, Label, Table};
 use crate::data::Missing;
-use crate::data::csv::columns::Use;
+use crate::data::csv::columns::Role;
 use crate::data::csv::labels::{is_missing_class, weight};
 use crate::data::csv::numbers::{self, Formatted};
 use crate::data::csv::vocabulary::without_zero_fraction;
@@ -45,18 +45,21 @@ fn is_legacy_marker(field: &str) -> bool {
 }
 
 impl Table<'_> {
-    /// Parses the field at position `place` of the current row.
-    pub(super) fn field(&mut self, place: usize, field: &[u8]) -> Parsed<()> {
+    /// Parses the field at position `position` of the current row.
+    pub(super) fn field(&mut self, position: usize, field: &[u8]) -> Parsed<()> {
         let text = || std::str::from_utf8(field).unwrap_or("?");
-        let parsed = match self.plan.uses.get(place).copied() {
-            Some(Use::Number(column)) => self.feature(place, column as usize, text()),
-            Some(Use::Words(category)) => self.category(place, category, text()),
-            Some(Use::Label) => self.label(place, text()),
-            Some(Use::Weight) => self.row_weight(place, text()),
-            Some(Use::Empty) if !field.is_empty() => {
-                return Err(format!("{:?} in column {place}, which has no name", show(field)));
+        let parsed = match self.plan.roles.get(position).copied() {
+            Some(Role::Number(column)) => self.feature(position, column as usize, text()),
+            Some(Role::Categorical(category)) => self.category(position, category, text()),
+            Some(Role::Label) => self.label(position, text()),
+            Some(Role::Weight) => self.row_weight(position, text()),
+            Some(Role::Empty) if !field.is_empty() => {
+                return Err(format!(
+                    "unexpected value {:?} in column {position}, which has no name",
+                    show(field)
+                ));
             }
-            Some(Use::Skip | Use::Empty) | None => Ok(()),
+            Some(Role::Skip | Role::Empty) | None => Ok(()),
         };
         parsed.inspect_err(|message| {
             self.bad_value = Some(BadValue { message: message.clone(), lines_back: 0 })
@@ -64,23 +67,23 @@ impl Table<'_> {
     }
 
     /// Records text such as `none` that counts as missing in a training data frame, which imputes without being asked to.
-    fn note_marker(&mut self, place: usize, field: &str) {
+    fn note_marker(&mut self, position: usize, field: &str) {
         if self.reader.is_frame && self.reader.like.is_none() && !field.is_empty() {
-            self.markers.entry(place).or_default().add(field);
+            self.markers.entry(position).or_default().add(field);
         }
     }
 
     /// Parses a number, or returns `None` if it is missing.
-    fn number(&mut self, place: usize, field: &str) -> Parsed<Option<f64>> {
-        let value = self.plan.number(place, field);
+    fn number(&mut self, position: usize, field: &str) -> Parsed<Option<f64>> {
+        let value = self.plan.number(position, field);
         if value.is_some() {
             return Ok(value);
         }
         if is_missing(field) {
-            self.note_marker(place, field);
+            self.note_marker(position, field);
             return Ok(None);
         }
-        let (title, format) = (&self.plan.titles[place], &self.plan.formats[place]);
+        let (title, format) = (&self.plan.titles[position], &self.plan.formats[position]);
         let parses_with = |decimals| {
             numbers::parse(field, decimals, &format.unit).is_some_and(|value| (value as f32).is_finite())
         };
@@ -94,7 +97,7 @@ impl Table<'_> {
             ));
         }
         if format.is_declared {
-            self.unusable.entry(place).or_default().add(field);
+            self.unusable.entry(position).or_default().add(field);
             return Ok(None);
         }
         if !format.unit.is_empty() && Formatted::split(field).is_some() {
@@ -103,13 +106,13 @@ impl Table<'_> {
         Err(format!("{} (column {title:?})", bad_number(field.as_bytes(), "value")))
     }
 
-    fn feature(&mut self, place: usize, column: usize, field: &str) -> Parsed<()> {
-        let value = self.number(place, field)?;
-        let title = &self.plan.titles[place];
+    fn feature(&mut self, position: usize, column: usize, field: &str) -> Parsed<()> {
+        let value = self.number(position, field)?;
+        let title = &self.plan.titles[position];
         self.values[column] = match (value, self.missing, self.reader.like) {
             (Some(value), ..) => self.relative(column, value),
             (None, Missing::Drop, _) => {
-                self.is_left_out = true;
+                self.is_dropped = true;
                 0.0
             }
             // Replaced once the mean is known.
@@ -123,9 +126,9 @@ impl Table<'_> {
         Ok(())
     }
 
-    fn label(&mut self, place: usize, field: &str) -> Parsed<()> {
+    fn label(&mut self, position: usize, field: &str) -> Parsed<()> {
         if self.targets {
-            if let Some(target) = self.number(place, field)? {
+            if let Some(target) = self.number(position, field)? {
                 self.label = Label::Target(target);
                 return Ok(());
             }
@@ -141,10 +144,10 @@ impl Table<'_> {
             return Ok(());
         }
         if self.missing != Missing::Refuse {
-            self.is_left_out = true; // labels are never imputed
+            self.is_dropped = true; // labels are never imputed
             return Ok(());
         }
-        let title = &self.plan.titles[place];
+        let title = &self.plan.titles[position];
         Err(if field.is_empty() || self.targets || self.plan.is_numeric_label || self.reader.like.is_some() {
             format!("no label in column {title:?}")
         } else {
@@ -169,32 +172,35 @@ impl Table<'_> {
         self.plan.is_numeric_label || is_missing_class(field) && !is_class
     }
 
-    fn row_weight(&mut self, place: usize, field: &str) -> Parsed<()> {
-        self.is_left_out |= is_missing(field) && self.missing != Missing::Refuse;
-        if !self.is_left_out {
-            self.weight =
-                Some(weight(field.as_bytes(), self.plan.column_decimals(place), &self.plan.titles[place])?);
+    fn row_weight(&mut self, position: usize, field: &str) -> Parsed<()> {
+        self.is_dropped |= is_missing(field) && self.missing != Missing::Refuse;
+        if !self.is_dropped {
+            self.weight = Some(weight(
+                field.as_bytes(),
+                self.plan.column_decimals(position),
+                &self.plan.titles[position],
+            )?);
         }
         Ok(())
     }
 
     /// One-hot encodes a categorical value. A missing or unseen value sets none of the column's features.
-    fn category(&mut self, place: usize, category: usize, field: &str) -> Parsed<()> {
+    fn category(&mut self, position: usize, category: usize, field: &str) -> Parsed<()> {
         let vocabulary = &mut self.categories[category];
         if let Some(feature) = vocabulary.get(field) {
-            self.words.push(feature);
+            self.one_hot.push(feature);
         } else if is_missing(field) || self.reader.legacy_rules && is_legacy_marker(field) {
             if self.missing == Missing::Refuse {
                 let marker =
                     if field.is_empty() { String::new() } else { format!(" ({field:?} counts as missing)") };
-                return Err(format!("no value in column {:?}{marker}", self.plan.titles[place]));
+                return Err(format!("no value in column {:?}{marker}", self.plan.titles[position]));
             }
-            self.is_left_out |= self.missing == Missing::Drop;
-            self.note_marker(place, field);
+            self.is_dropped |= self.missing == Missing::Drop;
+            self.note_marker(position, field);
         } else if self.reader.like.is_some() {
             match vocabulary.find(field) {
-                Some(feature) => self.words.push(feature),
-                None => self.unusable.entry(place).or_default().add(field),
+                Some(feature) => self.one_hot.push(feature),
+                None => self.unusable.entry(position).or_default().add(field),
             }
         } else {
             let key = if self.reader.legacy_rules { field } else { without_zero_fraction(field) };
@@ -211,7 +217,7 @@ impl Table<'_> {
                 known.words.push((key.into(), feature));
                 self.features += 1;
             }
-            self.words.push(feature);
+            self.one_hot.push(feature);
         }
         Ok(())
     }

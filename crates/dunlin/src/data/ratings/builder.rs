@@ -1,4 +1,4 @@
-//! Ratings as they are read: ids numbered, grouped by user, cut into blocks.
+//! Construction of rating blocks: indexes the IDs, groups the ratings by user and partitions the users.
 
 use super::external;
 use super::ids::Ids;
@@ -8,7 +8,7 @@ use crate::data::text::Parsed;
 use crate::data::{Block, Contents, Data, Kind, Names, Notes, Ratings, ReadOptions, Shape, UNKNOWN};
 use crate::{Error, Result};
 
-/// Ratings as they are read.
+/// A builder that collects ratings and turns them into blocks.
 #[derive(Debug, Default)]
 pub(in crate::data) struct Gatherer {
     pub(super) users: Ids,
@@ -16,16 +16,16 @@ pub(in crate::data) struct Gatherer {
     pub(super) ratings: Ratings,
     /// The users and items of the training data, if no new ones are accepted.
     known: Option<[KnownIds; 2]>,
-    /// Where ratings wait that memory is not to hold.
-    waiting: Option<external::Waiting>,
+    /// The on-disk buffer, if the ratings are read out of core.
+    spilled: Option<external::SpilledRatings>,
 }
 
 impl Gatherer {
-    /// No ratings yet; with `like`, ids are its.
+    /// Creates an empty builder. If `like` is given, its user and item indices are used.
     pub(in crate::data) fn new(options: &ReadOptions, like: Option<&Data>) -> Gatherer {
-        let waiting = options.scratch().map(external::Waiting::new);
+        let spilled = options.scratch().map(external::SpilledRatings::new);
         let known = like.map(|like| [KnownIds::new(&like.names.rows), KnownIds::new(&like.names.columns)]);
-        Gatherer { known, waiting, ..Gatherer::default() }
+        Gatherer { known, spilled, ..Gatherer::default() }
     }
 
     /// Adds a rating.
@@ -39,45 +39,45 @@ impl Gatherer {
         self.ratings.users.push(user);
         self.ratings.items.push(item);
         self.ratings.ratings.push(rating);
-        if let Some(waiting) = &mut self.waiting
-            && self.ratings.ratings.len() == external::WAITING
+        if let Some(spilled) = &mut self.spilled
+            && self.ratings.ratings.len() == external::BUFFERED_RATINGS
         {
-            waiting.write(&mut self.ratings);
+            spilled.write(&mut self.ratings);
         }
         Ok(())
     }
 
-    /// Ratings so far.
+    /// Returns the number of ratings added so far.
     pub(super) fn len(&self) -> usize {
-        self.waiting.as_ref().map_or(0, external::Waiting::len) + self.ratings.ratings.len()
+        self.spilled.as_ref().map_or(0, external::SpilledRatings::len) + self.ratings.ratings.len()
     }
 
-    /// True if there are no ratings yet, or those that there were wait on disk.
+    /// Returns whether no ratings are held in memory. Spilled ratings are not counted.
     pub(super) fn is_empty(&self) -> bool {
         self.ratings.ratings.is_empty()
     }
 
-    /// Numbers the ids, groups the ratings by user and cuts them at users into blocks.
+    /// Indexes the IDs, groups the ratings by user and splits them into blocks at user boundaries.
     ///
     /// # Errors
-    /// [`Error::Data`] if there are no ratings.
+    /// Returns [`Error::Data`] if there are no ratings.
     pub(in crate::data) fn finish(
         mut self,
-        place: &str,
+        source: &str,
         options: &ReadOptions,
         like: Option<&Data>,
     ) -> Result<(Data, Notes)> {
-        if let Some(waiting) = self.waiting.take() {
-            return self.finish_waiting(waiting, place, options, like);
+        if let Some(spilled) = self.spilled.take() {
+            return self.finish_spilled(spilled, source, options, like);
         }
         if self.ratings.ratings.is_empty() {
-            return Err(Error::Data(format!("{place}: no ratings; the file is empty")));
+            return Err(Error::Data(format!("{source}: no ratings; the file is empty")));
         }
         if let Some(like) = like {
             return Ok(dealt(self.ratings, like));
         }
-        let (user_index, rows) = self.users.settle();
-        let (item_index, columns) = self.items.settle();
+        let (user_index, rows) = self.users.into_index();
+        let (item_index, columns) = self.items.into_index();
         self.ratings.users.iter_mut().for_each(|user| *user = user_index[*user as usize]);
         self.ratings.items.iter_mut().for_each(|item| *item = item_index[*item as usize]);
         let (shape, blocks) = blocks_of(self.ratings, (rows.len(), columns.len()), options.blocks);
@@ -85,26 +85,27 @@ impl Gatherer {
     }
 }
 
-/// Ratings grouped by user and cut at users into blocks, and their shape; there are some, of so many users and items.
+/// Groups `ratings` by user, splits them into blocks at user boundaries, and returns the shape and the
+/// blocks. `ratings` must not be empty.
 pub(in crate::data) fn blocks_of(
     ratings: Ratings,
     (users, items): (usize, usize),
     blocks: usize,
 ) -> (Shape, Vec<Block>) {
-    let mut tally = Tally::default();
-    tally.add(&ratings.ratings);
-    let (sorted, starts) = by_user(&ratings, users);
+    let mut stats = RatingStats::default();
+    stats.add(&ratings.ratings);
+    let (sorted, starts) = sort_by_user(&ratings, users);
     drop(ratings);
     let weights: Vec<u64> = starts.windows(2).map(|pair| (pair[1] - pair[0]) as u64).collect();
     let blocks = cut(&weights, blocks).into_iter().zip(0..).map(|(users, id)| {
         let range = starts[users.start]..starts[users.end];
-        Block { id, first_row: users.start, end_row: users.end, contents: part(&sorted, range) }
+        Block { id, first_row: users.start, end_row: users.end, contents: slice_ratings(&sorted, range) }
     });
-    (tally.shape(users, items), blocks.collect())
+    (stats.shape(users, items), blocks.collect())
 }
 
-/// What is to be known of ratings as a whole.
-pub(super) struct Tally {
+/// Running statistics of rating values.
+pub(super) struct RatingStats {
     count: usize,
     sum: f64,
     squares: f64,
@@ -112,13 +113,13 @@ pub(super) struct Tally {
     max: f32,
 }
 
-impl Default for Tally {
-    fn default() -> Tally {
-        Tally { count: 0, sum: 0.0, squares: 0.0, min: f32::INFINITY, max: f32::NEG_INFINITY }
+impl Default for RatingStats {
+    fn default() -> RatingStats {
+        RatingStats { count: 0, sum: 0.0, squares: 0.0, min: f32::INFINITY, max: f32::NEG_INFINITY }
     }
 }
 
-impl Tally {
+impl RatingStats {
     pub(super) fn add(&mut self, ratings: &[f32]) {
         self.count += ratings.len();
         for rating in ratings {
@@ -128,7 +129,7 @@ impl Tally {
         }
     }
 
-    /// The shape of the ratings, of which there are some.
+    /// Returns the shape of the dataset. At least one rating must have been added.
     pub(super) fn shape(&self, users: usize, items: usize) -> Shape {
         Shape {
             kind: Kind::Ratings,
@@ -146,8 +147,9 @@ impl Tally {
     }
 }
 
-/// Test ratings, dealt to the blocks that hold their users; unknown users to the last block, behind the others. All
-/// in one block, in the order of the file, where `like` is a saved model's: it has no blocks.
+/// Assigns test ratings to the training blocks that hold their users. Ratings of unknown users go at the end
+/// of the last block. If `like` comes from a saved model, which has no blocks, all ratings form one block in
+/// file order.
 pub(in crate::data) fn dealt(ratings: Ratings, like: &Data) -> (Data, Notes) {
     let users = like.shape.rows;
     let notes = Notes {
@@ -156,21 +158,24 @@ pub(in crate::data) fn dealt(ratings: Ratings, like: &Data) -> (Data, Notes) {
         ..Notes::default()
     };
     if like.blocks.is_empty() {
-        let whole = Block { id: 0, first_row: 0, end_row: users, contents: Contents::Ratings(ratings) };
-        return (Data { shape: like.shape.clone(), names: like.names.clone(), blocks: vec![whole] }, notes);
+        let only_block = Block { id: 0, first_row: 0, end_row: users, contents: Contents::Ratings(ratings) };
+        return (
+            Data { shape: like.shape.clone(), names: like.names.clone(), blocks: vec![only_block] },
+            notes,
+        );
     }
-    let (ratings, starts) = by_user(&ratings, users);
+    let (ratings, starts) = sort_by_user(&ratings, users);
     let last = like.blocks.len().saturating_sub(1);
     let blocks = like.blocks.iter().enumerate().map(|(at, block)| {
         let end = if at == last { ratings.ratings.len() } else { starts[block.end_row] };
-        let contents = part(&ratings, starts[block.first_row]..end);
+        let contents = slice_ratings(&ratings, starts[block.first_row]..end);
         Block { id: block.id, first_row: block.first_row, end_row: block.end_row, contents }
     });
     let blocks = blocks.collect();
     (Data { shape: like.shape.clone(), names: like.names.clone(), blocks }, notes)
 }
 
-fn part(ratings: &Ratings, range: std::ops::Range<usize>) -> Contents {
+fn slice_ratings(ratings: &Ratings, range: std::ops::Range<usize>) -> Contents {
     Contents::Ratings(Ratings {
         users: ratings.users[range.clone()].to_vec(),
         items: ratings.items[range.clone()].to_vec(),
@@ -178,9 +183,9 @@ fn part(ratings: &Ratings, range: std::ops::Range<usize>) -> Contents {
     })
 }
 
-/// Ratings with users ascending, in the given order within each (a counting sort), and where each user's start;
-/// unknown users come last.
-fn by_user(ratings: &Ratings, users: usize) -> (Ratings, Vec<usize>) {
+/// Sorts ratings by user with a stable counting sort, unknown users last. Also returns the start offset of
+/// each user.
+fn sort_by_user(ratings: &Ratings, users: usize) -> (Ratings, Vec<usize>) {
     let slot = |user: u32| if user == UNKNOWN { users } else { user as usize };
     let mut starts = vec![0usize; users + 2];
     ratings.users.iter().for_each(|user| starts[slot(*user) + 1] += 1);
