@@ -23,7 +23,7 @@ def main() -> None:
     criterion = nn.CrossEntropyLoss()
 
     flock = dunlin.join(model, optimizer)
-    loader = flock.loader(dataset, batch=50)
+    loader = flock.loader(dataset, batch=50, weighted=True)
     for _ in range(4):
         for inputs, targets in loader:
             optimizer.zero_grad()

@@ -40,7 +40,7 @@ _VALUE = "|".join(
         r"\w[\w.-]*(?:(?:[,=:]|[<>]=)[\w.+-]+)+",
         r"-?\d+(?:\.\d+)?\b",
         r"(?:[A-Z]{2,}|auto|mean|drop|yes|no|none|comma|point|best|last|csv|ratings|svmlight|docword)\b",
-        r"\w[\w-]*(?=[:;)]|$| --)",
+        r"(?!(?:and|or|with|without) )\w[\w-]*(?=[:;)]|$| --)",
     ]
 )
 _NAMES = "|".join(_LISTS + _MAPPINGS + _NUMBERS + _SWITCHES + _STRINGS)
@@ -65,6 +65,8 @@ def translate(message: str) -> str:
 
     >>> translate('--missing drop skips such rows; --ignore "unit price" skips the column')
     'missing="drop" skips such rows; ignore=["unit price"] skips the column'
+    >>> translate("omit --label or --weight")
+    'omit `label` or `weight`'
     """
     message = _FLAG.sub(_keyword_argument, message).replace("`dunlin predict`", "`predict`")
     return re.sub(r"`dunlin train ([\w-]+)`", r'dunlin.train("\1", ...)', message)

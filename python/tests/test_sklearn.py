@@ -210,7 +210,7 @@ def test_lda_matches_scikit_learn() -> None:
     best = np.exp(-(test * np.log(proportions[300:] @ topics + 1e-300)).sum() / test.sum())
     assert best < ours.perplexity(test) < 1.5 * best
     np.testing.assert_allclose(ours.score(test), -np.log(ours.perplexity(test)))
-    with pytest.raises(ValueError, match="whole numbers"):
+    with pytest.raises(ValueError, match="expected an integer"):
         ours.fit(train / 2)
 
 

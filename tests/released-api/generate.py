@@ -220,7 +220,8 @@ class Crate:
     def check_trait(self, path: str, trait: Json) -> Iterator[str]:
         """Yield an implementation of the required items and, if there are others, one of all items."""
         self.self_type = "Self"
-        required, provided = [], []
+        required: list[str] = []
+        provided: list[str] = []
         for member in map(self.item, trait["items"]):
             name, ((kind, inner),) = member["name"], member["inner"].items()
             if kind == "assoc_type":

@@ -97,7 +97,7 @@ fn corrupt_missing_and_mismatched_files_are_rejected() {
     damaged[checksum] ^= 0x55;
     assert_rejected("softmax", "a.svm.gz", &damaged, &["a.svm.gz", "damaged"]);
     let garbage: Vec<u8> = (0..9999u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
-    assert_rejected("softmax", "garbage", &garbage, &["garbage", "no text"]);
+    assert_rejected("softmax", "garbage", &garbage, &["garbage", "unsupported binary file"]);
     assert_rejected("softmax", "garbage.svm", &garbage, &["garbage.svm"]);
     assert_rejected(
         "softmax",
@@ -106,7 +106,7 @@ fn corrupt_missing_and_mismatched_files_are_rejected() {
         &["prose", "svmlight", "ratings"],
     );
     assert_rejected("softmax", "r.tsv", GOOD_RATINGS, &["r.tsv"]);
-    assert_rejected("mf", "a.svm", GOOD_ROWS, &["a.svm", "labelled rows", "wanted here are ratings"]);
+    assert_rejected("mf", "a.svm", GOOD_ROWS, &["a.svm", "labeled rows", "but ratings are required"]);
 
     let dir = TestDir::new();
     dir.write("ratings.tsv", GOOD_RATINGS);
@@ -115,10 +115,10 @@ fn corrupt_missing_and_mismatched_files_are_rejected() {
     dir.run_line("train mf --train rating.tsv").assert_rejected(&[
         "rating.tsv",
         "no such file",
-        "there is ratings.tsv",
+        "did you mean ratings.tsv",
     ]);
     dir.run_line("train mf --train nowhere/r.tsv")
-        .assert_rejected(&["nowhere/r.tsv", "nor a folder nowhere"]);
+        .assert_rejected(&["nowhere/r.tsv", "the directory nowhere does not exist"]);
     dir.run_line("train mf --train ratings.tsv --test test.tsv")
         .assert_rejected(&["test.tsv", "no such file"]);
     dir.run_line("data rating.tsv").assert_rejected(&["rating.tsv", "ratings.tsv"]);
@@ -274,7 +274,7 @@ fn inapplicable_flags_are_rejected() {
         "train mf --train r.tsv --vocabulary v.txt",
         &["--vocabulary", "docword and mtx", "r.tsv is ratings"],
     );
-    assert_rejected("train softmax --train synth:softmax --label 0", &["--label", "is made up"]);
+    assert_rejected("train softmax --train synth:softmax --label 0", &["--label", "is synthetic"]);
     assert_rejected("compare mf --train r.tsv --net 1gbit", &["--net", "sim:N"]);
     dir.run_line("train softmax --train c.csv --label 1 --epochs 1").assert_exit(0);
 }

@@ -84,6 +84,6 @@ fn truncated_scratch_file_is_reported() {
     running.wait().assert_exit(1).assert_error(&[
         "of the data: ",
         ".dunlin-blocks",
-        "cut short while the run went on",
+        "truncated during the run",
     ]);
 }

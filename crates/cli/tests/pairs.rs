@@ -107,5 +107,5 @@ fn unusable_pairs_are_rejected() {
     dir.run_line("train dml --train equal.svm --set source=adjacent")
         .assert_rejected(&["no dissimilar pair", "adjacent"]);
     dir.run_line("train dml --train odd.svm --set source=adjacent")
-        .assert_rejected(&["odd.svm: 21 rows", "alone"]);
+        .assert_rejected(&["odd.svm: 21 rows", "even number"]);
 }

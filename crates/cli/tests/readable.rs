@@ -248,7 +248,7 @@ fn images_are_learned_and_new_ones_need_no_labels() {
         std::fs::write(dir.path(name), bytes).unwrap();
     }
     let wrong = dunlin(&dir, "train lenet --train train-images-idx3-ubyte --set image=18x18").assert_exit(2);
-    assert!(wrong.err.contains("other images than rows of 288 numbers"), "{wrong}");
+    assert!(wrong.err.contains("does not match rows of 288 values"), "{wrong}");
     let train = "train lenet --train train-images-idx3-ubyte --set image=16x18 --epochs 3 --out run --quiet";
     dunlin(&dir, train).assert_exit(0);
     let output = dunlin(&dir, "predict run new/some-images-idx3-ubyte --labels").assert_exit(0);

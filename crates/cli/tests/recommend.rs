@@ -94,7 +94,7 @@ fn unknown_ids_and_missing_training_data_are_reported() {
     dunlin(&dir, "train kmeans --train sample:digits --set clusters=2 --epochs 1 --out other").assert_exit(0);
     assert_contains(
         &dunlin(&dir, "recommend other u1").assert_exit(2).err,
-        "kmeans recommends nothing; mf does, from ratings",
+        "kmeans cannot make recommendations; use mf for ratings",
     );
 }
 

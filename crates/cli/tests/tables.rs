@@ -28,7 +28,7 @@ fn new_rows_are_predicted_by_the_names_of_their_columns() {
     dir.write("narrow.csv", "length\n5\n");
     assert_contains(
         &dunlin(&dir, "predict run narrow.csv").assert_exit(2).err,
-        "no column \"width\", which the training data have",
+        "no column \"width\", which the training data has",
     );
     assert_contains(
         &dunlin(&dir, "show run").assert_exit(0).out,

@@ -119,9 +119,6 @@ pub mod words {
     };
 }
 
-// The path by which `data` refers to this module.
-pub(crate) use crate::util::resources;
-
 /// Forwarding methods with the names of earlier releases.
 mod methods {
     use crate::Result;

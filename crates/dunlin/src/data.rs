@@ -74,7 +74,7 @@ pub use rows::Rows;
 pub use sample::SAMPLES;
 pub use schema::Schema;
 pub use scratch::{Piece, Scratch, ScratchFile};
-pub(crate) use shuffle::each_mixed;
+pub(crate) use shuffle::for_each_shuffled;
 pub use shuffle::{mix, mix_on_disk};
 pub use spill::{Shelf, read_to_disk};
 pub use store::Store;

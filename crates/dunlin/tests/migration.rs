@@ -136,7 +136,7 @@ fn unwritable_scratch_file_fails_the_run_with_its_path() {
         Ok(train::<TinyMf>(&run, &source, comm, &mut RemoveScratchDir(&dir)).map(drop)?)
     };
     let error = run_sim(&SimConfig::new(4, 3), body).0.unwrap_err().to_string();
-    let message = format!("cannot make the scratch file {}", dir.join(".dunlin-blocks").display());
+    let message = format!("cannot create the scratch file {}", dir.join(".dunlin-blocks").display());
     assert!(error.contains(&message), "{error}");
 }
 

@@ -89,7 +89,10 @@ fn regression_target_is_rejected_with_its_line() {
     let Some(dir) = shared() else { return };
     let path = dir.join("riboflavin/riboflavin.svm.gz");
     let error = read(&path.to_string_lossy(), &ReadOptions::default(), None).unwrap_err().to_string();
-    assert!(error.contains("riboflavin.svm.gz:1: label -6.6438562; labels are classes"), "{error}");
+    assert!(
+        error.contains("riboflavin.svm.gz:1: label -6.6438562 is not an integer; labels are classes"),
+        "{error}"
+    );
 }
 
 #[test]

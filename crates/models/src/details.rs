@@ -1,7 +1,7 @@
 //! Constructors for the metadata in each model's `details.rs`. Tests check the lists against the models'
 //! actual settings, tables and metrics.
 //!
-//! A metric's description must contain the word "rises" if and only if higher values are better, because
+//! A metric's description must contain "higher is better" if and only if that is true, because
 //! [`MetricNote::rises`] looks for it.
 
 use dunlin::algorithm::metadata::{MetricNote, Setting, TableNote};

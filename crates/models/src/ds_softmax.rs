@@ -49,7 +49,7 @@ use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::selection::is_normalized_text;
 use crate::linear::settings::{BaseConfig, Extended};
-use crate::linear::{Bias, check, check_rows, is_near, mean_of, primal, test_metrics};
+use crate::linear::{Bias, check, check_rows, is_within_tolerance, mean_metric, primal, test_metrics};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
@@ -422,10 +422,10 @@ impl Algorithm for DsSoftmax {
             metrics.extend(test_metrics(test));
             // Every row has one class and one prediction, so micro-averaged precision and recall equal
             // accuracy.
-            metrics.extend(mean_of("micro_f1", correct, rows));
+            metrics.extend(mean_metric("micro_f1", correct, rows));
             metrics.extend(macro_f1(test, self.classes).map(|f1| ("macro_f1", f1)));
         }
-        Measured { converged: is_near(&metrics, self.config.tolerance), metrics }
+        Measured { converged: is_within_tolerance(&metrics, self.config.tolerance), metrics }
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

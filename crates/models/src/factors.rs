@@ -70,7 +70,7 @@ pub(crate) fn check_initial(
 }
 
 /// Stores dense rows that are mostly zeros as sparse ones.
-pub(crate) fn without_zeros(block: &mut Block) {
+pub(crate) fn sparsify(block: &mut Block) {
     let Contents::Dense(rows) = &mut block.contents else { return };
     let nonzeros = rows.values.iter().filter(|value| **value != 0.0).count();
     if nonzeros as f64 >= SPARSE_DENSITY_THRESHOLD * rows.values.len() as f64 {

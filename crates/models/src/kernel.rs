@@ -57,7 +57,7 @@ impl<'a> Rows<'a> {
 
     /// Returns whether at least a quarter of the (rows, `width`) matrix is stored, so that dense processing
     /// is faster.
-    pub(crate) fn is_filled(&self, width: usize) -> bool {
+    pub(crate) fn is_mostly_dense(&self, width: usize) -> bool {
         match &self.block.contents {
             Contents::Sparse(rows) => 4 * rows.columns.len() >= rows.classes.len() * width,
             _ => true,
@@ -259,7 +259,7 @@ impl<const PAIRS: bool> Width for Any<PAIRS> {
 pub(crate) type Each<'a> = &'a mut dyn FnMut(usize, &[f32]);
 
 /// A computation that can be specialized for a compile-time width.
-pub(crate) trait WidthWork {
+pub(crate) trait WidthKernel {
     /// The result type.
     type Out;
     /// Runs the computation for rows of `width`. Implementations must be `#[inline(always)]`.
@@ -267,7 +267,7 @@ pub(crate) trait WidthWork {
 }
 
 struct WithWidth<N, W>(N, W);
-impl<N: Width, W: WidthWork> Kernel for WithWidth<N, W> {
+impl<N: Width, W: WidthKernel> Kernel for WithWidth<N, W> {
     type Out = W::Out;
     #[inline(always)]
     fn run(self) -> W::Out {
@@ -276,7 +276,7 @@ impl<N: Width, W: WidthWork> Kernel for WithWidth<N, W> {
 }
 
 /// Runs `work` with the instruction set `isa` for rows of `stride` elements.
-pub(crate) fn dispatch_width<W: WidthWork>(isa: Isa, stride: usize, work: W) -> W::Out {
+pub(crate) fn dispatch_width<W: WidthKernel>(isa: Isa, stride: usize, work: W) -> W::Out {
     let known = match stride {
         1 => narrow::<1, W>(isa, work),
         2 => narrow::<2, W>(isa, work),
@@ -291,10 +291,10 @@ pub(crate) fn dispatch_width<W: WidthWork>(isa: Isa, stride: usize, work: W) -> 
     known.unwrap_or_else(|work| work.run(Any::<true>(stride)))
 }
 
-fn narrow<const N: usize, W: WidthWork>(isa: Isa, work: W) -> Result<W::Out, W> {
+fn narrow<const N: usize, W: WidthKernel>(isa: Isa, work: W) -> Result<W::Out, W> {
     run_narrow(isa, WithWidth(Fixed::<N>, work)).map_err(|WithWidth(_, work)| work)
 }
 
-fn fixed<const N: usize, W: WidthWork>(isa: Isa, work: W) -> Result<W::Out, W> {
+fn fixed<const N: usize, W: WidthKernel>(isa: Isa, work: W) -> Result<W::Out, W> {
     run_vectorised(isa, WithWidth(Fixed::<N>, work)).map_err(|WithWidth(_, work)| work)
 }

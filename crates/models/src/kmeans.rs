@@ -34,9 +34,9 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-use crate::factors::{check_rows, without_zeros};
+use crate::eval_cache::EvalCache;
+use crate::factors::{check_rows, sparsify};
 use crate::linear::per_row;
-use crate::seen::Seen;
 use bounds::{Bounds, Drifts};
 use centers::Centers;
 use dunlin::algorithm::metadata::ModelInfo;
@@ -125,7 +125,7 @@ pub struct Assigned {
     bounds: Bounds,
     /// The nearest centers from the last evaluation, which the next step reuses.
     #[serde(skip)]
-    seen: Seen<Vec<Nearest>>,
+    seen: EvalCache<Vec<Nearest>>,
 }
 
 impl Kmeans {
@@ -317,7 +317,7 @@ impl Algorithm for Kmeans {
 
     /// Stores dense rows that are mostly zeros as sparse ones.
     fn arrange(&self, block: &mut Block, _: u64) {
-        without_zeros(block);
+        sparsify(block);
     }
 
     /// Returns the number of clocks per epoch: 1 for Lloyd's algorithm, and otherwise the number of

@@ -48,8 +48,8 @@ mod single;
 mod tests;
 mod working_set;
 
-use crate::linear::{is_near, per_row};
-use crate::proximal::{POWER, Published, VECTORS, delay};
+use crate::linear::{is_within_tolerance, per_row};
+use crate::proximal::{POWER_ITERATIONS, Published, VECTORS, delay};
 use columns::Columns;
 pub use config::{Config, Cut, Screening, Solver};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -225,7 +225,7 @@ impl Lasso {
             tables[RESIDUALS] = table("residual", self.rows + 2, 1).axis(Axis::Whole).working();
         }
         let cut = if self.by_columns.is_some() { algorithm::Cut::Columns } else { algorithm::Cut::Rows };
-        let rounds = if self.solver == Solver::Proximal { proximal::FIRST + POWER } else { 2 };
+        let rounds = if self.solver == Solver::Proximal { proximal::FIRST + POWER_ITERATIONS } else { 2 };
         Plan { cut, rounds, ..Plan::new(tables) }
     }
 
@@ -389,7 +389,7 @@ impl Algorithm for Lasso {
             metrics.extend([("lambda", lambda), ("cv_rmse", rmse)]);
         }
         metrics.extend(test.map(|test| ("test_rmse", mean(test).sqrt())));
-        Measured { converged: is_near(&metrics, self.config.tolerance), metrics }
+        Measured { converged: is_within_tolerance(&metrics, self.config.tolerance), metrics }
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

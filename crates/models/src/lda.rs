@@ -249,7 +249,7 @@ impl Algorithm for Lda {
         let mut metrics = vec![("train_loglik", log_likelihood), ("train_loglik_per_token", per_token)];
         if let Some(test) = test {
             let (total, tokens) = (test.get("heldout_loglik"), test.get("heldout_tokens"));
-            metrics.extend(crate::linear::mean_of("heldout_loglik_per_token", total, tokens));
+            metrics.extend(crate::linear::mean_metric("heldout_loglik_per_token", total, tokens));
         }
         let converged = (self.config.least_gain > 0.0).then(|| self.plateau.is_reached());
         Measured { metrics, converged }
@@ -290,7 +290,7 @@ impl Lda {
     fn plan(&self) -> Plan {
         let counts =
             |name, rows| TableSpec::new(name, rows, self.config.topics).element(Type::I32).merge(Merge::Sum);
-        let tables = vec![counts("word_topic", self.words), counts("totals", 1).axis(Axis::FullDocuments)];
+        let tables = vec![counts("word_topic", self.words), counts("totals", 1).axis(Axis::Whole)];
         let local_bytes = 2.0 * self.tokens as f64 + 8.0 * self.documents as f64;
         Plan { local_bytes, keeps_to_its_features: true, ..Plan::new(tables) }
     }

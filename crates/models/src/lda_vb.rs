@@ -279,7 +279,7 @@ impl Algorithm for LdaVb {
         let mut metrics = vec![("train_bound_per_token", bound / train.get("tokens").max(1.0))];
         if let Some(test) = test {
             let (total, tokens) = (test.get("heldout_loglik"), test.get("heldout_tokens"));
-            metrics.extend(crate::linear::mean_of("heldout_loglik_per_token", total, tokens));
+            metrics.extend(crate::linear::mean_metric("heldout_loglik_per_token", total, tokens));
         }
         let converged = (self.config.least_gain > 0.0).then(|| self.plateau.is_reached());
         Measured { metrics, converged }

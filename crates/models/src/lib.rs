@@ -5,6 +5,7 @@
 mod details;
 pub mod dml;
 pub mod ds_softmax;
+mod eval_cache;
 mod factors;
 pub mod implicit;
 mod kernel;
@@ -24,7 +25,6 @@ mod plateau;
 pub mod proximal;
 pub mod ranking;
 pub mod recommend;
-mod seen;
 pub mod softmax;
 pub mod sparse_coding;
 pub mod svm;

@@ -178,7 +178,7 @@ pub(crate) fn per_row(sums: &Sums, name: &str) -> f64 {
 
 /// Returns `total / count` as the metric `name`, or `None` if `count` is 0. Reporting 0 instead would be
 /// misleading, because it is often the best possible value.
-pub(crate) fn mean_of(name: &'static str, total: f64, count: f64) -> Option<(&'static str, f64)> {
+pub(crate) fn mean_metric(name: &'static str, total: f64, count: f64) -> Option<(&'static str, f64)> {
     (count > 0.0).then(|| (name, total / count))
 }
 
@@ -189,8 +189,8 @@ pub(crate) fn test_metrics(test: &Sums) -> Vec<(&'static str, f64)> {
     let [rows, known, correct] = ["rows", "known", "correct"].map(|name| test.get(name));
     let has_loss = test.iter().any(|(name, _)| name == "loss");
     let metrics = [
-        mean_of("test_accuracy", correct, rows),
-        mean_of("test_log_loss", test.get("loss"), known).filter(|_| has_loss),
+        mean_metric("test_accuracy", correct, rows),
+        mean_metric("test_log_loss", test.get("loss"), known).filter(|_| has_loss),
         (rows > known).then_some(("test_unseen_labels", rows - known)),
     ];
     metrics.into_iter().flatten().collect()
@@ -232,7 +232,7 @@ pub(crate) fn check_rows(model: &str, block: &Block, features: usize, classes: u
 }
 
 /// Returns whether the metric `relative_gap` is at most `tolerance`, or `None` if that metric is absent.
-pub(crate) fn is_near(metrics: &[(&'static str, f64)], tolerance: f64) -> Option<bool> {
+pub(crate) fn is_within_tolerance(metrics: &[(&'static str, f64)], tolerance: f64) -> Option<bool> {
     metrics.iter().find(|(name, _)| *name == "relative_gap").map(|(_, gap)| *gap <= tolerance)
 }
 

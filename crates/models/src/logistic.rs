@@ -49,16 +49,16 @@ mod step;
 #[cfg(test)]
 mod tests;
 
+use crate::eval_cache::EvalCache;
 use crate::kernel::Rows;
 pub use crate::linear::Bias;
 use crate::linear::losses::LogLoss;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{
-    add_accuracy_counts, check, check_rows, is_near, per_row, primal, test_metrics, weights_text,
+    add_accuracy_counts, check, check_rows, is_within_tolerance, per_row, primal, test_metrics, weights_text,
 };
 use crate::proximal::{Published, delay};
-use crate::seen::Seen;
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, StrategyKind, TrainingContext};
@@ -104,7 +104,7 @@ pub struct Local {
     published: Published,
     /// The row scores from the last evaluation, which `solver=newton` reuses.
     #[serde(skip)]
-    seen: Seen<Vec<f32>>,
+    seen: EvalCache<Vec<f32>>,
 }
 
 impl Logistic {
@@ -429,7 +429,7 @@ impl Algorithm for Logistic {
             ("train_accuracy", per_row(train, "correct")),
         ];
         metrics.extend(test.into_iter().flat_map(test_metrics));
-        Measured { converged: is_near(&metrics, self.config.tolerance), metrics }
+        Measured { converged: is_within_tolerance(&metrics, self.config.tolerance), metrics }
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

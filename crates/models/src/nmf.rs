@@ -24,7 +24,7 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 
-use crate::factors::{Seed, check_initial, check_rows, components_tsv, flat, without_zeros, worst};
+use crate::factors::{Seed, check_initial, check_rows, components_tsv, flat, sparsify, worst};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
 use dunlin::data::Rows;
@@ -306,7 +306,7 @@ impl Algorithm for Nmf {
     }
 
     fn arrange(&self, block: &mut Block, _: u64) {
-        without_zeros(block);
+        sparsify(block);
     }
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Weights>) -> Result<Weights> {

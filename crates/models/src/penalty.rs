@@ -27,13 +27,13 @@ impl Penalty {
     #[inline(always)]
     pub fn best(&self, correlation: f64, squared_norm: f64) -> f64 {
         let curvature = squared_norm + self.l2;
-        if curvature > 0.0 { soft(correlation, self.l1) / curvature } else { 0.0 }
+        if curvature > 0.0 { soft_threshold(correlation, self.l1) / curvature } else { 0.0 }
     }
 }
 
 /// Returns the soft threshold of `value`: it moves toward 0 by `threshold`, stopping at 0.
 #[inline(always)]
-pub(crate) fn soft(value: f64, threshold: f64) -> f64 {
+pub(crate) fn soft_threshold(value: f64, threshold: f64) -> f64 {
     if value > threshold {
         value - threshold
     } else if value < -threshold {

@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 /// The staleness, in clocks, that is assumed when the strategy has no bound.
 pub const ASSUMED: u64 = 8;
 /// The number of power-method iterations, one per clock.
-pub(crate) const POWER: usize = 16;
+pub(crate) const POWER_ITERATIONS: usize = 16;
 /// The number of vectors in the power method's ring buffer: current, previous, next and being cleared. No
 /// vector is read and written in the same clock, so results do not depend on when other lanes' writes become
 /// visible.
@@ -90,7 +90,7 @@ pub(crate) trait Problem {
 /// The rows of a lane, and their losses.
 pub(crate) trait Rows {
     /// The maximum second derivative of a row's loss.
-    const BEND: f64;
+    const MAX_CURVATURE: f64;
 
     /// Returns the sample weight of `row`.
     fn weight(&self, _row: usize) -> f64 {
@@ -133,7 +133,7 @@ impl Published {
             self.gradient = vec![0.0; problem.weights()];
             let delay = if unit.lanes == 1 { 0 } else { problem.delay() };
             let greatest = greatest(params, problem.tables().products, first);
-            self.steepness = problem.share() * R::BEND * greatest * (1.0 + delay as f64);
+            self.steepness = problem.share() * R::MAX_CURVATURE * greatest * (1.0 + delay as f64);
         }
         self.publish(problem, params, rows);
         self.descend(problem, unit, params);
@@ -194,7 +194,7 @@ fn vector(params: &Params, table: usize, number: usize) -> Vec<f64> {
 }
 
 /// Runs one lane's part of a power iteration. The next vector is the sum over lanes of Xᵀ X v, with rows
-/// weighted by their sample weights. The [`POWER`] iterations start in clock `first` of `begin`.
+/// weighted by their sample weights. The [`POWER_ITERATIONS`] iterations start in clock `first` of `begin`.
 pub(crate) fn power(
     problem: &impl Problem,
     unit: &Unit,
@@ -228,7 +228,7 @@ pub(crate) fn power(
 /// For a unit vector v and u = A v, θ = vᵀu lies within ‖u − θ v‖ of an eigenvalue. That eigenvalue is the
 /// largest one once v is closest to the top eigenvector.
 pub(crate) fn greatest(params: &Params, table: usize, first: usize) -> f64 {
-    let last = first + POWER;
+    let last = first + POWER_ITERATIONS;
     let (before, image) = (unit_vector(vector(params, table, last - 1)), vector(params, table, last));
     let value = inner(&before, &image);
     let residual_norm = before.iter().zip(&image).map(|(v, u)| (u - value * v).powi(2)).sum::<f64>().sqrt();

@@ -45,7 +45,7 @@ pub use crate::linear::Bias;
 use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
-use crate::linear::{check, check_rows, is_near, per_row, primal, test_metrics, weights_text};
+use crate::linear::{check, check_rows, is_within_tolerance, per_row, primal, test_metrics, weights_text};
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
@@ -350,7 +350,7 @@ impl Algorithm for Softmax {
             ("train_accuracy", per_row(train, "correct")),
         ];
         metrics.extend(test.into_iter().flat_map(test_metrics));
-        Measured { converged: is_near(&metrics, self.config.tolerance), metrics }
+        Measured { converged: is_within_tolerance(&metrics, self.config.tolerance), metrics }
     }
 
     fn predict(&self, block: &Block, params: &Params, out: &mut dyn FnMut(usize, &[f32])) -> Result<()> {

@@ -22,8 +22,7 @@ mod details;
 mod tests;
 
 use crate::factors::{
-    Seed, add_products, check_rows, components_tsv, flat, gains_from_workers, gram, products, without_zeros,
-    worst,
+    Seed, add_products, check_rows, components_tsv, flat, gains_from_workers, gram, products, sparsify, worst,
 };
 use code::{Codes, codes};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -266,7 +265,7 @@ impl Algorithm for SparseCoding {
     }
 
     fn arrange(&self, block: &mut Block, _: u64) {
-        without_zeros(block);
+        sparsify(block);
     }
 
     /// Returns the number of clocks per epoch, which is the number of mini-batches.

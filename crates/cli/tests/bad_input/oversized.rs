@@ -31,8 +31,8 @@ fn input_beyond_the_memory_limit_is_an_error_with_file_and_line() {
     for (name, head, repeated, megabytes, expected) in [
         ("rows.svm.gz", "0 1:1\n", "1 1:1 2:1 3:1\n", 300, "(ulimit -v)"),
         ("rows.csv.gz", "a,b,y\n1,2,0\n", "3,4,1\n", 300, "(ulimit -v)"),
-        ("line.csv.gz", "a,b,y\n1,2,0\n", "1", 1000, ":3: a line longer than"),
-        ("first.csv.gz", "", "a", 1000, ":1: a line longer than"),
+        ("line.csv.gz", "a,b,y\n1,2,0\n", "1", 1000, ":3: the line is longer than"),
+        ("first.csv.gz", "", "a", 1000, ":1: the line is longer than"),
         ("first.csv.gz", "", "a", 200, "(ulimit -v)"),
     ] {
         let member = gzip(&repeated.repeat((1 << 20) / repeated.len()));

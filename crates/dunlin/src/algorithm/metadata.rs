@@ -49,8 +49,8 @@ pub struct TableNote {
 pub struct MetricNote {
     /// Its name, as in `--until NAME<=X`.
     pub name: &'static str,
-    /// Its formula or meaning, with unit and optimum. Higher is better if this text contains the word
-    /// "rises"; otherwise lower is better.
+    /// Its formula or meaning, with unit and optimum. Early stopping maximizes the metric if this text
+    /// contains "higher is better" or "rises", and otherwise minimizes it.
     pub meaning: &'static str,
     /// Whether it is reported only with `--test`.
     pub needs_test: bool,
@@ -59,7 +59,7 @@ pub struct MetricNote {
 impl MetricNote {
     /// Returns whether higher values are better.
     pub fn rises(&self) -> bool {
-        self.meaning.contains("rises")
+        self.meaning.contains("higher is better") || self.meaning.contains("rises")
     }
 }
 

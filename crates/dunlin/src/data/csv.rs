@@ -91,7 +91,7 @@ pub(super) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result
 
 /// Returns the error for a first line that may be a header or a row, with everything else that the table needs if it is a header.
 fn ask_about_header(unclear: &Unclear, input: &mut Input, replay: &Replay, reader: Reader) -> Error {
-    let question = input.whole_fault(unclear);
+    let question = input.file_error(unclear);
     if reader.options.header.is_some() {
         return question;
     }
@@ -115,7 +115,7 @@ fn parse<'a>(
     reader: Reader<'a>,
 ) -> Result<std::result::Result<Table<'a>, String>> {
     if let Some(question) = plan.questions().next() {
-        return Ok(Err(input.whole_fault(question).to_string()));
+        return Ok(Err(input.file_error(question).to_string()));
     }
     let separator = layout.form.separator;
     let mut table = Table::new(plan.clone(), &layout.form, reader);
@@ -140,7 +140,7 @@ fn parse<'a>(
         (Ok(()), _) => Ok(Ok(table)),
         (Err(_), Some(bad)) => {
             let line = input.line().saturating_sub(bad.lines_back).max(1);
-            Ok(Err(input.fault_at(line, bad.message).to_string()))
+            Ok(Err(input.error_at(line, bad.message).to_string()))
         }
         (Err(error), None) => Err(error),
     }

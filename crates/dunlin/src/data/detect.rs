@@ -12,7 +12,7 @@ pub(super) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     let has_suffix = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
     let head = input.head(64 << 10)?.to_vec();
     if head.is_empty() {
-        return Err(input.whole_fault("the file is empty"));
+        return Err(input.file_error("the file is empty"));
     }
     if idx::looks_like(&head) {
         return Ok(Format::Idx);
@@ -21,13 +21,13 @@ pub(super) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     if let Some(at) = head.iter().take(4096).position(is_control) {
         let line = 1 + memchr::memchr_iter(b'\n', &head[..at]).count() as u64;
         return Err(if head.starts_with(b"PK\x03\x04") {
-            input.whole_fault(
+            input.file_error(
                 "this is a workbook (.xlsx) or zip archive; save the sheet as CSV, or extract the archive",
             )
         } else if line > 1 {
-            input.fault_at(line, format!("byte 0x{:02x} is not valid in a text file; remove it", head[at]))
+            input.error_at(line, format!("byte 0x{:02x} is not valid in a text file; remove it", head[at]))
         } else {
-            input.whole_fault("unsupported binary file; expected text, IDX, gzip or Zstandard")
+            input.file_error("unsupported binary file; expected text, IDX, gzip or Zstandard")
         });
     }
     if has_suffix(&[".mtx"]) || matrix_market::looks_like(&head) {
@@ -46,7 +46,7 @@ pub(super) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format>
     detect_from_lines(&lines, kind, has_suffix(&[".csv"])).ok_or_else(|| {
         let names = Format::NAMES.map(|(name, _)| name).join(", ");
         let shown = lines.first().map(|line| super::parse::show(line)).unwrap_or_default();
-        input.whole_fault(format!(
+        input.file_error(format!(
             "cannot detect the format from the first line {shown:?}; specify one of {names}"
         ))
     })
@@ -76,9 +76,9 @@ fn detect_from_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Optio
         return Some(Format::Svmlight);
     }
     let looks_like_ratings = match ratings::likeness(lines) {
-        ratings::Likeness::Named => true,
-        ratings::Likeness::Plain => !is_csv || kind == Some(Kind::Ratings),
-        ratings::Likeness::Other => false,
+        ratings::RatingsEvidence::Named => true,
+        ratings::RatingsEvidence::Plain => !is_csv || kind == Some(Kind::Ratings),
+        ratings::RatingsEvidence::Other => false,
     };
     if looks_like_ratings && kind != Some(Kind::Labelled) || kind == Some(Kind::Ratings) {
         return Some(Format::Ratings);

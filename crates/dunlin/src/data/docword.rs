@@ -6,7 +6,7 @@
 
 use super::input::{Input, base_name, find_maybe_compressed};
 use super::labelled::offsets;
-use super::parse::{Parsed, digits, grouped, is_blank, show, skip_blanks, whole, words};
+use super::parse::{Parsed, digits, is_blank, show, skip_blanks, whole, with_separators, words};
 use super::partition::{ChunkQueue, cut};
 use super::{Block, Contents, Data, Documents, Kind, Names, Notes, ReadOptions, Shape};
 use crate::{Error, Result};
@@ -148,8 +148,8 @@ pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>
         let next = header(input)?;
         let others = vocabulary(input.name(), options, next.words)?;
         if next.words != first.words || !others.is_empty() && others != names {
-            let words = grouped(next.words);
-            return Err(input.whole_fault(format!(
+            let words = with_separators(next.words);
+            return Err(input.file_error(format!(
                 "its vocabulary of {words} words differs from that of {file}; all files of a dataset \
                  must have the same vocabulary"
             )));
@@ -206,12 +206,12 @@ impl ReadState {
         })?;
         let found = self.entries - earlier;
         if found != header.entries {
-            let (declared, found) = (grouped(header.entries), grouped(found));
-            return Err(input.whole_fault(format!(
+            let (declared, found) = (with_separators(header.entries), with_separators(found));
+            return Err(input.file_error(format!(
                 "{found} entries, but line 3 declares {declared}; is the file complete?"
             )));
         }
-        check_declared_sizes(header, found, is_unnamed).map_err(|message| input.whole_fault(message))?;
+        check_declared_sizes(header, found, is_unnamed).map_err(|message| input.file_error(message))?;
         for _ in self.builder.lengths.len() as u64 - before..header.documents {
             end(&mut self.builder, before).map_err(|message| input.fault(message))?;
         }
@@ -232,10 +232,10 @@ fn too_many_tokens(tokens: u64, entries: u64) -> String {
     format!(
         "the counts so far add up to {} tokens; the limit is {} ({} plus {TOKENS_PER_ENTRY} for each of \
          the {} entries)",
-        grouped(tokens),
-        grouped(max),
-        grouped(BASE_TOKEN_LIMIT),
-        grouped(entries)
+        with_separators(tokens),
+        with_separators(max),
+        with_separators(BASE_TOKEN_LIMIT),
+        with_separators(entries)
     )
 }
 
@@ -245,7 +245,8 @@ fn check_declared_sizes(header: &Header, entries: u64, is_unnamed: bool) -> Pars
     let sizes = [(1, "documents", header.documents, true), (2, "words", header.words, is_unnamed)];
     for (line, what, declared, counts) in sizes {
         if counts && declared > max_rows(entries) {
-            let (declared, max, entries) = (grouped(declared), grouped(max_rows(entries)), grouped(entries));
+            let (declared, max, entries) =
+                (with_separators(declared), with_separators(max_rows(entries)), with_separators(entries));
             return Err(format!(
                 "line {line} declares {declared} {what}; the limit for {entries} entries is {max}"
             ));
@@ -374,8 +375,10 @@ pub(super) fn vocabulary(source: &str, options: &ReadOptions, words: u64) -> Res
         list.pop();
     }
     if list.len() as u64 != words {
-        let found = grouped(list.len() as u64);
-        return Err(input.whole_fault(format!("{found} words, but {source} declares {}", grouped(words))));
+        let found = with_separators(list.len() as u64);
+        return Err(
+            input.file_error(format!("{found} words, but {source} declares {}", with_separators(words)))
+        );
     }
     Ok(list)
 }

@@ -131,7 +131,7 @@ pub(super) fn read(input: &mut Input, options: &ReadOptions, like: Option<&Data>
         }
         let expected =
             "expected a file in the same directory with labels-idx1 in place of images-idx3 in its name";
-        return Err(input.whole_fault(format!("no labels for these images; {expected}")));
+        return Err(input.file_error(format!("no labels for these images; {expected}")));
     };
     let mut labels = Input::open(&path.to_string_lossy())?;
     read_pair(input, Some(&mut labels), options, like)
@@ -174,14 +174,14 @@ impl<'a> LabelReader<'a> {
 fn read_item(input: &mut Input, bytes: &mut [u8], at: u64, count: u64) -> Result<()> {
     match input.read_exact(bytes)? {
         true => Ok(()),
-        false => Err(input.whole_fault(format!("the file ends within item {at} of {count}"))),
+        false => Err(input.file_error(format!("the file ends within item {at} of {count}"))),
     }
 }
 
 fn check_end(input: &mut Input, count: u64) -> Result<()> {
     match input.head(1)?.is_empty() {
         true => Ok(()),
-        false => Err(input.whole_fault(format!("unexpected data after the last of {count} items"))),
+        false => Err(input.file_error(format!("unexpected data after the last of {count} items"))),
     }
 }
 
@@ -202,7 +202,7 @@ pub(super) fn read_pair(
         && like.shape.columns as u64 != width
     {
         let trained = like.shape.columns;
-        return Err(images.whole_fault(format!("images of {width} pixels; the training data have {trained}")));
+        return Err(images.file_error(format!("images of {width} pixels; the training data have {trained}")));
     }
     let (mut rows, mut known) = (Rows::new(options, like), Labels::default());
     rows.at_least(width as usize);
@@ -221,7 +221,7 @@ pub(super) fn read_pair(
         });
         if let Some((column, value)) = invalid {
             let message = format!("item {at} of {count}: element {column} is {value}; it must be finite");
-            return Err(images.whole_fault(message));
+            return Err(images.file_error(message));
         }
         let label = labels.as_mut().map(|labels| labels.next(at, count)).transpose()?;
         match (label, &labels) {
@@ -235,7 +235,7 @@ pub(super) fn read_pair(
                 let message =
                     format!("label {label} of item {at} is not an integer; class labels must be integers");
                 let input = labels.as_ref().map_or(&*images, |labels| &*labels.input);
-                return Err(input.whole_fault(message));
+                return Err(input.file_error(message));
             }
         }
     }
@@ -250,7 +250,7 @@ fn read_header(input: &mut Input) -> Result<Header> {
     let mut magic = [0; 4];
     let is_idx = input.read_exact(&mut magic)? && looks_like(&magic);
     let Some(element) = Element::from_code(magic[2]).filter(|_| is_idx) else {
-        return Err(input.whole_fault(format!(
+        return Err(input.file_error(format!(
             "starts with {magic:02x?}; IDX files start with 00 00, the element type (08, 09, 0b to 0e) \
              and the number of dimensions (1 to {MAX_DIMENSIONS})"
         )));
@@ -259,13 +259,13 @@ fn read_header(input: &mut Input) -> Result<Header> {
     for _ in 0..magic[3] {
         let mut size = [0; 4];
         if !input.read_exact(&mut size)? {
-            return Err(input.whole_fault("the file ends within its header"));
+            return Err(input.file_error("the file ends within its header"));
         }
         sizes.push(u64::from(u32::from_be_bytes(size)));
     }
     let width = sizes[1..].iter().try_fold(1u64, |all, size| all.checked_mul(*size));
     let Some(width) = width.filter(|width| (1..=MAX_ELEMENTS).contains(width)) else {
-        return Err(input.whole_fault(format!(
+        return Err(input.file_error(format!(
             "items have dimensions {:?}; expected 1 to {MAX_ELEMENTS} elements per item",
             &sizes[1..]
         )));

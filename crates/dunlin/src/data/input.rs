@@ -281,7 +281,7 @@ impl Input {
         }
         match opened_at {
             0 => Ok(()),
-            line => Err(self.fault_at(line, "unterminated quote")),
+            line => Err(self.error_at(line, "unterminated quote")),
         }
     }
 
@@ -302,12 +302,12 @@ impl Input {
     /// Creates an error at the last line read.
     #[cold]
     pub(super) fn fault(&self, message: impl std::fmt::Display) -> Error {
-        self.fault_at(self.line, message)
+        self.error_at(self.line, message)
     }
 
     /// Creates an error about the whole file, without a line number.
     #[cold]
-    pub(super) fn whole_fault(&self, message: impl std::fmt::Display) -> Error {
+    pub(super) fn file_error(&self, message: impl std::fmt::Display) -> Error {
         Error::Data(format!("{}: {message}", self.name))
     }
 
@@ -344,14 +344,14 @@ impl Input {
     /// Fails if the rows read so far and `extra` more bytes do not fit in memory.
     fn check_memory(&mut self, extra: usize) -> Result<()> {
         let checked = self.memory.get_or_insert_with(MemoryGuard::new).check(self.buffer.len(), extra);
-        checked.map_err(|message| self.fault_at(self.line.max(1), message))?;
+        checked.map_err(|message| self.error_at(self.line.max(1), message))?;
         self.unchecked = 0;
         Ok(())
     }
 
     #[cold]
     fn line_too_long(&self, line: u64) -> Error {
-        self.fault_at(
+        self.error_at(
             line,
             format!("the line is longer than {} MiB; is this a text file?", MAX_LINE_BYTES >> 20),
         )
@@ -359,7 +359,7 @@ impl Input {
 
     /// Creates an error at `line`.
     #[cold]
-    pub(super) fn fault_at(&self, line: u64, message: impl std::fmt::Display) -> Error {
+    pub(super) fn error_at(&self, line: u64, message: impl std::fmt::Display) -> Error {
         Error::Data(format!("{}:{line}: {message}", self.name))
     }
 

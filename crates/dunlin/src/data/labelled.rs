@@ -6,7 +6,7 @@ mod target_origin;
 mod weights;
 
 use super::feature_remap;
-use super::parse::grouped;
+use super::parse::with_separators;
 use super::partition::{ChunkQueue, cut_rows};
 use super::{
     Block, Contents, Data, DenseRows, Kind, Layout, Names, Notes, ReadOptions, Shape, SparseRows, UNKNOWN,
@@ -225,7 +225,7 @@ impl Rows {
         if self.len() as f64 * width as f64 <= MAX_DENSE_VALUES {
             return Ok(());
         }
-        let rows = grouped(self.len() as u64);
+        let rows = with_separators(self.len() as u64);
         Err(Error::Data(format!(
             "{source}: {rows} rows of {width} columns are too large for the dense layout"
         )))
@@ -250,7 +250,7 @@ impl Rows {
             )));
         }
         if like.is_none() && options.wants_classes() && classes.len() < 2 {
-            let rows = grouped(self.len() as u64);
+            let rows = with_separators(self.len() as u64);
             let label = names.classes.first().cloned().unwrap_or_else(|| classes[0].to_string());
             return Err(Error::Data(format!(
                 "{source}: all {rows} rows have the label {label}; there must be at least two classes"
@@ -279,8 +279,8 @@ impl Rows {
         if self.width < original_width {
             let remark = format!(
                 "{} of {} columns are unused and were removed",
-                grouped((original_width - self.width) as u64),
-                grouped(original_width as u64)
+                with_separators((original_width - self.width) as u64),
+                with_separators(original_width as u64)
             );
             remarks.push(remark);
         }

@@ -18,9 +18,9 @@ mod header;
 use super::docword::{self, DocumentsBuilder, max_rows};
 use super::input::Input;
 use super::labelled::{Labels, Rows};
-use super::parse::{Parsed, digits, grouped, is_blank, real, show, skip_blanks, words};
+use super::parse::{Parsed, digits, is_blank, real, show, skip_blanks, with_separators, words};
 use super::precision::PrecisionCheck;
-use super::ratings::Gatherer;
+use super::ratings::RatingsBuilder;
 use super::{Data, Kind, Names, Notes, Pairing, ReadOptions, Reader};
 use crate::{Error, Result};
 use header::{Banner, Sizes, Symmetry, header};
@@ -52,7 +52,7 @@ pub(super) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
     let needs_classes =
         options.kind == Some(Kind::Labelled) && !options.any_labels && options.pairing == Pairing::None;
     if needs_classes && like.is_none() {
-        return Err(input.whole_fault(
+        return Err(input.file_error(
             "a MatrixMarket file has no labels, but this model requires class labels; use svmlight or csv",
         ));
     }
@@ -103,16 +103,16 @@ fn each_entry(
             return Ok(());
         }
         if found as u64 == sizes.entries {
-            let (declared, line) = (grouped(sizes.entries), sizes.line);
+            let (declared, line) = (with_separators(sizes.entries), sizes.line);
             return Err(format!("more entries than the {declared} declared on line {line}"));
         }
         visit(line, &mut listed)
     })?;
     let found = listed.values.len() as u64;
     if found != sizes.entries {
-        let (found, declared, line) = (grouped(found), grouped(sizes.entries), sizes.line);
+        let (found, declared, line) = (with_separators(found), with_separators(sizes.entries), sizes.line);
         let message = format!("{found} entries, but line {line} declares {declared}; is the file complete?");
-        return Err(input.whole_fault(message));
+        return Err(input.file_error(message));
     }
     Ok(listed)
 }
@@ -198,7 +198,7 @@ impl Matrix<'_> {
         for (declared, what) in [(self.sizes.rows, "rows"), (self.sizes.columns, "columns")] {
             if declared > max_rows(entries) {
                 let (declared, max, entries) =
-                    (grouped(declared), grouped(max_rows(entries)), grouped(entries));
+                    (with_separators(declared), with_separators(max_rows(entries)), with_separators(entries));
                 return Err(Error::Data(format!(
                     "{}:{line}: {declared} {what}; the limit for {entries} entries is {max}",
                     self.source
@@ -300,7 +300,7 @@ impl Matrix<'_> {
     }
 
     fn into_ratings(self, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
-        let mut gatherer = Gatherer::new(options, like);
+        let mut gatherer = RatingsBuilder::new(options, like);
         self.rows(|row, entries| {
             let user = (row + 1).to_string();
             for (column, value) in entries {

@@ -165,9 +165,9 @@ pub(super) fn skip_header(next: &mut Input, (first, hints, file): &(Form, Hints,
     if head.trim().is_empty() {
         return Ok(());
     }
-    let form = sniff(&head, hints).map_err(|error| next.whole_fault(error))?;
+    let form = sniff(&head, hints).map_err(|error| next.file_error(error))?;
     let mismatch = |what: String| {
-        Err(next.whole_fault(format!("{what}; all files of a dataset must have the same columns")))
+        Err(next.file_error(format!("{what}; all files of a dataset must have the same columns")))
     };
     if form.width != first.width {
         let new =

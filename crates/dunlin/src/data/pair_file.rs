@@ -7,7 +7,7 @@
 
 use super::input::Input;
 use super::pairs::PairList;
-use super::parse::{Parsed, grouped, show, whole};
+use super::parse::{Parsed, show, whole, with_separators};
 use crate::{Error, Result};
 use dunlin_text::{Cutter, Hints, Separator, sniff};
 use std::collections::HashMap;
@@ -32,7 +32,7 @@ pub(super) fn read(path: &Path, rows: usize) -> Result<PairList> {
 fn from_input(input: &mut Input, rows: usize) -> Result<PairList> {
     let head: String = input.first_lines()?.lines().map(|line| without_comment(line) + "\n").collect();
     let form = sniff(&head, &Hints { worded: true, ..Hints::default() });
-    let form = form.map_err(|error| input.whole_fault(error))?;
+    let form = form.map_err(|error| input.file_error(error))?;
     let separator = match form.separator {
         Separator::Byte(b'\t') => Separator::Blanks, // Lines may mix tabs and spaces.
         other => other,
@@ -63,7 +63,7 @@ fn from_input(input: &mut Input, rows: usize) -> Result<PairList> {
         Ok(())
     })?;
     if list.pairs.is_empty() {
-        return Err(input.whole_fault(format!("no pairs; {EXPECTED_LINE}")));
+        return Err(input.file_error(format!("no pairs; {EXPECTED_LINE}")));
     }
     Ok(list)
 }
@@ -101,7 +101,7 @@ fn row(word: &[u8], rows: usize) -> Parsed<usize> {
     let shown = || show(word);
     let row = whole(word).ok_or_else(|| format!("invalid row {:?}; expected an integer from 0", shown()))?;
     usize::try_from(row).ok().filter(|row| *row < rows).ok_or_else(|| {
-        let (rows, last) = (grouped(rows as u64), rows.saturating_sub(1));
+        let (rows, last) = (with_separators(rows as u64), rows.saturating_sub(1));
         format!("row {}; the training data have {rows} rows, numbered from 0 to {last}", shown())
     })
 }

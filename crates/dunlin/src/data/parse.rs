@@ -26,7 +26,7 @@ pub(super) fn skip_blanks(line: &[u8], mut at: usize) -> usize {
 
 /// Returns the end of the token that starts at `at`.
 #[inline(always)]
-pub(super) fn word_end(line: &[u8], mut at: usize) -> usize {
+pub(super) fn token_end(line: &[u8], mut at: usize) -> usize {
     while at < line.len() && !is_blank(line[at]) {
         at += 1;
     }
@@ -183,13 +183,13 @@ pub(super) fn left_out(rows: &[u64]) -> Option<String> {
     match rows.len() {
         0 => None,
         1 => Some("1 row lacks a value and was left out".into()),
-        more => Some(format!("{} rows lack a value and were left out", grouped(more as u64))),
+        more => Some(format!("{} rows lack a value and were left out", with_separators(more as u64))),
     }
 }
 
 /// Formats a count with its noun: `1 row`, `1,200 rows`.
 pub(super) fn counted(count: u64, noun: &str) -> String {
-    format!("{} {noun}{}", grouped(count), if count == 1 { "" } else { "s" })
+    format!("{} {noun}{}", with_separators(count), if count == 1 { "" } else { "s" })
 }
 
 /// Joins the first ten items and counts the rest.
@@ -202,7 +202,7 @@ pub(super) fn listed(mut items: impl Iterator<Item = String>) -> String {
 }
 
 /// Formats `count` with thousands separators.
-pub(super) fn grouped(count: u64) -> String {
+pub(super) fn with_separators(count: u64) -> String {
     let plain = count.to_string();
     let mut shown = String::new();
     for (at, digit) in plain.chars().enumerate() {
@@ -258,7 +258,7 @@ mod tests {
         assert!(real(b"1e39", "value").is_err_and(|m| m.contains("too large")));
         assert!(real(b"1e999", "value").is_err_and(|m| m.contains("too large")));
         assert!(real(b"one", "value").is_err_and(|m| m.contains("not a number")));
-        assert_eq!(grouped(1_234_567), "1,234,567");
-        assert_eq!(grouped(999), "999");
+        assert_eq!(with_separators(1_234_567), "1,234,567");
+        assert_eq!(with_separators(999), "999");
     }
 }

@@ -23,12 +23,12 @@ mod tests;
 
 use super::csv::is_missing_class;
 use super::input::Input;
-use super::parse::{self, Parsed, bad_number, is_blank, number_to, show, skip_blanks, word_end};
+use super::parse::{self, Parsed, bad_number, is_blank, number_to, show, skip_blanks, token_end};
 use super::reader::{Loaded, Purpose, Reader};
 use super::{Contents, Data, Missing, Notes, ReadOptions, Schema, UNKNOWN, Understood};
 use crate::{Error, Result};
-pub(super) use builder::{Gatherer, blocks_of, dealt};
-pub(super) use columns::Likeness;
+pub(super) use builder::{RatingsBuilder, blocks_of, dealt};
+pub(super) use columns::RatingsEvidence;
 #[cfg(feature = "parquet")]
 pub(super) use columns::named;
 use columns::{ABSENT, ColumnPositions};
@@ -99,7 +99,7 @@ fn field(separator: Separator, rest: &[u8]) -> (&[u8], Option<&[u8]>) {
         Separator::Colons => (rest.windows(2).position(|pair| pair == b"::"), 2),
         Separator::Blanks => {
             let rest = &rest[skip_blanks(rest, 0)..];
-            let end = word_end(rest, 0);
+            let end = token_end(rest, 0);
             let next = skip_blanks(rest, end);
             return (&rest[..end], (next < rest.len()).then_some(&rest[next..]));
         }
@@ -134,12 +134,12 @@ struct Table {
     cutter: Cutter,
     /// Whether a quoted field continues on the next line.
     is_open: bool,
-    builder: Gatherer,
+    builder: RatingsBuilder,
 }
 
 impl Table {
     /// Creates a parser for a table of the given form.
-    fn new(form: &Form, mut columns: ColumnPositions, reader: Reader, builder: Gatherer) -> Table {
+    fn new(form: &Form, mut columns: ColumnPositions, reader: Reader, builder: RatingsBuilder) -> Table {
         let (options, is_prediction) = (reader.options, reader.purpose == Purpose::Prediction);
         if is_prediction {
             columns.by_role[2] = ABSENT;
@@ -167,7 +167,7 @@ impl Table {
     }
 
     /// Creates a parser for the Netflix Prize layout: `user,rating[,date]` lines below each item.
-    fn netflix(missing: Missing, builder: Gatherer) -> Table {
+    fn netflix(missing: Missing, builder: RatingsBuilder) -> Table {
         let separator = Separator::Byte(b',');
         let (roles, block) = (vec![0, 2, OTHER], Some(Vec::new()));
         let plan = Plan { separator, decimals: Decimals::Plain, roles, constant_rating: None, block };
@@ -315,7 +315,7 @@ pub(super) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
             "--missing mean applies only to features; to skip incomplete ratings, use --missing drop";
         return Err(Error::Usage(message.into()));
     }
-    let builder = Gatherer::new(options, like);
+    let builder = RatingsBuilder::new(options, like);
     let head = input.first_lines()?;
     let is_netflix = head.lines().find(|line| !line.trim().is_empty()).is_some_and(is_item_line);
     let (mut table, schema, warning) = if is_netflix {
@@ -335,7 +335,7 @@ pub(super) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
     });
     parsed.map_err(|error| match lines_since_empty_row {
         0 => error,
-        lines => input.fault_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW),
+        lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW),
     })?;
     let mut remarks: Vec<String> = table.columns.remark.into_iter().chain(warning).collect();
     let left_out = table.left_out;
@@ -358,15 +358,15 @@ pub(super) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
 }
 
 /// Returns how strongly the first lines of a file suggest that it contains ratings.
-pub(super) fn likeness(lines: &[&[u8]]) -> Likeness {
+pub(super) fn likeness(lines: &[&[u8]]) -> RatingsEvidence {
     let text = String::from_utf8_lossy(&lines.join(&b'\n')).into_owned();
     if text.lines().next().is_some_and(is_item_line) {
-        return Likeness::Named;
+        return RatingsEvidence::Named;
     }
     // An ambiguous decimal mark is reported later, when the file is read.
     let hints = ReadOptions::default().hints(true);
     let with_commas = Hints { decimals: Some(Decimals::Comma), ..hints };
-    sniff(&text, &hints).or_else(|_| sniff(&text, &with_commas)).map_or(Likeness::Other, |form| {
+    sniff(&text, &hints).or_else(|_| sniff(&text, &with_commas)).map_or(RatingsEvidence::Other, |form| {
         let rows: Vec<Row> = rows(&text, &form).map_while(std::result::Result::ok).collect();
         columns::likeness(&form, &rows)
     })

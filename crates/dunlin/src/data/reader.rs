@@ -205,7 +205,7 @@ impl<'a> Reader<'a> {
         let has_origins =
             |like: &Data| like.names.origins.iter().take(like.shape.columns).any(|origin| *origin != 0.0);
         if matches!(format, Format::Idx | Format::MatrixMarket) && like.is_some_and(has_origins) {
-            return Err(input.whole_fault(
+            return Err(input.file_error(
                 "this model has features that need double precision; provide them as csv or svmlight",
             ));
         }
@@ -220,11 +220,11 @@ impl<'a> Reader<'a> {
         if input.has_more() {
             let name = format.name();
             return Err(
-                input.whole_fault(format!("{name} data must be in a single file, but several were given"))
+                input.file_error(format!("{name} data must be in a single file, but several were given"))
             );
         }
         if self.purpose == Purpose::Evaluation && !options.any_labels && loaded.notes.unlabelled > 0 {
-            return Err(input.whole_fault(format!(
+            return Err(input.file_error(format!(
                 "{} without a label to compare with (`dunlin predict` needs no labels; --label NAME \
                  selects the label column)",
                 counted(loaded.notes.unlabelled, "row")

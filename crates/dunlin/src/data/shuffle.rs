@@ -15,12 +15,12 @@ use bytemuck::cast_slice;
 pub fn mix(data: Data) -> Data {
     let Data { shape, names, blocks } = data;
     let mut shuffled = Vec::with_capacity(blocks.len());
-    each_mixed(blocks, |block| shuffled.push(block));
+    for_each_shuffled(blocks, |block| shuffled.push(block));
     Data { shape, names, blocks: shuffled }
 }
 
 /// Calls `emit` with each block that [`mix`] would return, so that only one new block is in memory at a time.
-pub(crate) fn each_mixed(mut blocks: Vec<Block>, mut emit: impl FnMut(Block)) {
+pub(crate) fn for_each_shuffled(mut blocks: Vec<Block>, mut emit: impl FnMut(Block)) {
     let mut order: Vec<(usize, usize)> = Vec::with_capacity(blocks.last().map_or(0, |block| block.end_row));
     for (number, block) in blocks.iter().enumerate() {
         match block.contents {

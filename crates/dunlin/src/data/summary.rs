@@ -1,6 +1,6 @@
 //! Summary statistics of a dataset, and a description of how its text was interpreted.
 
-use super::parse::grouped;
+use super::parse::with_separators;
 use super::{Contents, Data, Kind, Notes, UNKNOWN};
 use dunlin_text::{Found, How};
 use serde::{Deserialize, Serialize};
@@ -78,7 +78,7 @@ pub fn told(data: &Data, notes: &Notes) -> String {
         |count: usize, what: &str| match (count, what.strip_suffix("es").filter(|one| one.ends_with("ss"))) {
             (1, Some(one)) => format!("1 {one}"),
             (1, None) => format!("1 {}", what.trim_end_matches('s')),
-            _ => format!("{} {what}", grouped(count as u64)),
+            _ => format!("{} {what}", with_separators(count as u64)),
         };
     let (shape, understood) = (&data.shape, &notes.understood);
     let mut parts = match shape.kind {
@@ -195,7 +195,7 @@ impl fmt::Display for Summary {
         };
         let line =
             |out: &mut fmt::Formatter<'_>, what: &str, value: String| writeln!(out, "{what:<16} {value}");
-        let count = |count: usize| grouped(count as u64);
+        let count = |count: usize| with_separators(count as u64);
         line(out, "kind", title.into())?;
         line(out, rows, count(self.rows))?;
         line(out, columns, count(self.columns))?;

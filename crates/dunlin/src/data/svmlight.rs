@@ -8,7 +8,7 @@ use super::feature_remap;
 use super::input::Input;
 use super::labelled::{LAST_COLUMN, Labels, Rows};
 use super::parse::{
-    Parsed, bad_label, bad_number, digits, is_blank, label, number, real, show, skip_blanks, word_end,
+    Parsed, bad_label, bad_number, digits, is_blank, label, number, real, show, skip_blanks, token_end,
 };
 use super::precision::{PrecisionCheck, SparseOrigins};
 use super::reader::{Reader, Replay};
@@ -83,7 +83,7 @@ fn row(
     if at == line.len() {
         return Ok(None);
     }
-    let end = word_end(line, at);
+    let end = token_end(line, at);
     let token = &line[at..end];
     let label = match labels {
         Some(labels) => Label::Class(labels.position(label(token)?)),
@@ -91,7 +91,7 @@ fn row(
     };
     at = skip_blanks(line, end);
     if line[at..].starts_with(b"qid:") {
-        at = skip_blanks(line, word_end(line, at));
+        at = skip_blanks(line, token_end(line, at));
     }
     let mut min_index = first;
     while at < line.len() {
@@ -109,7 +109,7 @@ fn row(
                 at = skip_blanks(line, end);
                 value
             }
-            _ => return Err(bad_number(&line[colon + 1..word_end(line, colon + 1)], "value")),
+            _ => return Err(bad_number(&line[colon + 1..token_end(line, colon + 1)], "value")),
         };
         entries.push(((index - first) as u32, value));
     }
@@ -122,7 +122,7 @@ fn target(token: &[u8]) -> Parsed<f64> {
 
 #[cold]
 fn bad_pair(line: &[u8], at: usize) -> String {
-    let token = show(&line[at..word_end(line, at)]);
+    let token = show(&line[at..token_end(line, at)]);
     if token.starts_with('-') && token.contains(':') {
         return format!("{token:?}: a feature index cannot be negative");
     }

@@ -166,18 +166,18 @@ fn large_sparse_feature_ids_are_compacted() {
 fn invalid_ratings_are_reported_with_their_line() {
     let options = ReadOptions { format: Some(Format::Ratings), ..ReadOptions::default() };
     for (text, expected) in [
-        ("1\t2\t3\n1\t2\n", "r:2: \"1\\t2\"; a line is: user item rating [time], separated by tabs"),
+        ("1\t2\t3\n1\t2\n", "r:2: \"1\\t2\" is invalid; expected user item rating [time], separated by tabs"),
         ("1,2,3\n1,2,nan\n", "r:2: rating nan; it must be a finite number"),
         ("1,2,3\n1,2,x\n", "r:2: rating \"x\" is not a number"),
         ("1,2,nan\n", "r:1: rating nan"),
-        ("1 2 3 4 5\n", "r:1: \"1 2 3 4 5\"; a line is"),
+        ("1 2 3 4 5\n", "r:1: \"1 2 3 4 5\" is invalid; expected"),
         ("user,item,rating\n", "r: no ratings"),
         ("1,2,1e39\n", "too large"),
     ] {
         assert_rejected(parse_with("r", text.as_bytes(), &options, None), expected);
     }
     let explicit = ReadOptions { encoding: Some("utf-8".into()), ..options };
-    assert_rejected(parse_with("r", b"1,\xff,3\n", &explicit, None), "byte 0xff is no utf-8");
+    assert_rejected(parse_with("r", b"1,\xff,3\n", &explicit, None), "byte 0xff is not valid utf-8");
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn invalid_csv_is_reported_with_its_line() {
     assert_rejected(parse_with("x.csv", b"a,label\n1,2\n", &options, None), "did you mean label?");
     let train = parse("x.csv", "a,b,class\n1,2,0\n").unwrap();
     let missing_column = parse_with("y.csv", b"a,class\n1,0\n", &ReadOptions::default(), Some(&train));
-    assert_rejected(missing_column, "y.csv:1: no column \"b\", which the training data have");
+    assert_rejected(missing_column, "y.csv:1: no column \"b\", which the training data has");
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub(super) struct Plan {
 
 /// Returns the notice that the data is partitioned by columns instead of rows.
 fn column_partition_notice(shape: &Shape) -> String {
-    let grouped = |number: usize| {
+    let with_separators = |number: usize| {
         let digits = number.to_string();
         let group = |(at, digit): (usize, char)| match at > 0 && (digits.len() - at).is_multiple_of(3) {
             true => format!(",{digit}"),
@@ -43,8 +43,8 @@ fn column_partition_notice(shape: &Shape) -> String {
     let sign = if shape.columns > shape.rows { ">" } else { "<=" };
     format!(
         "data partitioned by columns: {} columns {sign} {} rows",
-        grouped(shape.columns),
-        grouped(shape.rows)
+        with_separators(shape.columns),
+        with_separators(shape.rows)
     )
 }
 

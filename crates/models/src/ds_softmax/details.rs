@@ -65,8 +65,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         ),
         metric(
             "dual_objective",
-            "a lower bound on the optimum, C Σ entropy of the dual variables − ½|W|²; increases toward \
-             it, monotonically on one lane; not reported by solver=stochastic",
+            "a lower bound on the optimum, C Σ entropy of the dual variables − ½|W|²; higher is better; \
+             increases monotonically on one lane; not reported by solver=stochastic",
         ),
         metric(
             "relative_gap",

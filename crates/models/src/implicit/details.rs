@@ -49,21 +49,18 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         test_metric(
             "test_ndcg",
             "normalized discounted cumulative gain: a hit at position i counts 1 / log2(i + 1), and the \
-             ideal order scores 1; rises as the model improves",
+             ideal order scores 1; higher is better",
         ),
         test_metric(
             "test_precision",
             "fraction of a user's top k items (excluding training items) that are in the test data, \
-             averaged over users; rises as the model improves",
+             averaged over users; higher is better",
         ),
-        test_metric(
-            "test_recall",
-            "fraction of a user's test items that are in the top k; rises as the model improves",
-        ),
+        test_metric("test_recall", "fraction of a user's test items that are in the top k; higher is better"),
         test_metric(
             "test_map",
             "mean average precision: the precision at the position of each hit, averaged with 0 for \
-             missed items; rises as the model improves",
+             missed items; higher is better",
         ),
     ],
     predicts: "one number: the item's score for the user, near 1 for preferred items and near 0 for others",

@@ -106,7 +106,7 @@ pub fn lambdas(max: f64, last: f64, count: usize) -> Vec<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::penalty::soft;
+    use crate::penalty::soft_threshold;
 
     #[test]
     fn proximal_step_matches_grid_search() {
@@ -117,7 +117,7 @@ mod tests {
             let grid = (-4000..=4000).map(|at| value(f64::from(at) * 1e-3)).fold(f64::INFINITY, f64::min);
             assert!(value(best) <= grid + 1e-12, "{pull}: {best}");
         }
-        assert_eq!((Penalty::new(0.7, 1.0).best(1.0, 0.0), soft(-1.0, 0.25)), (0.0, -0.75));
+        assert_eq!((Penalty::new(0.7, 1.0).best(1.0, 0.0), soft_threshold(-1.0, 0.25)), (0.0, -0.75));
     }
 
     #[test]

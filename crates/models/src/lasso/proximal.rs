@@ -52,7 +52,7 @@ impl Problem for Lasso {
 }
 
 impl Rows for &PreparedBlock {
-    const BEND: f64 = 1.0;
+    const MAX_CURVATURE: f64 = 1.0;
 
     fn scores(&mut self, weights: &[f64]) -> Vec<f64> {
         let zeros = vec![0.0; self.target.len()];

@@ -34,14 +34,11 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table("totals", "1 x topics", "number of tokens assigned to each topic; shared"),
     ],
     metrics: &[
-        metric(
-            "train_loglik",
-            "log p(words, topics) of the training documents, in nats; rises as the model improves",
-        ),
-        metric("train_loglik_per_token", "train_loglik / tokens; rises as the model improves"),
+        metric("train_loglik", "log p(words, topics) of the training documents, in nats; higher is better"),
+        metric("train_loglik_per_token", "train_loglik / tokens; higher is better"),
         test_metric(
             "heldout_loglik_per_token",
-            "mean log p(token), in nats, of half of each test document given the other half; rises as the model improves",
+            "mean log p(token), in nats, of half of each test document given the other half; higher is better",
         ),
     ],
     predicts: "one proportion per topic; they sum to 1",

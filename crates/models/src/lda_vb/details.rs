@@ -67,11 +67,11 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         metric(
             "train_bound_per_token",
             "variational lower bound on log p(words) of the training documents, in nats per token; \
-             rises as the model improves",
+             higher is better",
         ),
         test_metric(
             "heldout_loglik_per_token",
-            "mean log p(token), in nats, of half of each test document given the other half; rises as the model improves",
+            "mean log p(token), in nats, of half of each test document given the other half; higher is better",
         ),
     ],
     predicts: "one proportion per topic; they sum to 1",

@@ -94,7 +94,7 @@ impl<L: Loss> Pass<'_, L> {
     #[inline(always)]
     fn run_with_width<const W: usize>(mut self) -> f64 {
         let groups = self.columns.div_ceil(W);
-        match self.rows.is_filled(self.size) {
+        match self.rows.is_mostly_dense(self.size) {
             true => self.run_dense::<W>(groups),
             false => self.run_sparse::<W>(groups),
         }

@@ -67,9 +67,9 @@ fn fits(rows: usize, columns: usize) -> bool {
 /// 20 Newsgroups) or C ‖x‖² is small. On MNIST it takes a third of the time at C = 0.01 and the same time at
 /// C = 0.1, and is impractically slow at C = 1.
 pub(crate) fn is_suitable(rows: usize, columns: usize, c: f64, data: &Shape) -> bool {
-    let is_filled = data.entries / data.rows.max(1) >= rows / 8;
+    let is_mostly_dense = data.entries / data.rows.max(1) >= rows / 8;
     let is_ill_conditioned = c * data.mean_weight() * data.mean_square > MAX_DUAL_CONDITION;
-    fits(rows, columns) && (rows <= MAX_NARROW_ROWS || is_filled && is_ill_conditioned)
+    fits(rows, columns) && (rows <= MAX_NARROW_ROWS || is_mostly_dense && is_ill_conditioned)
 }
 
 /// Checks that weights of shape (`rows`, `columns`) are within the solver's size limits.

@@ -96,7 +96,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "train_objective",
             "the minimized objective, C Σ log loss + penalty, summed over rows; lower is better",
         ),
-        metric("dual_objective", "a lower bound on the optimum; increases toward it"),
+        metric("dual_objective", "a lower bound on the optimum; higher is better"),
         metric("relative_gap", "(train_objective - dual_objective) / train_objective; decreases to 0"),
         metric("nonzeros", "number of nonzero weights; small with penalty=l1"),
         metric("train_accuracy", "fraction of training rows classified correctly, 0 to 1; higher is better"),

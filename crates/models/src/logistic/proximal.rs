@@ -13,7 +13,7 @@
 use super::{Local, Logistic, Penalty, WEIGHTS};
 use crate::kernel;
 use crate::penalty;
-use crate::proximal::{self, NUMBERS, POWER, Problem, Tables, VECTORS};
+use crate::proximal::{self, NUMBERS, POWER_ITERATIONS, Problem, Tables, VECTORS};
 use dunlin::table::Type;
 use dunlin::{Axis, Params, TableSpec, Unit};
 
@@ -39,7 +39,7 @@ pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
 
 /// Returns the number of clocks that `begin` needs.
 pub(super) fn rounds() -> usize {
-    FIRST_POWER_CLOCK + POWER
+    FIRST_POWER_CLOCK + POWER_ITERATIONS
 }
 
 impl Problem for Logistic {
@@ -95,7 +95,7 @@ impl<'a> Rows<'a> {
 
 impl proximal::Rows for Rows<'_> {
     /// The derivative of the sigmoid has its maximum, 1/4, at 0.
-    const BEND: f64 = 0.25;
+    const MAX_CURVATURE: f64 = 0.25;
 
     fn scores(&mut self, weights: &[f64]) -> Vec<f64> {
         let bias = self.bias.map_or(0.0, |bias| weights[bias]);

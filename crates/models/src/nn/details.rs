@@ -74,12 +74,12 @@ pub(crate) const METRICS: [MetricNote; 4] = [
     ),
     metric(
         "train_accuracy",
-        "fraction of this epoch's training rows classified correctly, 0 to 1; rises as the model improves",
+        "fraction of this epoch's training rows classified correctly, 0 to 1; higher is better",
     ),
     test_metric(
         "test_accuracy",
         "fraction of test rows classified correctly after the epoch; classes not seen in training count \
-         as errors; rises as the model improves",
+         as errors; higher is better",
     ),
     test_metric(
         "test_log_loss",

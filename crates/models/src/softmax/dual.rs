@@ -16,7 +16,7 @@
 //! variables. The combined step never decreases the dual objective, because ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖².
 
 use super::double;
-use crate::kernel::{Rows, Width, WidthWork};
+use crate::kernel::{Rows, Width, WidthKernel};
 use dunlin::TableMut;
 use dunlin::table::prefetch;
 use dunlin_math::loops::{distance, exp, greatest, ln, sum};
@@ -70,7 +70,7 @@ pub(super) struct Pass<'a, 'b> {
     pub(super) min_change: f32,
 }
 
-impl WidthWork for Pass<'_, '_> {
+impl WidthKernel for Pass<'_, '_> {
     type Out = Option<bool>;
 
     #[inline(always)]

@@ -2,7 +2,7 @@
 
 use super::double;
 use super::dual::{add, softmax};
-use crate::kernel::{Each, Rows, Width, WidthWork};
+use crate::kernel::{Each, Rows, Width, WidthKernel};
 use dunlin::{Table, data::UNKNOWN};
 use dunlin_math::loops::{ln, sum};
 
@@ -41,7 +41,7 @@ pub(super) struct Totals {
     pub(super) known: f64,
 }
 
-impl WidthWork for Evaluation<'_> {
+impl WidthKernel for Evaluation<'_> {
     type Out = Totals;
 
     #[inline(always)]

@@ -11,7 +11,7 @@
 
 use super::dual::{add, softmax};
 use super::{Softmax, WEIGHTS};
-use crate::kernel::{Rows, Width, WidthWork, dispatch_width};
+use crate::kernel::{Rows, Width, WidthKernel, dispatch_width};
 use crate::linear::search::parabola_minimizer;
 use dunlin::table::Type;
 use dunlin::{Axis, Error, Params, Result, Sums, Table, TableMut, TableSpec, Unit};
@@ -166,7 +166,7 @@ struct LossGradient<'a, 'b> {
     c: f32,
 }
 
-impl WidthWork for LossGradient<'_, '_> {
+impl WidthKernel for LossGradient<'_, '_> {
     type Out = f64;
 
     #[inline(always)]

@@ -14,7 +14,7 @@
 //! [`SLEEP`] epochs. This replaces the usual shrinking heuristic and needs no information about the rows of
 //! other lanes.
 
-use crate::kernel::{Each, Rows, Width, WidthWork};
+use crate::kernel::{Each, Rows, Width, WidthKernel};
 use crate::linear::losses::positive_column;
 use crate::softmax::dual::add;
 use dunlin::data::UNKNOWN;
@@ -100,7 +100,7 @@ pub(super) struct Pass<'a, 'b> {
     pub(super) scale: f32,
 }
 
-impl WidthWork for Pass<'_, '_> {
+impl WidthKernel for Pass<'_, '_> {
     type Out = bool;
 
     #[inline(always)]
@@ -191,7 +191,7 @@ pub(super) struct Totals {
     pub(super) correct: f64,
 }
 
-impl WidthWork for Evaluation<'_> {
+impl WidthKernel for Evaluation<'_> {
     type Out = Totals;
 
     #[inline(always)]

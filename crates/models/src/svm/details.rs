@@ -53,7 +53,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
     ],
     metrics: &[
         metric("train_objective", "the minimized objective, C Σ loss + ½|w|², summed over rows and columns; lower is better"),
-        metric("dual_objective", "a lower bound on the optimum; increases toward it"),
+        metric("dual_objective", "a lower bound on the optimum; higher is better"),
         metric("relative_gap", "(train_objective - dual_objective) / train_objective; decreases to 0"),
         metric("train_accuracy", "fraction of training rows classified correctly, 0 to 1; higher is better"),
         test_metric(

@@ -2,7 +2,7 @@
 
 use super::columns::{Columns, Plan, Role};
 use super::profile::{ColumnType, Profile};
-use crate::data::parse::{grouped, listed};
+use crate::data::parse::{listed, with_separators};
 use crate::data::reader::Purpose;
 use crate::data::{Fix, Missing};
 
@@ -23,7 +23,7 @@ struct Findings {
 pub(super) fn describe(first_problem: &str, columns: &Columns, plan: &Plan, profile: &Profile) -> String {
     let findings = Findings::new(columns, plan, profile);
     let name = |at: &usize| format!("{:?}", plan.titles[*at]);
-    let counted = |(at, rows): &(usize, u64)| format!("{} ({})", name(at), grouped(*rows));
+    let counted = |(at, rows): &(usize, u64)| format!("{} ({})", name(at), with_separators(*rows));
     let lists = [
         ("categorical columns", listed(findings.categorical.iter().map(name))),
         ("IDs or free text", listed(findings.identifiers.iter().map(name))),

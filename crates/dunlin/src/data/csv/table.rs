@@ -340,21 +340,21 @@ impl<'a> Table<'a> {
                 (false, 0) => "every row has a missing value",
                 _ => "none has a weight above 0",
             };
-            return Err(input.whole_fault(format!("no rows; {reason}")));
+            return Err(input.file_error(format!("no rows; {reason}")));
         }
         self.impute_means();
         let needs_classes = options.wants_classes();
         if like.is_none() && self.plan.names.label.is_none() && (needs_classes || options.targets) {
             return Err(input
-                .whole_fault("this model needs labels, but no label column is selected; use --label NAME"));
+                .file_error("this model needs labels, but no label column is selected; use --label NAME"));
         }
         let resolved = resolve_classes(&self.labels, &self.plan, self.reader);
         let (mut labels, mut classes, unknown_labels) =
-            resolved.map_err(|message| input.whole_fault(message))?;
+            resolved.map_err(|message| input.file_error(message))?;
         if let Some(targets) = regression_targets(&self.labels, &self.plan).filter(|_| like.is_none()) {
             let title = self.plan.names.label.clone().unwrap_or_default();
             if needs_classes {
-                return Err(input.whole_fault(fractional_label_error(&self.labels, &title)));
+                return Err(input.file_error(fractional_label_error(&self.labels, &title)));
             }
             if !options.any_labels {
                 self.rows.set_targets(&targets);

@@ -341,10 +341,7 @@ fn negative_value_error_names_the_row() {
 fn quoted_fields_may_span_lines_but_must_be_closed() {
     let (data, _) = read("a,label\n1,\"one\nline, \"\"two\"\"\"\n2,x\n");
     assert_eq!(data.names.classes, ["one\nline, \"two\"", "x"]);
-    assert_rejected(
-        parse(b"a,b\n1,x\n\"1,2\n3,4\n", &one_block(), None),
-        &["x.csv:3: a quote that does not end"],
-    );
+    assert_rejected(parse(b"a,b\n1,x\n\"1,2\n3,4\n", &one_block(), None), &["x.csv:3: unterminated quote"]);
 }
 
 #[test]
@@ -422,7 +419,7 @@ fn targets_that_collapse_in_single_precision_warn() {
     let remarks = |text: &str| parse(text.as_bytes(), &options, None).unwrap().1.understood.remarks.concat();
     assert!(
         remarks("x,y\n1,1700000001\n5,1700000009\n")
-            .contains("steps of 128, which hardly tell them apart; subtract 1700000000")
+            .contains("steps of 128, which loses most of their variation; subtract 1700000000")
     );
     assert_eq!(remarks("x,y\n1,1700000001\n5,1800000009\n"), "");
 }

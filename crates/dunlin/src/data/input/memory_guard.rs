@@ -3,8 +3,8 @@
 //! The size of compressed or piped input is unknown in advance, and a failed allocation aborts the process. The reader therefore
 //! watches how much the process has grown since it opened the input.
 
-use crate::resources::{self, Usage};
 use crate::util::humanize::format_bytes;
+use crate::util::resources::{self, Usage};
 
 /// The memory limits of this process and its usage when reading began.
 #[derive(Clone, Copy)]

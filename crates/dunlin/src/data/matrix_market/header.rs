@@ -38,7 +38,7 @@ pub(super) struct Sizes {
 
 /// Reads the banner, the comments and the size line.
 pub(super) fn header(input: &mut Input) -> Result<(Banner, Sizes)> {
-    let Some(line) = input.next_line()? else { return Err(input.whole_fault("the file is empty")) };
+    let Some(line) = input.next_line()? else { return Err(input.file_error("the file is empty")) };
     let banner = banner(line).map_err(|message| input.fault(message))?;
     let mut at = 1;
     while let Some(line) = input.next_line()? {

@@ -10,7 +10,7 @@ use crate::{Error, Result};
 
 /// A builder that collects ratings and turns them into blocks.
 #[derive(Debug, Default)]
-pub(in crate::data) struct Gatherer {
+pub(in crate::data) struct RatingsBuilder {
     pub(super) users: Ids,
     pub(super) items: Ids,
     pub(super) ratings: Ratings,
@@ -20,12 +20,12 @@ pub(in crate::data) struct Gatherer {
     spilled: Option<external::SpilledRatings>,
 }
 
-impl Gatherer {
+impl RatingsBuilder {
     /// Creates an empty builder. If `like` is given, its user and item indices are used.
-    pub(in crate::data) fn new(options: &ReadOptions, like: Option<&Data>) -> Gatherer {
+    pub(in crate::data) fn new(options: &ReadOptions, like: Option<&Data>) -> RatingsBuilder {
         let spilled = options.scratch().map(external::SpilledRatings::new);
         let known = like.map(|like| [KnownIds::new(&like.names.rows), KnownIds::new(&like.names.columns)]);
-        Gatherer { known, spilled, ..Gatherer::default() }
+        RatingsBuilder { known, spilled, ..RatingsBuilder::default() }
     }
 
     /// Adds a rating.

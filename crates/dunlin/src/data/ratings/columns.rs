@@ -181,7 +181,7 @@ pub(super) fn by_names(names: &[String], mut taken: [Option<usize>; 4]) -> [Opti
 
 /// The strength of the evidence that a file contains ratings.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(in crate::data) enum Likeness {
+pub(in crate::data) enum RatingsEvidence {
     /// The column names or the Netflix Prize layout identify it as ratings.
     Named,
     /// It has three or four columns, and the third is numeric.
@@ -191,22 +191,22 @@ pub(in crate::data) enum Likeness {
 }
 
 /// Classifies a table by its header and first rows.
-pub(super) fn likeness(form: &Form, rows: &[Row]) -> Likeness {
+pub(super) fn likeness(form: &Form, rows: &[Row]) -> RatingsEvidence {
     let width = form.width.max(form.names.len());
     let is_number =
         |row: &Row, at: usize| row.fields.get(at).is_some_and(|field| value(field, form).is_some());
     let has_numbers = |at: usize| rows.iter().any(|row| is_number(row, at));
     let names = || form.names.iter().map(|name| name.to_lowercase());
     if width < 3 || names().any(|name| LABEL_NAMES.contains(&name.as_str())) {
-        return Likeness::Other;
+        return RatingsEvidence::Other;
     }
     let [user, item, rating, _] = by_names(&form.names, [None; 4]);
     let found = [user, item, rating].iter().flatten().count();
     let has_keyword = width <= 4 && names().any(|name| name.contains("user") || name.contains("rating"));
     if (found == 3 || found == 2 && width <= 4 || has_keyword) && rating.is_none_or(has_numbers) {
-        return Likeness::Named;
+        return RatingsEvidence::Named;
     }
-    if width <= 4 && has_numbers(2) { Likeness::Plain } else { Likeness::Other }
+    if width <= 4 && has_numbers(2) { RatingsEvidence::Plain } else { RatingsEvidence::Other }
 }
 
 /// Returns the positions of the user, the item and the rating if `options` or the column names identify all

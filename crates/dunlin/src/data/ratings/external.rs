@@ -1,7 +1,7 @@
 //! Out-of-core construction of rating blocks. Ratings are spilled to disk in file order, distributed to their
 //! blocks, and sorted by user within each block. The result is identical to the in-memory one.
 
-use super::builder::{Gatherer, RatingStats};
+use super::builder::{RatingStats, RatingsBuilder};
 use super::ids::Ids;
 use crate::data::buckets::Buckets;
 use crate::data::partition::cut;
@@ -69,8 +69,8 @@ fn final_index(index: &[u32], id: u32) -> u32 {
     index.get(id as usize).copied().unwrap_or(id)
 }
 
-impl Gatherer {
-    /// Implements [`Gatherer::finish`] for spilled ratings.
+impl RatingsBuilder {
+    /// Implements [`RatingsBuilder::finish`] for spilled ratings.
     pub(super) fn finish_spilled(
         mut self,
         mut spilled: SpilledRatings,

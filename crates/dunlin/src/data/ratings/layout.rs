@@ -35,7 +35,7 @@ impl Layout {
                 hints.decimals = hints.decimals.or(stored_decimals.map(decimals));
                 detect_form(head, hints, reader, stored)
             })
-            .map_err(|unclear| input.whole_fault(unclear))?;
+            .map_err(|unclear| input.file_error(unclear))?;
         if reader.purpose == Purpose::Prediction {
             include_leading_rows(head, &mut form);
         }

@@ -115,7 +115,7 @@ fn quoted_ids_may_contain_any_character() {
     assert_eq!(read("x.csv", text), ["Lee, Ann 12 \"A\" 5", "Owl 12 2", "Poe,\nBo ; 1"]);
     assert_rejected(
         parse("x.csv", b"user,item,rating\n1,1,1\n\"2,1,1\n", &one_block()),
-        &["x.csv:3: a quote"],
+        &["x.csv:3: unterminated quote"],
     );
 }
 

@@ -3,7 +3,7 @@
 
 use super::{Generator, Keys, rounded};
 use crate::Result;
-use crate::data::ratings::Gatherer;
+use crate::data::ratings::RatingsBuilder;
 use crate::data::{Data, Kind, Notes, ReadOptions};
 use crate::rng::stream;
 
@@ -23,7 +23,7 @@ fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data
     let user_factors = factors(seed, "synth mf users", users, rank);
     let item_factors = factors(seed, "synth mf items", items, rank);
     let mut rng = keys.rows("synth mf rows")?;
-    let mut gatherer = Gatherer::new(options, like);
+    let mut gatherer = RatingsBuilder::new(options, like);
     for _ in 0..count {
         let user = rng.below(users);
         // x = u^2.5 has a density proportional to x^-0.6, so a few items are much more popular than the rest.

@@ -6,7 +6,7 @@
 //! ```
 
 use super::VALIDATION;
-use crate::data::{Block, Contents, Data, Names, RowPairs, Schema, Shape, each_mixed};
+use crate::data::{Block, Contents, Data, Names, RowPairs, Schema, Shape, for_each_shuffled};
 use crate::train::fingerprint::fingerprint_of;
 use crate::{Error, Result};
 use serde::{Deserialize, Serialize};
@@ -79,7 +79,7 @@ pub(in crate::train) fn write(
     writer.file.write_all(&MAGIC).map_err(Error::io(&context))?;
     let mut extents = Vec::new();
     let fingerprint = fingerprint_of(|take| {
-        each_mixed(train.blocks, |block| {
+        for_each_shuffled(train.blocks, |block| {
             take(&block);
             extents.push(writer.write(&block));
         });

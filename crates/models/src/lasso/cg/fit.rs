@@ -5,7 +5,7 @@
 //! Zero coefficients are released when they account for most of the gradient. Every step decreases the objective.
 
 use crate::lasso::problem::Point;
-use crate::penalty::{Penalty, soft};
+use crate::penalty::{Penalty, soft_threshold};
 
 /// Projected steps that are tried, each a quarter as long as the previous one.
 const MAX_PROJECTIONS: usize = 3;
@@ -54,7 +54,7 @@ impl Objective<'_> {
         } else if self.columns[at].deviation == 0.0 || (self.positive && gradient > 0.0) {
             0.0
         } else {
-            soft(gradient, l1 * scale)
+            soft_threshold(gradient, l1 * scale)
         }
     }
 

@@ -2,7 +2,7 @@
 //! stale reads.
 
 use crate::lasso::problem::lambdas;
-use crate::penalty::soft;
+use crate::penalty::soft_threshold;
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{Contents, ReadOptions, read};
 use dunlin::run::event::Outcome;
@@ -144,7 +144,8 @@ fn one_lane_matches_a_reference_loop() {
         serial.epoch().expect("no divergence");
         let fit = |row: usize| columns.iter().zip(&weights).map(|(x, w)| x[row] * w).sum::<f64>();
         let residual: Vec<f64> = targets.iter().enumerate().map(|(row, target)| target - fit(row)).collect();
-        let step = |(x, w): (&Vec<f64>, &f64)| soft(w + pull(x, &residual) / greatest, lambda / greatest);
+        let step =
+            |(x, w): (&Vec<f64>, &f64)| soft_threshold(w + pull(x, &residual) / greatest, lambda / greatest);
         weights = columns.iter().zip(&weights).map(step).collect();
     }
     assert!(weights.iter().any(|weight| *weight != 0.0) && source.shape().rows == rows);

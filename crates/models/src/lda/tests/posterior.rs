@@ -70,7 +70,7 @@ fn both_samplers_draw_from_the_formula() {
         let mut drawn = vec![0.0; topics];
         for epoch in 0..trials {
             let block = &serial.blocks()[0].clone();
-            let unit = Unit { epoch, clock: epoch, seed, ..Unit::one_lane(block) };
+            let unit = Unit { epoch, clock: epoch, seed, ..Unit::alone(block) };
             let (params, local) = (&mut serial.params, &mut serial.locals[0]);
             serial.algorithm.step(&unit, params, local, &mut Sums::default()).unwrap();
             drawn[usize::from(local.cells[0].topics[0])] += 1.0;

@@ -6,7 +6,7 @@
 use super::preconditioner::Preconditioner;
 use super::{HISTORY, Plbfgs, State, VECTORS, Vector, coefficients};
 use crate::linear::cholesky::{axpy, inner};
-use crate::penalty::soft;
+use crate::penalty::soft_threshold;
 use dunlin::Params;
 use dunlin_math::isa::{Kernel, run_at};
 use std::borrow::Cow;
@@ -22,7 +22,7 @@ impl Plbfgs {
             let weights = Vector::Point.get(params).iter().zip(coefficients(params));
             for (slope, (weight, coefficient)) in slopes.iter_mut().zip(weights) {
                 *slope = if *weight == 0.0 {
-                    soft(*slope, coefficient)
+                    soft_threshold(*slope, coefficient)
                 } else {
                     *slope + coefficient.copysign(*weight)
                 };

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::logistic::{Config, Solver};
-use crate::penalty::soft;
+use crate::penalty::soft_threshold;
 use crate::softmax::tests::{data, rows};
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::{Cluster, SimConfig};
@@ -111,7 +111,7 @@ fn one_lane_matches_serial_reference() {
             for (weight, pull) in weights.iter_mut().zip(pulls) {
                 let free = *weight + pull / lipschitz;
                 *weight = match penalty {
-                    Penalty::L1 => soft(free, 1.0 / lipschitz),
+                    Penalty::L1 => soft_threshold(free, 1.0 / lipschitz),
                     Penalty::L2 => free / (1.0 + 1.0 / lipschitz),
                 };
             }

@@ -75,7 +75,7 @@ fn converged_objective<A: Algorithm>(mut run: Serial<A>, model: &str) -> f64 {
 fn dual_ascent_converges_with_large_c() {
     for c in [1e3, 1e5, 1e9] {
         let config = softmax::Config { c, solver: softmax::Solver::Dual, ..Default::default() };
-        let soft = converged_objective(
+        let soft_threshold = converged_objective(
             Serial::<Softmax>::new(&config, pixels(1), 1, 1, 3).expect("valid"),
             "softmax",
         );
@@ -85,7 +85,7 @@ fn dual_ascent_converges_with_large_c() {
             "ds-softmax",
         );
         // Both primal values are at most 1.02 times the optimum.
-        assert!((soft / split - 1.0).abs() < 0.02, "c = {c:e}: {soft} and {split}");
+        assert!((soft_threshold / split - 1.0).abs() < 0.02, "c = {c:e}: {soft_threshold} and {split}");
         assert!(
             split < 120.0 * c * 4f64.ln() / 100.0,
             "c = {c:e}: objective {split} is too close to that of zero weights"

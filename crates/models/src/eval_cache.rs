@@ -7,15 +7,15 @@ use std::sync::{Mutex, PoisonError};
 /// A cached result and the checksums of the tables it was computed from. It is not serialized, because it can
 /// be recomputed.
 #[derive(Debug)]
-pub(crate) struct Seen<T>(Mutex<Option<(Vec<String>, T)>>);
+pub(crate) struct EvalCache<T>(Mutex<Option<(Vec<String>, T)>>);
 
-impl<T> Default for Seen<T> {
-    fn default() -> Seen<T> {
-        Seen(Mutex::new(None))
+impl<T> Default for EvalCache<T> {
+    fn default() -> EvalCache<T> {
+        EvalCache(Mutex::new(None))
     }
 }
 
-impl<T> Seen<T> {
+impl<T> EvalCache<T> {
     /// Caches a result computed from the current contents of `tables`.
     pub(crate) fn put(&self, params: &Params, tables: &[usize], result: T) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((checksums(params, tables), result));
