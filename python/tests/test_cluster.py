@@ -105,7 +105,7 @@ def test_callbacks_and_interrupts_stop_a_run_gracefully(capfd: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "options", "error", "wanted"),
+    ("arguments", "options", "error", "expected"),
     [
         (("softmux", np.eye(3)), {}, ValueError, "did you mean softmax"),
         (("mf", "nowhere.csv"), {}, ValueError, "nowhere.csv"),

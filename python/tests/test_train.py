@@ -152,7 +152,7 @@ def test_concurrent_runs_are_independent(rows: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "wanted"),
+    ("arguments", "expected"),
     [
         (("softmux", np.eye(3)), "did you mean softmax"),
         (("softmax", (np.eye(3), [1, 2])), "3 rows, but 2 labels"),
