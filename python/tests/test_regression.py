@@ -132,7 +132,7 @@ def test_mlp_does_not_turn_quantities_into_classes(y):
 
 @pytest.mark.parametrize("model", ["softmax", "svm"])
 def test_classifiers_warn_about_a_quantity_as_the_label(model):
-    with pytest.warns(dunlin.DataWarning, match="40 classes in 40 rows"):
+    with pytest.warns(RuntimeWarning, match="40 classes in 40 rows"):
         dunlin.train(model, (np.random.default_rng(0).normal(size=(40, 2)), np.arange(40) * 997))
 
 
