@@ -108,16 +108,22 @@ class Flock:
         """The current number of processes; 1 after `leave`."""
         return self._session.size
 
-    def loader(self, dataset: Any, batch: int = 32, *, shuffle: bool = True, **options: Any) -> Loader:
+    def loader(
+        self, dataset: Any, batch: int = 32, *, shuffle: bool = True, weighted: bool | None = None, **options: Any
+    ) -> Loader:
         """Return a loader that yields this process's `batch` samples of each global batch of `dataset`.
 
         Each iteration is one epoch. Under ``allreduce`` every sample counts once per epoch, even if a process fails.
         `options` are those of ``DataLoader``, such as ``collate_fn``, ``num_workers`` and ``drop_last``.
+
+        `weighted` applies to a batch that cannot be split evenly. ``True`` weights each process by its number of
+        samples, which is exact if the loss is a mean over samples. ``False`` counts the processes equally, as
+        ``DistributedDataParallel`` does, for any other loss. ``None`` acts like ``True`` and warns once.
         """
         from ._parallel.loader import Loader
 
         batch = options.pop("batch_size", batch)
-        return Loader(self._session, self._model, dataset, batch, shuffle, self._seed, options)
+        return Loader(self._session, self._model, dataset, batch, shuffle, weighted, self._seed, options)
 
     def no_sync(self) -> AbstractContextManager[None]:
         """Return a context in which ``backward()`` accumulates this model's gradients without communication.

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from .._torch_state import dumps, loads
 from . import consistency, gradients, state
 from .group import Group, Header, Options
-from .hooks import BackwardHooks, Closure, eager, scaled
+from .hooks import BackwardHooks, Closure, eager, scaled, watch_assignments
 from .overlap import PROPOSAL, Overlap
 from .replica import Replica, Slot, checksum, digest
 from .sampler import Epoch, Sampler
@@ -47,7 +47,7 @@ class AllReduce(Strategy):
         self._order: list[Slot] = []
         self._earlier_orders: dict[Slot, list[Slot]] = {}
         self._overlap: Overlap | None = None
-        self._passes_since_step = 0
+        self._assignment_hooks: list[Any] = []
         #: The weights of the backward passes since a closure was last called, and whether each was uneven.
         self._closure_weights: set[tuple[float, bool]] = set()
         #: Parameter checksums for the next round, and the step after which they are next computed.
@@ -67,6 +67,9 @@ class AllReduce(Strategy):
     def models_changed(self) -> None:
         self._hooks.update(self.replica.slots)
         self._earlier_orders.clear()
+        for handle in self._assignment_hooks:
+            handle.remove()
+        self._assignment_hooks = watch_assignments(self.replica, self._hooks.expect) if self.replica.models else []
 
     def broadcast_initial_state(self) -> None:
         self._round(_JOIN, setup=self._setup())
@@ -87,19 +90,25 @@ class AllReduce(Strategy):
             self._round(_ADMIT)
             self._next_check = self.steps
 
-    def begin_backward(self) -> float:
+    def begin_backward(self) -> None:
         self._finish_overlap()  # The previous pass may have raised.
         self._order = []
-        self._passes_since_step += 1
         self.sampler.begin_backward()
         self._closure_weights.add((self.sampler.weight, self.sampler.is_uneven))
-        return self.sampler.weight
+
+    def weigh(self, slot: Slot, gradient: Tensor) -> Tensor:
+        if slot.parameter.grad is None or slot.parameter.grad._version != slot.local_version:
+            slot.uneven_parts = []  # The script has discarded the earlier passes.
+        if self.sampler.is_uneven:
+            gradient = scaled(gradient, self.sampler.weight)
+            slot.uneven_parts.append((self.sampler.weights, gradient.detach().to("cpu", copy=True)))
+        return gradient
 
     def gradient_ready(self, slot: Slot) -> None:
         slot.returned = None
         if slot.parameter.grad is None or self.is_catching_up:
             return
-        slot.local_version = slot.parameter.grad._version
+        slot.local_version, slot.local_id = slot.parameter.grad._version, id(slot.parameter.grad)
         self._is_between_steps = False
         if self.replica.is_paused(slot):
             return
@@ -113,7 +122,7 @@ class AllReduce(Strategy):
 
     def end_backward(self) -> None:
         self.replica.refresh()
-        self._hook_new_parameters()
+        self._order += [slot for slot in self._hook_new_parameters() if not self.replica.is_paused(slot)]
         if self._order:
             # A gradient that is accumulated several times, as in checkpointed shared layers, cannot be sent early.
             counts = Counter(self._order)
@@ -125,7 +134,7 @@ class AllReduce(Strategy):
     def before_step(self, optimizer: Optimizer, closure: Closure | None) -> Closure | None:
         if self._hooks.in_backward:
             self.group.fail("optimizer.step() inside a backward hook is unsupported; call it after backward()")
-        self._hook_new_parameters()
+        self._hook_new_parameters(adopts=False)
         if self.group.late_joiners.intersection(self.group.participants):
             # The schedulers of a late joiner have missed steps.
             headers = self._round(_STEP, groups=state.hyperparameters(optimizer))
@@ -145,7 +154,7 @@ class AllReduce(Strategy):
 
     def after_step(self, optimizer: Optimizer) -> None:
         self.steps += 1
-        self._is_between_steps, self._passes_since_step = True, 0
+        self._is_between_steps = True
         for slot in self.replica.slots_of(optimizer):
             slot.is_averaged, slot.returned = False, None
         if self.steps >= self._next_check:
@@ -167,22 +176,24 @@ class AllReduce(Strategy):
             if slot.local_version is not None and slot.parameter.grad is not None and not self.replica.is_paused(slot)
         ]
 
-    def _hook_new_parameters(self) -> None:
+    def _hook_new_parameters(self, *, adopts: bool = True) -> list[Slot]:
+        """Hook the new parameters, and return those whose gradients were adopted."""
         if new := self._hooks.update(self.replica.slots):
-            self._adopt_gradients(new)
             self._earlier_orders.clear()
             self._next_check = self.steps
+        return self._adopt_gradients(new) if adopts and not self.is_catching_up else []
 
-    def _adopt_gradients(self, slots: list[Slot]) -> None:
-        """Treat gradients that no hook has seen as the result of the latest backward pass."""
+    def _adopt_gradients(self, slots: list[Slot]) -> list[Slot]:
+        """Treat gradients that no hook has seen as the result of the latest backward pass, and return their slots."""
         for slot in slots:
             if slot.parameter.grad is not None:
-                slot.parameter.grad = scaled(slot.parameter.grad.detach(), self.sampler.weight)
-                slot.local_version = slot.parameter.grad._version
+                slot.parameter.grad = self.weigh(slot, slot.parameter.grad.detach().clone())
+                slot.local_version, slot.local_id = slot.parameter.grad._version, id(slot.parameter.grad)
+        return [slot for slot in slots if slot.parameter.grad is not None]
 
     def _average_remaining(self, optimizer: Optimizer) -> None:
         """Average gradients that were assigned by the script or accumulated only inside ``no_sync()``."""
-        assigned, accumulated = [], []
+        assigned, accumulated, unverified = [], [], {}
         for slot in self.replica.slots_of(optimizer):
             if slot.parameter.grad is None:
                 continue
@@ -196,8 +207,13 @@ class AllReduce(Strategy):
                         "assigning .grad"
                     )
                 assigned.append(slot)
+                value = checksum(slot.parameter.grad)
+                if slot.returned is None or value != slot.returned_checksum:
+                    unverified[slot.name] = value
             elif slot.local_version == slot.parameter.grad._version:
                 accumulated.append(slot)
+                if slot.local_id != id(slot.parameter.grad):
+                    unverified[slot.name] = checksum(slot.parameter.grad)
             else:
                 self.group.fail(
                     f"the gradient of {slot.name} was modified before it was averaged; "
@@ -207,23 +223,80 @@ class AllReduce(Strategy):
             self.sampler.begin_backward()
             self._adopt_gradients(assigned)
         if assigned or accumulated:
-            self._average(assigned + accumulated)
+            headers = self._average(assigned + accumulated, unverified=unverified)
+            for name, value in unverified.items():
+                # A gradient that is left from an earlier step is the same everywhere.
+                if any(header.get("unverified", {}).get(name) != value for header in headers):
+                    self.group.warn_once(
+                        "gradient",
+                        f"the gradient of {name} was computed or changed outside backward(), so it is averaged only "
+                        "in step(). Sums and constant factors are exact, but clipping before step() is unsupported "
+                        "because it sees local gradients; clip after a backward() outside no_sync(), such as "
+                        "torch.autograd.backward(parameters, gradients)",
+                    )
 
-    def _average(self, pending: list[Slot], summed: dict[Slot, Tensor] | None = None) -> None:
-        is_accumulated = self._passes_since_step > 1 or any(slot.is_averaged for slot in pending)
+    def _average(self, pending: list[Slot], summed: dict[Slot, Tensor] | None = None, **fields: Any) -> list[Header]:
+        """Average the `pending` gradients, and return the headers of the contributors."""
+        parts = [(slot, *part) for slot in pending for part in slot.uneven_parts]
+        weighted_ranks = sorted({rank for _, weights, _ in parts for rank in weights})
+        headers = self._average_once(pending, summed, weighted_ranks=weighted_ranks, **fields)
+        ranks = [header["rank"] for header in headers]
+        if any(set(header["weighted_ranks"]).difference(ranks) for header in headers):
+            # The weights included a worker that has failed or left. Average the difference to the correct weights.
+            for slot, weights, part in parts:
+                if slot.parameter.grad is not None and (total := sum(weights.get(rank, 0.0) for rank in ranks)):
+                    correction = part.to(slot.parameter.device) * (len(ranks) / total - 1)
+                    slot.parameter.grad = slot.parameter.grad + correction
+            if len(self._average_once(pending)) != len(ranks):
+                self.group.fail("two successive worker failures within one unevenly split batch are unsupported")
+        if parts and self.sampler.assumes_mean:
+            self.group.warn_once(
+                "weights",
+                "a batch of flock.loader was split unevenly, and each process was weighted by its number of samples. "
+                "That is exact only if the loss is a mean over samples; pass weighted=True to confirm it. For a sum, "
+                "or a mean over tokens or class weights, pass weighted=False to count the processes equally",
+            )
+        for slot in pending:
+            slot.uneven_parts = []
+        return headers
+
+    def _average_once(
+        self, pending: list[Slot], summed: dict[Slot, Tensor] | None = None, **fields: Any
+    ) -> list[Header]:
         headers = self._round(
             _BACKWARD,
             summed,
             summed_in=self.group.generation if summed else None,
             batches=self.sampler.describe_batches(),
             is_weighted=self.sampler.is_uneven,
-            weight=None if is_accumulated else self.sampler.weight,
             admits=self.group.error is None and self._can_admit(),
             **gradients.describe(self.replica.slots, pending, quantizes=self.options.transfer != "f32"),
             **self._describe_replica(),
+            **fields,
         )
+        ranks = [header["rank"] for header in headers]
+        if self.sampler.is_in_background and set(ranks) != set(self.sampler.members):
+            self.group.fail(
+                "a process has failed or left, which is unsupported while a background thread iterates over "
+                "flock.loader; iterate in the training thread, and pass num_workers= to prefetch"
+            )
+        self._warn_about_local_buffers(headers)
         self._is_admission_due, self._is_between_steps = headers[0]["admits"], False
-        self.sampler.commit([header["rank"] for header in headers])
+        self.sampler.commit(ranks)
+        return headers
+
+    def _warn_about_local_buffers(self, headers: list[Header]) -> None:
+        """Warn about buffers that differed, since the forward pass may have read them before they were copied."""
+        if names := _differing_buffers(headers):
+            buffers, harmless = self.replica.buffers(), self.replica.running_statistics()
+            for name in names:
+                if id(buffers[name]) not in harmless:
+                    self.group.warn_once(
+                        "buffer",
+                        f"buffer {name} differed between the processes, and rank 0's value was copied after "
+                        "backward(). DistributedDataParallel copies it before the forward pass; if the script changes "
+                        "it outside the forward pass and the model reads it, call flock.mean() after the change",
+                    )
 
     def _loss_weight(self, optimizer: Optimizer) -> float:
         """Return this worker's weight in the loss that a closure has just returned."""
@@ -243,10 +316,11 @@ class AllReduce(Strategy):
         """Return the loss of the global batch, on which optimizers such as L-BFGS base their decisions."""
         value = loss.item() if isinstance(loss, Tensor) and loss.numel() == 1 else loss
         weighted = (value * weight if weight else 0.0) if isinstance(value, float) else None
-        losses = [header["loss"] for header in self._round(_CLOSURE, loss=weighted)]
+        headers = self._round(_CLOSURE, loss=weighted, weight=weight)
+        losses = [header["loss"] for header in headers]
         if None in losses:
             return loss
-        mean = sum(losses) / len(losses)
+        mean = sum(losses) / (sum(header["weight"] for header in headers) or 1)
         if not isinstance(loss, Tensor):
             return mean
         with torch.enable_grad():
@@ -310,13 +384,8 @@ class AllReduce(Strategy):
         return active
 
     def _broadcast_buffers(self, active: list[Header]) -> list[Update]:
-        """Send the first worker's buffers where they differ. Caches that differ in shape stay local."""
-        names = []
-        for name, (shape, value) in active[0]["buffers"].items():
-            shapes, values = zip(*(header["buffers"].get(name, (None, None)) for header in active), strict=True)
-            if all(other == shape for other in shapes) and any(other != value for other in values):
-                names.append(name)
-        if not names:
+        """Send the first worker's buffers where they differ."""
+        if not (names := _differing_buffers(active)):
             return []
         buffers = self.replica.buffers()
         data = self.group.broadcast(active[0]["rank"], lambda: dumps({name: buffers[name].detach() for name in names}))
@@ -336,3 +405,13 @@ class AllReduce(Strategy):
                 state.load_optimizer_states(replica, optimizers, replica.optimizers.values())
 
         return [load]
+
+
+def _differing_buffers(headers: list[Header]) -> list[str]:
+    """Return the names of the buffers whose values differ. Caches that differ in shape stay local."""
+    names = []
+    for name, (shape, value) in headers[0]["buffers"].items():
+        shapes, values = zip(*(header["buffers"].get(name, (None, None)) for header in headers), strict=True)
+        if all(other == shape for other in shapes) and any(other != value for other in values):
+            names.append(name)
+    return names

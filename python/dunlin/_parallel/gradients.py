@@ -79,9 +79,7 @@ class Reduction:
     def __init__(self, group: Group, slots: list[Slot], headers: list[Header], summed: dict[Slot, Tensor]) -> None:
         """Sum the gradients of the workers in `headers`, except those that are already `summed`."""
         self._group = group
-        # The weights of an uneven batch add up to the number of workers only if none has failed or left.
-        weights = [header["weight"] for header in headers]
-        self._divisor = len(headers) if None in weights else sum(weights) or 1
+        self._divisor = len(headers)
         self._contributes = any(header["rank"] == group.rank for header in headers)
         pending = {index for header in headers for index in header["pending"]}
         dense = pending & {index for header in headers for index in header["dense"]}

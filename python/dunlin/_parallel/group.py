@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -64,6 +65,7 @@ class Group:
         self.member = member
         self.rank = member.id()
         self.error: str | None = None
+        self._warned: set[str] = set()
         self.members: list[int] = []
         self.refresh()
         #: The participants of the latest transaction. All workers agree on them, whereas a worker that was slow to
@@ -114,6 +116,12 @@ class Group:
         self.error = f"dunlin.join: {reason}"
         self.member.abort()
         raise RuntimeError(self.error) from None
+
+    def warn_once(self, topic: str, message: str) -> None:
+        """Issue the first warning about `topic`, unless this worker is alone."""
+        if len(self.participants) > 1 and topic not in self._warned:
+            self._warned.add(topic)
+            warnings.warn(f"dunlin.join: {message}", RuntimeWarning, stacklevel=1)
 
     def gather(self, data: bytes) -> list[bytes]:
         """Return every worker's `data`, in the order of `members`."""

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial, wraps
 from importlib import import_module
 from types import MethodType
 from typing import Any, Protocol
 
 import torch
+from torch import nn
 from torch.optim import Optimizer
 from torch.utils.hooks import unserializable_hook
 
-from .replica import Slot
+from .replica import Replica, Slot, checksum
 
 Closure = Callable[[], Any]
 
@@ -21,8 +23,11 @@ Closure = Callable[[], Any]
 class BackwardListener(Protocol):
     """The receiver of the events of a backward pass."""
 
-    def begin_backward(self) -> float:
-        """Return the factor for the gradients of the pass that is starting."""
+    def begin_backward(self) -> None:
+        """Start a pass."""
+
+    def weigh(self, slot: Slot, gradient: torch.Tensor) -> torch.Tensor:
+        """Return the value to accumulate in place of `gradient`."""
 
     def gradient_ready(self, slot: Slot) -> None:
         """Handle a gradient that has just been accumulated."""
@@ -37,7 +42,8 @@ class BackwardHooks:
     def __init__(self, listener: BackwardListener) -> None:
         self._listener = listener
         self._installed: dict[Slot, tuple[Any, Any, list[Any]]] = {}
-        self._factor = 1.0
+        #: Temporary hooks on parameters that were assigned to a model since the last `update`.
+        self._provisional: list[Any] = []
         self._eager_end = eager(self._end)
         # Only the autograd engine holds the final callback, so the reference also dies if backward() raises.
         self._callback: Callable[[], object] = lambda: None
@@ -50,6 +56,8 @@ class BackwardHooks:
     def update(self, slots: list[Slot]) -> list[Slot]:
         """Hook exactly `slots`, and return those that had no hooks before."""
         new = []
+        while self._provisional:
+            self._provisional.pop().remove()
         for slot in self._installed.keys() - set(slots):
             self._remove(slot)
         for slot in slots:
@@ -65,6 +73,16 @@ class BackwardHooks:
                 new.append(slot)
         return new
 
+    def expect(self, parameter: Any) -> None:
+        """Report a backward pass that reaches `parameter`, which has no slot yet."""
+        if nn.parameter.is_lazy(parameter) or not (parameter.is_floating_point() or parameter.is_complex()):
+            return
+        if hasattr(parameter, "register_post_accumulate_grad_hook") and not parameter.is_inference():
+            requires_grad = parameter.requires_grad
+            begin = eager(lambda _: self._begin())
+            self._provisional.append(parameter.requires_grad_().register_post_accumulate_grad_hook(begin))
+            parameter.requires_grad_(requires_grad)
+
     def _install(self, slot: Slot, kind: Any) -> None:
         def ready(*_: Any) -> None:
             self._begin()
@@ -72,6 +90,14 @@ class BackwardHooks:
 
         def computed(gradient: torch.Tensor | None) -> None:
             slot.returned = None if gradient is None else (gradient.detach(), gradient._version)
+            torch.autograd.Variable._execution_engine.queue_callback(after_pass)
+
+        @eager
+        def after_pass() -> None:
+            slot.returned_checksum = None
+            if slot.returned is not None:  # Accumulating the gradient would have reset it.
+                with suppress(RuntimeError):  # The tensors of function transforms have no storage.
+                    slot.returned_checksum = checksum(slot.returned[0])
 
         parameter: Any = slot.parameter
         requires_grad = parameter.requires_grad
@@ -79,7 +105,7 @@ class BackwardHooks:
             accumulator = parameter.requires_grad_().expand_as(parameter).grad_fn.next_functions[0][0]
         # The tensor's hook (PyTorch 2.1) also outlives a replaced accumulator.
         register = getattr(parameter, "register_post_accumulate_grad_hook", accumulator.register_hook)
-        handles = [accumulator.register_prehook(eager(self._scale)), register(eager(ready))]
+        handles = [accumulator.register_prehook(eager(partial(self._weigh, slot))), register(eager(ready))]
         # Unlike the other hooks, this one also runs in torch.autograd.grad.
         handles.append(parameter.register_hook(unserializable_hook(eager(computed))))
         parameter.requires_grad_(requires_grad)
@@ -89,13 +115,13 @@ class BackwardHooks:
         for handle in self._installed.pop(slot)[2]:
             handle.remove()
 
-    def _scale(self, gradients: tuple[Any, ...]) -> tuple[Any, ...] | None:
+    def _weigh(self, slot: Slot, gradients: tuple[Any, ...]) -> tuple[Any, ...] | None:
         self._begin()
-        return None if self._factor == 1 or gradients[0] is None else (scaled(gradients[0], self._factor),)
+        return None if gradients[0] is None else (self._listener.weigh(slot, gradients[0]),)
 
     def _begin(self) -> None:
         if not self.in_backward:
-            self._factor = self._listener.begin_backward()
+            self._listener.begin_backward()
             self._queue_end()
 
     def _queue_end(self) -> None:
@@ -164,6 +190,18 @@ class StepHooks:
             return (args[0], self._before(optimizer, args[1]), *args[2:]), kwargs
         closure = self._before(optimizer, kwargs.get("closure"))
         return args, kwargs if closure is None else {**kwargs, "closure": closure}
+
+
+def watch_assignments(replica: Replica, assigned: Callable[[torch.Tensor], None]) -> list[Any]:
+    """Call `assigned` for each parameter that is about to enter a joined model, and return the hooks' handles."""
+
+    def registered(owner: nn.Module, _: str, value: nn.Module | torch.Tensor | None) -> None:
+        if value is not None and any(owner is module for module in replica.modules().values()):
+            for parameter in value.parameters() if isinstance(value, nn.Module) else [value]:
+                assigned(parameter)
+
+    names = [f"register_module_{kind}_registration_hook" for kind in ("module", "parameter")]
+    return [getattr(nn.modules.module, name)(eager(registered)) for name in names if hasattr(nn.modules.module, name)]
 
 
 def scaled(gradient: torch.Tensor, factor: float) -> torch.Tensor:

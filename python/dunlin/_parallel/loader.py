@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from threading import current_thread
 from typing import Any
 
 import numpy as np
@@ -26,15 +27,17 @@ class Loader:
         dataset: Any,
         batch: int,
         shuffle: bool,
+        weighted: bool | None,
         seed: int,
         options: dict[str, Any],
     ) -> None:
-        _check_arguments(dataset, batch, options)
+        _check_arguments(dataset, batch, weighted, options)
         self.dataset, self.batch_size = dataset, int(batch)
         self.drop_last = bool(options.pop("drop_last", False))
         #: Whether the latest batch only repeats other workers' samples, because there were too few for all.
         self.is_padding = False
         self._session, self._shuffle, self._seed, self._options = session, bool(shuffle), int(seed), options
+        self._weighted = weighted
         # Batch normalization cannot train on a single sample.
         self._merges_tail = any(isinstance(each, nn.modules.batchnorm._BatchNorm) for each in model.modules())
         self._idle_readers = [_Reader(dataset, options)]
@@ -146,11 +149,14 @@ class Loader:
         sampler, cursor = self._session.sampler, epoch.cursor
         reader = self._idle_readers.pop() if self._idle_readers else _Reader(self.dataset, self._options)
         planned_for = None
-        sampler.open(epoch)
         try:
             while True:
-                is_training = torch.is_grad_enabled()
-                if is_training:
+                is_training, is_tracked = torch.is_grad_enabled(), current_thread() is self._session.thread
+                if is_tracked:
+                    sampler.open(epoch)
+                else:
+                    self._session.before_background_batch(epoch)
+                if is_training and is_tracked:
                     self._session.before_batch(epoch)
                 members = self._members()
                 if not cursor.batches_left(len(members)):
@@ -161,8 +167,8 @@ class Loader:
                     batches = reader.read(partial(_plan, cursor.copy(), members, sampler.rank, order))
                 assignment, batch = cursor.take(members), next(batches)
                 self.is_padding = not assignment.get(sampler.rank)
-                if is_training:
-                    epoch.record(assignment)
+                if is_training and is_tracked:
+                    epoch.record(assignment, self._weighted)
                 if is_training or not self.is_padding:
                     yield batch
         finally:
@@ -205,7 +211,7 @@ def _plan(start: Cursor, members: list[int], rank: int, order: NDArray[Any]) -> 
         yield order[assignment.get(rank) or assignment[members[0]]].tolist()
 
 
-def _check_arguments(dataset: Any, batch: int, options: dict[str, Any]) -> None:
+def _check_arguments(dataset: Any, batch: int, weighted: bool | None, options: dict[str, Any]) -> None:
     advice = "use your own DataLoader with a different shard in each process; the shards may differ in length"
     if isinstance(dataset, IterableDataset) or not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):
         raise ValueError(
@@ -219,3 +225,5 @@ def _check_arguments(dataset: Any, batch: int, options: dict[str, Any]) -> None:
         raise ValueError(f"flock.loader: in_order=False is unsupported; {advice}")
     if not isinstance(batch, int | np.integer) or batch < 1:
         raise ValueError(f"flock.loader: batch={batch!r}; expected a positive integer")
+    if not isinstance(weighted, bool | None):
+        raise ValueError(f"flock.loader: weighted={weighted!r}; expected True, False or None")

@@ -23,10 +23,16 @@ class Slot:
     models: set[int] = field(default_factory=set)
     #: The gradient's version counter after a backward pass, until the gradient is averaged.
     local_version: int | None = None
+    #: The identity of that gradient tensor.
+    local_id: int | None = None
     #: Whether the gradient has been averaged since the parameter's last optimizer step.
     is_averaged: bool = False
     #: The latest gradient that ``torch.autograd.grad`` has returned in this step, and its version counter then.
     returned: tuple[Tensor, int] | None = None
+    #: The checksum of that gradient when it was returned.
+    returned_checksum: int | None = None
+    #: The parts of the unaveraged gradient that come from uneven batches, each with the weights of all ranks.
+    uneven_parts: list[tuple[dict[int, float], Tensor]] = field(default_factory=list)
     #: The quantization error that is added to the next gradient.
     residual: Any = None
 
@@ -98,6 +104,11 @@ class Replica:
         """Return all buffers by name."""
         models = self.models.items()
         return {_qualified(key, name): buffer for key, model in models for name, buffer in model.named_buffers()}
+
+    def running_statistics(self) -> set[int]:
+        """Return the IDs of the buffers that normalization layers update, but do not use, in training mode."""
+        layers = [each for each in self.modules().values() if isinstance(each, nn.modules.batchnorm._NormBase)]
+        return {id(buffer) for layer in layers if layer.training for buffer in layer.buffers(recurse=False)}
 
     def modules(self) -> dict[str, nn.Module]:
         """Return all modules by name."""

@@ -70,6 +70,8 @@ class Epoch:
     in_flight: list[Assignment] = field(default_factory=list)
     #: Each rank's part of the latest global batch, relative to an even split.
     weights: dict[int, float] = field(default_factory=dict)
+    #: Whether `weights` assume a mean over samples although the script has not asked for that.
+    assumes_mean: bool = False
     #: The number of batches fetched since the last backward pass.
     fetched: int = 0
     is_finished: bool = False
@@ -79,10 +81,12 @@ class Epoch:
         """The identity of this epoch, the same in all processes."""
         return f"{self.stream}/{self.origin}/{self.number}"
 
-    def record(self, assignment: Assignment) -> None:
+    def record(self, assignment: Assignment, weighted: bool | None) -> None:
         """Note that a global batch was fetched with gradients enabled."""
-        total = sum(map(len, assignment.values()))
-        self.weights = {rank: len(part) * len(assignment) / total for rank, part in assignment.items()}
+        sizes = {rank: min(len(part), 1) if weighted is False else len(part) for rank, part in assignment.items()}
+        total = sum(sizes.values())
+        self.weights = {rank: size * len(sizes) / total for rank, size in sizes.items()}
+        self.assumes_mean = weighted is None
         self.in_flight.append(assignment)
         self.fetched += 1
 
@@ -100,23 +104,42 @@ class Sampler:
         self.trained: set[str] = set()
         #: The epochs that supplied the latest backward pass.
         self.current: list[Epoch] = []
-        #: The factor for the gradients of the latest backward pass, and whether it differs between workers.
-        self.weight, self.is_uneven = 1.0, False
+        #: Each rank's factor for the gradients of the latest backward pass. It is empty if all count equally.
+        self.weights: dict[int, float] = {}
+        #: Whether any weights so far have assumed a mean over samples; see `Epoch.assumes_mean`.
+        self.assumes_mean = False
+        #: Whether a background thread fetched the latest batch. Such batches are not tracked.
+        self.is_in_background = False
+        # Replaced rather than modified, because a background thread may close an epoch.
         self._open = WeakValueDictionary[int, Epoch]()
         #: For each stream, how many batches the script fetches ahead of its backward passes.
         self._lookahead: dict[str, int] = {}
 
+    @property
+    def weight(self) -> float:
+        """This worker's factor for the gradients of the latest backward pass."""
+        return self.weights.get(self.rank, 0.0) if self.weights else 1.0
+
+    @property
+    def is_uneven(self) -> bool:
+        """Whether `weight` differs between workers."""
+        return bool(self.weights)
+
     def open(self, epoch: Epoch) -> None:
-        """Start tracking `epoch`. Batches of an earlier iteration, such as a preview, were not fetched ahead."""
+        """Track `epoch`. Batches of an earlier iteration, such as a preview, were not fetched ahead."""
+        self.is_in_background = False
+        if id(epoch) in self._open:
+            return
         for other in self._open.values():
             if other.stream == epoch.stream:
                 other.fetched = min(other.fetched, 1)
-        self._open[id(epoch)] = epoch
+        self._open = WeakValueDictionary({**self._open, id(epoch): epoch})
 
     def close(self, epoch: Epoch) -> None:
         """Stop tracking `epoch`."""
-        self._open.pop(id(epoch), None)
-        self.current = [other for other in self.current if other is not epoch]
+        if id(epoch) in self._open:
+            self._open = WeakValueDictionary({key: other for key, other in self._open.items() if other is not epoch})
+            self.current = [other for other in self.current if other is not epoch]
 
     def begin_backward(self, *, accumulates: bool = False) -> None:
         """Attribute a backward pass to the batches fetched since the previous one, and set `weight`.
@@ -124,17 +147,17 @@ class Sampler:
         If the attribution is ambiguous, all workers count equally, as under DistributedDataParallel.
         A caller that sees only optimizer steps sets `accumulates`: several batches then do not indicate prefetching.
         """
-        self.current = [epoch for epoch in self._open.values() if epoch.fetched] or self.current
-        for epoch in self.current:
+        current = self.current = [epoch for epoch in self._open.values() if epoch.fetched] or self.current
+        for epoch in current:
             self._lookahead.setdefault(epoch.stream, 0 if accumulates else epoch.fetched - 1)
             self.trained.add(epoch.key)
             if epoch.fetched > 1 and not accumulates:
                 epoch.weights = dict.fromkeys(epoch.weights, 1.0)
             epoch.fetched = 0
-        self.weight, self.is_uneven = 1.0, False
-        if self.is_position_known and all(epoch.weights == self.current[0].weights for epoch in self.current):
-            self.weight = self.current[0].weights.get(self.rank, 0.0)
-            self.is_uneven = any(weight != 1 for weight in self.current[0].weights.values())
+        weights = current[0].weights if self.is_position_known else {}
+        is_shared = all(epoch.weights == weights for epoch in current)
+        self.weights = weights if is_shared and any(weight != 1 for weight in weights.values()) else {}
+        self.assumes_mean |= self.is_uneven and any(epoch.assumes_mean for epoch in current)
 
     @property
     def is_position_known(self) -> bool:

@@ -6,7 +6,7 @@ rank 0's snapshot when it reaches the epoch that they are in.
 
 from __future__ import annotations
 
-import warnings
+from threading import current_thread
 from typing import ClassVar
 
 from torch import nn
@@ -35,7 +35,8 @@ class Session:
         self.options = options
         self.replica = replica.Replica()
         self._strategy: Strategy | None = None
-        self._has_warned = False
+        #: The thread of the training loop: the caller of `join`, and later of the optimizer.
+        self.thread = current_thread()
         # On a late joiner: rank 0's state, the epochs to skip, and the epochs to resume.
         self._snapshot: state.State = {}
         self._skipped: set[str] = set()
@@ -99,6 +100,18 @@ class Session:
             epoch.in_flight.clear()
         elif not self._strategy.is_catching_up:
             self._strategy.before_batch(epoch)
+
+    def before_background_batch(self, epoch: Epoch) -> None:
+        """Stop tracking `epoch`, since a background thread's batches cannot be matched with backward passes."""
+        self.sampler.close(epoch)
+        self.sampler.is_in_background = True
+        if (strategy := self._strategy) is not None:
+            strategy.group.warn_once(
+                "thread",
+                "flock.loader is iterated in a background thread, so it acts like a DataLoader with a "
+                "DistributedSampler: it does not weight uneven batches, see torch.no_grad() or recover from a worker "
+                "failure. To prefetch, pass num_workers= instead",
+            )
 
     def mean(self, model_id: int) -> None:
         """Make the replicas identical."""
@@ -166,25 +179,20 @@ class Session:
         if self._strategy is None:
             return closure
         if not self.replica.track(optimizer):
-            self._warn_about_local_optimizer(optimizer)
+            if replica.has_module_parameters(optimizer):  # Optimizing inputs is normal.
+                self._strategy.group.warn_once(
+                    "optimizer",
+                    f"this {type(optimizer).__name__} optimizer has no parameter of a joined model, so each process "
+                    "trains its parameters separately; to synchronize them, call dunlin.join() for their module",
+                )
             return closure
+        self.thread = current_thread()
         if not self._strategy.is_catching_up:
             return self._strategy.before_step(optimizer, closure)
         self.sampler.begin_backward()
         if self.sampler.current:
             self._strategy.group.fail(_POSITION_NOT_FOUND)
         return closure
-
-    def _warn_about_local_optimizer(self, optimizer: Optimizer) -> None:
-        """Warn once about training a model that was never joined, such as a copy. Optimizing inputs is normal."""
-        if self.size > 1 and not self._has_warned and replica.has_module_parameters(optimizer):
-            self._has_warned = True
-            warnings.warn(
-                f"dunlin.join: this {type(optimizer).__name__} optimizer has no parameter of a joined model, so each "
-                "process trains its parameters separately; to synchronize them, call dunlin.join() for their module",
-                RuntimeWarning,
-                stacklevel=1,
-            )
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._strategy is not None and not self._strategy.is_catching_up and self.replica.slots_of(optimizer):
