@@ -103,7 +103,7 @@ impl Config {
             self.pairs_file.as_ref().filter(|_| self.source != Source::Labels || self.pairs > 0)
         {
             let file = file.display();
-            return usage(format!("pairs_file = {file} cannot be combined with source=adjacent or pairs"));
+            return usage(format!("pairs_file = {file} supports neither source=adjacent nor pairs"));
         }
         let is_listed = self.source != Source::Labels || self.pairs_file.is_some();
         if self.solver == Solver::Closed && (is_listed || ![0, features].contains(&self.rank)) {
