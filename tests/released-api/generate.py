@@ -20,7 +20,21 @@ Json = dict[str, Any]
 
 CRATES = ["dunlin", *(f"dunlin_{name}" for name in ("comm", "math", "models", "pipeline", "rng", "spot", "text"))]
 #: Implementations of these traits are part of the API.
-TRAITS = {"Clone", "Copy", "Debug", "Default", "Display", "Eq", "Error", "FromStr", "Hash", "Ord", "Send", "Serialize", "Sync"}
+TRAITS = {
+    "Clone",
+    "Copy",
+    "Debug",
+    "Default",
+    "Display",
+    "Eq",
+    "Error",
+    "FromStr",
+    "Hash",
+    "Ord",
+    "Send",
+    "Serialize",
+    "Sync",
+}
 #: Public paths of third-party items that are defined in private modules.
 PUBLIC_NAMES = {"bytemuck::pod::Pod": "bytemuck::Pod", "twox_hash::xxhash3_64::Hasher": "twox_hash::XxHash3_64"}
 
@@ -85,7 +99,8 @@ class Crate:
         if call := arguments.get("parenthesized"):
             return self.call(call["inputs"], call["output"])
         parts = [
-            argument.get("lifetime") or (self.type(argument["type"]) if "type" in argument else argument["const"]["expr"])
+            argument.get("lifetime")
+            or (self.type(argument["type"]) if "type" in argument else argument["const"]["expr"])
             for argument in arguments["angle_bracketed"]["args"]
         ]
         for constraint in arguments["angle_bracketed"]["constraints"]:
@@ -165,7 +180,8 @@ class Crate:
         output = self.type(function["sig"]["output"] or {"tuple": []})
         call = f"{callee}{'::' + explicit if explicit else ''}({', '.join(names)})"
         inputs = ", ".join(f"{name}: {type_}" for name, type_ in zip(names, types, strict=True))
-        return f"fn f{parameters}({inputs}){where} {{ let _: {'_' if 'impl ' in output or output == '!' else output} = {call}; }}"
+        expected = "_" if "impl " in output or output == "!" else output
+        return f"fn f{parameters}({inputs}){where} {{ let _: {expected} = {call}; }}"
 
     def pattern(self, path: str, kind: Json | str) -> tuple[str, str]:
         """Return a pattern that binds all public fields, and statements that check their types."""
@@ -197,7 +213,9 @@ class Crate:
         body = " ".join(f"{pattern} => {{{checks} }}" for pattern, checks in arms)
         yield f"fn f{parameters}(x: {self.self_type}){where} {{ match x {{ {body} }} }}"
         impls = [self.item(impl)["inner"]["impl"] for impl in inner["impls"]]
-        traits = [impl["trait"] for impl in impls if impl["trait"] and not impl["is_negative"] and not impl["blanket_impl"]]
+        traits = [
+            impl["trait"] for impl in impls if impl["trait"] and not impl["is_negative"] and not impl["blanket_impl"]
+        ]
         names = sorted({self.path(trait) for trait in traits if trait["path"].split("::")[-1] in TRAITS})
         if names and not parameters:
             yield f"fn f<T: {' + '.join(names)}>() {{ f::<{path}>() }}"
@@ -227,11 +245,15 @@ class Crate:
             if kind == "assoc_type":
                 required.append(f"type {name} = Base::{name};")
             elif kind == "assoc_const":
-                (provided if inner["value"] else required).append(f"const {name}: {self.type(inner['type'])} = Base::{name};")
+                (provided if inner["value"] else required).append(
+                    f"const {name}: {self.type(inner['type'])} = Base::{name};"
+                )
             else:
                 parameters, where = self.generics(inner["generics"])
                 signature = inner["sig"]
-                inputs = ", ".join(f"{'self' if name == 'self' else '_'}: {self.type(node)}" for name, node in signature["inputs"])
+                inputs = ", ".join(
+                    f"{'self' if name == 'self' else '_'}: {self.type(node)}" for name, node in signature["inputs"]
+                )
                 output = f" -> {self.type(signature['output'])}" if signature["output"] else ""
                 method = f"fn {name}{parameters}({inputs}){output}{where} {{ panic!() }}"
                 (provided if inner["has_body"] else required).append(method)
@@ -265,7 +287,8 @@ def parameter_names(generics: Json, *, lifetimes: bool) -> str:
     names = [
         parameter["name"]
         for parameter in generics["params"]
-        if not parameter["kind"].get("type", {}).get("is_synthetic") and (lifetimes or "lifetime" not in parameter["kind"])
+        if not parameter["kind"].get("type", {}).get("is_synthetic")
+        and (lifetimes or "lifetime" not in parameter["kind"])
     ]
     return f"<{', '.join(names)}>" if names else ""
 
