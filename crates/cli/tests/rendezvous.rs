@@ -28,7 +28,7 @@ fn launcher_supervises_arbitrary_commands() {
     let script = "echo $RANK of $WORLD_SIZE at $MASTER_ADDR; touch $RANK; test $RANK = 1 || exec sleep 100
         until test -e 0 && test -e 2; do sleep 0.05; done; exit 7";
     let output = dir.run(&["run", "-n", "3", "--", "sh", "-c", script]).assert_exit(7);
-    assert!(output.err.contains("rank 1 exited with exit status: 7; stopping the other ranks"), "{output}");
+    assert!(output.err.contains("rank 1 exited (exit status: 7); stopping the other ranks"), "{output}");
     let mut lines: Vec<&str> = output.out.lines().collect();
     lines.sort_unstable();
     assert_eq!(lines, ["0 of 3 at 127.0.0.1", "1 of 3 at 127.0.0.1", "2 of 3 at 127.0.0.1"]);
@@ -36,7 +36,7 @@ fn launcher_supervises_arbitrary_commands() {
     let script = "test $RANK = 0 || exit 3; sleep 0.3";
     let output = dir.run(&["run", "-n", "3", "--least", "1", "--", "sh", "-c", script]).assert_exit(0);
     assert_eq!(
-        output.err.matches("exited with exit status: 3; the other ranks continue").count(),
+        output.err.matches("exited (exit status: 3); the other ranks continue").count(),
         2,
         "{output}"
     );
@@ -49,7 +49,7 @@ fn launcher_supervises_arbitrary_commands() {
     let output =
         dir.run(&["run", "-n", "3", "--least", "1", "--replace", "--", "sh", "-c", script]).assert_exit(0);
     assert_eq!(output.err.matches("starting a replacement").count(), 1, "{output}");
-    assert_eq!(output.err.matches("exit status: 4; the other ranks continue").count(), 1, "{output}");
+    assert_eq!(output.err.matches("(exit status: 4); the other ranks continue").count(), 1, "{output}");
     dir.run(&["run", "-n", "1", "--", "no-such-program"])
         .assert_exit(2)
         .assert_error(&["cannot start no-such-program"]);

@@ -2,6 +2,8 @@
 
 mod lock;
 
+pub(crate) use lock::check_no_foreign_files;
+
 use crate::console::log_line;
 use dunlin::checkpoint::run_metadata::RunMetadata;
 use dunlin::run::Run;

@@ -223,7 +223,7 @@ impl TrainJob {
         let is_loaded =
             recovery_state.as_ref().is_some_and(|recovery_state| recovery_state.has_lanes(run, comm.rank()));
         let log_format = comm.rank() == 0 && !self.quiet && !self.is_restart;
-        comm.describe("nothing yet: it was reading the data");
+        comm.describe("loading the data");
         let load =
             |staged: Option<StagedInputs>, rank: usize| match recovery_state.clone().filter(|_| is_loaded) {
                 Some(recovery_state) => Ok(recovery_state),

@@ -6,6 +6,7 @@ use crate::in_one_line;
 use clap::Parser;
 use dunlin::run::Run;
 use dunlin::{Error, Result};
+use dunlin_runtime::console::log_line;
 use dunlin_runtime::launcher::ssh::{RemoteCluster, RemoteJob};
 use dunlin_runtime::launcher::{self, local};
 
@@ -27,7 +28,7 @@ pub(crate) struct RunCommand {
     /// With `-n`: continue after a failure as long as this many ranks remain [default: all]
     #[arg(long, visible_alias = "min-workers", value_name = "RANKS", requires = "ranks")]
     least: Option<usize>,
-    /// With `--least`: replace killed processes. With `dunlin.join`, the replacement joins at the next step
+    /// With `--min-workers`: replace killed processes. With `dunlin.join`, the replacement joins at the next step
     #[arg(long, requires = "least")]
     replace: bool,
     /// Internal: run COMMAND as a child of the launcher with this process ID
@@ -70,9 +71,14 @@ impl RunCommand {
 
     /// Trains on the hosts in the file `hosts` and returns the exit code of rank 0.
     fn on_hosts(&self, hosts: &str) -> Result<i32> {
+        if self.least.is_some() || self.replace {
+            log_line(
+                "dunlin: warning: --min-workers and --replace before `--` apply only to -n, and are ignored with --hosts",
+            );
+        }
         let mut arguments = self.command[usize::from(self.command[0] == "dunlin")..].to_vec();
         let cluster = RemoteCluster::read(hosts, self.remote.options())?;
-        add_run_file_output(&mut arguments)?;
+        add_run_file_paths(&mut arguments)?;
         let flags = parse_train_flags(&arguments)?;
         let mut job = RemoteJob::new(arguments);
         job.is_elastic = matches!(flags.elastic.as_deref(), None | Some("auto"));
@@ -110,12 +116,19 @@ fn check_locally(flags: TrainFlags) -> Result<Run> {
     Ok(local.check()?.run)
 }
 
-/// Appends `--out` and `--resume` to `arguments` if only the run file sets them. The launcher needs both to transfer the run directory.
-fn add_run_file_output(arguments: &mut Vec<String>) -> Result<()> {
+/// Appends the data, `--out` and `--resume` to `arguments` if only the run file sets them. The launcher rewrites paths
+/// only in the arguments, and needs the last two to transfer the run directory.
+fn add_run_file_paths(arguments: &mut Vec<String>) -> Result<()> {
     if !arguments.iter().any(|argument| argument.ends_with(".toml")) {
         return Ok(());
     }
     let (flags, run) = (parse_train_flags(arguments)?, check_locally(parse_train_flags(arguments)?)?);
+    if flags.train.is_empty() {
+        arguments.extend(run.train.lines().map(|source| format!("--train={source}")));
+    }
+    if let (true, Some(test)) = (flags.test.is_empty(), &run.test) {
+        arguments.extend(test.lines().map(|source| format!("--test={source}")));
+    }
     if let (None, Some(out)) = (flags.out, run.out) {
         arguments.push(format!("--out={}", out.display()));
     }

@@ -1,5 +1,6 @@
 //! The flags for reaching remote hosts.
 
+use dunlin::util::location::require_local;
 use dunlin_runtime::launcher::ssh::{DEFAULT_SSH_COMMAND, RemoteOptions, Ssh};
 
 /// The options for reaching remote hosts, shared by `run` and `doctor`.
@@ -18,6 +19,9 @@ pub(crate) struct RemoteArgs {
 
 /// Parses a path on a remote host, where scripts start in the home directory.
 fn remote_path(path: &str) -> std::result::Result<String, &'static str> {
+    if require_local(path.as_ref()).is_err() {
+        return Err("URLs and object stores are not supported; use a path on the hosts");
+    }
     match path.strip_prefix("~/") {
         Some(relative) => Ok(format!("./{relative}")),
         None if path.is_empty() || path.starts_with(['~', '-']) => {

@@ -79,6 +79,18 @@ fn the_output_directory_of_a_run_file_is_downloaded() {
 }
 
 #[test]
+fn a_download_never_overwrites_unrelated_local_files() {
+    let dir = test_dir();
+    std::fs::create_dir(dir.path("data")).unwrap();
+    dir.write("data/users.tsv", "mine");
+    let hosts = std::fs::read(dir.path("hosts.txt")).unwrap();
+    launch(&dir, &["--ssh", "sh login.sh"], "data").assert_exit(2).assert_error(&["users.tsv"]);
+    launch(&dir, &["--ssh", "sh login.sh"], ".").assert_exit(2).assert_error(&["directory name"]);
+    assert_eq!(std::fs::read(dir.path("data/users.tsv")).unwrap(), b"mine");
+    assert_eq!(std::fs::read(dir.path("hosts.txt")).unwrap(), hosts);
+}
+
+#[test]
 fn any_login_shell_receives_arguments_unchanged() {
     let dir = test_dir();
     for shell in ["bash", "tcsh", "fish"] {

@@ -128,15 +128,13 @@ fn supervise(
                         || status.signal().is_none()
                         || is_exhausted;
                     if let Some(replace) = replace.filter(|_| !is_final) {
-                        log_line(&format!(
-                            "dunlin: rank {rank} exited with {status}; starting a replacement"
-                        ));
+                        log_line(&format!("dunlin: rank {rank} exited ({status}); starting a replacement"));
                         alive.push((rank, replace(rank)?));
                         replaced.push(rank);
                         continue;
                     }
                     running -= 1;
-                    log_line(&format!("dunlin: rank {rank} exited with {status}; the other ranks continue"));
+                    log_line(&format!("dunlin: rank {rank} exited ({status}); the other ranks continue"));
                 }
                 Some(status) => {
                     failed = Some((exit_code(status), clock.now().seconds()));
@@ -146,7 +144,7 @@ fn supervise(
         }
         if let (Some((rank, status)), false) = (first_failure, alive.is_empty()) {
             if !is_stopping && !interrupted.load(Ordering::Relaxed) {
-                log_line(&format!("dunlin: rank {rank} exited with {status}; stopping the other ranks"));
+                log_line(&format!("dunlin: rank {rank} exited ({status}); stopping the other ranks"));
             }
             signal_all(&alive, Signal::TERM);
         }

@@ -23,7 +23,8 @@ pub use probe::run_probe;
 pub use shell::{DEFAULT_SSH_COMMAND, Ssh};
 
 use crate::console::log_line;
-use crate::run_dir::contains_run;
+use crate::output_paths::check_directory;
+use crate::run_dir::{check_no_foreign_files, contains_run};
 use dunlin::checkpoint;
 use dunlin::data::below;
 use dunlin::run::Run;
@@ -93,6 +94,9 @@ impl RemoteCluster {
              directory with --out";
             return Err(Error::Usage(format!("{}: {text}", out.display())));
         }
+        if let Some(out) = out {
+            check_download_target(out, &resolve(&job.arguments)?)?;
+        }
         let (mut last, mut failures) = (out.and_then(checkpoint::last), 0);
         loop {
             let (leader, advice) = match self.attempt(&job, &resolve(&job.arguments)?)? {
@@ -158,6 +162,21 @@ impl RemoteCluster {
         let remote_out = out.as_deref().map(|out| below(out).display().to_string()).unwrap_or_default();
         supervisor::train(&machines, &deployment, (out.as_deref(), &remote_out))
     }
+}
+
+/// Checks that the run directory can be downloaded to `out` without overwriting other files. Rank 0 sees only the
+/// remote directory.
+fn check_download_target(out: &Path, run: &Run) -> Result<()> {
+    // The run directory would be the remote working directory, which also holds the data and the shared secret.
+    if below(out).file_name().is_none() {
+        return Err(Error::Usage(format!(
+            "--out {}: with --hosts, the path must end in a directory name, such as {}",
+            out.display(),
+            out.join("run").display()
+        )));
+    }
+    check_directory("--out", out)?;
+    if contains_run(out) { Ok(()) } else { check_no_foreign_files(out, run) }
 }
 
 /// Rejects input `files` that would overwrite each other on the hosts, and output that would never be downloaded.

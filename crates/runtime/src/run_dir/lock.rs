@@ -135,7 +135,7 @@ fn lock(file: &File, path: &Path) -> Result<()> {
 }
 
 /// Fails if a directory without a run contains files that a run would overwrite.
-fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
+pub(crate) fn check_no_foreign_files(path: &Path, run: &Run) -> Result<()> {
     if run.resume && checkpoint::any(path) {
         return Ok(()); // a run whose event log was lost
     }

@@ -67,7 +67,7 @@ impl Validation {
     pub(super) fn check_configuration(&self, comm: &mut Comm, run: &Run) -> Result<()> {
         if comm.rank() == 0 {
             let cached = local().inputs.clone();
-            let progress = || comm.describe("nothing yet: it was reading the data");
+            let progress = || comm.describe("loading the data");
             let inputs = cached.map_or_else(|| Inputs::scan(run, progress), Ok)?;
             comm.broadcast(0, Message::new(&inputs, Buffer::new()))?;
             local().inputs = Some(inputs);

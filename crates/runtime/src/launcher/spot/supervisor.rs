@@ -322,7 +322,7 @@ impl Supervisor {
                 && self.code.is_none()
             {
                 (self.restarts, self.last_restart) = (self.restarts + 1, now);
-                log_line(&format!("dunlin: the leader exited with {status}; restarting it"));
+                log_line(&format!("dunlin: the leader exited ({status}); restarting it"));
                 self.leader = Some(self.start("lead", 0)?);
                 // Workers that had already finished must restart too.
                 let count = self.len() + std::mem::take(&mut self.finished);
@@ -363,7 +363,7 @@ impl Supervisor {
                     (self.restarts + usize::from(is_first || !is_orphan), now);
                 self.rank_0.take_if(|_| is_first);
                 killed += 1;
-                log_line(&format!("dunlin: a worker exited with {status}; starting a replacement"));
+                log_line(&format!("dunlin: a worker exited ({status}); starting a replacement"));
             } else if self.is_built_in_model && !is_first {
                 failed = Some(exit_code(status)); // it may only have timed out on standby
             } else if self.leader.is_none() {

@@ -88,10 +88,10 @@ impl Drop for Staging {
     }
 }
 
-/// Extracts a tar archive into `directory`.
+/// Extracts a tar archive into `directory`. With `-o`, the files belong to the local user, even if that is root.
 fn extract(mut archive: impl std::io::Read, directory: &Path) -> std::io::Result<()> {
     let mut tar =
-        Command::new("tar").arg("-C").arg(directory).args(["-xf", "-"]).stdin(Stdio::piped()).spawn()?;
+        Command::new("tar").arg("-C").arg(directory).args(["-xof", "-"]).stdin(Stdio::piped()).spawn()?;
     if let Some(mut stdin) = tar.stdin.take() {
         // tar may close the pipe before the archive's padding, so its exit status decides.
         let _ = std::io::copy(&mut archive, &mut stdin);

@@ -51,7 +51,9 @@ impl Ssh {
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
         let status = output.status.to_string();
-        let reason = stderr.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or(&status);
+        // tar prints the cause before a summary line.
+        let is_reason = |line: &&str| !line.is_empty() && !line.starts_with("tar: Exiting with failure");
+        let reason = stderr.lines().map(str::trim).rfind(is_reason).unwrap_or(&status);
         let is_denied = ["denied", "verification failed"].iter().any(|word| reason.contains(word));
         Err(Error::Usage(match output.status.code() {
             Some(255) if is_denied => {
