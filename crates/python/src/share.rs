@@ -3,7 +3,7 @@
 use crate::errors::raise;
 use crate::trained::{Parts, Trained};
 use dunlin::Result;
-use dunlin::comm::launch::environment;
+use dunlin::comm::rendezvous::environment;
 use dunlin::comm::time::{Clock, sleep};
 use dunlin::comm::{Buffer, Comm, Hosts, Message};
 use pyo3::exceptions::PyValueError;
@@ -19,7 +19,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Returns the rank of this process and the world size, or `None` if no launcher started it.
 #[pyfunction]
 pub(crate) fn started() -> PyResult<Option<(usize, usize)>> {
-    let started = environment::started().map_err(PyValueError::new_err)?;
+    let started = environment::from_env().map_err(PyValueError::new_err)?;
     Ok(started.map(|started| (started.rank, started.ranks)))
 }
 

@@ -4,8 +4,7 @@ pub use crate::election::etcd::Coordinator;
 
 use crate::console::log_line;
 use crate::signals;
-use dunlin::comm::launch::environment;
-use dunlin::comm::rendezvous::environment::LauncherEnv;
+use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
 use dunlin::comm::time::Clock;
 use dunlin::comm::{Cluster, Hosts, Network, Processes, RendezvousStatus, SimConfig, Stragglers};
 use dunlin::train::JOINING;
@@ -95,7 +94,9 @@ impl ClusterSpec {
             }
             ("join", None) => Ok(ClusterSpec::Join(None)),
             ("env", None) => {
-                match environment::started().map_err(|text| Error::Usage(format!("--cluster env: {text}")))? {
+                match environment::from_env()
+                    .map_err(|text| Error::Usage(format!("--cluster env: {text}")))?
+                {
                     Some(started) => Ok(ClusterSpec::Env(started)),
                     None => Err(Error::Usage(
                         "--cluster env: no launcher detected; set both RANK and WORLD_SIZE, or use srun or \

@@ -6,8 +6,7 @@ use crate::resume::earlier;
 use crate::run_file;
 use dunlin::algorithm::StrategyKind;
 use dunlin::codec::quantization::Transfer;
-use dunlin::comm::launch::environment;
-use dunlin::comm::rendezvous::environment::LauncherEnv;
+use dunlin::comm::rendezvous::environment::{self, LauncherEnv};
 use dunlin::data::ReadOptions;
 use dunlin::model::{Model, default_eval_every, lanes_for};
 use dunlin::run::{CHECKPOINT_SECONDS, CheckpointPolicy, Run, Slow, Stop, Until, parse_bandwidth};
@@ -249,7 +248,7 @@ impl TrainFlags {
 fn default_cluster() -> String {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        if let Ok(Some(LauncherEnv { by, rank: 0, ranks: 2.., .. })) = environment::started() {
+        if let Ok(Some(LauncherEnv { by, rank: 0, ranks: 2.., .. })) = environment::from_env() {
             log_line(&format!(
                 "dunlin: {by} started several processes, and each will train independently; add \
                  --cluster env to combine them into one run"
