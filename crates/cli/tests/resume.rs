@@ -108,10 +108,11 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
     let mf = format!("{} --blocks 24", MF.replace("--clocks-per-epoch 2 ", ""));
     let softmax = "train ds-softmax --train synth:softmax?n=900&columns=40&nonzeros=8&classes=24";
     let strategies = ["rotation", "rotation:async"];
-    for (name, model, metric, floor) in [
-        ("mf", &mf[..], "train_rmse", 0.0),
-        ("dual", softmax, "train_objective", 1.0),
-        ("paper", &format!("{softmax} --set solver=stochastic"), "train_objective", 1.0),
+    for (name, model, metric, floor, epochs) in [
+        ("mf", &mf[..], "train_rmse", 0.0, 30),
+        // This solver converges after about 25 epochs, but under rotation:async the count depends on timing.
+        ("dual", softmax, "train_objective", 1.0, 100),
+        ("paper", &format!("{softmax} --set solver=stochastic"), "train_objective", 1.0, 30),
     ] {
         let run = |out: &str, epochs: usize, strategy: &str, more: &str| {
             let line = format!(
@@ -121,7 +122,8 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
             (result(&dir, out, &output), output.json())
         };
         let value = |object: &serde_json::Value| object["metrics"][metric].as_f64().unwrap();
-        let uninterrupted = strategies.map(|strategy| run(&format!("{name}-{strategy}"), 30, strategy, "").1);
+        let uninterrupted =
+            strategies.map(|strategy| run(&format!("{name}-{strategy}"), epochs, strategy, "").1);
         for (first, second) in [(strategies[0], strategies[1]), (strategies[1], strategies[0])] {
             let out = format!("{name}-{first}-{second}");
             let (before, then) = run(&out, 3, first, "");
@@ -130,7 +132,7 @@ fn checkpoints_convert_between_sync_and_async_rotation() {
             assert_eq!(then["row_blocks"], now["row_blocks"], "{out}");
             // The sums over lanes are taken in a different order.
             assert!((value(&then) / value(&now) - 1.0).abs() < 1e-6, "{out}: {then} and {now}");
-            let (_, continued) = run(&out, 30, second, "--workers 3 --cluster processes --resume");
+            let (_, continued) = run(&out, epochs, second, "--workers 3 --cluster processes --resume");
             let worst = uninterrupted.iter().map(&value).fold(floor, f64::max);
             assert!(value(&continued) < 1.02 * worst, "{out}: {} and {worst}", value(&continued));
             assert!(value(&continued) < value(&now), "{out}: {continued}");
