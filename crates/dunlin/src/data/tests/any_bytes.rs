@@ -73,14 +73,11 @@ fn mutated_files_do_not_panic() {
         let options =
             ReadOptions { format: forced, zero_based, blocks: 1 + rng.below(5), ..ReadOptions::default() };
         let outcome = std::panic::catch_unwind(|| match format {
-            Format::Idx => parse_idx(&bytes, &labels),
-            _ => parse_with("x", &bytes, &options, None),
+            Format::Idx => parse_idx(&bytes, &labels).inspect(check),
+            _ => parse_with("x", &bytes, &options, None).inspect(check),
         });
         match outcome {
-            Ok(Ok(data)) => {
-                check(&data);
-                read += 1;
-            }
+            Ok(Ok(_)) => read += 1,
             Ok(Err(error)) => {
                 assert!(!error.to_string().is_empty());
                 rejected += 1;
@@ -114,6 +111,9 @@ fn check(data: &Data) {
         assert!(block.rows() > 0);
         (row, entries, samples) = (block.end_row, entries + block.entries(), samples + block.samples());
         let below = |columns: &[u32]| columns.iter().all(|column| (*column as usize) < data.shape.columns);
+        // A fractional label is read as a regression target, and then every class is 0.
+        let classes = if block.targets().is_empty() { data.shape.classes.len() } else { 1 };
+        let is_class = |class: &u32| (*class as usize) < classes;
         match &block.contents {
             Contents::Sparse(rows) => {
                 assert!(below(&rows.columns) && rows.values.iter().all(|v| v.is_finite() && *v != 0.0));
@@ -123,12 +123,12 @@ fn check(data: &Data) {
                     rows.columns[pair[0] as usize..pair[1] as usize].is_sorted_by(|a, b| a < b)
                 };
                 assert!(rows.offsets.windows(2).all(ascends));
-                assert!(rows.classes.iter().all(|class| (*class as usize) < data.shape.classes.len()));
+                assert!(rows.classes.iter().all(is_class));
             }
             Contents::Dense(rows) => {
                 assert_eq!((rows.width, rows.classes.len()), (data.shape.columns, block.rows()));
                 assert_eq!(rows.values.len(), rows.width * block.rows());
-                assert!(rows.classes.iter().all(|class| (*class as usize) < data.shape.classes.len()));
+                assert!(rows.classes.iter().all(is_class));
             }
             Contents::Pairs(_) => unreachable!("pairing was not requested"),
             Contents::Ratings(ratings) => {
