@@ -178,7 +178,8 @@ fn clocks_and_randomness_are_confined_to_one_module_each() {
     {
         for (word, places) in rules {
             let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-            let found = code.filter(|line| line.contains(word)).count();
+            let is_use = |line: &str, at: usize| !line[..at].ends_with(char::is_alphanumeric);
+            let found = code.filter(|line| line.match_indices(word).any(|(at, _)| is_use(line, at))).count();
             let allowed = places.iter().any(|place| path.ends_with(place));
             assert!(found == 0 || allowed, "{} contains {word}", path.display());
             seen += found;

@@ -80,8 +80,8 @@ fn unusable_pairs_are_rejected() {
         ("0 1 -1\n2 2 1\n", &["p:2", "row 2", "itself"]),
         ("0 1 -1\n1 0 1\n", &["p:2", "similar here", "dissimilar in line 1"]),
         ("# nothing\n", &["p: no pairs", "row row 1"]),
-        ("0 1 1\n2 0 1\n", &["no dissimilar pair", "p: it must list both"]),
-        ("0 1 0\n2 3 -1\n", &["no similar pair", "p: it must list both"]),
+        ("0 1 1\n2 0 1\n", &["no dissimilar pair", "p must list both"]),
+        ("0 1 0\n2 3 -1\n", &["no similar pair", "p must list both"]),
     ];
     for (text, parts) in bad {
         dir.write("p", text);

@@ -92,12 +92,12 @@ fn invalid_input_is_rejected_in_one_line() {
         ("spot trace .", &["is a directory"]),
         ("spot trace late.csv", &["late.csv:3", "4 ms comes after 5 ms"]),
         ("spot trace empty.csv", &["empty.csv: no rows"]),
-        ("spot trace bytes.csv", &["bytes.csv", "no text"]),
+        ("spot trace bytes.csv", &["bytes.csv", "not a text file"]),
         ("spot trace bare.json", &["bare.json", "gap_seconds", "--gap"]),
         ("spot trace bare.json --gap 0", &["'0' for --gap", "0.001"]),
         ("spot trace p3.csv --interval nan", &["--interval"]),
         ("spot trace p3.csv --interval 0.0001", &["'0.0001' for --interval", "expected 0.001 to"]),
-        ("spot trace p3.csv --capacity 31", &["p3.csv:", "32 machines", "at most 31"]),
+        ("spot trace p3.csv --capacity 31", &["p3.csv:", "32 machines", "capacity of 31"]),
         ("spot trace p3.csv --segment 600..700", &["600..700", "0..683"]),
         ("spot trace p3.csv --segment all", &["'all' for --segment", "330..390"]),
         ("spot trace seven.csv --forecasts", &["the trace has 2", "at least 24 intervals"]),
@@ -108,6 +108,7 @@ fn invalid_input_is_rejected_in_one_line() {
     }
     dunlin(&dir, "spot trace p3.csv --seed 3").assert_rejected(&["--generate"]);
     dunlin(&dir, "spot trace --generate poisson").assert_rejected(&["--fit"]);
-    dunlin(&dir, "spot trace --generate poisson --fit p3.csv --capacity 8").assert_rejected(&["at most 8"]);
+    dunlin(&dir, "spot trace --generate poisson --fit p3.csv --capacity 8")
+        .assert_rejected(&["capacity of 8"]);
     dunlin(&dir, "spot trace bare.json --gap 600").assert_exit(0);
 }

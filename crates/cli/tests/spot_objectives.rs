@@ -132,7 +132,7 @@ fn invalid_input_is_rejected_in_one_line() {
         ("sample:p3", ".", &["directory"]),
         ("sample:p3", "bare.csv", &["bare.csv:1: `0,0.9`", "dollars_per_hour"]),
         ("sample:p3", "minus.csv", &["minus.csv:3: dollars_per_hour `-2`", "from 0"]),
-        ("sample:p3", "bytes.csv", &["bytes.csv", "no text"]),
+        ("sample:p3", "bytes.csv", &["bytes.csv", "not a text file"]),
         ("sample:p3", "empty.csv", &["empty.csv: no rows", "seconds (or date),zone"]),
         ("sample:p3", "two.csv", &["zones a, b", "the trace has no zones"]),
         ("events.csv", "two.csv", &["zone c of the trace has no price", "a, b"]),
@@ -142,7 +142,7 @@ fn invalid_input_is_rejected_in_one_line() {
     }
     let settings: [(&str, &[&str]); 8] = [
         ("--objective fast", &["objective fast", "samples, dollars"]),
-        ("--objective dollars:-1", &["objective dollars:-1", "above 0"]),
+        ("--objective dollars:-1", &["objective dollars:-1", "positive numbers"]),
         ("--objective deadline:1e6", &["objective deadline:1e6", "deadline:SAMPLES@HOURS"]),
         ("--objective deadline:1e6@2", &["the deadline is at 2 h", "the trace has 1.00 h"]),
         ("--draws 5", &["'5' for --draws", "--objective deadline"]),

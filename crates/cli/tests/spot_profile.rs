@@ -39,11 +39,11 @@ fn invalid_input_is_rejected() {
     let dir = TestDir::new();
     std::fs::write(dir.path("bad.csv"), LAYERS.replace("block,6", "block,-6")).unwrap();
     for (command, message) in [
-        ("spot profile bad.csv", "bad.csv:8: count \"-6\"; a whole number from 1"),
+        ("spot profile bad.csv", "bad.csv:8: count \"-6\" is invalid: expected an integer from 1"),
         ("spot profile missing.csv", "the built-in tables are gpt-1.5b"),
         ("spot profile .", "."),
         ("spot profile gpt-2 --machines 0", "machines 0 is out of range: expected 1 to 1024"),
-        ("spot profile gpt-2 --machines 4000000000", "from 1 to 1024"),
+        ("spot profile gpt-2 --machines 4000000000", "expected 1 to 1024"),
         ("spot profile gpt-2 --cut odd", "cut odd is invalid: expected balanced or even"),
         ("spot profile gpt-2 --compute-scale nan", "compute scale NaN"),
         ("spot profile gpt-2 --fit missing.csv", "--fit missing.csv: no such file"),

@@ -164,7 +164,7 @@ fn invalid_traces_are_rejected_in_one_line() {
         ("before.csv", &["before.csv:1", "`-5`"]),
         ("unknown.csv", &["unknown.csv:1", "`a`", "not present"]),
         ("empty.csv", &["empty.csv: no rows"]),
-        ("many.csv", &["many.csv:2", "5000 machines", "at most 4096"]),
+        ("many.csv", &["many.csv:2", "5000 machines", "capacity of 4096"]),
         ("bytes", &["bytes:1", "no rows"]),
     ];
     for (file, parts) in traces {
@@ -189,7 +189,7 @@ fn invalid_settings_are_rejected_in_one_line() {
             "spot replay p3.csv --model bert --policies ideal,magic",
             &["'magic' for --policies", "reactive-live"],
         ),
-        ("spot replay p3.csv --model bert --notice soon", &["notice soon", "at-event"]),
+        ("spot replay p3.csv --model bert --notice soon", &["notice 'soon'", "at-event"]),
         ("spot replay p3.csv --model bert --rules odd", &["odd", "published"]),
         ("spot replay p3.csv --model bert --variant min99", &["'min99' for --variant", "at most 32"]),
         ("spot replay p3.csv --model bert --html .", &["--html ."]),

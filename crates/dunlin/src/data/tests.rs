@@ -338,7 +338,7 @@ fn invalid_csv_is_reported_with_its_line() {
         ("a,b\n,2\n", "x.csv:2: no value in column \"a\""),
         ("a,b\nnan,2\n", "x.csv:2: value nan; it must be a finite number"),
         ("a,b\n1,\n", "x.csv:2: no label in column \"b\""),
-        ("a\n1\n", "x.csv:1: one column"),
+        ("a\n1\n", "x.csv:1: the table has only one column"),
         ("a,a\n1,2\n", "x.csv:1: two columns are called \"a\"; rename"),
         ("a,b\n", "x.csv: no rows"),
         ("a,b\n\"1,2\n", "x.csv:2: unterminated quote"),

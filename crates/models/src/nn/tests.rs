@@ -151,7 +151,7 @@ fn invalid_settings_report_allowed_values() {
     assert_error("lenet", &[("image", "28x28")], "this size does not match rows of 64 values");
     assert_error("lenet", &[("image", "8")], "allowed: auto, height x width");
     assert_error("mlp", &[("batch", "100000")], "an integer from 1 to the");
-    assert_error("mlp", &[("batch", "2.5")], "a whole number from 1 to the");
+    assert_error("mlp", &[("batch", "2.5")], "an integer from 1 to the");
     assert_error("mlp", &[("hidden", "0")], "is not a list such as 512,512");
     assert_error("mlp", &[("momentum", "1")], "from 0 to below 1");
     assert_error("mlp", &[("schedule", "soon")], "allowed: linear, cosine, constant");

@@ -270,7 +270,7 @@ fn invalid_settings_and_data_are_rejected() {
         assert_rejected(
             &config(2),
             &rows,
-            &format!("row 17, column 2 of 4 (from 0): value {text}; finite numbers"),
+            &format!("row 17, column 2 of 4 (from 0): value {text}; expected finite numbers"),
         );
     }
     let huge: Vec<Vec<f32>> = rows.iter().map(|row| row.iter().map(|value| value * 1e37).collect()).collect();

@@ -161,12 +161,12 @@ fn patience_without_a_monitored_metric_is_rejected() {
     };
     let error = error_for("3");
     assert!(
-        error.contains("--patience 3: there are no data") && error.contains("--validation 0.1"),
+        error.contains("--patience 3: there is no held-out data") && error.contains("--validation 0.1"),
         "{error}"
     );
     let error = error_for("3,validation_rmse");
     assert!(
-        error.contains("no such metric here") && error.contains("validation data --validation"),
+        error.contains("no such metric") && error.contains("validation metrics need --validation"),
         "{error}"
     );
 }
