@@ -101,7 +101,8 @@ fn describe(model: &Model) -> String {
     line(format!("\ndata        {}{weights}", kind(model)));
     line(format!("strategies  {}", strategy_list(model)));
     line(format!("epochs      at most {}, unless --epochs is set", model.epochs));
-    line("\nsettings (--set NAME=VALUE): default, type, range".into());
+    // Released scripts find the settings between "settings," and "tables".
+    line("\nsettings, given as --set NAME=VALUE: default, type, range".into());
     for setting in details.settings {
         let value = &defaults[setting.name];
         let default = value.as_str().map_or_else(|| value.to_string(), String::from);
