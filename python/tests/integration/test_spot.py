@@ -52,7 +52,7 @@ def test_the_example_of_the_manual_runs(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("devices", "expected"), [("-1", "for each processor"), ("0, GPU-8f6c,-1,2", "2 workers, one for each GPU")]
+    ("devices", "expected"), [("-1", "one per CPU core"), ("0, GPU-8f6c,-1,2", "2 workers, one per GPU")]
 )
 def test_the_list_of_visible_gpus_ends_at_an_invalid_entry(devices, expected):
     command, environment = ["dunlin", "spot", "run", "--", "true"], {**os.environ, "CUDA_VISIBLE_DEVICES": devices}
