@@ -33,8 +33,8 @@ fn crates_depend_only_on_earlier_crates() {
     assert_eq!(
         order,
         [
-            "rng", "text", "math", "comm", "spot", "pipeline", "dunlin", "models", "report", "runtime",
-            "cli", "python"
+            "rng", "error", "text", "math", "os", "comm", "data", "spot", "pipeline", "dunlin", "models",
+            "report", "runtime", "cli", "python"
         ],
         "the crate list of ARCHITECTURE.md"
     );
@@ -51,7 +51,7 @@ fn crates_depend_only_on_earlier_crates() {
             assert!(!uses(upper), "{name} imports {upper}, which is listed after it");
         }
         assert!(
-            ["rng", "text", "math", "comm"].contains(&name.as_str())
+            ["rng", "error", "math"].contains(&name.as_str())
                 || packages[..layer].iter().any(|lower| uses(lower)),
             "no dependency of {name} was found"
         );
@@ -166,9 +166,9 @@ fn the_workspace_does_not_use_renamed_modules() {
 #[test]
 fn clocks_and_randomness_are_confined_to_one_module_each() {
     let rules: [(&str, &[&str]); 5] = [
-        ("Instant::now", &["comm/src/time.rs"]),
-        ("SystemTime::now", &["comm/src/time.rs"]),
-        ("thread::sleep", &["comm/src/time.rs"]),
+        ("Instant::now", &["os/src/time.rs"]),
+        ("SystemTime::now", &["os/src/time.rs"]),
+        ("thread::sleep", &["os/src/time.rs"]),
         ("rand_xoshiro", &["rng/src/lib.rs"]),
         ("rand::", &["comm/src/tls.rs"]), // keys must not be reproducible
     ];

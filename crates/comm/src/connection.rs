@@ -10,7 +10,7 @@ use crate::wire::{Frame, HEADER_BYTES, Kind};
 use crate::{Buffer, Error, Result};
 pub(crate) use reader::Pool;
 use reader::{Reader, Source};
-use rustix::event::{PollFd, Timespec, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, send, sendmsg};
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -66,7 +66,15 @@ impl Outgoing {
 
 /// Writes never block and never raise SIGPIPE. The program may have enabled that signal so that it exits when
 /// its standard output closes.
+#[cfg(not(target_os = "macos"))]
 const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
+/// On macOS, [`Connection::new`] sets socket options with the same effect.
+#[cfg(target_os = "macos")]
+const SEND_FLAGS: SendFlags = SendFlags::empty();
+
+/// Whether sockets stay in blocking mode, which saves [`Connection::fill_blocking`] a system call. All other calls
+/// then pass `MSG_DONTWAIT`, which macOS ignores when a send buffer is full.
+const BLOCKING_SOCKETS: bool = !cfg!(target_os = "macos");
 
 /// Returns the number of bytes that a write accepted, or 0 if it would block.
 fn written(outcome: rustix::io::Result<usize>) -> Result<usize> {
@@ -86,8 +94,12 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new(stream: TcpStream) -> Result<Connection> {
-        // The socket is in blocking mode for `fill_blocking`. All other calls pass `DONTWAIT`.
-        stream.set_nonblocking(false).map_err(Error::io("making a connection blocking"))?;
+        stream
+            .set_nonblocking(!BLOCKING_SOCKETS)
+            .map_err(Error::io("setting the blocking mode of a connection"))?;
+        // This fails only if the peer has already disconnected, and the standard library sets it on new sockets too.
+        #[cfg(target_os = "macos")]
+        let _ = rustix::net::sockopt::set_socket_nosigpipe(&stream, true);
         stream.set_read_timeout(Some(READ_TIMEOUT)).map_err(Error::io("setting SO_RCVTIMEO"))?;
         let _ = stream.set_nodelay(true); // Fails harmlessly on the Unix socket of a TLS proxy.
         Ok(Connection { stream, reader: Reader::new(), queue: VecDeque::new() })
@@ -181,12 +193,14 @@ impl Connection {
         self.reader.fill(&mut source, pool, ready)
     }
 
-    /// Reads like [`Connection::fill`], but blocks until data arrives or [`READ_TIMEOUT`] passes. This takes
-    /// one system call instead of a poll and a read.
+    /// Reads like [`Connection::fill`], but blocks until data arrives or [`READ_TIMEOUT`] passes.
     ///
     /// # Errors
     /// Returns the errors of [`Reader::fill`].
     pub(crate) fn fill_blocking(&mut self, pool: &mut Pool, ready: &mut VecDeque<Frame>) -> Result<Progress> {
+        if !BLOCKING_SOCKETS {
+            wait(&mut [PollFd::new(&self.stream, PollFlags::IN)], READ_TIMEOUT);
+        }
         let mut source = Source { stream: &self.stream, flags: RecvFlags::empty() };
         self.reader.fill(&mut source, pool, ready)
     }

@@ -30,7 +30,6 @@ pub mod message;
 pub mod progress;
 pub mod rendezvous;
 pub mod snapshot;
-pub mod time;
 mod tls;
 pub mod wire;
 
@@ -38,6 +37,7 @@ pub use buffer::Buffer;
 pub use cluster::Cluster;
 pub use comm::Comm;
 pub use compat::*;
+pub use dunlin_os::time;
 pub use endpoint::{Endpoint, EndpointEvent};
 pub use error::{Error, RankFailure, Result};
 pub use job::Job;

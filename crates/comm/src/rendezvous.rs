@@ -23,7 +23,6 @@ mod peer_credentials;
 pub mod processes;
 
 use crate::connection::Connection;
-use crate::error::JOB_FAILED_PREFIX;
 use crate::failure_detector::{AbortPolicy, FailureDetector, HeartbeatTimeout, Shared};
 use crate::job::{Job, catch_panic};
 use crate::link::tcp::TcpLink;
@@ -320,14 +319,18 @@ fn welcome(
 fn first_cause(error: Error, shared: &Shared) -> Error {
     if let Err(failure) = shared.check() {
         return match failure {
-            Error::Lost(failure) if failure.cause.starts_with(JOB_FAILED_PREFIX) => {
-                let text = format!("rank {}: {}", failure.rank, &failure.cause[JOB_FAILED_PREFIX.len()..]);
+            Error::Lost(failure) if failure.cause.starts_with(RankFailure::JOB_FAILED_PREFIX) => {
+                let text = format!(
+                    "rank {}: {}",
+                    failure.rank,
+                    &failure.cause[RankFailure::JOB_FAILED_PREFIX.len()..]
+                );
                 Error::Failed { status: failure.status, text }
             }
             failure => failure,
         };
     }
-    shared.fail(format!("{JOB_FAILED_PREFIX}{error}"), error.status());
+    shared.fail(format!("{}{error}", RankFailure::JOB_FAILED_PREFIX), error.status());
     error
 }
 

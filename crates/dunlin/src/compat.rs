@@ -83,8 +83,9 @@ pub mod report {
 #[doc(hidden)]
 pub mod saved {
     pub use crate::table::io::{
-        MODEL, TablesFile, checksum, checksum_of_file, from_bytes, sync_folder, to_bytes, write_atomically,
+        MODEL, TablesFile, checksum, checksum_of_file, from_bytes, to_bytes, write_atomically,
     };
+    pub use dunlin_os::fs::sync_dir as sync_folder;
 }
 
 #[doc(hidden)]

@@ -33,6 +33,7 @@ mod stop_protocol;
 mod strategies;
 mod sync;
 mod tables;
+mod warnings;
 
 pub use interrupt::{INTERRUPTED, JOINING, StopToken, give_up, has_begun};
 pub use observer::Observer;

@@ -1,8 +1,8 @@
-//! Small helpers that know nothing about models or training.
+//! Small helpers that are independent of models and training.
 
 pub mod channel;
-pub mod humanize;
-pub mod location;
-pub(crate) mod resources;
 pub mod stats;
-pub mod temp_dir;
+
+pub use dunlin_data::location;
+pub use dunlin_os::temp_dir;
+pub use dunlin_text::humanize;

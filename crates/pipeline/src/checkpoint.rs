@@ -277,7 +277,5 @@ fn write_files(
 /// # Errors
 /// Returns [`Error::Io`] if the file cannot be written.
 pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<()> {
-    let temporary = path.with_added_extension("new");
-    let written = std::fs::write(&temporary, bytes).and_then(|()| std::fs::rename(&temporary, path));
-    written.map_err(Error::io(format!("writing {}", path.display())))
+    dunlin_os::fs::write_atomically(path, bytes).map_err(Error::io(format!("writing {}", path.display())))
 }

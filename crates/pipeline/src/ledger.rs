@@ -10,7 +10,7 @@ pub(crate) use display::format_duration;
 use dunlin_comm::time::unix_time;
 use dunlin_comm::{Error, Result};
 use serde::{Deserialize, Serialize};
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
@@ -275,7 +275,7 @@ impl Ledger {
         std::fs::create_dir_all(run_dir).map_err(io_error("creating the directory of"))?;
         let mut file =
             OpenOptions::new().create(true).append(true).open(&path).map_err(io_error("opening"))?;
-        if matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+        if !dunlin_os::fs::lock(&file, |_| false).map_err(io_error("locking"))? {
             let text = format!(
                 "{}: another process is already the leader of the run in this directory",
                 run_dir.display()

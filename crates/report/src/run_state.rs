@@ -315,24 +315,8 @@ fn take_nulls(metrics: Option<&mut Value>) -> BTreeMap<String, f64> {
 
 /// Formats a Unix timestamp as a date and time in UTC.
 pub(crate) fn date(unix_seconds: u64) -> String {
-    let (mut day, second) = (unix_seconds / 86_400, unix_seconds % 86_400);
-    let leap = |year: u64| year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    let mut year = 1970;
-    while year < 9999 && day >= 365 + u64::from(leap(year)) {
-        day -= 365 + u64::from(leap(year));
-        year += 1;
-    }
-    let february = 28 + u64::from(leap(year));
-    let mut month = 1;
-    for length in [31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30] {
-        if day < length {
-            break;
-        }
-        day -= length;
-        month += 1;
-    }
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    format!("{year}-{month:02}-{:02} {hour:02}:{minute:02}:{second:02} UTC", day + 1)
+    let time = i64::try_from(unix_seconds).ok().and_then(chrono::DateTime::from_timestamp_secs);
+    time.map_or_else(|| "an invalid time".into(), |time| time.format("%Y-%m-%d %H:%M:%S UTC").to_string())
 }
 
 /// Returns the history of `metric` as a curve called `name`.

@@ -2,10 +2,9 @@
 
 use crate::console::log_line;
 use dunlin::comm::time::{Clock, sleep};
-use rustix::fs::{MemfdFlags, memfd_create};
+use dunlin_os::fs::anonymous_file;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
-use std::fs::File;
 use std::io::{Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
@@ -35,9 +34,9 @@ pub(crate) fn run_hook(command: &str, event: &Value) {
 }
 
 fn start(command: &str, event: &Value) -> std::io::Result<Child> {
-    // Unlike a pipe, an in-memory file holds the whole event without a reader, even if this process exits
+    // Unlike a pipe, a file holds the whole event without a reader, even if this process exits
     // immediately.
-    let mut input = File::from(memfd_create("event", MemfdFlags::CLOEXEC)?);
+    let mut input = anonymous_file("event")?;
     input.write_all(format!("{event}\n").as_bytes())?;
     input.rewind()?;
     let text = |name: &str| -> String {

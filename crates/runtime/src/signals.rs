@@ -84,12 +84,12 @@ pub fn was_interrupted() -> bool {
     RUN_INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// Returns the stop signals that were not ignored at startup, according to proc(5).
+/// Returns the stop signals that were not ignored at startup.
 fn enabled_signals() -> Vec<i32> {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let ignored = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-    [SIGHUP, SIGINT, SIGTERM].into_iter().filter(|signal| (ignored >> (signal - 1)) & 1 == 0).collect()
+    [SIGHUP, SIGINT, SIGTERM]
+        .into_iter()
+        .filter(|signal| !dunlin_os::process::ignores_signal(*signal))
+        .collect()
 }
 
 fn install_handlers(is_main_process: bool) {

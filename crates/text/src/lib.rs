@@ -19,6 +19,7 @@
 mod compression;
 mod decode;
 mod encoding;
+pub mod humanize;
 mod sniff;
 mod table;
 

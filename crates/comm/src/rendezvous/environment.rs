@@ -1,6 +1,8 @@
 //! Reads the rank, world size and leader address from the environment variables of Slurm, MPI, Kubernetes,
 //! torchrun and `dunlin run -n`.
 
+pub use dunlin_os::process::host_name;
+
 /// A result whose error describes the invalid variable and the expected value.
 type Result<T> = std::result::Result<T, String>;
 
@@ -138,11 +140,6 @@ fn first_host(nodes: &str) -> String {
 fn digest(name: &str) -> u64 {
     name.bytes()
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
-}
-
-/// Returns the name of this host, or an empty string if it is unavailable.
-pub fn host_name() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().into()
 }
 
 #[cfg(test)]

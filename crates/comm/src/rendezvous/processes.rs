@@ -163,9 +163,8 @@ fn must_report(failure: &RankFailure) -> bool {
 
 fn serve(text: &str, jobs: &[JobEntry]) -> Result<()> {
     let spec = ChildSpec::parse(text)?;
-    // A stopped child cannot notice that its launcher died, so have the kernel send it SIGCONT.
-    #[cfg(target_os = "linux")]
-    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::CONT));
+    // A stopped child cannot notice that its launcher died, so it must be continued. Other children notice anyway.
+    let _ = dunlin_os::process::signal_on_parent_exit(rustix::process::Signal::CONT);
     let mut outcome = run_job(join(&spec)?, jobs);
     while let Err(Error::Lost(failure)) = &outcome
         && spec.recovers

@@ -9,11 +9,11 @@
 
 use super::{FileEntry, Manifest, VerifiedCheckpoint, newest};
 use crate::run::Run;
-use crate::table::io::sync_folder;
 use crate::util::channel::FILES;
 use crate::util::temp_dir::TempDir;
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Message};
+use dunlin_os::fs::sync_dir;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::path::Path;
@@ -74,7 +74,7 @@ pub(super) fn fetch(comm: &mut Comm, from: usize, files: &[FileEntry], dir: &Pat
         }
         file.sync_all().map_err(io_error())?;
     }
-    sync_folder(dir).map_err(Error::io(format!("cannot write {}", dir.display())))?;
+    sync_dir(dir).map_err(Error::io(format!("cannot write {}", dir.display())))?;
     let done: FileRequest = None;
     Ok(comm.send(from, FILES, Message::new(&done, Buffer::new()))?)
 }

@@ -15,10 +15,11 @@
 
 use super::remote::{fetch, serve_files};
 use super::{FileEntry, Manifest, Position, list};
-use crate::table::io::{checksum, sync_folder, write_atomically};
+use crate::table::io::{checksum, write_atomically};
 use crate::util::channel::{NEVER, SAVED};
 use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Locality, Message, Time};
+use dunlin_os::fs::sync_dir;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
@@ -334,7 +335,7 @@ fn publish(manifest: &Manifest, dir: &Path, staging_dir: &Path, path: &Path) -> 
     let install = || {
         remove(path)?; // Replace any corrupt checkpoint that the run fell back from.
         std::fs::rename(staging_dir, path)?;
-        sync_folder(dir)?;
+        sync_dir(dir)?;
         list(dir).iter().rev().skip(2).try_for_each(|old| remove(old))
     };
     install().map_err(Error::io(format!("cannot finish {}", path.display())))

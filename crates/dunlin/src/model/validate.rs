@@ -7,7 +7,6 @@ use crate::run::Run;
 use crate::run::memory::{self, Estimate, Needs};
 use crate::table::TableSpec;
 use crate::util::humanize::format_bytes;
-use crate::util::resources;
 use crate::{Error, Result};
 
 impl Model {
@@ -30,7 +29,9 @@ impl Model {
         let table_bytes: f64 = specs.iter().map(bytes).sum();
         let needs = Needs::new(algorithm.plan(), self.spreads, 0, (shape, names));
         let in_process = needs.model_in_process(run);
-        if let Some(limit) = resources::address_space_limit().filter(|limit| in_process > *limit as f64) {
+        if let Some(limit) =
+            dunlin_os::memory::address_space_limit().filter(|limit| in_process > *limit as f64)
+        {
             return Err(Error::Usage(format!(
                 "{}: the model needs about {} in this process, and the limit is {} (ulimit -v); its largest table is {name}, with \
                  {rows} rows of {width} values. Raise the limit or train a smaller model",

@@ -239,10 +239,7 @@ pub fn reason_in_words(reason: &str) -> &str {
 
 /// Returns the peak memory of this process in MB, or 0 if it is unknown.
 pub fn peak_rss_mb() -> f64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    line.and_then(|line| line.split_whitespace().next()).and_then(|kb| kb.parse::<f64>().ok()).unwrap_or(0.0)
-        / 1024.0
+    dunlin_os::memory::peak_resident().unwrap_or(0) as f64 / (1024.0 * 1024.0)
 }
 
 #[cfg(test)]

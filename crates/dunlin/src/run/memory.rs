@@ -10,8 +10,9 @@ use crate::data::{Kind, Names, Shape};
 use crate::run::Run;
 use crate::table::{Axis, TableSpec};
 use crate::util::humanize::format_bytes;
-pub use crate::util::resources::{physical_limit as limit, scratch_folder};
 use crate::{Error, Result};
+pub use dunlin_os::fs::scratch_dir as scratch_folder;
+pub use dunlin_os::memory::physical_limit as limit;
 
 /// Fixed bytes per process, for the executable and its read buffers.
 const PROCESS_BYTES: f64 = 16e6;

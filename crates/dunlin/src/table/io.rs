@@ -2,6 +2,7 @@
 
 use crate::table::{Element, Params, Replica, Storage, TableSpec, Type};
 use crate::{Error, Result};
+use dunlin_os::fs::AtomicFile;
 use safetensors::tensor::{Dtype, SafeTensors, View};
 use std::borrow::Cow;
 use std::fs::File;
@@ -158,9 +159,8 @@ fn padded<T: Element>(replica: &mut Replica, bytes: &[u8], read: impl Fn(&[u8]) 
 /// full.
 #[derive(Debug)]
 pub struct TablesFile {
-    file: File,
+    output: AtomicFile,
     path: PathBuf,
-    temporary: PathBuf,
     /// The location of each table in the file; `None` if it is not saved.
     layouts: Vec<Option<TableLayout>>,
 }
@@ -202,16 +202,16 @@ impl TablesFile {
         text.resize(text.len().next_multiple_of(8), b' ');
         let body = 8 + text.len() as u64;
         layouts.iter_mut().flatten().for_each(|layout| layout.offset += body);
-        let temporary = temporary(path);
         let start = || {
-            let mut file = File::create(&temporary)?;
+            let mut output = AtomicFile::create(path)?;
+            let file = output.file();
             file.write_all(&(text.len() as u64).to_le_bytes())?;
             file.write_all(&text)?;
             file.set_len(body + end as u64)?;
-            Ok(file)
+            Ok(output)
         };
-        let file = start().map_err(cannot_write(path))?;
-        Ok(TablesFile { file, path: path.into(), temporary: temporary.clone(), layouts })
+        let output = start().map_err(cannot_write(path))?;
+        Ok(TablesFile { output, path: path.into(), layouts })
     }
 
     /// Writes the padded rows `numbers` of `table`, starting at row `first`.
@@ -229,10 +229,8 @@ impl TablesFile {
         }
         let mut bytes = Vec::with_capacity(rows * layout.bytes);
         numbers.chunks(layout.padded_bytes).for_each(|row| bytes.extend_from_slice(&row[..layout.bytes]));
-        let write = self
-            .file
-            .seek(SeekFrom::Start(layout.offset + (first * layout.bytes) as u64))
-            .and_then(|_| self.file.write_all(&bytes));
+        let (file, offset) = (self.output.file(), layout.offset + (first * layout.bytes) as u64);
+        let write = file.seek(SeekFrom::Start(offset)).and_then(|_| file.write_all(&bytes));
         write.map_err(cannot_write(&self.path))
     }
 
@@ -241,18 +239,7 @@ impl TablesFile {
     /// # Errors
     /// Returns [`Error::Io`] naming the path.
     pub fn finish(self) -> Result<()> {
-        let end = || {
-            self.file.sync_all()?;
-            std::fs::rename(&self.temporary, &self.path)?;
-            self.path.parent().map_or(Ok(()), sync_folder)
-        };
-        end().map_err(cannot_write(&self.path))
-    }
-}
-
-impl Drop for TablesFile {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.temporary); // After `finish`, the file no longer exists.
+        self.output.commit().map_err(cannot_write(&self.path))
     }
 }
 
@@ -279,11 +266,6 @@ pub fn checksum_of_file(path: &Path) -> Result<String> {
     }
 }
 
-fn temporary(path: &Path) -> PathBuf {
-    let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    path.with_file_name(format!(".{name}.tmp"))
-}
-
 fn cannot_write(path: &Path) -> impl Fn(std::io::Error) -> Error + use<> {
     let what = format!("cannot write {}", path.display());
     move |source| Error::Io { what: what.clone(), source }
@@ -294,27 +276,7 @@ fn cannot_write(path: &Path) -> impl Fn(std::io::Error) -> Error + use<> {
 /// # Errors
 /// Returns [`Error::Io`] naming the path.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
-    let temporary = temporary(path);
-    let write = || {
-        let mut file = File::create(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        std::fs::rename(&temporary, path)?;
-        path.parent().map_or(Ok(()), sync_folder)
-    };
-    write().map_err(|source| {
-        let _ = std::fs::remove_file(&temporary); // Do not leave a partial file behind.
-        cannot_write(path)(source)
-    })
-}
-
-/// Syncs a directory, which makes renames within it durable.
-///
-/// # Errors
-/// Returns any error from the operating system.
-pub fn sync_folder(dir: &Path) -> std::io::Result<()> {
-    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-    File::open(dir)?.sync_all()
+    dunlin_os::fs::write_atomically(path, bytes).map_err(cannot_write(path))
 }
 
 #[cfg(test)]

@@ -7,18 +7,19 @@ use super::interrupt::InterruptGuard;
 use super::lane_state::LaneSerializer;
 use super::sync::ClusterStatus;
 use super::tables::has_replicas;
+use super::warnings::{convergence_warning, label_warning};
 use super::{Worker, is_partitioned};
 use crate::algorithm::StrategyKind;
 use crate::checkpoint::{Position, VerifiedCheckpoint};
 use crate::run::Run;
 use crate::run::best_model::Best;
-use crate::run::event::{EPOCHS_USED_UP, Event, KeptBy, Outcome, peak_rss_mb};
+use crate::run::event::{Event, KeptBy, Outcome, peak_rss_mb};
 use crate::strategy::async_rotation::order;
 use crate::strategy::{GatherTarget, scheduled};
 use crate::table::io::{self, TablesFile};
 use crate::table::{Axis, Params, Replica, TableSpec};
 use crate::util::channel::CONTROL;
-use crate::{Error, Result, Shape};
+use crate::{Error, Result};
 use dunlin_comm::{Buffer, Comm, Locality, Message};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -376,40 +377,12 @@ impl Worker<'_> {
             report,
         };
         if self.comm.rank() == 0 {
-            if let Some(text) = convergence_warning(self.run, self.algorithm.model().epochs, &outcome) {
-                self.observer.event(&Event::Warning { text });
+            if let Some(event) = convergence_warning(self.run, self.algorithm.model().epochs, &outcome) {
+                self.observer.event(&event);
             }
             self.observer.event(&Event::Ended { reason, outcome: Box::new(outcome.clone()) });
         }
         self.comm.barrier()?;
         Ok(outcome)
     }
-}
-
-/// Returns a warning if a classifier has so few rows per class that its label is probably a quantity or an ID.
-fn label_warning(run: &Run, shape: &Shape) -> Option<String> {
-    const MAX_SILENT_CLASSES: usize = 20;
-    let (classes, rows) = (shape.classes.len(), shape.rows);
-    (!run.read.any_labels && classes > MAX_SILENT_CLASSES && 2 * classes > rows).then(|| {
-        format!("the label has {classes} classes in {rows} rows; to predict a number, train lasso instead")
-    })
-}
-
-/// The largest relative duality gap with which a run may end without a warning.
-const MAX_SILENT_GAP: f64 = 0.01;
-
-/// Returns a warning if a run that was not deliberately cut short has used up its epochs far from the optimum.
-fn convergence_warning(run: &Run, default_epochs: usize, outcome: &Outcome) -> Option<String> {
-    let gap = outcome.metrics.get("relative_gap").filter(|gap| **gap > MAX_SILENT_GAP)?;
-    let fix = match run.strategy.is_stale() {
-        true => "stale reads need a slow first-order solver, so use --strategy allreduce",
-        false if run.rotates() => "several lanes need a slow solver, so use --lanes 1 or train softmax",
-        false => "standardize the features, strengthen the penalty or increase --epochs",
-    };
-    (outcome.reason == EPOCHS_USED_UP && outcome.epochs >= default_epochs).then(|| {
-        format!(
-            "{} did not converge in {} epochs and may be far from the optimum (relative_gap {gap:.2e}); {fix}",
-            run.model, outcome.epochs
-        )
-    })
 }

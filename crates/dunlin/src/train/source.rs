@@ -233,7 +233,7 @@ impl Source {
         if comm.locality().is_one_process() || comm.rank() >= run.workers {
             return Ok(());
         }
-        let own = (&self.fingerprint, dunlin_comm::rendezvous::environment::host_name());
+        let own = (&self.fingerprint, dunlin_os::process::host_name());
         for message in comm.gather(0, Message::new(&own, Buffer::new()))? {
             let (fingerprint, host): (String, String) = message.head()?;
             if fingerprint != self.fingerprint {

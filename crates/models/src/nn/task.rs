@@ -1,10 +1,8 @@
 //! The choice between classification and regression, and the standardization of regression targets.
 
+use dunlin::data::LabelKind;
 use dunlin::{Block, Error, Result, Shape};
 use serde::{Deserialize, Serialize};
-
-/// The maximum number of arbitrary integer labels that `task=auto` treats as classes.
-const MAX_ARBITRARY_LABELS: usize = 20;
 
 /// The kind of prediction that a network learns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,11 +31,7 @@ impl Task {
             )));
         };
         let count = labels.len();
-        // Text labels are numbered from 0. A sample of numbered classes may lack a fifth of them.
-        let is_enumeration = (0..=2).contains(&first) && last.abs_diff(first) < (count + count / 4) as u64;
-        let (is_many, rarely_repeats) = (count > MAX_ARBITRARY_LABELS, count > 2 && 2 * count > rows);
-        let is_quantity = if is_enumeration { is_many && rarely_repeats } else { is_many || rarely_repeats };
-        if self == Task::Auto && is_quantity {
+        if self == Task::Auto && shape.label_kind() != LabelKind::Classes {
             return Err(Error::Data(format!(
                 "{model}: the label looks like a quantity ({count} distinct values from {first} to {last} in {rows} rows); use \
                  --set task=regression to predict it as a number, or --set task=classification if the values are classes"

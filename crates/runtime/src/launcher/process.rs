@@ -1,7 +1,8 @@
 //! Process and port helpers shared by the launchers.
 
 use dunlin::{Error, Result};
-use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
+use dunlin_os::process::signal_on_parent_exit;
+use rustix::process::{Pid, Signal, getppid, kill_process};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus};
@@ -39,8 +40,7 @@ pub(super) fn signal_child(child: &Child, signal: Signal) {
 /// # Errors
 /// Returns [`Error::Usage`] if the command cannot be started.
 pub fn exec_child(launcher: i32, command: &[String]) -> Result<()> {
-    set_parent_process_death_signal(Some(Signal::TERM))
-        .map_err(|error| Error::io("cannot set the parent death signal")(error.into()))?;
+    signal_on_parent_exit(Signal::TERM).map_err(Error::io("cannot monitor the launcher"))?;
     if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(launcher) {
         return Ok(()); // the launcher exited before the signal was set up
     }

@@ -3,12 +3,11 @@
 use crate::console::log_line;
 use crate::signals;
 use dunlin::checkpoint::run_metadata::RunMetadata;
-use dunlin::comm::time::{Clock, sleep};
 use dunlin::run::Run;
 use dunlin::{Error, Result, checkpoint};
 use dunlin_models::MODELS;
 use dunlin_report::format::file_list;
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -18,12 +17,8 @@ use std::time::Duration;
 const RUN_FILES: [&str; 6] =
     ["run.json", "events.jsonl", "model.safetensors", "model.json", "names.json", "checkpoints"];
 
-/// The errno "No locks available", returned by a network file system without a lock server. `ErrorKind` has
-/// no variant for it.
-const ENOLCK: i32 = 37;
-
-/// The time to wait for the lock of a failed leader, in seconds. An NFS lease lasts 90 seconds.
-const STALE_LOCK_TIMEOUT: f64 = 120.0;
+/// The time to wait for the lock of a failed leader. An NFS lease lasts 90 seconds.
+const STALE_LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The run directory that this process claimed first. It claims the directory again when it recovers from a failure.
 static OWN_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
@@ -40,10 +35,7 @@ pub(super) fn acquire(path: &Path, run: &Run, data: &str) -> Result<File> {
         check_no_foreign_files(path, run)?; // check before creating anything
     }
     let file = open(path, &events)?;
-    if run.resume && run.cluster == "join" {
-        wait_for_previous_leader(&file, path);
-    }
-    lock(&file, path)?;
+    lock(&file, path, run.resume && run.cluster == "join")?;
     // With the lock held, no other run can change the directory.
     let mut has_events = file.metadata().is_ok_and(|events| events.len() > 0);
     let has_run =
@@ -93,45 +85,28 @@ fn ends_in_failure(events: &Path) -> bool {
     last.is_some_and(|event| event["event"] == "failed")
 }
 
-/// Waits for the previous leader to release the lock, up to a timeout.
-fn wait_for_previous_leader(file: &File, path: &Path) {
-    let (clock, mut logged) = (Clock::start(), false);
-    let keep_waiting = || clock.now().seconds() < STALE_LOCK_TIMEOUT && !signals::stop_requested();
-    while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) && keep_waiting() {
-        if clock.now().seconds() > 1.0 && !std::mem::replace(&mut logged, true) {
+/// Locks `file` in the run directory `path`. After a failover, waits for the previous leader to release it.
+fn lock(file: &File, path: &Path, is_failover: bool) -> Result<()> {
+    let mut has_logged = false;
+    let keep_waiting = |waited: Duration| {
+        if is_failover && waited.as_secs() >= 1 && !std::mem::replace(&mut has_logged, true) {
             log_line(&format!(
-                "dunlin: waiting up to {STALE_LOCK_TIMEOUT} s for the previous leader to release its lock on {}",
+                "dunlin: waiting up to {} s for the previous leader to release its lock on {}",
+                STALE_LOCK_TIMEOUT.as_secs(),
                 path.display()
             ));
         }
-        sleep(Duration::from_millis(100));
+        is_failover && waited < STALE_LOCK_TIMEOUT && !signals::stop_requested()
+    };
+    if dunlin_os::fs::lock(file, keep_waiting)
+        .map_err(Error::io(format!("cannot lock {}", path.display())))?
+    {
+        return Ok(());
     }
-}
-
-fn lock(file: &File, path: &Path) -> Result<()> {
-    let mut locked = file.try_lock();
-    // Readers such as `dunlin show` hold the lock briefly.
-    for _ in 0..5 {
-        if matches!(locked, Err(TryLockError::WouldBlock)) {
-            sleep(Duration::from_millis(10));
-            locked = file.try_lock();
-        }
-    }
-    match locked {
-        Ok(()) => Ok(()),
-        Err(TryLockError::WouldBlock) => Err(Error::Usage(format!(
-            "{}: another run is writing here; wait for it to finish, or choose another directory with \
-             --out",
-            path.display()
-        ))),
-        // Without file locks, the user must ensure that there is only one writer.
-        Err(TryLockError::Error(error))
-            if error.kind() == ErrorKind::Unsupported || error.raw_os_error() == Some(ENOLCK) =>
-        {
-            Ok(())
-        }
-        Err(TryLockError::Error(error)) => Err(Error::io(format!("cannot lock {}", path.display()))(error)),
-    }
+    Err(Error::Usage(format!(
+        "{}: another run is writing here; wait for it to finish, or choose another directory with --out",
+        path.display()
+    )))
 }
 
 /// Fails if a directory without a run contains files that a run would overwrite.

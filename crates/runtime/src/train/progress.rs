@@ -2,7 +2,7 @@
 
 use crate::console::log_line;
 use dunlin::run::Run;
-use dunlin::run::event::{EPOCHS_USED_UP, Event, Outcome};
+use dunlin::run::event::Event;
 use dunlin::strategy::{Report, mean_and_variance};
 use dunlin::train::INTERRUPTED;
 use dunlin_report::format::{duration, epoch_structure, figure, lane_migration, plural, quantity};
@@ -15,9 +15,6 @@ use std::sync::atomic::Ordering;
 pub(crate) struct ProgressPrinter {
     is_terminal: bool,
     epochs: usize,
-    /// The model's `tolerance` setting, if it has one.
-    tolerance: Option<f64>,
-    lanes: usize,
     /// Whether to log checkpoints, which is the case if the user requested them.
     logs_checkpoints: bool,
     last_metrics: String,
@@ -32,8 +29,6 @@ impl ProgressPrinter {
         ProgressPrinter {
             is_terminal: std::io::stderr().is_terminal(),
             epochs: 0,
-            tolerance: None,
-            lanes: 1,
             logs_checkpoints: false,
             last_metrics: String::new(),
             test_rmse: f64::INFINITY,
@@ -75,9 +70,6 @@ impl ProgressPrinter {
             }
             Event::Remark { text } => self.line(text),
             Event::Warning { .. } => {} // the job logs warnings, even with --quiet
-            Event::Ended { outcome, .. } if outcome.reason == EPOCHS_USED_UP => {
-                self.line(&not_converged_warning(outcome, self.tolerance, self.lanes));
-            }
             Event::Ended { outcome, .. } if outcome.metrics.contains_key("objective_of_zero_weights") => {
                 self.line(
                     "the model is worse than all-zero weights: train_objective exceeds \
@@ -98,8 +90,6 @@ impl ProgressPrinter {
     fn started(&mut self, run: &Run, isa: &str, clocks_per_epoch: usize, samples: usize) {
         self.epochs = run.stop.epochs;
         self.logs_checkpoints = run.checkpoint.is_asked();
-        self.tolerance = run.settings.get("tolerance").and_then(|value| value.as_f64());
-        self.lanes = run.lanes;
         let (workers, lanes) = (run.workers, run.lanes);
         self.line(&format!(
             "training {} on {} {}, {lanes} {}{}, {}, {}, {samples} samples, {isa}",
@@ -155,22 +145,6 @@ impl ProgressPrinter {
             let _ = write!(std::io::stderr(), "\r\x1b[K{text}"); // the status line is optional
         }
     }
-}
-
-/// Returns the warning for a model that used all its epochs without converging.
-fn not_converged_warning(outcome: &Outcome, tolerance: Option<f64>, lanes: usize) -> String {
-    let gap = match (outcome.metrics.get("relative_gap"), tolerance) {
-        (Some(gap), Some(tolerance)) => format!(": relative_gap {gap:.2e}, tolerance {tolerance:.0e}"),
-        _ => String::new(),
-    };
-    // If the gap has barely narrowed after this many epochs, doubling them will not close it.
-    let is_stuck = outcome.epochs >= 100 && outcome.metrics.get("relative_gap").is_some_and(|gap| *gap > 0.5);
-    let advice = match (is_stuck, lanes) {
-        (false, _) => "increase --epochs",
-        (true, 1) => "scale the features, or increase --epochs substantially",
-        (true, _) => "use fewer --lanes, scale the features, or increase --epochs substantially",
-    };
-    format!("not converged after {}{gap}; {advice}", plural(outcome.epochs, "epoch"))
 }
 
 fn format_metrics(metrics: &BTreeMap<String, f64>) -> String {

@@ -4,8 +4,8 @@
 
 use super::host::RemoteHost;
 use super::shell::{quote, script_output};
-use dunlin::table::io::sync_folder;
 use dunlin::{Error, Result};
+use dunlin_os::fs::sync_dir;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -114,5 +114,5 @@ fn move_files(from: &Path, to: &Path) -> std::io::Result<()> {
             fs::rename(source, target)?;
         }
     }
-    sync_folder(to)
+    sync_dir(to)
 }

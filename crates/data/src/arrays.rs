@@ -1,0 +1,153 @@
+//! Datasets built from in-memory arrays, with the same validation as files.
+//!
+//! [`ReadOptions`] have the same meaning as for files: they set the number of blocks, the row layout, whether
+//! labels are targets, and which values the model rejects. Messages number rows and columns from 0.
+
+mod dense;
+mod labels;
+mod sparse;
+#[cfg(test)]
+mod tests;
+mod triples;
+
+pub use labels::{Labels, Weighted};
+pub use sparse::Csr;
+
+use super::partition::cut_rows;
+use super::{Block, Contents, Data, Kind, Layout, Names, ReadOptions, Shape};
+use dunlin_error::{Error, Result};
+use labels::RowLabels;
+use std::ops::Range;
+
+/// The metadata of the rows before they are partitioned into blocks.
+struct Rows<'a> {
+    row_labels: RowLabels,
+    count: usize,
+    columns: usize,
+    /// The number of entries that each row has in the sparse layout. The list stops early once the dense
+    /// layout is certain.
+    lengths: Vec<u32>,
+    names: Names,
+    options: &'a ReadOptions,
+    like: Option<&'a Data>,
+}
+
+impl Rows<'_> {
+    /// Partitions the rows into blocks. `make` builds the contents for a range of rows: dense for `None`,
+    /// otherwise sparse with the given number of entries. `locate` returns the row and column of a stored
+    /// value.
+    fn cut(
+        self,
+        make: impl Fn(Range<usize>, Option<usize>) -> Contents,
+        locate: impl Fn(&Contents, usize) -> (usize, usize),
+    ) -> Result<Data> {
+        let (rows, columns, options) = (self.count, self.columns, self.options);
+        let entries: u64 = self.lengths.iter().map(|length| u64::from(*length)).sum();
+        let dense = self.is_dense(entries);
+        let weight = |row: usize| if dense { columns as u64 } else { u64::from(self.lengths[row]) };
+        let (mut blocks, mut squares) = (Vec::new(), 0.0);
+        for (range, id) in cut_rows(rows, weight, options.blocks).into_iter().zip(0..) {
+            let entries = || self.lengths[range.clone()].iter().map(|length| *length as usize).sum();
+            let mut contents = make(range.clone(), (!dense).then(entries));
+            let values = values(&contents);
+            let sum = sum_of_squares(values);
+            let is_invalid = |value: &f32| !value.is_finite() || (options.non_negative && *value < 0.0);
+            if (!sum.is_finite() || options.non_negative)
+                && let Some(at) = values.iter().position(is_invalid)
+            {
+                let (row, column) = locate(&contents, at);
+                return Err(invalid_value(
+                    self.row_labels.original_row(range.start + row),
+                    column,
+                    values[at],
+                ));
+            }
+            squares += sum;
+            self.row_labels.copy_to(&mut contents, range.clone());
+            blocks.push(Block { id, first_row: range.start, end_row: range.end, contents });
+        }
+        let like = self.like.map(|like| (like.shape.clone(), like.names.clone()));
+        let (shape, names) = like.unwrap_or_else(|| {
+            let shape = Shape {
+                kind: Kind::Labelled,
+                rows,
+                columns,
+                entries: if dense { rows * columns } else { entries as usize },
+                samples: rows,
+                mean_target: self.row_labels.range.mean,
+                min_target: self.row_labels.range.min,
+                max_target: self.row_labels.range.max,
+                mean_square: squares / rows as f64,
+                total_weight: self.row_labels.total_weight(),
+                classes: self.row_labels.labels,
+            };
+            let mut names = self.names;
+            names.set_target_origin(columns, self.row_labels.target_origin);
+            (shape, names)
+        });
+        Ok(Data { shape, names, blocks })
+    }
+
+    /// Chooses the layout by the same rule as for files: mostly zero rows are sparse, and test rows follow
+    /// the training rows.
+    fn is_dense(&self, entries: u64) -> bool {
+        let (entries, cells) = (entries as f64, self.count as f64 * self.columns as f64);
+        match (self.like.and_then(|like| like.blocks.first()), self.options.layout) {
+            (Some(block), _) => block.contents.is_dense() && cells <= 16.0 * entries + 1e7,
+            (None, Layout::Auto) => entries >= 0.4 * cells,
+            (None, Layout::Sparse) => false,
+            (None, Layout::Dense) => true,
+        }
+    }
+}
+
+fn values(contents: &Contents) -> &[f32] {
+    match contents {
+        Contents::Dense(rows) => &rows.values,
+        Contents::Sparse(rows) => &rows.values,
+        _ => &[],
+    }
+}
+
+/// Returns the sum of squares, which is finite if all values are. Eight independent accumulators allow
+/// vectorization.
+fn sum_of_squares(values: &[f32]) -> f64 {
+    let (mut sums, chunks) = ([0.0f64; 8], values.chunks_exact(8));
+    let rest: f64 = chunks.remainder().iter().map(|value| f64::from(*value) * f64::from(*value)).sum();
+    for values in chunks {
+        sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += f64::from(*value) * f64::from(*value));
+    }
+    sums.iter().sum::<f64>() + rest
+}
+
+fn invalid_value(row: usize, column: usize, value: f32) -> Error {
+    let reason = match value.is_finite() {
+        true => "this model requires non-negative values",
+        false => "expected a finite number within the range of single precision",
+    };
+    Error::Data(format!("row {row}, column {column}: value {value}; {reason}"))
+}
+
+/// Validates the dimensions of an array.
+///
+/// # Errors
+/// Returns [`Error::Data`] if it is empty, is too large, or has a different number of columns than the
+/// training data `like`.
+fn check_sizes(rows: usize, columns: usize, like: Option<&Data>) -> Result<()> {
+    if rows == 0 || columns == 0 {
+        return Err(Error::Data(format!(
+            "the array has {rows} rows of {columns} columns; at least one row and one column are required"
+        )));
+    }
+    if rows > u32::MAX as usize || columns > i32::MAX as usize {
+        return Err(Error::Data(format!(
+            "the array has {rows} rows of {columns} columns; the maximum is {} rows and {} columns",
+            u32::MAX,
+            i32::MAX
+        )));
+    }
+    match like.map(|like| like.shape.columns).filter(|expected| *expected != columns) {
+        None => Ok(()),
+        Some(expected) => Err(Error::Data(format!("{columns} columns; the training data have {expected}"))),
+    }
+}

@@ -1,0 +1,224 @@
+//! Datasets built from compressed sparse row (CSR) matrices of features or word counts.
+
+use super::{RowLabels, Rows, Weighted, check_sizes};
+use crate::docword::{DocumentsBuilder, MAX_WORD_COUNT};
+use crate::precision::{PrecisionCheck, SparseOrigins};
+use crate::{Contents, Data, DenseRows, Names, ReadOptions, SparseRows};
+use dunlin_error::{Error, Result};
+use std::ops::Range;
+
+/// A borrowed matrix in compressed sparse row (CSR) format.
+#[derive(Clone, Copy, Debug)]
+pub struct Csr<'a, T> {
+    offsets: &'a [i64],
+    indices: &'a [i32],
+    values: &'a [T],
+    columns: usize,
+}
+
+impl<'a, T: Copy + Into<f64>> Csr<'a, T> {
+    /// Creates a matrix whose row r has the entries `offsets[r]..offsets[r + 1]`. `indices` holds the column
+    /// of each entry, ascending within a row.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if the arrays are inconsistent, naming the row where possible.
+    pub fn new(
+        offsets: &'a [i64],
+        indices: &'a [i32],
+        values: &'a [T],
+        columns: usize,
+    ) -> Result<Csr<'a, T>> {
+        let ends = (offsets.first().copied(), offsets.last().copied());
+        if indices.len() != values.len() || ends != (Some(0), Some(values.len() as i64)) {
+            return Err(Error::Data(format!(
+                "invalid CSR matrix: {} values, {} column indices, and offsets from {:?} to {:?}; \
+                 expected one index per value and offsets from 0 to the number of values",
+                values.len(),
+                indices.len(),
+                ends.0.unwrap_or_default(),
+                ends.1.unwrap_or_default()
+            )));
+        }
+        if let Some(row) = offsets.windows(2).position(|pair| pair[0] > pair[1]) {
+            return Err(Error::Data(format!("row {row} ends before it begins")));
+        }
+        let sparse = Csr { offsets, indices, values, columns };
+        for row in 0..sparse.rows() {
+            let indices = &indices[sparse.entries(row..row + 1)];
+            let is_inside = |locate: &i32| usize::try_from(*locate).is_ok_and(|locate| locate < columns);
+            if !indices.iter().all(is_inside) || !indices.is_sorted_by(|left, right| left < right) {
+                return Err(Error::Data(format!(
+                    "row {row}: column indices must be strictly increasing and below {columns}"
+                )));
+            }
+        }
+        Ok(sparse)
+    }
+
+    fn rows(&self) -> usize {
+        self.offsets.len() - 1
+    }
+
+    fn entries(&self, rows: Range<usize>) -> Range<usize> {
+        self.offsets[rows.start] as usize..self.offsets[rows.end] as usize
+    }
+
+    /// Returns the offsets, column indices and values of the selected rows.
+    fn select_rows(&self, rows: &[usize]) -> (Vec<i64>, Vec<i32>, Vec<T>) {
+        let (mut offsets, mut indices, mut values) = (vec![0], Vec::new(), Vec::new());
+        for row in rows {
+            let entries = self.entries(*row..row + 1);
+            indices.extend_from_slice(&self.indices[entries.clone()]);
+            values.extend_from_slice(&self.values[entries]);
+            offsets.push(values.len() as i64);
+        }
+        (offsets, indices, values)
+    }
+
+    /// Returns the origins that keep the variation of all columns in single precision; empty if none is needed.
+    fn origins(&self, options: &ReadOptions) -> Result<Vec<f64>> {
+        let first_row = &self.indices[self.entries(0..self.rows().min(1))];
+        let mut precision = PrecisionCheck::new(first_row.iter().map(|column| *column as u32));
+        for entries in (0..self.rows()).map(|row| self.entries(row..row + 1)) {
+            let (indices, values) = (&self.indices[entries.clone()], &self.values[entries]);
+            precision
+                .add(|column| indices.binary_search(&(column as i32)).map_or(0.0, |at| values[at].into()));
+        }
+        let mut origins = Vec::new();
+        if precision.move_origins(&mut origins, options) {
+            origins.resize(self.columns, 0.0);
+        } else {
+            precision.finish("the sparse matrix", options, |column| column.to_string())?;
+        }
+        Ok(origins)
+    }
+
+    /// Returns the offsets, columns and values of the rows minus `origins`.
+    fn subtract(&self, origins: &SparseOrigins) -> (Vec<i64>, Vec<i32>, Vec<f64>) {
+        let (mut offsets, mut indices, mut values, mut entries) =
+            (vec![0], Vec::new(), Vec::new(), Vec::new());
+        for row in 0..self.rows() {
+            entries.extend(
+                self.entries(row..row + 1).map(|at| (self.indices[at] as u32, self.values[at].into())),
+            );
+            origins.subtract(&mut entries);
+            for (column, value) in entries.drain(..) {
+                indices.push(column as i32);
+                values.push(value);
+            }
+            offsets.push(values.len() as i64);
+        }
+        (offsets, indices, values)
+    }
+
+    fn cut(&self, mut rows: Rows) -> Result<Data> {
+        rows.lengths = (0..self.rows()).map(|row| self.entries(row..row + 1).len() as u32).collect();
+        rows.cut(
+            |range, entries| match entries {
+                None => Contents::Dense(self.dense(range)),
+                Some(_) => Contents::Sparse(self.sparse(range)),
+            },
+            |contents, at| match contents {
+                Contents::Sparse(rows) => rows.locate(at),
+                _ => (at / self.columns, at % self.columns),
+            },
+        )
+    }
+
+    fn sparse(&self, rows: Range<usize>) -> SparseRows {
+        let (first, entries) = (self.offsets[rows.start], self.entries(rows.clone()));
+        SparseRows {
+            offsets: self.offsets[rows.start..=rows.end]
+                .iter()
+                .map(|offset| (offset - first) as u32)
+                .collect(),
+            columns: self.indices[entries.clone()].iter().map(|locate| *locate as u32).collect(),
+            values: self.values[entries].iter().map(|value| (*value).into() as f32).collect(),
+            ..SparseRows::default()
+        }
+    }
+
+    fn dense(&self, rows: Range<usize>) -> DenseRows {
+        let (width, first) = (self.columns, rows.start);
+        let mut values = vec![0.0; rows.len() * width];
+        for row in rows {
+            for at in self.entries(row..row + 1) {
+                values[(row - first) * width + self.indices[at] as usize] = self.values[at].into() as f32;
+            }
+        }
+        DenseRows { width, values, ..DenseRows::default() }
+    }
+}
+
+impl Data {
+    /// Builds a dataset of feature rows from a CSR matrix. See [`Data::from_dense`] for `like`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if the labels are unusable, or with the row and column of an invalid value.
+    pub fn from_csr<'a, T: Copy + Into<f64>>(
+        table: Csr<T>,
+        labels: impl Into<Weighted<'a>>,
+        options: &ReadOptions,
+        like: Option<&Data>,
+    ) -> Result<Data> {
+        let columns = table.columns;
+        check_sizes(table.rows(), columns, like)?;
+        let row_labels = RowLabels::new(labels.into(), table.rows(), options, like)?;
+        let (offsets, indices, values);
+        let table = match row_labels.kept_rows() {
+            None => table,
+            Some(rows) => {
+                (offsets, indices, values) = table.select_rows(rows);
+                Csr { offsets: &offsets, indices: &indices, values: &values, columns }
+            }
+        };
+        let origins = match like {
+            Some(like) => like.names.origins.clone(),
+            None => table.origins(options)?,
+        };
+        let nonzero_origins = SparseOrigins::new(&origins, columns);
+        let names = Names { origins, ..Names::default() };
+        let rows =
+            Rows { row_labels, count: table.rows(), columns, lengths: Vec::new(), names, options, like };
+        if nonzero_origins.is_empty() {
+            return table.cut(rows);
+        }
+        let (offsets, indices, values) = table.subtract(&nonzero_origins);
+        Csr { offsets: &offsets, indices: &indices, values: &values, columns }.cut(rows)
+    }
+
+    /// Builds documents from a matrix of word counts, with one row per document and one column per word. See
+    /// [`Data::from_dense`] for `like`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] with the row and column of an invalid count.
+    pub fn from_counts<T: Copy + Into<f64>>(
+        table: Csr<T>,
+        options: &ReadOptions,
+        like: Option<&Data>,
+    ) -> Result<Data> {
+        check_sizes(table.rows(), table.columns, like)?;
+        let mut builder = DocumentsBuilder::new(options);
+        for row in 0..table.rows() {
+            for at in table.entries(row..row + 1) {
+                let (word, count): (i32, f64) = (table.indices[at], table.values[at].into());
+                if count.fract() != 0.0 || !(0.0..=MAX_WORD_COUNT as f64).contains(&count) {
+                    return Err(Error::Data(format!(
+                        "row {row}, column {word}: count {count}; expected an integer from 0 to \
+                         {MAX_WORD_COUNT}"
+                    )));
+                }
+                if count > 0.0 {
+                    builder.word(word as u32, count as u32);
+                }
+            }
+            let duplicate = |word| Error::Data(format!("row {row}: word {word} occurs twice"));
+            builder.end_document().map_err(duplicate)?;
+        }
+        let mut data = builder.finish("the count matrix", table.columns, Vec::new(), options, like)?;
+        if like.is_none() {
+            data.names.first_column = 0;
+        }
+        Ok(data)
+    }
+}

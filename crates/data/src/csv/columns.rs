@@ -1,0 +1,493 @@
+//! Assignment of a role to each column of a table: numeric feature, categorical feature, label, weight or
+//! unused.
+
+mod inference;
+mod matching;
+
+use super::numbers;
+use super::profile::{ColumnType, Profile};
+use super::scale_check::variance;
+use crate::parse::listed;
+use crate::read::unknown;
+use crate::{Category, Names, ReadOptions, Reader, Units};
+use dunlin_error::{Error, Result};
+use dunlin_text::{Decimals, Form, LABEL_NAMES, Row, number};
+pub(super) use matching::feature_columns;
+use std::collections::{HashMap, HashSet};
+
+/// The role of a column.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Role {
+    /// A numeric feature, with its feature index.
+    Number(u32),
+    /// A categorical column, with its index in [`Names::categories`]. Each distinct value becomes a feature.
+    Categorical(usize),
+    /// The label.
+    Label,
+    /// The sample weight.
+    Weight,
+    /// An ignored column.
+    Skip,
+    /// A column with neither a name nor values.
+    Empty,
+}
+
+/// The parsing rules of a numeric column.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct NumberFormat {
+    /// The unit of its values; empty if they have none.
+    pub(super) unit: String,
+    /// Whether the user declared the column numeric, so that other values count as missing.
+    pub(super) is_declared: bool,
+    /// Whether the decimal mark is a comma; `None` if it is that of the table.
+    pub(super) decimal_comma: Option<bool>,
+}
+
+/// The roles and parsing rules of all columns.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Plan {
+    /// The role of each column, by position.
+    pub(super) roles: Vec<Role>,
+    /// The name of each column, or its zero-based position if it has none.
+    pub(super) titles: Vec<String>,
+    /// The number of numeric features. One-hot features follow them.
+    pub(super) numbers: usize,
+    /// The names of the features, the label and the categorical columns. For new data, they are those of the
+    /// training data.
+    pub(super) names: Names,
+    /// Whether the labels in the sampled rows are numbers.
+    pub(super) is_numeric_label: bool,
+    /// The number of named columns that the training data does not have.
+    pub(super) unknown: usize,
+    /// Warnings and notes for the user.
+    pub(super) remarks: Vec<String>,
+    /// The variance and name of each numeric column in the sampled rows. Empty unless the model is sensitive
+    /// to scale.
+    pub(super) variances: Vec<(f64, String)>,
+    /// The number format of each column.
+    pub(super) formats: Vec<NumberFormat>,
+    /// Whether the decimal mark is a comma; `None` if nothing shows it.
+    pub(super) decimal_comma: Option<bool>,
+    /// Whether the label column was chosen by its position or contents.
+    pub(super) is_label_guessed: bool,
+    /// Whether the user declared the label categorical, so that every non-empty value is a class.
+    pub(super) is_label_verbatim: bool,
+    /// The ambiguity that the user must resolve with `--label`.
+    pub(super) label_question: Option<String>,
+    /// Whether a decimal comma is the likelier answer to `decimal_question`.
+    pub(super) suggests_comma: bool,
+    /// The ambiguity that the user must resolve with `--decimal`.
+    pub(super) decimal_question: Option<String>,
+    /// Whether a column type was inferred that more rows could change without causing a parse error.
+    pub(super) needs_larger_sample: bool,
+}
+
+impl Plan {
+    /// Returns the decimal mark of the table.
+    pub(super) fn decimals(&self) -> Decimals {
+        to_decimals(self.decimal_comma)
+    }
+
+    /// Returns the decimal mark of the column at position `at`.
+    pub(super) fn column_decimals(&self, at: usize) -> Decimals {
+        to_decimals(self.formats[at].decimal_comma.or(self.decimal_comma))
+    }
+
+    /// Returns the position of the label column.
+    pub(super) fn label(&self) -> Option<usize> {
+        self.roles.iter().position(|role| *role == Role::Label)
+    }
+
+    pub(super) fn questions(&self) -> impl Iterator<Item = &String> {
+        self.label_question.iter().chain(&self.decimal_question)
+    }
+
+    /// Returns whether both plans accept the same values.
+    pub(super) fn parses_like(&self, other: &Plan) -> bool {
+        (&self.roles, &self.formats, self.decimal_comma)
+            == (&other.roles, &other.formats, other.decimal_comma)
+            && self.questions().eq(other.questions())
+    }
+
+    /// Parses a field of the numeric column at position `at`.
+    pub(super) fn number(&self, at: usize, field: &str) -> Option<f64> {
+        numbers::parse(field, self.column_decimals(at), &self.formats[at].unit)
+            .filter(|value| (*value as f32).is_finite())
+    }
+}
+
+fn to_decimals(is_comma: Option<bool>) -> Decimals {
+    match is_comma {
+        Some(true) => Decimals::Comma,
+        Some(false) => Decimals::Point,
+        None => Decimals::Plain,
+    }
+}
+
+/// Renames repeated names to `a.1`, `a.2` and so on, as pandas does.
+pub(super) fn unique_names(names: &[String]) -> Vec<String> {
+    let taken: HashSet<&String> = names.iter().collect();
+    let mut counts: HashMap<&String, usize> = HashMap::new();
+    let mut unique = Vec::with_capacity(names.len());
+    for name in names {
+        let count = counts.entry(name).or_insert(0);
+        while *count > 0 && taken.contains(&format!("{name}.{count}")) {
+            *count += 1;
+        }
+        unique.push(if *count == 0 { name.clone() } else { format!("{name}.{count}") });
+        *count += 1;
+    }
+    unique
+}
+
+/// The columns of a table and a sample of its rows.
+pub(super) struct Columns<'a> {
+    /// The file and line of the header, for messages.
+    location: String,
+    pub(super) form: &'a Form,
+    pub(super) reader: Reader<'a>,
+    rows: &'a [Row],
+    /// The profile of `rows`.
+    pub(super) sample: Profile,
+    titles: Vec<String>,
+    /// The position and original name of each column that repeats the name of another.
+    renamed: Vec<(usize, String)>,
+}
+
+impl<'a> Columns<'a> {
+    pub(super) fn new(file: &str, form: &'a Form, rows: &'a [Row], reader: Reader<'a>) -> Columns<'a> {
+        let title = |at: usize| match form.names.get(at) {
+            Some(name) if !name.is_empty() => name.clone(),
+            _ => at.to_string(),
+        };
+        let width = form.width.max(form.names.len());
+        let from_schema = form.names.is_empty().then(|| matching::training_titles(reader, width)).flatten();
+        let names: Vec<String> = from_schema.unwrap_or_else(|| (0..width).map(title).collect());
+        let location = format!("{file}:{}", (form.first_line - 1).max(1));
+        let titles = unique_names(&names);
+        let renamed = names.into_iter().enumerate().filter(|(at, name)| *name != titles[*at]).collect();
+        Columns { location, form, reader, rows, sample: Profile::of_rows(rows, width), titles, renamed }
+    }
+
+    /// Reports the renamed columns.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if it is unclear which of two columns is the label or a column of the training
+    /// data.
+    fn check_renamed(&self, plan: &mut Plan) -> Result<()> {
+        for (at, name) in &self.renamed {
+            let first = self.named(name).map_or(Role::Skip, |first| plan.roles[first]);
+            let roles = [first, plan.roles[*at]];
+            let is_unclear = match self.reader.like {
+                None => roles.contains(&Role::Label) && !roles.contains(&Role::Skip),
+                Some(_) => {
+                    first != Role::Skip
+                        && !self
+                            .reader
+                            .schema
+                            .is_some_and(|schema| schema.columns.contains(&self.titles[*at]))
+                }
+            };
+            if is_unclear {
+                return Err(Error::Data(format!(
+                    "{}: two columns are called {name:?}; rename or remove one",
+                    self.location
+                )));
+            }
+        }
+        if !self.renamed.is_empty() && self.reader.like.is_none() {
+            let titles = listed(self.renamed.iter().map(|(at, _)| format!("{:?}", self.titles[*at])));
+            plan.remarks.push(format!("columns with repeated names were renamed to {titles}"));
+        }
+        Ok(())
+    }
+
+    fn values(&self, at: usize) -> impl Iterator<Item = &str> {
+        self.rows.iter().filter_map(move |row| row.fields.get(at)).map(String::as_str)
+    }
+
+    fn is_unnamed(&self, at: usize) -> bool {
+        self.form.names.get(at).is_some_and(|name| name.is_empty() || name.starts_with("Unnamed: "))
+    }
+
+    fn is_empty(&self, at: usize) -> bool {
+        self.is_unnamed(at) && self.values(at).all(str::is_empty)
+    }
+
+    /// Returns whether the column is an unnamed first column of row numbers or row names, as spreadsheets,
+    /// pandas and R write it.
+    fn is_row_index(&self, at: usize) -> bool {
+        let mut seen = HashSet::new();
+        let is_name =
+            |value: &str| number(value, self.form.decimals).is_none_or(|value| value.fract() == 0.0);
+        at == 0
+            && self.is_unnamed(at)
+            && !self.rows.is_empty()
+            && self.values(at).all(|value| !value.is_empty() && is_name(value) && seen.insert(value))
+    }
+
+    /// Finds a column by exact name, then by case-insensitive name, then by zero-based position.
+    pub(super) fn find(&self, name: &str) -> Option<usize> {
+        let by_position = || name.parse().ok().filter(|at| *at < self.titles.len());
+        self.named(name).or_else(by_position)
+    }
+
+    fn named(&self, name: &str) -> Option<usize> {
+        let exact = self.titles.iter().position(|title| title == name);
+        exact.or_else(|| {
+            self.titles.iter().position(|title| title.to_lowercase() == name.trim().to_lowercase())
+        })
+    }
+
+    /// Finds the column `name`, which the user gave for `option`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`], with the option and similar names, if there is no such column.
+    fn require(&self, option: &str, name: &str) -> Result<usize> {
+        self.find(name).ok_or_else(|| {
+            let names: Vec<&str> = self.titles.iter().map(String::as_str).take(100).collect();
+            unknown(&format!("{}: {option} (a name, or a position from 0)", self.location), name, &names)
+        })
+    }
+
+    fn label_name(&self) -> Option<usize> {
+        self.titles.iter().position(|title| LABEL_NAMES.contains(&title.to_lowercase().as_str()))
+    }
+
+    /// Decides how to parse each column, given the `profile` of some or all rows.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if an option names an unknown column, and [`Error::Data`] if features are
+    /// absent.
+    pub(super) fn plan(&self, profile: &Profile) -> Result<Plan> {
+        let mut plan = match self.reader.like {
+            Some(like) => self.plan_like(like, profile)?,
+            None => self.plan_training(profile)?,
+        };
+        self.check_renamed(&mut plan)?;
+        Ok(plan)
+    }
+
+    fn uniform_plan(&self, role: Role) -> Plan {
+        let width = self.titles.len();
+        Plan {
+            roles: vec![role; width],
+            formats: vec![NumberFormat::default(); width],
+            titles: self.titles.clone(),
+            ..Plan::default()
+        }
+    }
+
+    fn plan_training(&self, profile: &Profile) -> Result<Plan> {
+        let (options, width) = (self.reader.options, self.titles.len());
+        let mut plan = self.uniform_plan(Role::Number(0));
+        for at in 0..width {
+            if self.is_empty(at) {
+                plan.roles[at] = Role::Empty;
+            } else if self.is_row_index(at) {
+                plan.roles[at] = Role::Skip;
+                plan.remarks.push("the unnamed first column is a row index and was left out".into());
+            }
+        }
+        for name in &options.ignore {
+            plan.roles[self.require("--ignore", name)?] = Role::Skip;
+        }
+        let mut categorical = Vec::new();
+        for name in options.categorical.iter().filter(|name| *name != "auto") {
+            categorical.push(self.require("--categorical", name)?);
+        }
+        for name in options.numeric_columns() {
+            let at = self.require("--numeric", &name)?;
+            if categorical.contains(&at) {
+                return Err(Error::Usage(format!(
+                    "{}: column {name:?} cannot be both numeric and categorical",
+                    self.location
+                )));
+            }
+            plan.formats[at].is_declared = true;
+        }
+        if let Some(name) = &options.weight {
+            let at = self.require("--weight", name)?;
+            plan.roles[at] = Role::Weight;
+            plan.names.weight = Some(self.titles[at].clone());
+            plan.remarks.push(format!("column {:?} has the weights of rows", self.titles[at]));
+        }
+        let label = self.label(options, &mut plan, &categorical)?;
+        if let Some(at) = label {
+            if plan.roles[at] == Role::Weight {
+                let title = &self.titles[at];
+                return Err(Error::Usage(format!(
+                    "{}: --weight {title:?} and --label {title:?} name the same column; choose \
+                     different columns",
+                    self.location
+                )));
+            }
+            plan.roles[at] = Role::Label;
+            plan.is_label_verbatim = categorical.contains(&at) && !self.reader.legacy_rules;
+            plan.is_numeric_label = !self.is_text(at) && self.sample.columns[at].has_numbers();
+            if !options.wants_classes() {
+                self.choose_unit(&mut plan, at, profile);
+            }
+            plan.names.label = Some(self.titles[at].clone());
+        }
+        self.plan_features(&mut plan, &categorical, profile);
+        self.choose_decimals(&mut plan, profile);
+        let numeric: Vec<usize> =
+            (0..width).filter(|at| matches!(plan.roles[*at], Role::Number(_))).collect();
+        if options.from_origins {
+            plan.names.origins = numeric.iter().map(|at| origin(&self.numbers(&plan, *at))).collect();
+        }
+        if plan.names.origins.iter().all(|origin| *origin == 0.0) {
+            plan.names.origins = Vec::new();
+        }
+        if options.units != Units::NoMatter {
+            let column_variance =
+                |at: &usize| (variance(self.numbers(&plan, *at).into_iter()), self.titles[*at].clone());
+            plan.variances = numeric.iter().map(column_variance).collect();
+        }
+        Ok(plan)
+    }
+
+    /// Checks that at least one feature column remains.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if `plan` has no features.
+    pub(super) fn check_features(&self, plan: &Plan) -> Result<()> {
+        if plan.numbers + plan.names.categories.len() > 0 {
+            return Ok(());
+        }
+        let problem = match &self.titles[..] {
+            [only] => format!(
+                "the table has only one column ({only:?}); at least one feature and a label are required"
+            ),
+            _ => [&["no feature column is left".to_string()], &plan.remarks[..]].concat().join("; "),
+        };
+        Err(Error::Data(format!("{}: {problem}", self.location)))
+    }
+
+    /// Turns the remaining columns into features. `categorical` has the columns that the user declared so.
+    fn plan_features(&self, plan: &mut Plan, categorical: &[usize], profile: &Profile) {
+        for (at, (title, column)) in self.titles.iter().zip(&profile.columns).enumerate() {
+            if !matches!(plan.roles[at], Role::Number(_)) {
+                continue;
+            }
+            let column_type = if categorical.contains(&at) {
+                ColumnType::Categorical
+            } else if self.reader.options.infers_categorical() && !plan.formats[at].is_declared {
+                // A data frame needs no options, so it gets the ones that the error for a file suggests.
+                let is_id = self.reader.is_frame && !self.reader.legacy_rules && self.is_numeric_id(at);
+                if is_id { ColumnType::Identifier } else { self.column_type(at, profile) }
+            } else {
+                ColumnType::Numeric
+            };
+            match column_type {
+                ColumnType::Date | ColumnType::Identifier => {
+                    plan.roles[at] = Role::Skip;
+                    plan.needs_larger_sample |= column_type == ColumnType::Identifier;
+                    let contents = if column_type == ColumnType::Date { "dates" } else { "IDs or free text" };
+                    plan.remarks.push(format!("column {title:?} has {contents} and was left out"));
+                }
+                ColumnType::Categorical => {
+                    plan.roles[at] = Role::Categorical(plan.names.categories.len());
+                    plan.names.categories.push(Category { column: title.clone(), words: Vec::new() });
+                    if !categorical.contains(&at) && column.has_numbers() {
+                        plan.remarks.push(format!(
+                            "column {title:?} mixes numbers and text and is read as categorical"
+                        ));
+                    }
+                    // The first rows of a sorted table may hold only a marker such as `unknown`.
+                    plan.needs_larger_sample |= !categorical.contains(&at);
+                }
+                ColumnType::Numeric | ColumnType::MostlyNumeric => {
+                    plan.roles[at] = Role::Number(plan.numbers as u32);
+                    plan.names.columns.push(title.clone());
+                    plan.numbers += 1;
+                    self.choose_unit(plan, at, profile);
+                    if self.counts_rows(at) || self.is_numeric_id(at) {
+                        let kind = if self.counts_rows(at) { "counts the rows" } else { "looks like an ID" };
+                        plan.remarks.push(format!("column {title:?} {kind} but is used as a feature; --ignore {title:?} leaves it out"));
+                    }
+                    continue;
+                }
+            }
+            if !categorical.contains(&at) && column.looks_like_quantities() {
+                plan.remarks.push(format!(
+                    "column {title:?} looks numeric but is read as text; if its values share one unit, --numeric {title:?} parses them"
+                ));
+            }
+        }
+    }
+
+    fn choose_unit(&self, plan: &mut Plan, at: usize, profile: &Profile) {
+        let unit = profile.columns[at].unit(plan.formats[at].is_declared);
+        if !unit.is_empty() {
+            plan.remarks.push(format!("column {:?} is read as numbers in {unit}", self.titles[at]));
+            plan.formats[at].unit = unit.into();
+        }
+    }
+
+    /// Returns the sampled numbers of a column.
+    fn numbers(&self, plan: &Plan, at: usize) -> Vec<f64> {
+        self.values(at).filter_map(|field| plan.number(at, field)).collect()
+    }
+
+    /// Chooses the label column: by the option, else by a conventional name, else by its contents and
+    /// position (usually the last column). For unsupervised models, only a single text column is guessed to
+    /// be the label.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the option names an unknown column.
+    fn label(&self, options: &ReadOptions, plan: &mut Plan, categorical: &[usize]) -> Result<Option<usize>> {
+        if let Some(name) = &options.label {
+            return match self.named(name) {
+                None if name == "none" => Ok(None),
+                _ => self.require("label column", name).map(Some),
+            };
+        }
+        let is_free = |at: &usize| matches!(plan.roles[*at], Role::Number(_)) && !categorical.contains(at);
+        if let Some(named) = self.label_name().filter(is_free) {
+            return Ok(Some(named));
+        }
+        plan.is_label_guessed = true;
+        let text_columns: Vec<usize> = (0..self.titles.len())
+            .filter(is_free)
+            .filter(|at| self.is_text(*at) && !plan.formats[*at].is_declared)
+            .collect();
+        // Separators at the end of every row of a table without a header make columns without values.
+        let is_padding = |at: usize| self.form.names.is_empty() && self.values(at).all(str::is_empty);
+        let last = |allows_text: bool| {
+            (0..self.titles.len())
+                .filter(is_free)
+                .rfind(|at| !is_padding(*at) && (allows_text || !self.is_text(*at)))
+        };
+        let has_fractions = |at: usize| {
+            self.values(at)
+                .any(|value| number(value, self.form.decimals).is_some_and(|value| value.fract() != 0.0))
+        };
+        match (text_columns.as_slice(), last(true)) {
+            _ if options.targets => Ok(last(false).or(last(true))),
+            ([text], Some(last)) if options.any_labels || *text == last || has_fractions(last) => {
+                Ok(Some(*text))
+            }
+            ([text], Some(last)) if self.column_type(*text, &self.sample) == ColumnType::Categorical => {
+                plan.label_question = Some(format!(
+                    "the label could be the only text column (--label {:?}) or the last column (--label {:?})",
+                    self.titles[*text], self.titles[last]
+                ));
+                Ok(Some(last))
+            }
+            _ if options.any_labels => Ok(None),
+            (_, last) => Ok(last),
+        }
+    }
+}
+
+/// Returns the origin of a column: 0, or its first value if single precision would change one of `values` by more than a millionth
+/// of their range.
+fn origin(values: &[f64]) -> f64 {
+    let (min, max) = values
+        .iter()
+        .fold((f64::INFINITY, f64::NEG_INFINITY), |(min, max), value| (min.min(*value), max.max(*value)));
+    let is_changed = |value: &f64| (value - f64::from(*value as f32)).abs() > 1e-6 * (max - min);
+    if values.iter().any(is_changed) { values[0] } else { 0.0 }
+}

@@ -1,0 +1,171 @@
+//! Matching of a new table's columns with those of the training data.
+
+use super::{Columns, Plan, Role};
+use crate::csv::profile::Profile;
+use crate::parse::listed;
+use crate::reader::{Purpose, Reader};
+use crate::{Data, ReadOptions};
+use dunlin_error::{Error, Result};
+use std::collections::{HashMap, HashSet};
+
+fn numeric_features(training: &Data) -> usize {
+    let one_hot = training.names.categories.iter().map(|category| category.words.len()).sum();
+    training.shape.columns.saturating_sub(one_hot)
+}
+
+/// Returns the names of the columns that the features of `training` come from.
+pub(in crate::csv) fn feature_columns(training: &Data) -> impl Iterator<Item = &String> {
+    let numeric = training.names.columns.iter().take(numeric_features(training));
+    numeric.chain(training.names.categories.iter().map(|category| &category.column))
+}
+
+/// Returns the column names of a table without a header: all training columns, all but the label, or only the features, whichever
+/// has this `width`.
+pub(super) fn training_titles(reader: Reader, width: usize) -> Option<Vec<String>> {
+    let (like, schema) = (reader.like?, reader.schema?);
+    let features: HashSet<&String> = feature_columns(like).collect();
+    let select = |keep: &dyn Fn(&String) -> bool| {
+        Some(schema.columns.iter().filter(|name| keep(name)).cloned().collect::<Vec<_>>())
+            .filter(|titles| titles.len() == width)
+    };
+    select(&|name| features.contains(name))
+        .or_else(|| select(&|_| true))
+        .or_else(|| select(&|name| like.names.label.as_ref() != Some(name)))
+}
+
+impl Columns<'_> {
+    /// Plans a new table by matching its columns with those of the training data by name, in any order.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`], with their names, if feature columns are missing.
+    pub(super) fn plan_like(&self, like: &Data, profile: &Profile) -> Result<Plan> {
+        let (options, names, width) = (self.reader.options, &like.names, self.titles.len());
+        let numbers = numeric_features(like);
+        let mut plan = Plan { numbers, names: names.clone(), ..self.uniform_plan(Role::Skip) };
+        let positions: HashMap<&str, usize> = self.titles.iter().map(String::as_str).zip(0..).collect();
+        // Case is ignored, except between training columns such as `x` and `X`.
+        let is_other_column = |at: &usize| {
+            let stored = self.reader.schema.iter().flat_map(|schema| &schema.columns);
+            stored.chain(feature_columns(like)).chain(&names.label).any(|name| *name == self.titles[*at])
+        };
+        let find = |name: &String| {
+            positions
+                .get(name.as_str())
+                .copied()
+                .or_else(|| self.named(name).filter(|at| !is_other_column(at)))
+        };
+        let features = names.columns.get(..numbers).unwrap_or_default();
+        let mut absent = Vec::new();
+        for (name, number) in features.iter().zip(0..) {
+            match find(name) {
+                Some(at) => plan.roles[at] = Role::Number(number),
+                None => absent.push(name.as_str()),
+            }
+        }
+        for (category, number) in names.categories.iter().zip(0..) {
+            match find(&category.column) {
+                Some(at) => plan.roles[at] = Role::Categorical(number),
+                None => absent.push(&category.column),
+            }
+        }
+        // The weight column is optional here. In a table with a header, it is not looked up by position,
+        // which could select another column.
+        let by_position = |name: &String| if self.form.names.is_empty() { self.find(name) } else { None };
+        let weight = [&options.weight, &names.weight].into_iter().flatten();
+        let weight = weight.into_iter().find_map(|name| self.named(name).or_else(|| by_position(name)));
+        if let Some(at) = weight.filter(|at| plan.roles[*at] == Role::Skip) {
+            plan.roles[at] = Role::Weight;
+        }
+        let has_feature_names = !features.is_empty() || !names.categories.is_empty();
+        // Columns without names are assumed to be in the order of the training data.
+        let is_positional = self.form.names.is_empty() && width == numbers && names.categories.is_empty();
+        if has_feature_names && !absent.is_empty() && !is_positional {
+            let missing = listed(absent.iter().map(|name| format!("{name:?}")));
+            return Err(Error::Data(format!(
+                "{}: no column {missing}, which the training data has",
+                self.location
+            )));
+        }
+        if is_positional && (!has_feature_names || !absent.is_empty()) {
+            plan.roles = (0..width as u32).map(Role::Number).collect();
+        } else if let Some(at) = self.label_like(options, like, &plan) {
+            plan.roles[at] = Role::Label;
+            plan.is_numeric_label = names.classes.is_empty();
+            if !has_feature_names {
+                let others = (0..width).filter(|other| *other != at && !self.is_empty(*other));
+                others.zip(0..).for_each(|(other, number)| {
+                    plan.roles[other] =
+                        if (number as usize) < numbers { Role::Number(number) } else { Role::Skip };
+                });
+            }
+        } else if !has_feature_names {
+            (0..width.min(numbers)).for_each(|at| plan.roles[at] = Role::Number(at as u32));
+        }
+        self.apply_schema(&mut plan);
+        self.choose_decimals(&mut plan, profile);
+        if self.reader.purpose == Purpose::Prediction {
+            plan.roles
+                .iter_mut()
+                .filter(|role| matches!(role, Role::Label | Role::Weight))
+                .for_each(|role| *role = Role::Skip);
+        }
+        Ok(plan)
+    }
+
+    /// Sets the number formats of the training data, and counts the columns that it did not have.
+    fn apply_schema(&self, plan: &mut Plan) {
+        let Reader { options, schema, .. } = self.reader;
+        let training = schema.map_or(&[][..], |schema| &schema.columns);
+        for (name, unit) in schema.iter().flat_map(|schema| &schema.units) {
+            if let Some(at) = self.named(name) {
+                plan.formats[at].unit.clone_from(unit);
+            }
+        }
+        for at in options.numeric_columns().iter().filter_map(|name| self.find_as_in_training(name)) {
+            plan.formats[at].is_declared = true;
+        }
+        let expected: HashSet<String> =
+            training.iter().chain(&options.ignore).map(|name| name.to_lowercase()).collect();
+        let skipped =
+            || (0..self.titles.len()).filter(|at| plan.roles[*at] == Role::Skip && !self.is_unnamed(*at));
+        plan.unknown = skipped().filter(|at| !expected.contains(&self.titles[*at].to_lowercase())).count();
+        if self.form.names.is_empty() && self.titles.len() < training.len() && skipped().next().is_some() {
+            let titles = listed(self.titles.iter().map(|title| format!("{title:?}")));
+            plan.remarks.push(format!("the table has no header; its columns are assumed to be {titles}"));
+        }
+    }
+
+    /// Finds a column by name, or by its position in the training table.
+    fn find_as_in_training(&self, name: &str) -> Option<usize> {
+        match self
+            .reader
+            .schema
+            .zip(name.parse::<usize>().ok())
+            .and_then(|(schema, at)| schema.columns.get(at))
+        {
+            Some(title) => self.named(name).or_else(|| self.named(title)),
+            None => self.find(name),
+        }
+    }
+
+    /// Returns the label column of a new table, or `None` if the table has no labels.
+    fn label_like(&self, options: &ReadOptions, like: &Data, plan: &Plan) -> Option<usize> {
+        let is_free = |at: &usize| plan.roles[*at] == Role::Skip;
+        let requested = options.label.as_ref().filter(|label| *label != "none");
+        let candidates = [requested, like.names.label.as_ref()].into_iter().flatten();
+        let named = candidates
+            .clone()
+            .filter_map(|name| self.named(name))
+            .chain(candidates.filter_map(|name| self.find(name)))
+            .find(is_free);
+        if like.names.label.is_some() {
+            return named;
+        }
+        // Models from older releases do not store the label's name, and other formats have no column names.
+        let last = || (0..self.titles.len()).rfind(|at| is_free(at) && !self.is_empty(*at));
+        let has_more = self.titles.len() > like.shape.columns;
+        named
+            .or_else(|| self.label_name().filter(is_free))
+            .or_else(|| last().filter(|_| has_more && !options.any_labels))
+    }
+}

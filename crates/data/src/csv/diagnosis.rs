@@ -1,0 +1,138 @@
+//! The error for a table that needs more options: all of its problems, and the options that resolve them.
+
+use super::columns::{Columns, Plan, Role};
+use super::profile::{ColumnType, Profile};
+use crate::parse::{listed, with_separators};
+use crate::reader::Purpose;
+use crate::{Fix, Missing};
+
+/// The maximum number of categorical columns that a fix names; beyond that it uses `auto`.
+const MAX_NAMED_COLUMNS: usize = 8;
+
+/// The positions of the columns that need an option, with the number of affected rows where it matters.
+#[derive(Default)]
+struct Findings {
+    categorical: Vec<usize>,
+    identifiers: Vec<usize>,
+    dates: Vec<usize>,
+    non_numeric: Vec<(usize, u64)>,
+    missing: Vec<(usize, u64)>,
+}
+
+/// Returns the message for a table on which `plan` failed with `first_problem`.
+pub(super) fn describe(first_problem: &str, columns: &Columns, plan: &Plan, profile: &Profile) -> String {
+    let findings = Findings::new(columns, plan, profile);
+    let name = |at: &usize| format!("{:?}", plan.titles[*at]);
+    let counted = |(at, rows): &(usize, u64)| format!("{} ({})", name(at), with_separators(*rows));
+    let lists = [
+        ("categorical columns", listed(findings.categorical.iter().map(name))),
+        ("IDs or free text", listed(findings.identifiers.iter().map(name))),
+        ("dates", listed(findings.dates.iter().map(name))),
+        ("other values in numeric columns", listed(findings.non_numeric.iter().map(counted))),
+        ("missing values", listed(findings.missing.iter().map(counted))),
+    ];
+    let mut problems = vec![first_problem.to_string()];
+    problems.extend(plan.questions().skip(1).cloned());
+    problems.extend(
+        lists.iter().filter(|(_, list)| !list.is_empty()).map(|(what, list)| format!("{what}: {list}")),
+    );
+    let has_no_numbers = |at: &usize| profile.columns[*at].values > 0 && !profile.columns[*at].has_numbers();
+    if let Some(label) = plan.label().filter(|at| columns.reader.options.targets && has_no_numbers(at)) {
+        problems.push(format!(
+            "regression needs numbers in the label {}; to predict classes, use softmax",
+            name(&label)
+        ));
+    }
+    let fix = findings.fix(columns, plan, first_problem);
+    if let Some(label) = plan.label().filter(|_| plan.is_label_guessed && plan.label_question.is_none()) {
+        problems.push(format!("the label is assumed to be {}", name(&label)));
+    }
+    fix.append_to(&problems.join("; "))
+}
+
+impl Findings {
+    fn new(columns: &Columns, plan: &Plan, profile: &Profile) -> Findings {
+        let (options, is_training) = (columns.reader.options, columns.reader.purpose == Purpose::Training);
+        let mut findings = Findings::default();
+        for (at, column) in profile.columns.iter().enumerate() {
+            let format = &plan.formats[at];
+            let non_numeric = column.non_numeric(&format.unit);
+            let (is_numeric, mut missing) = match plan.roles[at] {
+                Role::Number(_) if is_training && !format.is_declared => match column.column_type() {
+                    ColumnType::Date => {
+                        findings.dates.push(at);
+                        continue;
+                    }
+                    found if found == ColumnType::Identifier || columns.is_numeric_id(at) => {
+                        findings.identifiers.push(at);
+                        continue;
+                    }
+                    ColumnType::Categorical => {
+                        findings.categorical.push(at);
+                        (false, column.missing)
+                    }
+                    _ => (true, column.missing),
+                },
+                Role::Number(_) => (true, column.missing),
+                Role::Label if options.any_labels => continue,
+                Role::Label if options.targets => (column.has_numbers(), column.missing),
+                Role::Label if !plan.is_numeric_label => (false, column.missing_classes),
+                Role::Label | Role::Categorical(_) | Role::Weight => (false, column.missing),
+                Role::Skip | Role::Empty => continue,
+            };
+            if format.is_declared {
+                missing += non_numeric;
+            } else if is_numeric && non_numeric > 0 && non_numeric < column.values {
+                findings.non_numeric.push((at, non_numeric));
+            }
+            if missing > 0 && options.missing == Missing::Refuse {
+                findings.missing.push((at, missing));
+            }
+        }
+        findings
+    }
+
+    fn fix(&self, columns: &Columns, plan: &Plan, first_problem: &str) -> Fix {
+        let options = columns.reader.options;
+        let selector = |at: usize| match &plan.titles[at] {
+            title if Fix::can_name(title) => title.clone(),
+            _ => at.to_string(),
+        };
+        // A fix replaces the option, so it repeats the columns that the user already gave.
+        let extended = |given: &[String], added: &[usize]| -> Vec<String> {
+            let auto = given.iter().filter(|name| *name == "auto").cloned();
+            let given = given.iter().filter_map(|name| columns.find(name));
+            auto.chain(given.chain(added.iter().copied()).map(selector)).collect()
+        };
+        let mut fix = Fix::default();
+        let ignored = [&self.identifiers[..], &self.dates].concat();
+        // Other column types could change the guess.
+        if plan.is_label_guessed
+            && (plan.label_question.is_some() || ignored.len() + self.categorical.len() > 0)
+        {
+            fix.set("label", [plan.label().map_or("none".into(), selector)]);
+        }
+        if !ignored.is_empty() {
+            fix.set("ignore", extended(&options.ignore, &ignored));
+        }
+        if self.categorical.len() > MAX_NAMED_COLUMNS && !options.infers_categorical() {
+            fix.set("categorical", [vec!["auto".into()], extended(&options.categorical, &[])].concat());
+        } else if !self.categorical.is_empty() {
+            fix.set("categorical", extended(&options.categorical, &self.categorical));
+        }
+        if !self.non_numeric.is_empty() {
+            let added: Vec<usize> = self.non_numeric.iter().map(|(at, _)| *at).collect();
+            fix.set("numeric", extended(&options.numeric_columns(), &added));
+        }
+        let has_gaps = self.missing.len() + self.non_numeric.len() > 0
+            || first_problem.ends_with(super::table::EMPTY_ROW);
+        if has_gaps && options.missing == Missing::Refuse {
+            let lacks_means = columns.reader.like.is_some() && plan.names.means.len() < plan.numbers;
+            fix.set("missing", [if lacks_means { "drop" } else { "mean" }]);
+        }
+        if plan.decimal_question.is_some() {
+            fix.set("decimal", [if plan.suggests_comma { "comma" } else { "point" }]);
+        }
+        fix
+    }
+}

@@ -1,0 +1,130 @@
+//! Interpretation of labels (integer classes, text classes or regression targets) and of sample weights.
+
+use super::columns::Plan;
+use super::vocabulary::Vocabulary;
+use crate::Reader;
+use crate::labelled::Labels;
+use crate::parse::{self, Parsed};
+use dunlin_text::{Decimals, is_missing, number};
+use std::collections::HashMap;
+
+/// The distinct labels of a table, numbered by first appearance.
+#[derive(Default)]
+pub(super) struct LabelSet {
+    positions: HashMap<Vec<u8>, u32>,
+    pub(super) list: Vec<Vec<u8>>,
+}
+
+impl LabelSet {
+    pub(super) fn position(&mut self, label: &[u8]) -> u32 {
+        if let Some(position) = self.positions.get(label) {
+            return *position;
+        }
+        let next = self.list.len() as u32;
+        self.positions.insert(label.to_vec(), next);
+        self.list.push(label.to_vec());
+        next
+    }
+}
+
+/// Finds two names that differ only in case, full-width characters or trailing periods.
+pub(super) fn find_similar<'a>(mut classes: impl Iterator<Item = &'a String>) -> Option<[&'a String; 2]> {
+    let to_half_width = |character: char| match character as u32 {
+        wide @ 0xff01..=0xff5e => char::from_u32(wide - 0xfee0).unwrap_or(character),
+        _ => character,
+    };
+    let normalize = |name: &String| {
+        name.chars().map(to_half_width).collect::<String>().to_lowercase().trim_end_matches('.').to_string()
+    };
+    let mut seen = HashMap::new();
+    classes.find_map(|name| seen.insert(normalize(name), name).map(|other| [other, name]))
+}
+
+/// Returns the labels as regression targets if all are numbers and at least one is not an integer.
+pub(super) fn regression_targets(labels: &LabelSet, plan: &Plan) -> Option<Vec<f64>> {
+    let at = plan.label().filter(|_| !plan.is_label_verbatim)?;
+    let value = |label: &Vec<u8>| plan.number(at, std::str::from_utf8(label).ok()?);
+    let values: Vec<f64> = labels.list.iter().map(value).collect::<Option<_>>()?;
+    values.iter().any(|value| value.fract() != 0.0).then_some(values)
+}
+
+/// Returns whether a field of a text label column is a missing value. Markers that are plausible class names are not.
+pub(crate) fn is_missing_class(field: &str) -> bool {
+    let is_name = || ["none", "nil", "missing", "-", "."].iter().any(|name| field.eq_ignore_ascii_case(name));
+    is_missing(field) && !is_name() && !matches!(field, "Na" | "Nan")
+}
+
+/// Returns whether a label is a code such as `007`, which would change if it were printed as a number.
+fn has_leading_zero(label: &str) -> bool {
+    matches!(label.as_bytes(), [b'0', b'0'..=b'9', ..])
+}
+
+/// Maps labels to classes: integers if all labels are, else text in alphabetical order, or the classes of the training data.
+/// Also returns the class names, if they are text, and up to ten labels that were not seen in training.
+pub(super) fn resolve_classes(
+    labels: &LabelSet,
+    plan: &Plan,
+    reader: Reader,
+) -> Parsed<(Labels, Vec<String>, Vec<String>)> {
+    let texts: Vec<String> =
+        labels.list.iter().map(|label| String::from_utf8_lossy(label).into_owned()).collect();
+    let known = reader.like.map(|like| &like.names.classes).filter(|known| !known.is_empty());
+    let decimals = plan.label().map_or(plan.decimals(), |at| plan.column_decimals(at));
+    let integer = |label: &String| match number(label, decimals).filter(|_| !reader.legacy_rules) {
+        Some(value) => (value.fract() == 0.0 && value.abs() < (1u64 << 53) as f64).then_some(value as i64),
+        None => parse::label(label.as_bytes()).ok(),
+    };
+    let keeps_text = match reader.like {
+        Some(_) => known.is_some(),
+        None => {
+            plan.is_label_verbatim
+                || !reader.legacy_rules && texts.iter().any(|label| has_leading_zero(label))
+        }
+    };
+    if !keeps_text {
+        match (texts.iter().map(|label| integer(label).ok_or(label)).collect(), reader.like) {
+            (Ok(integers), _) => return Ok((Labels::of(integers), Vec::new(), Vec::new())),
+            (Err(bad), Some(like)) => {
+                let classes = like.shape.classes.len();
+                return Err(format!(
+                    "label {bad:?} is not an integer, but the {classes} classes of the training data are"
+                ));
+            }
+            (Err(_), None) => {}
+        }
+    }
+    let mut sorted = known.unwrap_or(&texts).clone();
+    if known.is_none() {
+        sorted.sort_unstable();
+    }
+    let vocabulary = Vocabulary::of(sorted.iter().map(String::as_str).zip(0..));
+    // Files in the C4.5 style end each row with a period. An unseen label gets a number that no class has.
+    let class = |label: &String| {
+        vocabulary.find(label).or_else(|| vocabulary.get(label.strip_suffix('.')?)).map_or(-1, i64::from)
+    };
+    let classes: Vec<i64> = texts.iter().map(class).collect();
+    let unknown = texts.iter().zip(&classes).filter(|(_, class)| **class < 0).map(|(text, _)| text.clone());
+    let unknown = unknown.take(10).collect();
+    Ok((Labels::of(classes), sorted, unknown))
+}
+
+/// Returns the error message for a fractional label given to a classifier.
+pub(super) fn fractional_label_error(labels: &LabelSet, title: &str) -> String {
+    let label = labels.list.iter().find(|label| parse::label(label).is_err());
+    let shown = parse::show(label.map_or(b"", Vec::as_slice));
+    format!(
+        "label {shown} in column {title:?} is a number, not a class; for regression, use lasso, or mlp with --set task=regression; \
+         --label NAME selects another column"
+    )
+}
+
+/// Parses `field` of the weight column named `title`.
+pub(super) fn weight(field: &[u8], decimals: Decimals, title: &str) -> Parsed<f32> {
+    let weight = number(std::str::from_utf8(field).unwrap_or("?"), decimals).map(|weight| weight as f32);
+    weight.filter(|weight| weight.is_finite() && *weight >= 0.0).ok_or_else(|| {
+        format!(
+            "invalid weight {:?} in column {title:?}; expected a finite, non-negative number",
+            parse::show(field)
+        )
+    })
+}

@@ -1,0 +1,156 @@
+//! Numbers as spreadsheets format them: `$1,200.50`, `5%`, `41 250,5`, `(3.20)`, `12 kg`.
+
+use dunlin_text::{Decimals, number};
+use std::borrow::Cow;
+
+const CURRENCY_NAMES: [&str; 14] =
+    ["USD", "EUR", "GBP", "CHF", "JPY", "CNY", "INR", "CAD", "AUD", "Rs", "Rs.", "kr", "zł", "円"];
+const GROUP_SEPARATORS: [char; 6] = [' ', '\u{a0}', '\u{202f}', '\u{2009}', '\'', '’'];
+const MAX_UNIT_CHARS: usize = 8;
+
+pub(super) fn is_currency(unit: &str) -> bool {
+    let is_symbol = |c: char| matches!(c, '$' | '¢'..='¥' | '฿' | '\u{20a0}'..='\u{20c0}' | '￥');
+    // `US$` is a currency, but `$M`, as in `$1.5M`, includes a multiplier.
+    unit.ends_with(is_symbol) && unit.chars().rev().skip(1).all(|c| c.is_ascii_uppercase())
+        || CURRENCY_NAMES.contains(&unit)
+}
+
+/// Parses a number without a unit. `True` and `False` are 1 and 0.
+pub(super) fn plain(field: &str, decimals: Decimals) -> Option<f64> {
+    let keyword = |keyword: &str, value| field.eq_ignore_ascii_case(keyword).then_some(value);
+    number(field, decimals).or_else(|| keyword("true", 1.0)).or_else(|| keyword("false", 0.0))
+}
+
+/// Parses a field of a numeric column whose values are in `unit`, which may be empty.
+pub(super) fn parse(field: &str, decimals: Decimals, unit: &str) -> Option<f64> {
+    let formatted = Formatted::split(field)?;
+    let value = formatted.value(decimals)?;
+    // Among percentages, a bare 0.5 could mean 0.5% or 50%.
+    (formatted.unit == unit || formatted.unit.is_empty() && (unit != "%" || value == 0.0)).then_some(value)
+}
+
+/// A field split into sign, digits and unit.
+pub(super) struct Formatted<'a> {
+    is_negative: bool,
+    digits: Cow<'a, str>,
+    pub(super) unit: String,
+}
+
+impl<'a> Formatted<'a> {
+    pub(super) fn split(field: &'a str) -> Option<Formatted<'a>> {
+        if plain(field, Decimals::Plain).is_some() {
+            return Some(Formatted { is_negative: false, digits: field.into(), unit: String::new() });
+        }
+        let start = field.find(|c: char| c.is_ascii_digit())?;
+        let end = field.rfind(|c: char| c.is_ascii_digit())? + 1;
+        let start =
+            start - usize::from(field[..start].ends_with(['.', ',']) && !field[..start].ends_with("Rs."));
+        let end = end + usize::from(matches!(&field[end..], "." | ","));
+        let (prefix, digits, suffix) = (&field[..start], &field[start..end], field[end..].trim());
+        // Accountants write negative amounts in parentheses.
+        let in_parentheses = prefix.contains('(') && suffix.ends_with(')');
+        let suffix = if in_parentheses { suffix[..suffix.len() - 1].trim() } else { suffix };
+        let is_sign = |c: char| matches!(c, '+' | '-' | '−') || in_parentheses && c == '(';
+        let currency = prefix.trim_matches(|c: char| is_sign(c) || c.is_whitespace());
+        let is_unit = suffix.chars().count() <= MAX_UNIT_CHARS
+            && suffix.chars().all(|c| c.is_alphabetic() || "%°/²³+".contains(c));
+        let is_valid = prefix.matches(is_sign).count() <= 1
+            && (currency.is_empty() || is_currency(currency))
+            && (is_unit || is_currency(suffix));
+        if !is_valid || in_parentheses && field.len() == digits.len() + 2 && !digits.contains(['.', ',']) {
+            return None;
+        }
+        let is_negative = in_parentheses || prefix.contains(['-', '−']);
+        Some(Formatted { is_negative, digits: ungroup(digits)?, unit: [currency, suffix].concat() })
+    }
+
+    pub(super) fn value(&self, decimals: Decimals) -> Option<f64> {
+        // A number never starts with a thousands group of 0.
+        let zero_group = if decimals == Decimals::Comma { "0." } else { "0," };
+        if self.digits.trim_start_matches(['+', '-']).starts_with(zero_group) {
+            return None;
+        }
+        plain(&self.digits, decimals).map(|value| if self.is_negative { -value } else { value })
+    }
+
+    /// Returns the value under whichever decimal mark fits.
+    pub(super) fn any_value(&self) -> Option<f64> {
+        self.value(Decimals::Point).or_else(|| self.value(Decimals::Comma))
+    }
+}
+
+/// Rewrites a number with Indian grouping, such as `12,50,000`, so that it parses only with a decimal point.
+fn ungroup_lakhs(digits: &str) -> Option<String> {
+    let (integer, fraction) = digits.split_once('.').unwrap_or((digits, "0"));
+    let (first, rest) = integer.split_once(',')?;
+    let (pairs, last) = rest.rsplit_once(',')?;
+    let is_grouped =
+        (1..=2).contains(&first.len()) && pairs.split(',').all(|pair| pair.len() == 2) && last.len() == 3;
+    is_grouped.then(|| format!("{}.{fraction}", integer.replace(',', "")))
+}
+
+/// Removes the commas of Indian grouping, and spaces or apostrophes between groups of three digits.
+fn ungroup(digits: &str) -> Option<Cow<'_, str>> {
+    if !digits.contains(GROUP_SEPARATORS) {
+        return Some(ungroup_lakhs(digits).map_or(digits.into(), Cow::Owned));
+    }
+    let (integer, fraction) = digits.split_at(digits.find(['.', ',']).unwrap_or(digits.len()));
+    let mut groups = integer.split(GROUP_SEPARATORS);
+    let is_grouped = (1..=3).contains(&groups.next()?.len()) && groups.all(|group| group.len() == 3);
+    (is_grouped && !integer.starts_with('0'))
+        .then(|| (integer.replace(GROUP_SEPARATORS, "") + fraction).into())
+}
+
+/// The evidence that fields give about their decimal mark.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DecimalEvidence {
+    /// Whether some field is a number only with a decimal point.
+    pub(super) point: bool,
+    /// Whether some field is a number only with a decimal comma.
+    pub(super) comma: bool,
+    /// Whether some number contains a comma, in either role.
+    pub(super) has_commas: bool,
+    /// A field such as `1,234` or `1.234`, whose value depends on the decimal mark; one with a comma if there is one.
+    pub(super) ambiguous: Option<String>,
+}
+
+impl DecimalEvidence {
+    pub(crate) fn add(&mut self, field: &str) {
+        let is_informative =
+            field.contains(',') || field.contains('.') && !(self.point && self.ambiguous.is_some());
+        let Some(formatted) = is_informative.then(|| Formatted::split(field)).flatten() else { return };
+        self.has_commas |= field.contains(',');
+        match (formatted.value(Decimals::Point), formatted.value(Decimals::Comma)) {
+            (Some(_), None) => self.point = true,
+            (None, Some(_)) => self.comma = true,
+            (point, comma) if point != comma => self.add_ambiguous(field),
+            _ => {}
+        }
+    }
+
+    fn add_ambiguous(&mut self, field: &str) {
+        if self.ambiguous.as_ref().is_none_or(|known| !known.contains(',') && field.contains(',')) {
+            self.ambiguous = Some(field.into());
+        }
+    }
+
+    pub(super) fn merge(&mut self, other: &DecimalEvidence) {
+        self.point |= other.point;
+        self.comma |= other.comma;
+        self.has_commas |= other.has_commas;
+        other.ambiguous.iter().for_each(|field| self.add_ambiguous(field));
+    }
+
+    /// Returns a warning if no field shows whether the mark in one such as `1.200` groups thousands.
+    pub(crate) fn thousands_warning(&self) -> Option<String> {
+        let field = self.ambiguous.as_ref().filter(|_| !self.point && !self.comma)?;
+        let number = Formatted::split(field)?;
+        let (point, comma) = (number.value(Decimals::Point)?, number.value(Decimals::Comma)?);
+        Some(format!("{field} is read as {point}; if it means {comma}, use --decimal comma"))
+    }
+
+    /// Returns whether the decimal mark is a comma, or `None` if the evidence is absent or contradictory.
+    pub(crate) fn verdict(&self) -> Option<bool> {
+        (self.point != self.comma).then_some(self.comma)
+    }
+}

@@ -1,0 +1,458 @@
+//! Tests of the CSV dialects listed in `docs/guides/loading-data.md`.
+
+use crate::{
+    Contents, Data, Kind, Missing, Notes, ReadOptions, Scratch, UNKNOWN, Units, read_from, read_to_disk, told,
+};
+use dunlin_error::{Error, Result};
+
+fn parse(bytes: &[u8], options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
+    read_from(Box::new(std::io::Cursor::new(bytes.to_vec())), "x.csv", options, like)
+}
+
+#[track_caller]
+fn read(text: &str) -> (Data, Notes) {
+    parse(text.as_bytes(), &one_block(), None).unwrap_or_else(|error| panic!("{text}: {error}"))
+}
+
+fn one_block() -> ReadOptions {
+    ReadOptions { blocks: 1, ..ReadOptions::default() }
+}
+
+#[track_caller]
+fn assert_rejected(outcome: Result<(Data, Notes)>, parts: &[&str]) {
+    match outcome {
+        Ok((data, notes)) => panic!("expected an error with {parts:?}, but read {}", told(&data, &notes)),
+        Err(Error::Data(message) | Error::Usage(message)) => {
+            parts
+                .iter()
+                .for_each(|part| assert!(message.contains(part), "{message:?} does not contain {part:?}"));
+        }
+        Err(other) => panic!("{other}"),
+    }
+}
+
+/// Returns the rows of the only block as (class, values), and its targets.
+fn rows(data: &Data) -> (Vec<(u32, Vec<f32>)>, Vec<f32>) {
+    let width = data.shape.columns;
+    match &data.blocks[0].contents {
+        Contents::Dense(rows) => {
+            let values = rows.values.chunks(width).map(<[f32]>::to_vec);
+            (rows.classes.iter().copied().zip(values).collect(), rows.targets.clone())
+        }
+        Contents::Sparse(rows) => {
+            let densify = |row: usize| {
+                let mut values = vec![0.0; width];
+                for at in rows.offsets[row] as usize..rows.offsets[row + 1] as usize {
+                    values[rows.columns[at] as usize] = rows.values[at];
+                }
+                values
+            };
+            let all = rows.classes.iter().enumerate().map(|(row, class)| (*class, densify(row)));
+            (all.collect(), rows.targets.clone())
+        }
+        _ => panic!("rows"),
+    }
+}
+
+const PLAIN: &str = "height,weight,label\n1.62,58.5,0\n1.8,81.25,1\n1.75,70,0\n";
+
+#[test]
+fn all_dialects_parse_to_the_same_table() {
+    let (plain, notes) = read(PLAIN);
+    assert_eq!(told(&plain, &notes), "3 rows, 2 features, label \"label\": 2 classes, header read");
+    let utf16 = |text: &str| -> Vec<u8> { text.encode_utf16().flat_map(u16::to_le_bytes).collect() };
+    let semicolons = "height;weight;label\n1,62;58,5;0\n1,80;81,25;1\n1,75;70;0\n";
+    let with_end = |end: &str| PLAIN.replace('\n', end).into_bytes();
+    let above = |title: &str| format!("{title}{PLAIN}").into_bytes();
+    for (form, bytes) in [
+        ("mark", above("\u{feff}")),
+        ("UTF-16", utf16(&format!("\u{feff}{PLAIN}"))),
+        ("UTF-16 without a BOM", utf16(PLAIN)),
+        ("UTF-16 with tabs", utf16(&format!("\u{feff}{}", PLAIN.replace(',', "\t")))),
+        ("CR LF", with_end("\r\n")),
+        ("CR", with_end("\r")),
+        ("blank lines", with_end("\n\n  \n")),
+        ("no final newline", PLAIN.trim_end().into()),
+        ("semicolons", PLAIN.replace(',', ";").into()),
+        ("tabs", PLAIN.replace(',', "\t").into()),
+        ("bars", PLAIN.replace(',', "|").into()),
+        ("blanks", PLAIN.replace(',', "  ").into()),
+        ("decimal commas", semicolons.into()),
+        (
+            "decimal commas in quotes",
+            "height,weight,label\n\"1,62\",\"58,5\",0\n\"1,80\",\"81,25\",1\n\"1,75\",70,0\n".into(),
+        ),
+        (
+            "quotes",
+            PLAIN
+                .lines()
+                .map(|line| format!("\"{}\"\n", line.replace(',', "\",\"")))
+                .collect::<String>()
+                .into(),
+        ),
+        ("spaces around fields", PLAIN.replace(',', " , ").into()),
+        ("exponents", PLAIN.replace("1.62", "1.62e0").into()),
+        ("rows of separators", format!("{PLAIN},,\n,,\n").into()),
+        ("a separator at the end", PLAIN.replace('\n', ",\n").into()),
+        ("a separator at the end of rows", PLAIN.replace("0\n", "0,\n").replace("1\n", "1,\n").into()),
+        ("sep=", above("sep=,\n")),
+        ("a title", above("Report of May,,\n,,\n")),
+        ("a title alone", above("Report of May\n\n")),
+        ("comments", above("# Exported: 2024-05-01\n# by me\n")),
+        ("names in a comment", above("# ")),
+        ("row numbers", ",height,weight,label\n0,1.62,58.5,0\n1,1.8,81.25,1\n2,1.75,70,0\n".into()),
+        (
+            "row numbers of pandas",
+            "Unnamed: 0,height,weight,label\n7,1.62,58.5,0\n3,1.8,81.25,1\n9,1.75,70,0\n".into(),
+        ),
+        (
+            "row names of R",
+            "\"height\" \"weight\" \"label\"\n\"ann\" 1.62 58.5 0\n\"bo\" 1.8 81.25 1\n\"cy\" 1.75 70 0\n"
+                .into(),
+        ),
+    ] {
+        let (data, _) = parse(&bytes, &one_block(), None).unwrap_or_else(|error| panic!("{form}: {error}"));
+        assert_eq!(data, plain, "{form}");
+    }
+}
+
+#[test]
+fn header_is_detected_or_reported_as_ambiguous() {
+    let (data, notes) = read("5.1,3.4,setosa\n4.9,3.0,setosa\n7.0,3.2,versicolor\n");
+    assert_eq!(
+        (data.shape.rows, data.shape.columns, &data.names.columns[..]),
+        (3, 2, &["0".to_string(), "1".into()][..])
+    );
+    assert_eq!(told(&data, &notes), "3 rows, 2 features, label \"2\": 2 classes, no header");
+    assert_eq!(read("1,2,0\n4,5,1\n").0.shape.rows, 2);
+    // A first line with a missing value is not a header.
+    assert_rejected(
+        parse(b"1,2,3,NA,5\n1,2,5,4,5\n2,1,4,1,2\n", &one_block(), None),
+        &["x.csv:1", "NA", "--missing"],
+    );
+    let unclear = "2019,2020\n7,9\n7,8\n";
+    assert_rejected(
+        parse(unclear.as_bytes(), &one_block(), None),
+        &["line 1", "column names", "a data row", "--header no"],
+    );
+    let explicit = |header| ReadOptions { header: Some(header), ..one_block() };
+    assert_eq!(parse(unclear.as_bytes(), &explicit(true), None).unwrap().0.shape.rows, 2);
+    assert_eq!(parse(unclear.as_bytes(), &explicit(false), None).unwrap().0.shape.rows, 3);
+}
+
+#[test]
+fn encoding_is_detected_or_reported_as_ambiguous() {
+    let table = "x,y,answer\n1,2,да\n2,1,нет\n1,3,да\n3,1,нет\n0,2,может\n";
+    let bytes = encode_windows_1251(table);
+    // The sample is so short that it could also be Hebrew.
+    assert_rejected(parse(&bytes, &one_block(), None), &["windows-1251 (может)", "--encoding"]);
+    let longer = "1,2,может быть\n2,1,наверное\n3,1,пожалуй нет\n".repeat(30);
+    let longer = format!("x,y,answer\n{longer}");
+    let (data, notes) = parse(&encode_windows_1251(&longer), &one_block(), None).unwrap();
+    assert_eq!(notes.understood.encoding.as_deref(), Some("windows-1251"));
+    assert!(told(&data, &notes).contains("--encoding"), "a guessed encoding must be reported");
+    let explicit = ReadOptions { encoding: Some("cp1251".into()), ..one_block() };
+    assert_eq!(parse(&bytes, &explicit, None).unwrap().0.names.classes, ["да", "может", "нет"]);
+    // One invalid byte in a UTF-8 file.
+    let late = [table.as_bytes(), b"1,1,caf\xe9\n"].concat();
+    assert_rejected(parse(&late, &one_block(), None), &["x.csv:7", "0xe9", "--encoding"]);
+}
+
+/// Encodes ASCII and lowercase Russian letters as Windows-1251, which has them in Unicode order.
+fn encode_windows_1251(text: &str) -> Vec<u8> {
+    let byte = |letter: char| match letter {
+        'а'..='я' => (letter as u32 - 'а' as u32) as u8 + 0xe0,
+        _ => letter as u8,
+    };
+    text.chars().map(byte).collect()
+}
+
+#[test]
+fn label_is_detected_by_name_or_text_values() {
+    for (text, label, classes) in [
+        ("class,a,b\n1,2,3\n2,3,4\n", "class", 2),
+        ("Target,a,b\n1,2,3\n2,3,4\n", "Target", 2),
+        ("species,a,b\nx,2,3.5\ny,3,4\n", "species", 2),
+        ("a,b,c\n1,2,3\n2,3,3\n", "c", 1),
+    ] {
+        let (data, notes) = read(text);
+        assert_eq!(
+            (notes.understood.label.as_deref(), data.shape.classes.len()),
+            (Some(label), classes),
+            "{text}"
+        );
+    }
+    assert_rejected(
+        parse(b"sex,age,survived\nmale,22,0\nfemale,38,1\n", &one_block(), None),
+        &["--label \"sex\"", "--label \"survived\""],
+    );
+    let (data, notes) = read("a,member,class\n1,True,Old\n2,False,old\n");
+    assert_eq!(rows(&data).0, [(0, vec![1.0, 1.0]), (1, vec![2.0, 0.0])]);
+    assert!(told(&data, &notes).ends_with("labels \"Old\" and \"old\" differ only in formatting"));
+    let labelled = |label: &str| ReadOptions { label: Some(label.into()), ..one_block() };
+    assert_eq!(parse(b"a,b,c\n1,2,3\n", &labelled("none"), None).unwrap().0.shape.columns, 3);
+    assert_eq!(parse(b"a,b,c\n1,2,3\n", &labelled("0"), None).unwrap().0.names.columns, ["b", "c"]);
+    assert_rejected(parse(b"a,label\n1,2\n", &labelled("lable"), None), &["did you mean label?"]);
+    // Unsupervised models do not take a numeric column as the label by position.
+    let any = ReadOptions { any_labels: true, kind: Some(Kind::Labelled), ..one_block() };
+    assert_eq!(parse(b"x,y\n1,2\n1,3\n", &any, None).unwrap().0.names.columns, ["x", "y"]);
+    assert_eq!(parse(b"x,y,class\n1,2,0\n1,3,1\n", &any, None).unwrap().0.names.columns, ["x", "y"]);
+    assert_eq!(parse(b"x,y,kind\n1,2,a\n1,3,b\n", &any, None).unwrap().0.names.columns, ["x", "y"]);
+}
+
+#[test]
+fn fractional_labels_are_regression_targets() {
+    let fares = b"survived,age,fare\n0,22,7.25\n1,38,71.2833\n";
+    let classes = ReadOptions { kind: Some(Kind::Labelled), ..one_block() };
+    assert_rejected(parse(fares, &classes, None), &["7.25", "\"fare\"", "lasso", "--label"]);
+    let (data, notes) = parse(fares, &one_block(), None).unwrap();
+    assert_eq!(rows(&data).1, [7.25, 71.2833]);
+    assert!(told(&data, &notes).contains("label \"fare\" from 7.25 to 71.2833"));
+    let targets = ReadOptions { targets: true, ..classes };
+    assert_eq!(rows(&parse(fares, &targets, None).unwrap().0).1, [7.25, 71.2833]);
+}
+
+#[test]
+fn missing_values_are_rejected_imputed_or_dropped() {
+    let text = b"a,b,label\n1,10,x\n,20,y\n5,NA,x\n3,30,\n6,30,y\n";
+    assert_rejected(
+        parse(text, &one_block(), None),
+        &["x.csv:3", "no value in column \"a\"", "\"a\" (1), \"b\" (1), \"label\" (1); add --missing mean"],
+    );
+    let drop = ReadOptions { missing: Missing::Drop, ..one_block() };
+    let (data, notes) = parse(text, &drop, None).unwrap();
+    assert_eq!(rows(&data).0, [(0, vec![1.0, 10.0]), (1, vec![6.0, 30.0])]);
+    assert!(told(&data, &notes).ends_with("; 3 rows lack a value and were left out"));
+    assert_eq!(notes.left_out, [1, 2, 3]);
+    let mean = ReadOptions { missing: Missing::Mean, ..one_block() };
+    assert_eq!(parse(text, &mean, None).unwrap().1.left_out, [3]);
+    let text = b"a,b,label\n1,10,x\n,20,y\n5,NA,x\n6,30,y\n";
+    let (data, _) = parse(text, &mean, None).unwrap();
+    assert_eq!((data.names.means.as_slice(), data.shape.rows), (&[4.0, 20.0][..], 4));
+    assert_eq!(rows(&data).0[1..3], [(1, vec![4.0, 20.0]), (0, vec![5.0, 20.0])]);
+    // New rows get the means of the training data.
+    let (new, _) = parse(b"b,a\n?,7\n", &mean, Some(&data)).unwrap();
+    assert_eq!(rows(&new).0, [(UNKNOWN, vec![7.0, 20.0])]);
+    let scratch = Scratch::new(&std::env::temp_dir());
+    let path = std::env::temp_dir().join(format!("dunlin-means-{}.csv", std::process::id()));
+    std::fs::write(&path, text).unwrap();
+    let (outline, _, store) = read_to_disk(&path.to_string_lossy(), &mean, None, &scratch).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    assert_eq!((outline.names, store.load(0, None).unwrap()), (data.names, data.blocks[0].clone()));
+}
+
+#[test]
+fn large_offsets_are_subtracted_for_shift_invariant_models() {
+    let text = b"time,length\n1766188800.5,0.1\n1766188801.25,0.3\n1766188790,0.2\n";
+    let options = ReadOptions { label: Some("none".into()), any_labels: true, ..one_block() };
+    let near = ReadOptions { from_origins: true, ..options.clone() };
+    let (data, _) = parse(text, &near, None).unwrap();
+    let values: Vec<Vec<f32>> = rows(&data).0.into_iter().map(|row| row.1).collect();
+    assert_eq!(values, [[0.0, 0.1], [0.75, 0.3], [-10.5, 0.2]]);
+    assert_eq!(data.names.origins, [1766188800.5, 0.0]);
+    assert_eq!([data.names.in_file(0, 0.75), data.names.in_file(1, 0.3)], ["1766188801.25", "0.3"]);
+    // New rows use the training origins, regardless of their own options.
+    let (new, _) = parse(b"length,time\n1,1766188802.5\n", &options, Some(&data)).unwrap();
+    assert_eq!(rows(&new).0[0].1, [2.0, 1.0]);
+    assert!(parse(text, &options, None).unwrap().0.names.origins.is_empty());
+}
+
+#[test]
+fn badly_scaled_columns_warn_for_scale_sensitive_models() {
+    let remarks = |text: &str, units: Units| {
+        let options = ReadOptions { label: Some("none".into()), any_labels: true, units, ..one_block() };
+        parse(text.as_bytes(), &options, None).unwrap().1.understood.remarks.join("\n")
+    };
+    let people = "age,income\n31,28000.5\n64,51000\n25,90500\n47,30100\n";
+    let warning = remarks(people, Units::Distances);
+    assert!(
+        warning.contains("in column \"income\" are") && warning.contains("standard deviation"),
+        "{warning}"
+    );
+    let areas = "a,b,c,d\n1,2,900.5,1800\n2,1,100,4000\n3,2,500,100\n";
+    assert!(remarks(areas, Units::Distances).contains("in columns \"d\" and \"c\" are"));
+    let small = "age,share\n31,0.00002\n64,0.00005\n25,0.00001\n47,0.00003\n";
+    let warning = remarks(small, Units::Weights);
+    assert!(warning.contains("of column \"share\" vary") && warning.contains("by 100000"), "{warning}");
+    for (text, units) in [
+        (people, Units::NoMatter),
+        (people, Units::Weights),
+        ("age,size\n31,180.5\n64,165\n25,172\n47,191\n", Units::Distances),
+        ("one,income\n1,28000.5\n1,51000\n1,90500\n", Units::Distances), // no other column varies
+        ("one,income\n1,28000.5\n1,51000\n1,90500\n", Units::Weights),
+    ] {
+        assert_eq!(remarks(text, units), "", "{text} {units:?}");
+    }
+}
+
+#[test]
+fn categorical_columns_are_one_hot_encoded_on_request() {
+    let text = b"colour,size,label\nred,1,0\nblue,2,1\nred,3,1\n";
+    let hint = &["x.csv:2", "\"red\"", "add --categorical colour"];
+    assert_rejected(parse(text, &one_block(), None), hint);
+    for column in ["colour", "auto"] {
+        let options = ReadOptions { categorical: vec![column.into()], ..one_block() };
+        let (data, _) = parse(text, &options, None).unwrap();
+        assert_eq!(data.names.columns, ["size", "colour=red", "colour=blue"]);
+        assert_eq!(
+            rows(&data).0,
+            [(0, vec![1.0, 1.0, 0.0]), (1, vec![2.0, 0.0, 1.0]), (1, vec![3.0, 1.0, 0.0])]
+        );
+        let (new, notes) = parse(b"size,colour\n4,blue\n5,green\n", &options, Some(&data)).unwrap();
+        assert_eq!(rows(&new).0, [(UNKNOWN, vec![4.0, 0.0, 1.0]), (UNKNOWN, vec![5.0, 0.0, 0.0])]);
+        assert!(
+            notes.understood.remarks[0]
+                .contains("not seen in training are treated as missing in 1 row, such as \"green\"")
+        );
+    }
+    let ignore = ReadOptions { ignore: vec!["colour".into()], ..one_block() };
+    assert_eq!(parse(text, &ignore, None).unwrap().0.names.columns, ["size"]);
+    let wrong = ReadOptions { ignore: vec!["color".into()], ..one_block() };
+    assert_rejected(parse(text, &wrong, None), &["--ignore", "did you mean colour?"]);
+}
+
+#[test]
+fn new_rows_are_matched_by_name() {
+    let (train, _) = read("a,b,kind\n1,2,x\n3,4,y\n");
+    let new = |text: &[u8]| parse(text, &one_block(), Some(&train));
+    let expected = [(UNKNOWN, vec![5.0, 6.0])];
+    for text in [&b"b,a\n6,5\n"[..], b"A , B\n5,6\n", b",b,a\n0,6,5\n", b"5,6\n"] {
+        let (data, notes) = new(text).unwrap();
+        assert_eq!((&rows(&data).0[..], notes.unlabelled, notes.unknown_rows), (&expected[..], 1, 0));
+        assert_eq!((notes.dropped_entries, notes.understood.label), (0, None));
+    }
+    let (data, notes) = new(b"kind,b,more,a\ny,6,1,5\nz,8,1,7\n").unwrap();
+    assert_eq!(rows(&data).0, [(1, vec![5.0, 6.0]), (UNKNOWN, vec![7.0, 8.0])]);
+    assert_eq!((notes.unlabelled, notes.unknown_rows, notes.dropped_entries), (0, 1, 2));
+    assert_eq!(notes.unknown_labels, ["z"]);
+    assert_rejected(new(b"a,kind\n1,x\n"), &["x.csv:1: no column \"b\", which the training data has"]);
+    assert_rejected(new(b"kind\nx\n"), &["\"a\", \"b\""]);
+}
+
+/// The check runs before shuffling, so the row number refers to the file.
+#[test]
+fn negative_value_error_names_the_row() {
+    let options = ReadOptions { non_negative: true, blocks: 3, ..ReadOptions::default() };
+    let text = b"a,b,label\n1,3,0\n2,0,1\n0,0,0\n4,3,1\n5,-2,0\n6,3,1\n";
+    assert_rejected(parse(text, &options, None), &["x.csv: row 4 (from 0), column \"b\": value -2"]);
+}
+
+#[test]
+fn quoted_fields_may_span_lines_but_must_be_closed() {
+    let (data, _) = read("a,label\n1,\"one\nline, \"\"two\"\"\"\n2,x\n");
+    assert_eq!(data.names.classes, ["one\nline, \"two\"", "x"]);
+    assert_rejected(parse(b"a,b\n1,x\n\"1,2\n3,4\n", &one_block(), None), &["x.csv:3: unterminated quote"]);
+}
+
+#[test]
+fn errors_include_their_location() {
+    for (text, expected) in [
+        ("a,b\n", "no rows; the file has only a header"),
+        (
+            "height,b\nabout 1.6,2\n1.7,3\n",
+            "x.csv:2: value \"about 1.6\" is not a number (column \"height\")",
+        ),
+        ("a,b,c\n１.５,2,3\n1,2,3\n", "x.csv:2: value \"１.５\""),
+        ("a,b,c\n#DIV/0!,2,3\n1,2,3\n", "x.csv:2: value \"#DIV/0!\" is not a number (column \"a\")"),
+        ("a,b,c\n1,2,3\n1,2\n1,2,3\n", "x.csv:3: 2 fields; the header has 3"),
+        (
+            "plan,day,age,label\nx,2023-01-02,,1\ny,2023-02-03,4,0\n",
+            "categorical columns: \"plan\"; dates: \"day\"; missing values: \"age\" (1); \
+             add --ignore day --categorical plan --missing mean",
+        ),
+        ("a,b\n1.5,2\n1.234,1\n\"2,5\",3\n\"1,5\",3\n", "--decimal comma"),
+    ] {
+        assert_rejected(parse(text.as_bytes(), &one_block(), None), &[expected]);
+    }
+    assert_rejected(parse(b"a,b\n1,\x1b[32mx\n", &one_block(), None), &["x.csv:2: byte 0x1b"]);
+    assert_rejected(parse(b"PK\x03\x04\0\0\0", &one_block(), None), &["workbook", "save the sheet as CSV"]);
+}
+
+/// The weight column is not a feature, whatever its position, and training rows with weight 0 are dropped.
+#[test]
+fn weight_column_sets_sample_weights() {
+    let table = "w,height,seen,label\n2,1.5,0,a\n0,9,9,c\n0.5,1.25,1,b\n1,1,1,a\n";
+    let options = ReadOptions { weight: Some("w".into()), kind: Some(Kind::Labelled), ..one_block() };
+    let (data, notes) = parse(table.as_bytes(), &options, None).unwrap();
+    assert_eq!((data.blocks[0].weights(), data.shape.total_weight), (&[2.0f32, 0.5, 1.0][..], 3.5));
+    assert_eq!(
+        (data.names.columns.join(" "), data.names.classes.join(" ")),
+        ("height seen".into(), "a b".into())
+    );
+    assert_eq!(data.names.weight.as_deref(), Some("w"));
+    let told = told(&data, &notes);
+    assert!(
+        told.contains("column \"w\" has the weights") && told.contains("dropped 1 row with weight 0"),
+        "{told}"
+    );
+    // Test rows with weight 0 are kept. Rows to predict need no weights.
+    let test = "label,w,seen,height\na,0,0,1\nb,3,0,1\n";
+    let (test, notes) =
+        parse(test.as_bytes(), &ReadOptions { weight: None, ..options.clone() }, Some(&data)).unwrap();
+    assert_eq!((test.blocks[0].weights(), notes.dropped_entries), (&[0.0f32, 3.0][..], 0));
+    let (new, _) = parse(b"seen,height\n0,1\n", &options, Some(&data)).unwrap();
+    assert!(new.blocks[0].weights().is_empty());
+    let balanced =
+        ReadOptions { class_weight: "balanced".to_string().try_into().unwrap(), ..options.clone() };
+    let (data, _) = parse(table.as_bytes(), &balanced, None).unwrap();
+    assert_eq!(
+        data.blocks[0].weights(),
+        [2.0 * 3.5 / 6.0, 0.5 * 3.5, 3.5 / 6.0].map(|weight: f64| weight as f32)
+    );
+    let with = |from: &str, to: &str| parse(table.replace(from, to).as_bytes(), &options, None);
+    assert_rejected(with("0.5,", "-1,"), &["x.csv:4", "weight \"-1\" in column \"w\"", "non-negative"]);
+    assert_rejected(with("0.5,", ","), &["x.csv:4", "column \"w\""]);
+    assert_rejected(with("2,1.5", "inf,1.5"), &["x.csv:2", "\"inf\""]);
+    let other = |weight: &str, label: Option<&str>| {
+        let options =
+            ReadOptions { weight: Some(weight.into()), label: label.map(String::from), ..options.clone() };
+        parse(table.as_bytes(), &options, None)
+    };
+    assert_rejected(other("hight", None), &["--weight", "did you mean height?"]);
+    assert_rejected(other("w", Some("w")), &["--weight \"w\" and --label \"w\""]);
+    assert_rejected(parse(b"w,x,y\n0,1,1\n0,1,2\n", &options, None), &["none has a weight above 0"]);
+}
+
+#[test]
+fn targets_that_collapse_in_single_precision_warn() {
+    let options = ReadOptions { targets: true, ..ReadOptions::default() };
+    let remarks = |text: &str| parse(text.as_bytes(), &options, None).unwrap().1.understood.remarks.concat();
+    assert!(
+        remarks("x,y\n1,1700000001\n5,1700000009\n")
+            .contains("steps of 128, which loses most of their variation; subtract 1700000000")
+    );
+    assert_eq!(remarks("x,y\n1,1700000001\n5,1800000009\n"), "");
+}
+
+#[test]
+fn stream_longer_than_the_replay_buffer_is_read_completely() {
+    let row = format!("{},1,0\n", "x".repeat(9_999));
+    let text = format!("note,a,label\n{}", row.repeat(1_800));
+    let options = ReadOptions { ignore: vec!["note".into()], ..one_block() };
+    assert_eq!(parse(text.as_bytes(), &options, None).unwrap().0.shape.rows, 1_800);
+    assert_rejected(
+        parse(format!("{text}x,late,1\n").as_bytes(), &options, None),
+        &["x.csv:1802", "\"late\""],
+    );
+}
+
+#[test]
+fn arrays_use_the_origins_of_a_table() {
+    use crate::{Csr, Labels};
+    let options = ReadOptions { from_origins: true, categorical: vec!["c".into()], ..one_block() };
+    let (table, _) = parse(b"t,c,label\n1700000001,u,0\n1700000004,u,1\n", &options, None).unwrap();
+    let values = [1_700_000_001.0, 1.0, 1_700_000_004.0, 1.0];
+    let (csr, labels) =
+        (Csr::new(&[0, 2, 4], &[0, 1, 0, 1], &values, 2).unwrap(), || Labels::Classes(&[0, 1]));
+    for like in [Some(&table), None] {
+        for data in [
+            Data::from_dense(&values, 2, labels(), &options, like),
+            Data::from_csr(csr, labels(), &options, like),
+        ] {
+            assert_eq!(rows(&data.unwrap()).0, [(0, vec![0.0, 1.0]), (1, vec![3.0, 1.0])]);
+        }
+    }
+    let no_intercept = ReadOptions { kind: Some(Kind::Labelled), ..one_block() };
+    assert!(Data::from_dense(&values, 2, labels(), &no_intercept, None).is_err());
+    assert!(Data::from_csr(csr, labels(), &no_intercept, None).is_err());
+}

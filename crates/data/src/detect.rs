@@ -1,0 +1,126 @@
+//! Format detection from a file's name and first lines.
+
+use super::input::{Input, base_name};
+use super::parse::words;
+use super::{Format, Kind, ReadOptions, csv, idx, matrix_market, ratings};
+use dunlin_error::Result;
+use dunlin_text::{Hints, Separator, rows, sniff};
+
+/// Detects the format from the file's magic bytes and name, or else from its first lines.
+pub(crate) fn detect(input: &mut Input, options: &ReadOptions) -> Result<Format> {
+    let name = base_name(input.name()).to_ascii_lowercase();
+    let has_suffix = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
+    let head = input.head(64 << 10)?.to_vec();
+    if head.is_empty() {
+        return Err(input.file_error("the file is empty"));
+    }
+    if idx::looks_like(&head) {
+        return Ok(Format::Idx);
+    }
+    let is_control = |byte: &u8| *byte < b' ' && !b"\t\n\r\x0c".contains(byte);
+    if let Some(at) = head.iter().take(4096).position(is_control) {
+        let line = 1 + memchr::memchr_iter(b'\n', &head[..at]).count() as u64;
+        return Err(if head.starts_with(b"PK\x03\x04") {
+            input.file_error(
+                "this is a workbook (.xlsx) or zip archive; save the sheet as CSV, or extract the archive",
+            )
+        } else if line > 1 {
+            input.error_at(line, format!("byte 0x{:02x} is not valid in a text file; remove it", head[at]))
+        } else {
+            input.file_error("unsupported binary file; expected text, IDX, gzip or Zstandard")
+        });
+    }
+    if has_suffix(&[".mtx"]) || matrix_market::looks_like(&head) {
+        return Ok(Format::MatrixMarket);
+    }
+    if has_suffix(&[".svm", ".svmlight", ".libsvm"]) {
+        return Ok(Format::Svmlight);
+    }
+    if name.starts_with("docword.") {
+        return Ok(Format::Docword);
+    }
+    let lines = first_lines(&head);
+    let has_table_options =
+        options.label.is_some() || !options.ignore.is_empty() || !options.categorical.is_empty();
+    let kind = options.kind.or(has_table_options.then_some(Kind::Labelled));
+    detect_from_lines(&lines, kind, has_suffix(&[".csv"])).ok_or_else(|| {
+        let names = Format::NAMES.map(|(name, _)| name).join(", ");
+        let shown = lines.first().map(|line| super::parse::show(line)).unwrap_or_default();
+        input.file_error(format!(
+            "cannot detect the format from the first line {shown:?}; specify one of {names}"
+        ))
+    })
+}
+
+/// Returns the first complete lines, without blank lines and comments.
+fn first_lines(head: &[u8]) -> Vec<&[u8]> {
+    let mut lines: Vec<&[u8]> = head.split(|byte| *byte == b'\n').collect();
+    if lines.len() > 1 {
+        lines.pop();
+    }
+    lines.retain(|line| words(line).next().is_some_and(|word| !word.starts_with(b"#")));
+    lines.truncate(50);
+    lines
+}
+
+fn detect_from_lines(lines: &[&[u8]], kind: Option<Kind>, is_csv: bool) -> Option<Format> {
+    let all_integers = |line: &[u8]| words(line).all(|word| super::parse::whole(word).is_some());
+    let count = |line: &[u8]| words(line).count();
+    if lines.iter().take(3).all(|line| all_integers(line) && count(line) == 1)
+        && lines.get(3).is_none_or(|line| all_integers(line) && count(line) == 3)
+        && lines.len() >= 3
+    {
+        return Some(Format::Docword);
+    }
+    if is_svmlight(lines) {
+        return Some(Format::Svmlight);
+    }
+    let looks_like_ratings = match ratings::likeness(lines) {
+        ratings::RatingsEvidence::Named => true,
+        ratings::RatingsEvidence::Plain => !is_csv || kind == Some(Kind::Ratings),
+        ratings::RatingsEvidence::Other => false,
+    };
+    if looks_like_ratings && kind != Some(Kind::Labelled) || kind == Some(Kind::Ratings) {
+        return Some(Format::Ratings);
+    }
+    (is_csv || csv::looks_like(lines) || is_delimited(lines)).then_some(Format::Csv)
+}
+
+/// Returns true if the first line and most others are svmlight rows. A few may be malformed: the reader reports those by line.
+fn is_svmlight(lines: &[&[u8]]) -> bool {
+    // A row without features is only a label, and is no evidence either way.
+    let is_bare_label =
+        |line: &[u8]| words(line).count() == 1 && !line.iter().any(|byte| b",;|".contains(byte));
+    let matches: Vec<bool> =
+        lines.iter().filter(|line| !is_bare_label(line)).map(|line| is_pairs(line)).collect();
+    matches.first() == Some(&true) && 2 * matches.iter().filter(|is_row| **is_row).count() >= matches.len()
+}
+
+/// Returns true for several rows with the same number of delimited fields, even if none of them is numeric.
+fn is_delimited(lines: &[&[u8]]) -> bool {
+    let text = String::from_utf8_lossy(&lines.join(&b'\n')).into_owned();
+    sniff(&text, &Hints::default()).is_ok_and(|form| {
+        let widths: Vec<usize> = rows(&text, &form).flatten().map(|row| row.fields.len()).collect();
+        let is_uniform = widths.len() > 2 && widths.iter().all(|width| *width == form.width);
+        matches!(form.separator, Separator::Byte(_)) && form.width > 1 && is_uniform
+    })
+}
+
+/// Returns true for a label followed mostly by `index:value` pairs. Times of day in a table, such as `10:00:00` or `10:00,7`, are
+/// not pairs.
+fn is_pairs(line: &[u8]) -> bool {
+    let is_pair = |word: &&[u8]| {
+        let value = super::parse::digits(word, 0).and_then(|(_, end)| word[end..].strip_prefix(b":"));
+        value.is_some_and(|value| !value.iter().any(|byte| b":,;|\"".contains(byte)))
+    };
+    let is_label = |part: &[u8]| match part.first() {
+        Some(b'0'..=b'9') => super::parse::number(part, 0).is_some_and(|(_, end)| end == part.len()),
+        Some(_) => !part.iter().any(|byte| b"\";|".contains(byte)),
+        None => false,
+    };
+    let mut words =
+        words(line).take_while(|word| !word.starts_with(b"#")).filter(|word| !word.starts_with(b"qid:"));
+    let first = words.next().unwrap_or_default();
+    let (pairs, others): (Vec<_>, Vec<_>) = words.partition(is_pair);
+    (is_pair(&first) || first.split(|byte| *byte == b',').all(is_label)) && pairs.len() > others.len()
+}

@@ -1,0 +1,60 @@
+//! Compaction of large feature IDs, such as hashed words.
+//!
+//! If few of the large IDs occur, the unused ones are removed, because a model would otherwise store weights
+//! for all of them. IDs below [`FIRST_REMAPPED`] are their own column index. The larger IDs that occur follow in
+//! ascending order.
+
+/// The smallest feature ID that may be remapped.
+pub(crate) const FIRST_REMAPPED: u32 = 1 << 16;
+
+/// IDs are remapped only if fewer than one in this many occur.
+const MIN_SPARSITY: usize = 8;
+
+/// The set of feature IDs from [`FIRST_REMAPPED`] on that occur in the data, as a paged bitmap.
+#[derive(Debug, Default)]
+pub(crate) struct UsedIds(Vec<Option<Box<[u64; 1024]>>>);
+
+impl UsedIds {
+    pub(crate) fn insert(&mut self, column: u32) {
+        let (page, bit) = ((column >> 16) as usize, column as usize % (1 << 16));
+        if self.0.len() <= page {
+            self.0.resize(page + 1, None);
+        }
+        self.0[page].get_or_insert_with(|| Box::new([0; 1024]))[bit / 64] |= 1 << (bit % 64);
+    }
+
+    /// Returns the IDs in the set if they are rare among those from [`FIRST_REMAPPED`] to `width`, and an empty list
+    /// otherwise.
+    pub(crate) fn ids_if_sparse(&self, width: usize) -> Vec<u32> {
+        let words = || {
+            let pages = self.0.iter().enumerate().filter_map(|(page, bits)| Some((page, bits.as_ref()?)));
+            pages.flat_map(|(page, bits)| {
+                bits.iter().enumerate().map(move |(word, bits)| ((page << 16) + word * 64, *bits))
+            })
+        };
+        let count: usize = words().map(|(_, bits)| bits.count_ones() as usize).sum();
+        if MIN_SPARSITY * count >= width.saturating_sub(FIRST_REMAPPED as usize) {
+            return Vec::new();
+        }
+        let bits = |(first, bits): (usize, u64)| {
+            (0..64).filter(move |bit| bits >> bit & 1 == 1).map(move |bit| (first + bit) as u32)
+        };
+        words().flat_map(bits).collect()
+    }
+}
+
+/// Returns the column index of a feature ID, given the `used_ids` IDs from [`FIRST_REMAPPED`] on. Returns `None` for a
+/// large ID that is not listed.
+pub(crate) fn place(used_ids: &[u32], column: u32) -> Option<u32> {
+    if column < FIRST_REMAPPED {
+        return Some(column);
+    }
+    used_ids.binary_search(&column).ok().map(|at| FIRST_REMAPPED + at as u32)
+}
+
+/// Returns the feature ID of a column index. `used_ids` holds the IDs from [`FIRST_REMAPPED`] on, and is empty if IDs
+/// are not remapped.
+pub(crate) fn number(used_ids: &[u32], index: usize) -> usize {
+    let at = index.checked_sub(FIRST_REMAPPED as usize).and_then(|at| used_ids.get(at));
+    at.map_or(index, |number| *number as usize)
+}

@@ -1,0 +1,67 @@
+//! The list of files that make up a dataset, for staging them on other hosts.
+
+use super::input::Input;
+use super::{Pairing, ReadOptions, docword, idx, multi_file};
+use dunlin_error::Result;
+use std::path::{Component, Path, PathBuf};
+
+/// Returns the sorted paths of all files that reading `source` with these `options` opens, including
+/// vocabularies, IDX label files and pair lists. Synthetic data and built-in samples have no files.
+///
+/// # Errors
+/// Returns [`dunlin_error::Error::Data`] if a file is missing or cannot be opened.
+pub fn files_of(source: &str, options: &ReadOptions) -> Result<Vec<PathBuf>> {
+    let is_virtual =
+        |source: &str| source == "-" || source.starts_with("synth:") || source.starts_with("sample:");
+    let named = match is_virtual(source) {
+        true => Vec::new(), // A generator's query string may look like a glob pattern.
+        false => multi_file::files(source)?.unwrap_or_else(|| vec![source.to_string()]),
+    };
+    let mut files = Vec::new();
+    for name in named.iter().filter(|name| !is_virtual(name)) {
+        drop(Input::open(name)?); // Report unreadable files early.
+        files.push(PathBuf::from(name));
+        files.extend(docword::find_vocabulary(name).into_iter().chain(idx::find_labels(name)));
+    }
+    files.extend(options.vocabulary.clone());
+    if let Pairing::File(list) = &options.pairing {
+        files.push(list.into());
+    }
+    files.sort();
+    files.dedup();
+    Ok(files)
+}
+
+/// Returns the relative path at which `tar` would extract `path`, without its root and anything up to the
+/// last `..`.
+pub fn below(path: &Path) -> PathBuf {
+    let parts: Vec<Component> = path.components().collect();
+    let start = parts.iter().rposition(|part| !matches!(part, Component::Normal(_) | Component::CurDir));
+    parts[start.map_or(0, |at| at + 1)..].iter().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn companion_files_are_listed() {
+        let directory = std::env::temp_dir().join(format!("dunlin-files-{}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
+        let names =
+            ["a.csv", "b.csv", "docword.x.txt", "vocab.x.txt", "t-images-idx3-ubyte", "t-labels-idx1-ubyte"];
+        names.iter().for_each(|name| std::fs::write(directory.join(name), "1\n").unwrap());
+        let found = |source: &str| -> Vec<String> {
+            let files = files_of(&directory.join(source).to_string_lossy(), &ReadOptions::default()).unwrap();
+            files.iter().map(|file| file.file_name().unwrap().to_string_lossy().into_owned()).collect()
+        };
+        assert_eq!(found("*.csv"), ["a.csv", "b.csv"]);
+        assert_eq!(found("docword.x.txt"), ["docword.x.txt", "vocab.x.txt"]);
+        assert_eq!(found("t-images-idx3-ubyte"), ["t-images-idx3-ubyte", "t-labels-idx1-ubyte"]);
+        for builtin in ["sample:digits", "synth:mf?n=30&users=5"] {
+            assert!(files_of(builtin, &ReadOptions::default()).unwrap().is_empty());
+        }
+        assert!(files_of("not-there.csv", &ReadOptions::default()).is_err());
+        std::fs::remove_dir_all(&directory).unwrap();
+    }
+}

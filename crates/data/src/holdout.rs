@@ -1,0 +1,309 @@
+//! The validation split, which removes some rows, ratings or documents from the training data.
+//!
+//! The selection depends only on the seed and on each sample's position in the data, never on blocks, lanes
+//! or workers. If k of the n remaining samples are still needed, the next one is selected with probability k
+//! / n, which selects exactly the requested number (Algorithm S in Knuth, The Art of Computer Programming,
+//! volume 2, 3.4.2). The split is stratified by class. The last training sample of a class, user or item is
+//! never held out.
+
+use super::labelled::sum_of_squares;
+use super::shuffle::gather;
+use super::{Block, Contents, Data, Documents, Kind, Ratings, ReadOptions, Scratch, Shape, Store, pair};
+use dunlin_error::{Error, Result};
+use dunlin_rng::{Stream, stream};
+
+/// The size and seed of a validation split.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct HoldOut {
+    /// The fraction of rows, ratings or documents to hold out, strictly between 0 and 1.
+    pub share: f64,
+    /// The seed of the run.
+    pub seed: u64,
+}
+
+/// Splits training data that were read with these `options` into (training, validation). The validation part
+/// has the form of test data.
+///
+/// # Errors
+/// Returns [`Error::Usage`] with the valid range if either part would be too small, or if the training data
+/// are pairs.
+pub fn hold_out(data: Data, config: HoldOut, options: &ReadOptions) -> Result<(Data, Data)> {
+    let mut sampler = Sampler::new(&data.shape, config)?;
+    data.blocks.iter().for_each(|block| sampler.count(block));
+    sampler.apportion();
+    let Data { shape, names, blocks } = data;
+    let (mut parts, mut training, mut validation) = (<[Part; 2]>::default(), Vec::new(), Vec::new());
+    for block in blocks {
+        let [training_rows, validation_rows] = sampler.split(&block)?;
+        training.extend(parts[0].next(&block, &training_rows));
+        validation.extend(parts[1].next(&block, &validation_rows));
+    }
+    let shape = training_shape(parts, shape, config)?;
+    let validation = Data { shape: shape.clone(), names: names.clone(), blocks: validation };
+    let validation = pair(validation, "--validation", &options.pairing, options.blocks, true)?;
+    Ok((Data { shape, names, blocks: training }, validation))
+}
+
+/// Applies [`hold_out`] to blocks on disk, with an identical result.
+///
+/// # Errors
+/// Returns the errors of [`hold_out`], and [`Error::Io`] or [`Error::Damaged`] if a scratch file fails.
+pub fn hold_out_on_disk(
+    (outline, store): (Data, Store),
+    config: HoldOut,
+    scratch: &Scratch,
+) -> Result<((Data, Store), Store)> {
+    let (mut sampler, mut spare) = (Sampler::new(&outline.shape, config)?, None);
+    for at in 0..store.len() {
+        let block = store.load(at, spare.take())?;
+        sampler.count(&block);
+        spare = Some(block.contents);
+    }
+    sampler.apportion();
+    let (mut parts, mut training, mut validation) =
+        (<[Part; 2]>::default(), Store::new(scratch)?, Store::new(scratch)?);
+    for at in 0..store.len() {
+        let block = store.load(at, spare.take())?;
+        let [training_rows, validation_rows] = sampler.split(&block)?;
+        parts[0].next(&block, &training_rows).map_or(Ok(()), |block| training.push(&block))?;
+        parts[1].next(&block, &validation_rows).map_or(Ok(()), |block| validation.push(&block))?;
+        spare = Some(block.contents);
+    }
+    let shape = training_shape(parts, outline.shape, config)?;
+    let blocks = (0..training.len()).map(|at| training.stub(at).clone()).collect();
+    Ok(((Data { shape, names: outline.names, blocks }, training), validation))
+}
+
+/// Returns the plural noun for the samples of this kind of data.
+fn sample_noun(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Labelled => "rows",
+        Kind::Ratings => "ratings",
+        Kind::Documents => "documents",
+    }
+}
+
+/// Returns the number of rows, ratings or documents in a block.
+fn samples(block: &Block) -> usize {
+    match &block.contents {
+        Contents::Ratings(ratings) => ratings.ratings.len(),
+        _ => block.rows(),
+    }
+}
+
+/// The state of the stratified selection sampling.
+struct Sampler {
+    rng: Stream,
+    /// The total number of samples to select.
+    wanted: usize,
+    /// For each class, the number of samples not yet visited and how many of them to select. Data without
+    /// classes have a single entry.
+    strata: Vec<[usize; 2]>,
+    /// The number of training samples left in each class, or for each user and each item.
+    group_sizes: [Vec<u32>; 2],
+}
+
+impl Sampler {
+    fn new(shape: &Shape, HoldOut { share, seed }: HoldOut) -> Result<Sampler> {
+        let (total, groups) = match shape.kind {
+            Kind::Ratings => (shape.samples, [shape.rows, shape.columns]),
+            Kind::Labelled => (shape.rows, [shape.classes.len().max(1), 0]),
+            Kind::Documents => (shape.rows, [0, 0]),
+        };
+        let wanted = (share * total as f64).round() as usize;
+        let min_training = if shape.kind == Kind::Labelled { groups[0] } else { 1 };
+        if wanted == 0 || wanted + min_training > total {
+            let (noun, classes) = (sample_noun(shape.kind), shape.classes.len());
+            let problem = match wanted {
+                0 => "nothing would be held out".to_string(),
+                _ if classes > 1 => {
+                    format!(
+                        "only {} would be left to train on, for {classes} classes",
+                        total - wanted.min(total)
+                    )
+                }
+                _ => "nothing would be left to train on".to_string(),
+            };
+            // Round the valid range inward to thousandths.
+            let (low, high) =
+                (1000usize.div_ceil(total.max(1)), 1000 * total.saturating_sub(min_training) / total.max(1));
+            let allowed = match low <= high {
+                true => format!("use a fraction from {} to {}", low as f64 / 1000.0, high as f64 / 1000.0),
+                false => "the dataset is too small for a validation split".to_string(),
+            };
+            return Err(Error::Usage(format!(
+                "--validation {share}: with {total} {noun}, {problem}; {allowed}"
+            )));
+        }
+        let rng = stream(seed, "validation", &[total as u64]);
+        Ok(Sampler {
+            rng,
+            wanted,
+            strata: vec![[0; 2]; shape.classes.len().max(1)],
+            group_sizes: groups.map(|groups| vec![0; groups]),
+        })
+    }
+
+    /// Returns the counts of training samples left for a sample's class, or for its user and item.
+    fn group_sizes(&mut self, block: &Block, at: usize) -> [Option<&mut u32>; 2] {
+        let [first, second] = &mut self.group_sizes;
+        match &block.contents {
+            Contents::Ratings(ratings) => {
+                [first.get_mut(ratings.users[at] as usize), second.get_mut(ratings.items[at] as usize)]
+            }
+            _ => [block.classes().get(at).and_then(|class| first.get_mut(*class as usize)), None],
+        }
+    }
+
+    fn count(&mut self, block: &Block) {
+        for at in 0..samples(block) {
+            self.group_sizes(block, at).into_iter().flatten().for_each(|size| *size += 1);
+            let class = self.class(block, at);
+            self.strata[class][0] += 1;
+        }
+    }
+
+    /// Returns the index of a sample's stratum.
+    fn class(&self, block: &Block, at: usize) -> usize {
+        block.classes().get(at).map_or(0, |class| (*class as usize).min(self.strata.len() - 1))
+    }
+
+    /// Apportions the samples to select among the classes by the largest remainder method. Call this after
+    /// counting all blocks.
+    fn apportion(&mut self) {
+        let all = self.strata.iter().map(|[count, _]| count).sum::<usize>().max(1);
+        let mut remainders: Vec<(usize, usize)> = Vec::new();
+        for (class, [count, wanted]) in self.strata.iter_mut().enumerate() {
+            let exact = *count as u128 * self.wanted as u128;
+            *wanted = (exact / all as u128) as usize;
+            remainders.push(((exact % all as u128) as usize, class));
+        }
+        let shortfall = self.wanted - self.strata.iter().map(|[_, wanted]| wanted).sum::<usize>();
+        remainders.sort_by_key(|(remainder, class)| (std::cmp::Reverse(*remainder), *class));
+        remainders.iter().take(shortfall).for_each(|(_, class)| self.strata[*class][1] += 1);
+    }
+
+    /// Returns the positions of a block's training samples and of its validation samples.
+    fn split(&mut self, block: &Block) -> Result<[Vec<usize>; 2]> {
+        if let Contents::Pairs(_) = block.contents {
+            return Err(Error::Usage(
+                "--validation: the training data are pairs, which may share rows; use --set \
+                 held_out=0.1 to hold out pairs, or --test to evaluate on other rows"
+                    .into(),
+            ));
+        }
+        let mut positions = [Vec::new(), Vec::new()];
+        for at in 0..samples(block) {
+            let class = self.class(block, at);
+            let [remaining, wanted] = &mut self.strata[class];
+            let is_drawn = self.rng.unit() * (*remaining as f64) < *wanted as f64;
+            *remaining -= 1;
+            *wanted -= usize::from(is_drawn);
+            let mut group_sizes = self.group_sizes(block, at);
+            let is_held = is_drawn && group_sizes.iter().flatten().all(|size| **size > 1);
+            if is_held {
+                group_sizes.iter_mut().flatten().for_each(|size| **size -= 1);
+            }
+            positions[usize::from(is_held)].push(at);
+        }
+        Ok(positions)
+    }
+}
+
+/// The running statistics of the training part or the validation part.
+#[derive(Default)]
+struct Part {
+    blocks: u32,
+    rows: usize,
+    entries: usize,
+    samples: usize,
+    /// The count, sum, minimum and maximum of the targets or ratings.
+    targets: (usize, f64, f32, f32),
+    squares: f64,
+    /// The sum of the row weights, if there are any.
+    weight: f64,
+}
+
+impl Part {
+    /// Builds the next block from the samples of `block` at `positions`. Ratings stay in the block of their
+    /// user. Other rows are renumbered, and an empty selection yields no block.
+    fn next(&mut self, block: &Block, positions: &[usize]) -> Option<Block> {
+        let (id, first_row, end_row) = match block.contents {
+            Contents::Ratings(_) => (block.id, block.first_row, block.end_row),
+            _ if positions.is_empty() => return None,
+            _ => (self.blocks, self.rows, self.rows + positions.len()),
+        };
+        let next = Block { id, first_row, end_row, contents: select_samples(block, positions) };
+        (self.blocks, self.rows) = (id + 1, end_row);
+        self.entries += next.entries();
+        self.samples += next.samples();
+        let (numbers, values) = match &next.contents {
+            Contents::Ratings(ratings) => (&ratings.ratings[..], &ratings.ratings[..]),
+            Contents::Sparse(rows) => (&rows.targets[..], &rows.values[..]),
+            Contents::Dense(rows) => (&rows.targets[..], &rows.values[..]),
+            Contents::Documents(_) | Contents::Pairs(_) => (&[][..], &[][..]),
+        };
+        self.squares += sum_of_squares(values);
+        self.weight += next.weights().iter().map(|weight| f64::from(*weight)).sum::<f64>();
+        for number in numbers {
+            let (count, sum, min, max) = match self.targets {
+                (0, ..) => (0, 0.0, *number, *number),
+                targets => targets,
+            };
+            self.targets = (count + 1, sum + f64::from(*number), min.min(*number), max.max(*number));
+        }
+        Some(next)
+    }
+}
+
+/// Returns the shape of the training part after all blocks have been split. `shape` is that of the original
+/// data.
+fn training_shape([rest, validation]: [Part; 2], shape: Shape, config: HoldOut) -> Result<Shape> {
+    if validation.samples == 0 {
+        let (share, what) = (config.share, sample_noun(shape.kind));
+        return Err(Error::Usage(format!(
+            "--validation {share}: none of the {what} can be held out, because each is the only one of \
+             its class, user or item"
+        )));
+    }
+    let (count, sum, min_target, max_target) = rest.targets;
+    Ok(Shape {
+        rows: rest.rows,
+        entries: rest.entries,
+        samples: rest.samples,
+        mean_target: sum / count.max(1) as f64,
+        min_target,
+        max_target,
+        mean_square: rest.squares / rest.samples.max(1) as f64,
+        total_weight: rest.weight,
+        ..shape
+    })
+}
+
+/// Copies the samples of `block` at `positions`.
+fn select_samples(block: &Block, positions: &[usize]) -> Contents {
+    match &block.contents {
+        Contents::Ratings(ratings) => Contents::Ratings(Ratings {
+            users: positions.iter().map(|at| ratings.users[*at]).collect(),
+            items: positions.iter().map(|at| ratings.items[*at]).collect(),
+            ratings: positions.iter().map(|at| ratings.ratings[*at]).collect(),
+        }),
+        Contents::Documents(documents) => {
+            let mut selected = Documents { offsets: vec![0], ..Documents::default() };
+            for at in positions {
+                let entries = documents.offsets[*at] as usize..documents.offsets[*at + 1] as usize;
+                selected.words.extend_from_slice(&documents.words[entries.clone()]);
+                selected.counts.extend_from_slice(&documents.counts[entries]);
+                selected.offsets.push(selected.words.len() as u32);
+            }
+            Contents::Documents(selected)
+        }
+        _ => {
+            let rows: Vec<(usize, usize)> = positions.iter().map(|at| (0, *at)).collect();
+            gather(std::slice::from_ref(block), &rows)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,436 @@
+//! Buffered reading of lines or bytes from files and standard input, with decompression and text decoding.
+//! The input is streamed and never held in memory as a whole.
+
+mod memory_guard;
+
+use super::multi_file::{RemainingFiles, skip_header};
+use super::parse::Parsed;
+use crate::location::require_local;
+use dunlin_error::{Error, Result};
+use dunlin_text::{Decoded, Encoding, Form, Found, Hints, NotText, unpack};
+use memory_guard::MemoryGuard;
+use std::io::{ErrorKind, Read};
+use std::path::Path;
+
+/// The minimum size of a read, in bytes.
+const READ_BYTES: usize = 256 << 10;
+/// The maximum length of a line, in bytes.
+const MAX_LINE_BYTES: usize = 256 << 20;
+/// The number of bytes used to detect a table's layout, unless they contain too few lines.
+const SNIFF_BYTES: usize = 64 << 10;
+/// Bytes read between two checks of the memory usage.
+const MEMORY_CHECK_INTERVAL: usize = 1 << 20;
+/// The memory that detecting a table's form takes for each field, in bytes: a `String` for each of two candidate separators.
+const SNIFF_BYTES_PER_FIELD: usize = 128;
+
+/// A source of bytes with a name for messages and a line counter.
+pub(crate) struct Input {
+    name: String,
+    reader: Decoded,
+    packing: &'static str,
+    buffer: Vec<u8>,
+    start: usize,
+    end: usize,
+    line: u64,
+    ended: bool,
+    /// The remaining files of a multi-file dataset.
+    remaining: Option<Box<RemainingFiles>>,
+    /// Created at the first check, so that small files cost no system calls.
+    memory: Option<MemoryGuard>,
+    /// Bytes read since the last check.
+    unchecked: usize,
+}
+
+impl Input {
+    /// Opens a file as [`Input::open_as`] does, detecting its encoding.
+    pub(crate) fn open(source: &str) -> Result<Input> {
+        Input::open_as(source, None)
+    }
+
+    /// Opens a file, or standard input for `-`, with the given encoding or a detected one.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if the file does not exist (suggesting similar names) or is a directory,
+    /// [`Error::Usage`] if the encoding is unknown, and [`Error::Io`] if reading fails.
+    pub(crate) fn open_as(source: &str, encoding: Option<&str>) -> Result<Input> {
+        if source == "-" {
+            return Input::new_as("standard input", Box::new(std::io::stdin()), encoding);
+        }
+        let path = Path::new(source);
+        match std::fs::metadata(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                require_local(path)?;
+                Err(Error::Data(missing_file_message(path)))
+            }
+            Err(error) => Err(Error::io(source)(error)),
+            Ok(found) if found.is_dir() => {
+                Err(Error::Data(format!("{source} is a directory; expected a file")))
+            }
+            Ok(_) => {
+                let file = std::fs::File::open(path).map_err(Error::io(source))?;
+                Input::new_as(source, Box::new(file), encoding)
+            }
+        }
+    }
+
+    /// Wraps a reader as [`Input::new_as`] does, detecting its encoding.
+    pub(crate) fn new(name: &str, reader: Box<dyn Read>) -> Result<Input> {
+        Input::new_as(name, reader, None)
+    }
+
+    /// Wraps `reader`, decompressing it if necessary and converting its text to UTF-8. An explicit `encoding`
+    /// overrides detection.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if reading fails, or [`Error::Usage`] if the encoding is unknown.
+    pub(crate) fn new_as(name: &str, reader: Box<dyn Read>, encoding: Option<&str>) -> Result<Input> {
+        let requested = encoding.map(Encoding::from_name).transpose();
+        let requested = requested.map_err(|message| Error::Usage(format!("--encoding: {message}")))?;
+        let unpacked = unpack(reader).map_err(Error::io(name))?;
+        let reader =
+            Decoded::new(unpacked.reader, requested).map_err(|error| fault(name, unpacked.packing, error))?;
+        let (name, packing) = (name.to_string(), unpacked.packing);
+        Ok(Input {
+            name,
+            reader,
+            packing,
+            buffer: Vec::new(),
+            start: 0,
+            end: 0,
+            line: 0,
+            ended: false,
+            remaining: None,
+            memory: None,
+            unchecked: 0,
+        })
+    }
+
+    /// Returns the detected encoding and line endings.
+    pub(crate) fn found(&self) -> Found {
+        self.reader.found()
+    }
+
+    /// Returns the one-based number of the last line read.
+    pub(crate) fn line(&self) -> u64 {
+        self.line
+    }
+
+    /// Returns enough complete lines to detect a table's layout, without consuming them.
+    pub(crate) fn first_lines(&mut self) -> Result<String> {
+        let mut bytes = SNIFF_BYTES;
+        loop {
+            let head = self.head(bytes)?;
+            let is_complete = head.len() < bytes;
+            let lines = memchr::memchr_iter(b'\n', head).count();
+            if is_complete || lines > 3 || bytes > MAX_LINE_BYTES {
+                let end = if is_complete {
+                    head.len()
+                } else {
+                    memchr::memrchr(b'\n', head).map_or(0, |end| end + 1)
+                };
+                if end == 0 && !is_complete {
+                    return Err(self.line_too_long(self.line + 1));
+                }
+                if end > MEMORY_CHECK_INTERVAL {
+                    let fields = head[..end].iter().filter(|byte| b",;|\t ".contains(byte)).count();
+                    self.check_memory(4 * end + fields * SNIFF_BYTES_PER_FIELD)?;
+                }
+                return Ok(String::from_utf8_lossy(&self.buffer[self.start..][..end]).into_owned());
+            }
+            bytes = (bytes * 4).min(MAX_LINE_BYTES + 1);
+        }
+    }
+
+    /// Opens the first of several files. `title` names the whole dataset in messages.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Input::open_as`].
+    pub(crate) fn open_all(title: &str, files: Vec<String>, encoding: Option<&str>) -> Result<Input> {
+        let (title, encoding) = (title.replace('\n', ", "), encoding.map(String::from));
+        let mut remaining =
+            RemainingFiles { title, files: files.into(), encoding, is_joined: false, first: None };
+        let first = remaining.files.pop_front().unwrap_or_default();
+        let input = Input::open_as(&first, remaining.encoding.as_deref())?;
+        Ok(Input { remaining: Some(Box::new(remaining)), ..input })
+    }
+
+    /// Makes [`Input::next_line`] continue into the following files. For a table, `table` is the layout of
+    /// the first file, which the others must match.
+    pub(crate) fn join(&mut self, table: Option<(&Form, Hints)>) {
+        let name = self.name.clone();
+        if let Some(remaining) = &mut self.remaining {
+            remaining.is_joined = true;
+            remaining.first = table.map(|(form, hints)| (form.clone(), hints, name));
+        }
+    }
+
+    /// Advances to the next file. Returns false if there is none.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Input::open_as`], or [`Error::Data`] if the file's columns differ from those
+    /// of the first.
+    pub(crate) fn next_file(&mut self) -> Result<bool> {
+        let Some(mut remaining) = self.remaining.take() else { return Ok(false) };
+        let Some(file) = remaining.files.pop_front() else {
+            self.name = remaining.title; // Later messages refer to the whole dataset.
+            return Ok(false);
+        };
+        let mut next = Input::open_as(&file, remaining.encoding.as_deref())?;
+        if let Some(first) = &remaining.first {
+            skip_header(&mut next, first)?;
+        }
+        *self = Input { remaining: Some(remaining), memory: self.memory, unchecked: self.unchecked, ..next };
+        Ok(true)
+    }
+
+    /// Returns whether unread files remain.
+    pub(crate) fn has_more(&self) -> bool {
+        self.remaining.as_ref().is_some_and(|remaining| !remaining.files.is_empty())
+    }
+
+    /// Skips up to `lines` lines.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Input::next_line`].
+    pub(crate) fn skip(&mut self, lines: usize) -> Result<()> {
+        for _ in 0..lines {
+            if self.next_line()?.is_none() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the name to use in messages.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns up to `bytes` of the remaining input without consuming it.
+    pub(crate) fn head(&mut self, bytes: usize) -> Result<&[u8]> {
+        while self.end - self.start < bytes {
+            match self.fill() {
+                Ok(true) => {}
+                Ok(false) => break,
+                // The error recurs when its line is read, and is then reported with the line number.
+                Err(Error::Data(_)) if self.end > self.start && self.packing.is_empty() => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(&self.buffer[self.start..self.end.min(self.start + bytes)])
+    }
+
+    /// Returns the next line without its line ending, or `None` at the end of the input.
+    ///
+    /// # Errors
+    /// Returns an error if the input cannot be read or decompressed, or if the line is too long.
+    pub(crate) fn next_line(&mut self) -> Result<Option<&[u8]>> {
+        let mut searched = 0;
+        self.line += 1;
+        let length = loop {
+            let rest = &self.buffer[self.start + searched..self.end];
+            if let Some(at) = memchr::memchr(b'\n', rest) {
+                break searched + at;
+            }
+            searched += rest.len();
+            if searched > MAX_LINE_BYTES {
+                return Err(self.line_too_long(self.line));
+            }
+            if !self.fill()? {
+                if searched == 0 {
+                    if !self.remaining.as_ref().is_some_and(|remaining| remaining.is_joined)
+                        || !self.next_file()?
+                    {
+                        return Ok(None);
+                    }
+                    self.line += 1;
+                    continue;
+                }
+                break searched;
+            }
+        };
+        let from = self.start;
+        self.start = (from + length + 1).min(self.end);
+        let line = &self.buffer[from..from + length];
+        Ok(Some(line.strip_suffix(b"\r").unwrap_or(line)))
+    }
+
+    /// Calls `visit` with each remaining line.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Input::next_line`] and those of `visit`, with the file and line added.
+    pub(crate) fn each_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<()>) -> Result<()> {
+        self.each_row_line(|line| visit(line).map(|()| false))
+    }
+
+    /// Calls `visit` with each remaining line of a table. It returns whether a quoted field continues on the
+    /// next line.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Input::each_line`]. An unterminated quote is reported at the line where it
+    /// opens.
+    pub(crate) fn each_row_line(&mut self, mut visit: impl FnMut(&[u8]) -> Parsed<bool>) -> Result<()> {
+        let mut opened_at = 0;
+        while let Some(line) = self.next_line()? {
+            match visit(line) {
+                Ok(false) => opened_at = 0,
+                Ok(true) if opened_at > 0 => {}
+                Ok(true) => opened_at = self.line(),
+                Err(message) => return Err(self.fault(message)),
+            }
+        }
+        match opened_at {
+            0 => Ok(()),
+            line => Err(self.error_at(line, "unterminated quote")),
+        }
+    }
+
+    /// Fills `out`. Returns false if the input ends first.
+    pub(crate) fn read_exact(&mut self, out: &mut [u8]) -> Result<bool> {
+        let mut done = 0;
+        while done < out.len() {
+            if self.start == self.end && !self.fill()? {
+                return Ok(false);
+            }
+            let count = (self.end - self.start).min(out.len() - done);
+            out[done..done + count].copy_from_slice(&self.buffer[self.start..self.start + count]);
+            (self.start, done) = (self.start + count, done + count);
+        }
+        Ok(true)
+    }
+
+    /// Creates an error at the last line read.
+    #[cold]
+    pub(crate) fn fault(&self, message: impl std::fmt::Display) -> Error {
+        self.error_at(self.line, message)
+    }
+
+    /// Creates an error about the whole file, without a line number.
+    #[cold]
+    pub(crate) fn file_error(&self, message: impl std::fmt::Display) -> Error {
+        Error::Data(format!("{}: {message}", self.name))
+    }
+
+    /// Appends more input to the buffer. Returns false at the end of the input.
+    fn fill(&mut self) -> Result<bool> {
+        if self.ended {
+            return Ok(false);
+        }
+        self.buffer.copy_within(self.start..self.end, 0);
+        (self.start, self.end) = (0, self.end - self.start);
+        if self.buffer.len() < self.end + READ_BYTES {
+            let length = self.end + self.end.min(MAX_LINE_BYTES.saturating_sub(self.end)).max(READ_BYTES);
+            let growth = length - self.buffer.len();
+            if growth > MEMORY_CHECK_INTERVAL {
+                self.check_memory(growth)?;
+            }
+            self.buffer.reserve_exact(growth);
+            self.buffer.resize(length, 0);
+        }
+        if self.unchecked >= MEMORY_CHECK_INTERVAL {
+            self.check_memory(0)?;
+        }
+        loop {
+            match self.reader.read(&mut self.buffer[self.end..]) {
+                Ok(0) => self.ended = true,
+                Ok(count) => (self.end, self.unchecked) = (self.end + count, self.unchecked + count),
+                Err(error) if error.kind() == ErrorKind::Interrupted => continue,
+                Err(error) => return Err(self.read_error(error)),
+            }
+            return Ok(!self.ended);
+        }
+    }
+
+    /// Fails if the rows read so far and `extra` more bytes do not fit in memory.
+    fn check_memory(&mut self, extra: usize) -> Result<()> {
+        let checked = self.memory.get_or_insert_with(MemoryGuard::new).check(self.buffer.len(), extra);
+        checked.map_err(|message| self.error_at(self.line.max(1), message))?;
+        self.unchecked = 0;
+        Ok(())
+    }
+
+    #[cold]
+    fn line_too_long(&self, line: u64) -> Error {
+        self.error_at(
+            line,
+            format!("the line is longer than {} MiB; is this a text file?", MAX_LINE_BYTES >> 20),
+        )
+    }
+
+    /// Creates an error at `line`.
+    #[cold]
+    pub(crate) fn error_at(&self, line: u64, message: impl std::fmt::Display) -> Error {
+        Error::Data(format!("{}:{line}: {message}", self.name))
+    }
+
+    #[cold]
+    fn read_error(&self, error: std::io::Error) -> Error {
+        let location =
+            if self.line == 0 { self.name.clone() } else { format!("{}:{}", self.name, self.line) };
+        fault(&location, self.packing, error)
+    }
+}
+
+/// Converts an I/O error into an error that explains decoding and decompression failures to the user.
+#[cold]
+fn fault(location: &str, packing: &str, error: std::io::Error) -> Error {
+    if let Some(not_text) = error.get_ref().and_then(|cause| cause.downcast_ref::<NotText>()) {
+        return Error::Data(format!("{location}: {not_text}"));
+    }
+    match error.kind() {
+        ErrorKind::UnexpectedEof if !packing.is_empty() => Error::Data(format!(
+            "{location}: the {packing} file is truncated, or is followed by data that is not {packing}"
+        )),
+        ErrorKind::InvalidData | ErrorKind::InvalidInput | ErrorKind::Other if !packing.is_empty() => {
+            Error::Data(format!("{location}: the {packing} file is damaged ({error})"))
+        }
+        ErrorKind::InvalidData => Error::Data(error.to_string()),
+        _ => Error::Io { what: location.into(), source: error },
+    }
+}
+
+/// Returns the path of the file at `path` or of its `.gz` or `.zst` variant, whichever exists.
+pub(crate) fn find_maybe_compressed(path: &Path) -> Option<std::path::PathBuf> {
+    ["", ".gz", ".zst"].iter().find_map(|suffix| {
+        let mut name = path.as_os_str().to_owned();
+        name.push(suffix);
+        let full = std::path::PathBuf::from(name);
+        full.is_file().then_some(full)
+    })
+}
+
+/// Returns a file's name without its directory and compression suffix.
+pub(crate) fn base_name(source: &str) -> &str {
+    let name = source.rsplit('/').next().unwrap_or(source);
+    name.strip_suffix(".gz").or_else(|| name.strip_suffix(".zst")).unwrap_or(name)
+}
+
+/// Returns the message for a missing file, with similar names from its directory.
+fn missing_file_message(path: &Path) -> String {
+    let shown = path.display();
+    let directory =
+        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if !directory.is_dir() {
+        return format!("{shown}: no such file; the directory {} does not exist", directory.display());
+    }
+    let wanted = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let names = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let names: Vec<String> = names.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    match near(&wanted, names.iter().map(String::as_str)).as_slice() {
+        [] => format!("{shown}: no such file"),
+        similar => format!("{shown}: no such file; did you mean {}?", similar.join(", ")),
+    }
+}
+
+/// Returns up to three of `names` that resemble `wanted`, most similar first.
+pub(crate) fn near<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut scored: Vec<(f64, &str)> = names
+        .map(|name| {
+            let is_prefix = !wanted.is_empty() && name.starts_with(wanted);
+            (if is_prefix { 1.0 } else { strsim::jaro_winkler(wanted, name) }, name)
+        })
+        .filter(|(score, _)| *score > 0.8)
+        .collect();
+    scored.sort_by(|left, right| right.0.total_cmp(&left.0).then(left.1.cmp(right.1)));
+    scored.into_iter().take(3).map(|(_, name)| name).collect()
+}

@@ -1,0 +1,115 @@
+//! Class numbering and target statistics.
+
+use crate::{Data, Shape, UNKNOWN};
+use std::collections::HashMap;
+
+/// The number of distinct labels above which they may be values of a quantity.
+const MAX_ARBITRARY_CLASSES: usize = 20;
+
+/// A guess at what integer labels represent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LabelKind {
+    /// Classes: few labels that repeat, or consecutive numbers.
+    Classes,
+    /// Class codes or a quantity such as an age: arbitrary numbers that are many or rarely repeat.
+    Ambiguous,
+    /// A quantity or an ID: many labels that rarely repeat.
+    Quantity,
+}
+
+impl Shape {
+    /// Guesses from their values and frequency whether the labels are classes.
+    pub fn label_kind(&self) -> LabelKind {
+        let &[first, .., last] = self.classes.as_slice() else { return LabelKind::Classes };
+        let count = self.classes.len();
+        // Text labels are numbered from 0. A sample of numbered classes may lack a fifth of them.
+        let is_enumeration = (0..=2).contains(&first) && last.abs_diff(first) < (count + count / 4) as u64;
+        match (count > MAX_ARBITRARY_CLASSES, count > 2 && 2 * count > self.rows) {
+            (true, true) => LabelKind::Quantity,
+            (true, _) | (_, true) if !is_enumeration => LabelKind::Ambiguous,
+            _ => LabelKind::Classes,
+        }
+    }
+}
+
+/// The distinct labels that the rows of a [`Rows`](super::Rows) refer to by position.
+#[derive(Debug, Default)]
+pub(crate) struct Labels {
+    /// The value of each label, in order of appearance.
+    pub(crate) values: Vec<i64>,
+    positions: HashMap<i64, u32>,
+    last: Option<(i64, u32)>,
+}
+
+impl Labels {
+    /// Creates the list from labels whose positions the caller has already assigned.
+    pub(crate) fn of(values: Vec<i64>) -> Labels {
+        Labels { values, ..Labels::default() }
+    }
+
+    /// Returns the position of a label, adding it if it is new.
+    #[inline]
+    pub(crate) fn position(&mut self, label: i64) -> u32 {
+        if let Some((last, position)) = self.last
+            && last == label
+        {
+            return position;
+        }
+        let next = self.values.len() as u32;
+        let position = *self.positions.entry(label).or_insert(next);
+        if position == next {
+            self.values.push(label);
+        }
+        self.last = Some((label, position));
+        position
+    }
+}
+
+/// The mean, minimum and maximum of the targets, or 0 if there are none.
+#[derive(Default)]
+pub(crate) struct Targets {
+    pub(crate) mean: f64,
+    pub(crate) min: f32,
+    pub(crate) max: f32,
+}
+
+impl Targets {
+    pub(crate) fn of(targets: &[f32]) -> Targets {
+        let Some(first) = targets.first() else { return Targets::default() };
+        let sum: f64 = targets.iter().map(|target| f64::from(*target)).sum();
+        let fold = |pick: fn(f32, f32) -> f32| targets.iter().copied().fold(*first, pick);
+        Targets { mean: sum / targets.len() as f64, min: fold(f32::min), max: fold(f32::max) }
+    }
+
+    /// Returns a warning if the targets are large and their range spans fewer than a thousand
+    /// single-precision values.
+    pub(super) fn precision_warning(&self) -> Option<String> {
+        let Targets { min, max, .. } = *self;
+        let step = min.abs().next_up() - min.abs();
+        (min.abs() >= 1e4 && max - min < 1e3 * step).then(|| {
+            format!(
+                "targets near {min} are rounded to steps of {step}, which loses most of their variation; \
+             subtract {min} from them first"
+            )
+        })
+    }
+}
+
+/// Returns the classes in ascending order and the class index of each of `values`. If `like` is given, its
+/// classes are used.
+pub(crate) fn number_classes(values: &[i64], like: Option<&Data>) -> (Vec<i64>, Vec<u32>) {
+    let classes = like.map_or_else(
+        || {
+            let mut classes = values.to_vec();
+            classes.sort_unstable();
+            // Different spellings such as "1" and "1.0" denote the same label.
+            classes.dedup();
+            classes
+        },
+        |like| like.shape.classes.clone(),
+    );
+    let number = |value: &i64| classes.binary_search(value).map_or(UNKNOWN, |class| class as u32);
+    let numbers = values.iter().map(number).collect();
+    (classes, numbers)
+}

@@ -1,0 +1,65 @@
+//! Origins for regression targets that are far from zero, such as Unix times.
+//!
+//! Blocks store targets in single precision, which rounds a Unix time to a multiple of 128 seconds. Relative to the middle of their
+//! range, targets are accurate to 2⁻²⁵ of that range. The model trains on the differences, and prediction adds the origin back.
+
+use crate::{Data, Names, ReadOptions, Shape};
+
+/// The magnitude above which single precision cannot represent every integer.
+const MAX_EXACT_INTEGER: f64 = (1u32 << f32::MANTISSA_DIGITS) as f64;
+/// The ratio of magnitude to range above which smaller targets also get an origin.
+const MAX_MAGNITUDE_PER_RANGE: f64 = 256.0;
+
+impl ReadOptions {
+    /// Reads labels as regression targets, relative to [`Names::target_origin`] if they are far from zero.
+    ///
+    /// Only a model with an unpenalized intercept should request this.
+    pub fn shift_targets(&mut self) {
+        // This struct cannot gain a field, so the request is stored in `deeds`, which otherwise applies only to ratings.
+        (self.targets, self.deeds) = (true, true);
+    }
+
+    fn shifts_targets(&self) -> bool {
+        self.targets && self.deeds
+    }
+}
+
+impl Names {
+    /// Returns the offset that was subtracted from the targets in the blocks and in `shape`; see [`ReadOptions::shift_targets`].
+    ///
+    /// It is stored in [`Names::origins`], after the origins of all features.
+    pub fn target_origin(&self, shape: &Shape) -> f64 {
+        self.origins.get(shape.columns).copied().unwrap_or(0.0)
+    }
+
+    pub(crate) fn set_target_origin(&mut self, columns: usize, origin: f64) {
+        if origin != 0.0 {
+            self.origins.resize(columns, 0.0);
+            self.origins.push(origin);
+        }
+    }
+}
+
+/// Returns the origin and the single-precision targets relative to it. Test data use the origin of the training data `like`.
+pub(crate) fn shift_targets(targets: &[f64], options: &ReadOptions, like: Option<&Data>) -> (f64, Vec<f32>) {
+    let origin = match like {
+        Some(like) => like.names.target_origin(&like.shape),
+        None if options.shifts_targets() && !targets.is_empty() => choose_origin(targets),
+        None => 0.0,
+    };
+    (origin, targets.iter().map(|target| (target - origin) as f32).collect())
+}
+
+fn choose_origin(targets: &[f64]) -> f64 {
+    let min = targets.iter().copied().fold(f64::INFINITY, f64::min);
+    let max = targets.iter().copied().fold(f64::NEG_INFINITY, f64::max);
+    let (middle, range) = (min.midpoint(max), max - min);
+    let max_ratio = if middle.abs() > MAX_EXACT_INTEGER { 1.0 } else { MAX_MAGNITUDE_PER_RANGE };
+    if middle.abs() <= max_ratio * range {
+        0.0
+    } else if range >= 1.0 {
+        middle.round() // Integer targets remain integers.
+    } else {
+        middle
+    }
+}

@@ -1,0 +1,135 @@
+//! Class weights. They are multiplied into the row weights while reading, so models see only row weights.
+
+use dunlin_error::{Error, Result};
+use dunlin_text::humanize::did_you_mean;
+use serde::{Deserialize, Serialize};
+
+/// The weight of each class, applied in addition to any row weights.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum ClassWeights {
+    /// `none`: every class has weight 1.
+    #[default]
+    None,
+    /// `balanced`: all classes get the same total weight, by the factor Σ w / (classes · Σ w of the class).
+    Balanced,
+    /// `a=2,b=1`: weights by class name. Other classes have weight 1.
+    Named(Vec<(String, f64)>),
+}
+
+impl TryFrom<String> for ClassWeights {
+    type Error = String;
+
+    fn try_from(text: String) -> std::result::Result<ClassWeights, String> {
+        let pair = |part: &str| {
+            let (name, weight) = part.rsplit_once('=')?;
+            let weight = weight.trim().parse().ok().filter(|weight| *weight > 0.0 && *weight <= 1e9)?;
+            Some((name.trim().to_string(), weight))
+        };
+        match text.as_str() {
+            "none" => Ok(ClassWeights::None),
+            "balanced" => Ok(ClassWeights::Balanced),
+            _ => {
+                let pairs = text.split(',').map(pair).collect::<Option<_>>().map(ClassWeights::Named);
+                let expected = "none, balanced, or class weights above 0 and up to 1e9, such as a=2,b=1";
+                pairs.ok_or_else(|| format!("{text:?}; expected {expected}"))
+            }
+        }
+    }
+}
+
+impl From<ClassWeights> for String {
+    fn from(weights: ClassWeights) -> String {
+        match weights {
+            ClassWeights::None => "none".into(),
+            ClassWeights::Balanced => "balanced".into(),
+            ClassWeights::Named(pairs) => {
+                pairs.iter().map(|(name, weight)| format!("{name}={weight}")).collect::<Vec<_>>().join(",")
+            }
+        }
+    }
+}
+
+impl ClassWeights {
+    /// Multiplies the weight of each row's class into `weights`, which is empty if the rows are unweighted.
+    /// `names` are the class names.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if a weight is given for an unknown class.
+    pub(crate) fn weigh(&self, weights: &mut Vec<f32>, classes: &[u32], names: &[String]) -> Result<()> {
+        let factors = match self {
+            ClassWeights::None => return Ok(()),
+            ClassWeights::Balanced => balanced(weights, classes, names.len()),
+            ClassWeights::Named(pairs) => named(pairs, names)?,
+        };
+        weights.resize(classes.len(), 1.0);
+        for (weight, class) in weights.iter_mut().zip(classes) {
+            let factor = factors.get(*class as usize).copied().unwrap_or(1.0);
+            *weight = (f64::from(*weight) * factor) as f32;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the factor for each of `count` classes: the mean total weight of a class divided by the total
+/// weight of this class.
+fn balanced(weights: &[f32], classes: &[u32], count: usize) -> Vec<f64> {
+    let mut totals = vec![0.0; count];
+    for (row, class) in classes.iter().enumerate() {
+        if let Some(total) = totals.get_mut(*class as usize) {
+            *total += weights.get(row).copied().map_or(1.0, f64::from);
+        }
+    }
+    let mean = totals.iter().sum::<f64>() / count.max(1) as f64;
+    totals.into_iter().map(|total| mean / total).collect()
+}
+
+fn named(pairs: &[(String, f64)], names: &[String]) -> Result<Vec<f64>> {
+    let mut factors = vec![1.0; names.len()];
+    for (name, weight) in pairs {
+        let Some(class) = names.iter().position(|known| known == name) else {
+            let suggestion = did_you_mean(name, names);
+            let known = names.iter().take(100).cloned().collect::<Vec<_>>().join(", ");
+            return Err(Error::Usage(format!(
+                "class_weight: there is no class {name}{suggestion} (classes: {known})"
+            )));
+        };
+        factors[class] = *weight;
+    }
+    Ok(factors)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn weights(text: &str) -> std::result::Result<ClassWeights, String> {
+        ClassWeights::try_from(text.to_string())
+    }
+
+    #[test]
+    fn class_weights_parse_and_round_trip() {
+        for text in ["none", "balanced", "a=2,b=0.5", "a=b=2"] {
+            assert_eq!(String::from(weights(text).unwrap()), text);
+        }
+        assert_eq!(weights("x = 3").unwrap(), ClassWeights::Named(vec![("x".into(), 3.0)]));
+        for text in ["", "balance", "a=0", "a=-1", "a=x", "a=1,", "a=inf", "a=nan"] {
+            assert!(weights(text).unwrap_err().contains("such as a=2,b=1"), "{text}");
+        }
+    }
+
+    #[test]
+    fn class_weights_multiply_row_weights() {
+        let names = ["knot", "owl"].map(String::from);
+        let weigh = |text: &str, mut row_weights: Vec<f32>| {
+            weights(text).unwrap().weigh(&mut row_weights, &[0, 0, 0, 1], &names).map(|()| row_weights)
+        };
+        // 4 / (2 · 3) and 4 / (2 · 1); then 6 / (2 · 5) and 6 / (2 · 1).
+        assert_eq!(weigh("balanced", vec![]).unwrap(), [2.0 / 3.0, 2.0 / 3.0, 2.0 / 3.0, 2.0]);
+        assert_eq!(weigh("balanced", vec![3.0, 1.0, 1.0, 1.0]).unwrap(), [1.8, 0.6, 0.6, 3.0]);
+        assert_eq!(weigh("owl=4", vec![3.0, 1.0, 1.0, 0.5]).unwrap(), [3.0, 1.0, 1.0, 2.0]);
+        assert!(weigh("none", vec![]).unwrap().is_empty());
+        let error = weigh("own=4", vec![]).unwrap_err().to_string();
+        assert!(error.contains("no class own") && error.contains("did you mean owl"), "{error}");
+    }
+}

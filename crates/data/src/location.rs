@@ -1,0 +1,32 @@
+//! Validation of the locations that users give for input and output.
+
+use dunlin_error::{Error, Result};
+use std::path::Path;
+
+/// Schemes that are recognized even with one slash, which is what path libraries make of `s3://bucket`.
+const STORAGE_SCHEMES: [&str; 10] =
+    ["s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "hdfs", "http", "https"];
+
+/// Rejects a URL, which the file system would treat as a relative path below a directory such as `s3:`.
+///
+/// # Errors
+/// Returns [`Error::Usage`] if `path` starts with a URL scheme.
+///
+/// # Examples
+/// ```
+/// use dunlin_data::location::require_local;
+/// assert!(require_local("s3://bucket/run".as_ref()).is_err());
+/// assert!(require_local("runs/12:30/a".as_ref()).is_ok());
+/// ```
+pub fn require_local(path: &Path) -> Result<()> {
+    let text = path.to_string_lossy();
+    let Some((scheme, rest)) = text.split_once(":/") else { return Ok(()) };
+    let is_scheme = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
+        && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
+    if is_scheme && rest.starts_with('/') || STORAGE_SCHEMES.contains(&scheme) {
+        return Err(Error::Usage(format!(
+            "{text}: URLs and object stores are not supported; use a path on a local or mounted file system"
+        )));
+    }
+    Ok(())
+}

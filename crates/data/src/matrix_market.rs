@@ -1,0 +1,357 @@
+//! The MatrixMarket exchange format: a banner, comments that begin with `%`, a size line, then one entry per
+//! line.
+//!
+//! ```text
+//! %%MatrixMarket matrix coordinate real general      coordinate: row column value; array: value, column by column
+//! % a comment                                        real, integer, unsigned-integer or pattern (no value: 1)
+//! 3 4 2                                              rows, columns, entries (array: rows, columns)
+//! 1 1 0.5                                            one-based, in any order
+//! 3 4 -2                                             symmetric, skew-symmetric: one triangle is listed
+//! ```
+//!
+//! The matrix is read as the kind of data that the model requires: unlabeled feature rows, ratings (row =
+//! user, column = item, with the IDs in the file) or documents (row = document, integer counts). Duplicate
+//! entries are rejected, because summing them would be right for a stiffness matrix but wrong for ratings.
+
+mod header;
+
+use super::docword::{self, DocumentsBuilder, max_rows};
+use super::input::Input;
+use super::labelled::{Labels, Rows};
+use super::parse::{Parsed, digits, is_blank, real, show, skip_blanks, with_separators, words};
+use super::precision::PrecisionCheck;
+use super::ratings::RatingsBuilder;
+use super::{Data, Kind, Names, Notes, Pairing, ReadOptions, Reader};
+use dunlin_error::{Error, Result};
+use header::{Banner, Sizes, Symmetry, header};
+
+/// The case-insensitive prefix of a MatrixMarket file.
+const BANNER: &[u8] = b"%%MatrixMarket";
+/// Returns whether `head` is the start of a MatrixMarket file.
+pub(crate) fn looks_like(head: &[u8]) -> bool {
+    head.get(..BANNER.len()).is_some_and(|start| start.eq_ignore_ascii_case(BANNER))
+}
+
+/// The entries in file order, with zero-based indices.
+#[derive(Debug, Default)]
+struct Entries {
+    rows: Vec<u32>,
+    columns: Vec<u32>,
+    values: Vec<f64>,
+    /// For each run of blank lines, the number of entries before it and the cumulative number of blank lines.
+    blanks: Vec<(usize, u64)>,
+}
+
+/// Reads a matrix as the requested kind of data, by default as feature rows.
+///
+/// # Errors
+/// Returns [`Error::Data`] with the file and line of invalid input.
+pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<(Data, Notes)> {
+    let Reader { options, like, .. } = reader;
+    let kind = options.kind.or(like.map(|like| like.shape.kind)).unwrap_or(Kind::Labelled);
+    let needs_classes =
+        options.kind == Some(Kind::Labelled) && !options.any_labels && options.pairing == Pairing::None;
+    if needs_classes && like.is_none() {
+        return Err(input.file_error(
+            "a MatrixMarket file has no labels, but this model requires class labels; use svmlight or csv",
+        ));
+    }
+    let (banner, sizes) = header(input)?;
+    let listed = if banner.is_array {
+        read_array(input, banner, sizes)?
+    } else {
+        read_coordinates(input, banner, sizes)?
+    };
+    let matrix = Matrix { source: input.name(), banner, sizes, listed };
+    matrix.check_declared_sizes()?;
+    let names = docword::vocabulary(input.name(), options, sizes.columns)?;
+    match kind {
+        Kind::Labelled => matrix.into_rows(names, reader),
+        Kind::Ratings => matrix.into_ratings(options, like),
+        Kind::Documents => matrix.into_documents(names, options, like),
+    }
+}
+
+/// Parses a value and checks it against the field type in the banner.
+#[inline(always)]
+fn value(word: &[u8], banner: Banner) -> Parsed<f64> {
+    let value = real(word, "value")?;
+    if banner.is_integer && value.fract() != 0.0 {
+        return Err(format!("value {} is not an integer, but the banner declares integer", show(word)));
+    }
+    if banner.is_unsigned && value < 0.0 {
+        return Err(format!("value {} is negative, but the banner declares unsigned-integer", show(word)));
+    }
+    Ok(value)
+}
+
+/// Calls `visit` with each non-blank line, and checks the number of entries against the size line.
+fn each_entry(
+    input: &mut Input,
+    sizes: Sizes,
+    mut visit: impl FnMut(&[u8], &mut Entries) -> Parsed<()>,
+) -> Result<Entries> {
+    let (mut listed, mut blanks) = (Entries::default(), 0);
+    input.each_line(|line| {
+        let found = listed.values.len();
+        if skip_blanks(line, 0) == line.len() {
+            blanks += 1;
+            if listed.blanks.last().is_some_and(|(before, _)| *before == found) {
+                listed.blanks.pop();
+            }
+            listed.blanks.push((found, blanks));
+            return Ok(());
+        }
+        if found as u64 == sizes.entries {
+            let (declared, line) = (with_separators(sizes.entries), sizes.line);
+            return Err(format!("more entries than the {declared} declared on line {line}"));
+        }
+        visit(line, &mut listed)
+    })?;
+    let found = listed.values.len() as u64;
+    if found != sizes.entries {
+        let (found, declared, line) = (with_separators(found), with_separators(sizes.entries), sizes.line);
+        let message = format!("{found} entries, but line {line} declares {declared}; is the file complete?");
+        return Err(input.file_error(message));
+    }
+    Ok(listed)
+}
+
+fn read_coordinates(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Entries> {
+    let index = |line: &[u8], at: usize, max: u64, what: &str| -> Parsed<(u32, usize)> {
+        let Some((index, end)) = digits(line, skip_blanks(line, at))
+            .filter(|(_, end)| line.get(*end).is_none_or(|b| is_blank(*b)))
+        else {
+            let form = if banner.is_pattern { "row column" } else { "row column value" };
+            return Err(format!("invalid line {:?}; expected {form}, with indices from 1", show(line)));
+        };
+        if index == 0 || index > max {
+            return Err(format!("{what} {index} is out of range; expected 1 to {max} (line {})", sizes.line));
+        }
+        Ok((index as u32 - 1, end))
+    };
+    each_entry(input, sizes, |line, listed| {
+        let (row, at) = index(line, 0, sizes.rows, "row")?;
+        let (column, at) = index(line, at, sizes.columns, "column")?;
+        let mut rest = words(&line[at..]);
+        let value = match banner.is_pattern {
+            true => 1.0,
+            false => value(rest.next().unwrap_or(b""), banner)?,
+        };
+        if let Some(extra) = rest.next() {
+            return Err(format!("unexpected {:?} after the entry; expected one entry per line", show(extra)));
+        }
+        if banner.symmetry == Symmetry::Skew && row == column {
+            return Err(format!(
+                "row {0}, column {0}: the diagonal of a skew-symmetric matrix is zero and must not be \
+                 listed",
+                row + 1
+            ));
+        }
+        listed.rows.push(row);
+        listed.columns.push(column);
+        listed.values.push(value);
+        Ok(())
+    })
+}
+
+/// Reads the array layout, in column-major order. A symmetric matrix lists each column from the diagonal
+/// down, and a skew-symmetric one from below the diagonal.
+fn read_array(input: &mut Input, banner: Banner, sizes: Sizes) -> Result<Entries> {
+    let first = |column: u64| match banner.symmetry {
+        Symmetry::General => 0,
+        Symmetry::Symmetric => column,
+        Symmetry::Skew => column + 1,
+    };
+    let (mut row, mut column) = (first(0), 0);
+    each_entry(input, sizes, |line, listed| {
+        let mut fields = words(line);
+        let value = value(fields.next().unwrap_or(b""), banner)?;
+        if fields.next().is_some() {
+            return Err(format!("invalid line {:?}; an array has one value per line", show(line)));
+        }
+        listed.rows.push(row as u32);
+        listed.columns.push(column as u32);
+        listed.values.push(value);
+        row += 1;
+        if row == sizes.rows {
+            column += 1;
+            row = first(column);
+        }
+        Ok(())
+    })
+}
+
+/// A parsed matrix.
+struct Matrix<'a> {
+    source: &'a str,
+    banner: Banner,
+    sizes: Sizes,
+    listed: Entries,
+}
+
+impl Matrix<'_> {
+    /// Rejects implausibly many rows or columns for the number of entries, since they take memory even if
+    /// they are empty.
+    fn check_declared_sizes(&self) -> Result<()> {
+        let (entries, line) = (self.sizes.entries, self.sizes.line);
+        for (declared, what) in [(self.sizes.rows, "rows"), (self.sizes.columns, "columns")] {
+            if declared > max_rows(entries) {
+                let (declared, max, entries) =
+                    (with_separators(declared), with_separators(max_rows(entries)), with_separators(entries));
+                return Err(Error::Data(format!(
+                    "{}:{line}: {declared} {what}; the limit for {entries} entries is {max}",
+                    self.source
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Calls `each` with the row, column and value of every entry, including the mirrored triangle of a
+    /// symmetric matrix.
+    fn entries(&self, mut each: impl FnMut(u32, u32, f64)) {
+        let listed = &self.listed;
+        let positions = listed.rows.iter().zip(&listed.columns);
+        for ((row, column), value) in positions.zip(&listed.values) {
+            each(*row, *column, *value);
+            match self.banner.symmetry {
+                Symmetry::Symmetric if row != column => each(*column, *row, *value),
+                Symmetry::Skew => each(*column, *row, -value),
+                _ => {}
+            }
+        }
+    }
+
+    /// Calls `visit` with the entries of each row, ordered by column. It uses a counting sort by row, then
+    /// sorts each row.
+    fn rows(&self, mut visit: impl FnMut(usize, &[(u32, f64)]) -> Result<()>) -> Result<()> {
+        let rows = self.sizes.rows as usize;
+        let mut starts = vec![0usize; rows + 1];
+        self.entries(|row, _, _| starts[row as usize + 1] += 1);
+        (0..rows).for_each(|row| starts[row + 1] += starts[row]);
+        let mut next = starts.clone();
+        let mut sorted = vec![(0u32, 0.0f64); starts[rows]];
+        self.entries(|row, column, value| {
+            let to = &mut next[row as usize];
+            sorted[*to] = (column, value);
+            *to += 1;
+        });
+        for row in 0..rows {
+            let entries = &mut sorted[starts[row]..starts[row + 1]];
+            if !entries.is_sorted_by_key(|(column, _)| *column) {
+                entries.sort_by_key(|(column, _)| *column);
+            }
+            if let Some(pair) = entries.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+                return Err(self.duplicate_error(row as u32, pair[0].0));
+            }
+            visit(row, entries)?;
+        }
+        Ok(())
+    }
+
+    /// Creates the error for a duplicate entry, naming both lines.
+    #[cold]
+    fn duplicate_error(&self, row: u32, column: u32) -> Error {
+        let mirrored = self.banner.symmetry != Symmetry::General;
+        let is_duplicate =
+            |(r, c): (&u32, &u32)| (*r, *c) == (row, column) || (mirrored && (*c, *r) == (row, column));
+        let positions = self.listed.rows.iter().zip(&self.listed.columns).enumerate();
+        let lines: Vec<u64> =
+            positions.filter(|(_, at)| is_duplicate(*at)).map(|(at, _)| self.line(at)).collect();
+        let (first, second) = (lines.first().unwrap_or(&0), lines.get(1).unwrap_or(&0));
+        Error::Data(format!(
+            "{}:{second}: row {}, column {} duplicates the entry on line {first}; each entry may be \
+             listed only once",
+            self.source,
+            row + 1,
+            column + 1
+        ))
+    }
+
+    /// Returns the line number of the zero-based entry `at`.
+    fn line(&self, at: usize) -> u64 {
+        let blanks = self.listed.blanks.iter().rev().find(|(before, _)| *before <= at);
+        self.sizes.line + at as u64 + 1 + blanks.map_or(0, |(_, blanks)| *blanks)
+    }
+
+    fn into_rows(self, names: Vec<String>, reader: Reader) -> Result<(Data, Notes)> {
+        let Reader { options, like, .. } = reader;
+        let mut precision = PrecisionCheck::new([]);
+        let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
+        let placeholder_label = labels.position(0);
+        rows.at_least(self.sizes.columns as usize);
+        self.rows(|row, entries| {
+            if like.is_none() && !reader.legacy_rules {
+                precision.add_sparse(row, entries);
+            }
+            entries.iter().for_each(|(column, value)| rows.entry(*column, *value as f32));
+            rows.end_row(placeholder_label);
+            Ok(())
+        })?;
+        let source = self.source;
+        drop(self.listed);
+        // Unnamed columns keep their one-based index from the file.
+        let names = Names { columns: names, first_column: 1, ..Names::default() };
+        let warning = precision.finish(source, options, |column| names.column_name(column))?;
+        let (data, mut notes) = rows.finish(source, &labels, names, options, like)?;
+        notes.understood.remarks.extend(warning);
+        Ok((data, notes))
+    }
+
+    fn into_ratings(self, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
+        let mut gatherer = RatingsBuilder::new(options, like);
+        self.rows(|row, entries| {
+            let user = (row + 1).to_string();
+            for (column, value) in entries {
+                let item = (u64::from(*column) + 1).to_string();
+                let added = gatherer.add(user.as_bytes(), item.as_bytes(), *value as f32);
+                added.map_err(|message| Error::Data(format!("{}: {message}", self.source)))?;
+            }
+            Ok(())
+        })?;
+        let source = self.source;
+        drop(self.listed);
+        gatherer.finish(source, options, like)
+    }
+
+    fn into_documents(
+        self,
+        names: Vec<String>,
+        options: &ReadOptions,
+        like: Option<&Data>,
+    ) -> Result<(Data, Notes)> {
+        let columns = like.map_or(self.sizes.columns as usize, |like| like.shape.columns);
+        let (mut builder, mut notes, mut found, mut tokens) =
+            (DocumentsBuilder::default(), Notes::default(), 0, 0);
+        self.rows(|row, entries| {
+            let row_error =
+                |message: String| Error::Data(format!("{}: row {}: {message}", self.source, row + 1));
+            for (column, value) in entries
+                .iter()
+                .map(|(column, value)| (column, *value as f32))
+                .filter(|(_, value)| *value != 0.0)
+            {
+                if value < 0.0 || value.fract() != 0.0 || value as u64 > docword::MAX_WORD_COUNT {
+                    let (column, max) = (column + 1, docword::MAX_WORD_COUNT);
+                    return Err(row_error(format!(
+                        "column {column}: count {value}; expected an integer from 0 to {max}"
+                    )));
+                }
+                (found, tokens) = (found + 1, tokens + value as u64);
+                docword::check_tokens(tokens, found).map_err(row_error)?;
+                match (*column as usize) < columns {
+                    true => builder.word(*column, value as u32),
+                    false => notes.dropped_entries += 1,
+                }
+            }
+            builder.end_document().map_err(|word| row_error(format!("word {word} occurs twice")))
+        })?;
+        let (source, width) = (self.source, self.sizes.columns as usize);
+        drop(self.listed);
+        Ok((builder.finish(source, width, names, options, like)?, notes))
+    }
+}
+
+#[cfg(test)]
+mod tests;

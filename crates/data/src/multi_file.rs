@@ -1,0 +1,214 @@
+//! Datasets of several files: a glob pattern such as `day-*.csv`, a directory, or a newline-separated list.
+//!
+//! The files are read as if concatenated. Matches of a pattern and files in a directory are in natural order,
+//! so `day-2` precedes `day-10`. Each file may have a header, which must match that of the first file.
+
+use super::input::Input;
+use crate::location::require_local;
+use dunlin_error::{Error, Result};
+use dunlin_text::{Form, Hints, sniff};
+use std::collections::{HashSet, VecDeque};
+use std::path::{Path, PathBuf};
+
+/// The maximum number of files in a dataset.
+const MAX_FILES: usize = 1_000_000;
+
+/// The files that follow the current one.
+pub(crate) struct RemainingFiles {
+    /// The name of the whole dataset, for messages.
+    pub(crate) title: String,
+    /// The files that have not been opened yet.
+    pub(crate) files: VecDeque<String>,
+    pub(crate) encoding: Option<String>,
+    /// Whether reading lines continues into the next file automatically.
+    pub(crate) is_joined: bool,
+    /// The layout, detection hints and name of the first file, for formats that may have a header.
+    pub(crate) first: Option<(Form, Hints, String)>,
+}
+
+/// Expands `source` into an ordered list of files. Returns `None` if it is a plain path, whether or not it
+/// exists.
+///
+/// # Errors
+/// Returns [`Error::Data`] if a pattern or directory yields no files or too many.
+pub(crate) fn files(source: &str) -> Result<Option<Vec<String>>> {
+    if source.contains('\n') {
+        let mut all = Vec::new();
+        for one in source.lines() {
+            match files(one)? {
+                Some(expanded) => all.extend(expanded),
+                None => all.push(one.to_string()),
+            }
+        }
+        return Ok(Some(all));
+    }
+    let path = Path::new(source);
+    let mut found = if path.is_dir() {
+        list_directory(path)?
+    } else if !path.exists() && source.contains(['*', '?', '[']) {
+        require_local(path)?;
+        expand_glob(source)?
+    } else {
+        return Ok(None);
+    };
+    if found.len() > MAX_FILES {
+        return Err(Error::Data(format!("{source}: {} files; the maximum is {MAX_FILES}", found.len())));
+    }
+    found.sort_by_cached_key(|name| (natural_sort_key(name), name.clone()));
+    Ok(Some(found))
+}
+
+/// Lists the data files of a directory.
+fn list_directory(directory: &Path) -> Result<Vec<String>> {
+    let shown = directory.display().to_string();
+    let found = only_files(&shown, entries(directory)?)?;
+    if found.is_empty() {
+        return Err(Error::Data(format!("{shown} is a directory without data files")));
+    }
+    Ok(found)
+}
+
+fn expand_glob(pattern: &str) -> Result<Vec<String>> {
+    let paths = glob::glob(pattern).map_err(|error| Error::Usage(format!("{pattern}: {error}")))?;
+    let unreadable = |error: glob::GlobError| Error::io(error.path().display().to_string())(error.into());
+    let mut paths = paths.map(|path| path.map_err(unreadable)).collect::<Result<Vec<_>>>()?;
+    // A recursive pattern matches directories together with their contents.
+    let parents: HashSet<PathBuf> = paths.iter().filter_map(|path| Some(path.parent()?.into())).collect();
+    paths.retain(|path| !parents.contains(path));
+    let found = only_files(pattern, paths)?;
+    if found.is_empty() {
+        return Err(Error::Data(format!("{pattern}: no files match this pattern")));
+    }
+    Ok(found)
+}
+
+/// Lists the entries of a directory, without metadata.
+fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
+    let list =
+        || std::fs::read_dir(directory)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>();
+    let paths = list().map_err(Error::io(directory.display().to_string()))?;
+    Ok(paths.into_iter().filter(|path| !is_metadata(path)).collect())
+}
+
+/// Returns true for hidden files, documentation, and markers such as Spark's `_SUCCESS`.
+fn is_metadata(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    name.starts_with(['.', '_'])
+        || name.starts_with("readme")
+        || name.starts_with("license")
+        || name.ends_with(".md")
+}
+
+/// Returns the regular files among `paths`, the entries of the dataset `source`.
+///
+/// # Errors
+/// Returns [`Error::Data`] for an entry whose data would be skipped: a subdirectory or a broken symbolic
+/// link.
+fn only_files(source: &str, mut paths: Vec<PathBuf>) -> Result<Vec<String>> {
+    paths.sort();
+    let mut files = Vec::new();
+    for path in paths {
+        let shown = path.display();
+        if path.is_file() {
+            files.push(shown.to_string());
+        } else if is_metadata(&path) {
+            continue;
+        } else if !path.exists() {
+            return Err(Error::Data(format!(
+                "{shown}: broken symbolic link in the dataset {source}; repair or remove it"
+            )));
+        } else if path.is_dir() && may_hold_data(&path)? {
+            let parent = path.parent().unwrap_or(&path);
+            return Err(Error::Data(format!(
+                "{source}: subdirectories such as {shown} are not read; select the files with a pattern, such as '{}' for all \
+                 levels or '{}' for the top level. Directory names such as region=1 do not become columns",
+                parent.join("**/*.csv").display(),
+                parent.join("*.csv").display()
+            )));
+        }
+    }
+    Ok(files)
+}
+
+/// Returns false for a directory that contains nothing but metadata and Dunlin's own run directories.
+fn may_hold_data(directory: &Path) -> Result<bool> {
+    let is_run = |path: &Path| {
+        let has_started = ["run.json", "model.json"].iter().any(|name| path.join(name).exists());
+        has_started || path.join("events.jsonl").metadata().is_ok_and(|events| events.len() == 0)
+    };
+    Ok(!is_run(directory) && !entries(directory)?.iter().all(|path| is_run(path)))
+}
+
+/// Returns a key for natural sorting, in which runs of digits compare as numbers.
+fn natural_sort_key(name: &str) -> String {
+    let (mut key, mut digits) = (String::new(), String::new());
+    for character in name.chars().chain(['\0']) {
+        if character.is_ascii_digit() {
+            digits.push(character);
+            continue;
+        }
+        if !digits.is_empty() {
+            key += &format!("{:0>20}", digits.trim_start_matches('0'));
+            digits.clear();
+        }
+        key.push(character);
+    }
+    key
+}
+
+/// Skips the title lines and header of `next`, if it has any.
+///
+/// # Errors
+/// Returns [`Error::Data`] describing the difference if its columns do not match those of the first file.
+pub(crate) fn skip_header(next: &mut Input, (first, hints, file): &(Form, Hints, String)) -> Result<()> {
+    let head = next.first_lines()?;
+    if head.trim().is_empty() {
+        return Ok(());
+    }
+    let form = sniff(&head, hints).map_err(|error| next.file_error(error))?;
+    let mismatch = |what: String| {
+        Err(next.file_error(format!("{what}; all files of a dataset must have the same columns")))
+    };
+    if form.width != first.width {
+        let new =
+            |one: &Form, other: &Form| one.names.iter().find(|name| !other.names.contains(name)).cloned();
+        let detail = match (new(first, &form), new(&form, first)) {
+            (Some(name), _) if !form.names.is_empty() => format!(" ({name:?} is missing)"),
+            (None, Some(name)) if !first.names.is_empty() => format!(" (without {name:?})"),
+            _ => String::new(),
+        };
+        return mismatch(format!("{} columns, but {file} has {}{detail}", form.width, first.width));
+    }
+    if form.separator != first.separator {
+        return mismatch(format!(
+            "separated by {}, but {file} is separated by {}",
+            form.separator, first.separator
+        ));
+    }
+    // If a file was split into parts, only the first part has a header.
+    if !form.names.is_empty() && form.names != first.names {
+        let positions = 0..form.names.len().max(first.names.len());
+        let name = |form: &Form, at: usize| form.names.get(at).cloned().unwrap_or_default();
+        let at = positions.into_iter().find(|at| name(&form, *at) != name(first, *at)).unwrap_or(0);
+        return mismatch(match first.names.is_empty() {
+            true => {
+                format!("this file has a header ({}), but {file} does not", form.names.join(", "))
+            }
+            false => {
+                format!(
+                    "column {} is {:?}, but it is {:?} in {file}",
+                    at + 1,
+                    name(&form, at),
+                    name(first, at)
+                )
+            }
+        });
+    }
+    // Empty rows below the header need predictions too.
+    let is_empty = |line: &&&str| line.bytes().all(|byte| b",;|\t\" ".contains(&byte));
+    let above: Vec<&str> = head.lines().take(form.first_line - 1).collect();
+    next.skip(above.len() - above.iter().rev().take_while(is_empty).count())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,355 @@
+//! Options for reading data, and the notes that reading produces.
+
+use super::parse::counted;
+use super::{ClassWeights, Kind, Pairing, Shelf, Understood};
+use dunlin_error::{Error, Result};
+use dunlin_text::{Decimals, Hints};
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+
+/// The role in [`ReadOptions::columns`] of a column that is declared numeric.
+pub(crate) const NUMERIC: &str = "numeric";
+
+/// A file format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Format {
+    /// `label index:value ...`.
+    Svmlight,
+    /// `user item rating [time]`.
+    Ratings,
+    /// UCI bag of words.
+    Docword,
+    /// MNIST's images and labels.
+    Idx,
+    /// A delimited table of features with a header and a label column.
+    Csv,
+    /// MatrixMarket, read as unlabeled features, ratings or documents, depending on the model.
+    MatrixMarket,
+}
+
+impl Format {
+    /// All formats with their command-line names.
+    pub const NAMES: [(&'static str, Format); 6] = [
+        ("svmlight", Format::Svmlight),
+        ("ratings", Format::Ratings),
+        ("docword", Format::Docword),
+        ("idx", Format::Idx),
+        ("csv", Format::Csv),
+        ("mtx", Format::MatrixMarket),
+    ];
+
+    /// Returns the format called `name`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] with the valid names if there is none.
+    pub fn from_name(name: &str) -> Result<Format> {
+        let found = Format::NAMES.iter().find(|(known, _)| *known == name);
+        found.map(|(_, format)| *format).ok_or_else(|| {
+            let names = Format::NAMES.map(|(name, _)| name).join(", ");
+            Error::Usage(format!("unknown format {name:?}; expected one of {names}"))
+        })
+    }
+
+    /// Returns the kind of data that the format holds, or `None` if it can hold any kind.
+    pub fn kind(self) -> Option<Kind> {
+        match self {
+            Format::Svmlight | Format::Idx | Format::Csv => Some(Kind::Labelled),
+            Format::Ratings => Some(Kind::Ratings),
+            Format::Docword => Some(Kind::Documents),
+            Format::MatrixMarket => None,
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        Format::NAMES.iter().find(|(_, format)| *format == self).map_or("", |(name, _)| name)
+    }
+}
+
+/// The memory layout of feature rows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Layout {
+    /// Sparse if less than 40% of the values are non-zero, otherwise dense.
+    #[default]
+    Auto,
+    /// Compressed sparse rows.
+    Sparse,
+    /// Dense rows.
+    Dense,
+}
+
+/// The policy for rows with missing values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Missing {
+    /// Rejects the file, reporting the row and column.
+    #[default]
+    Refuse,
+    /// Imputes the column's mean in the training data. Rows without a label or weight are dropped.
+    Mean,
+    /// Drops the row.
+    Drop,
+}
+
+/// The options for reading a source.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ReadOptions {
+    /// The file format. If `None`, it is detected from the name and the first lines.
+    pub format: Option<Format>,
+    /// The kind of data that the model requires, or `None` for any kind.
+    pub kind: Option<Kind>,
+    /// Whether svmlight feature indices start at 0.
+    pub zero_based: bool,
+    /// The number of blocks to create, if there are enough rows. Defaults to 256.
+    pub blocks: usize,
+    /// The vocabulary file for docword. Defaults to `vocab.NAME.txt` next to `docword.NAME.txt`, if it
+    /// exists.
+    pub vocabulary: Option<PathBuf>,
+    /// The label column of a CSV table, by name or zero-based position. Defaults to a column called `label`,
+    /// `target` or `class`, or else the last column.
+    pub label: Option<String>,
+    /// The column of a CSV table with the row weights, by name or zero-based position. If `None`, the rows
+    /// are unweighted.
+    #[serde(default)]
+    pub weight: Option<String>,
+    /// The class weights, which are multiplied into the row weights. They apply only to training data.
+    #[serde(default)]
+    pub class_weight: ClassWeights,
+    /// The text encoding, such as `windows-1251`. Detected if `None`.
+    #[serde(default)]
+    pub encoding: Option<String>,
+    /// The policy for rows with missing values.
+    #[serde(default)]
+    pub missing: Missing,
+    /// The names of the columns to skip.
+    #[serde(default)]
+    pub ignore: Vec<String>,
+    /// Pairs of a role and a column name. The roles are `user`, `item`, `rating` and `time` for ratings, and `numeric` for columns
+    /// of a table in which any value other than a number counts as missing.
+    #[serde(default)]
+    pub columns: Vec<(String, String)>,
+    /// The names of the columns to one-hot encode. `auto` selects all text columns.
+    #[serde(default)]
+    pub categorical: Vec<String>,
+    /// Whether the table has a header. Detected if `None`.
+    #[serde(default)]
+    pub header: Option<bool>,
+    /// Whether a comma in a number is the decimal mark rather than a thousands separator. Detected if `None`.
+    #[serde(default)]
+    pub decimal_comma: Option<bool>,
+    /// The memory layout of feature rows. Test data follow the training data.
+    pub layout: Layout,
+    /// Whether the model ignores labels, so that they may all be equal. Defaults to false.
+    #[serde(default)]
+    pub any_labels: bool,
+    /// Whether the model is invariant to shifting a column. If so, an offset is subtracted from columns that
+    /// are far from zero ([`super::Names::origins`]). Defaults to false.
+    #[serde(default)]
+    pub from_origins: bool,
+    /// The model's sensitivity to feature scales. The reader warns if the scales would dominate the result.
+    /// Defaults to [`Units::NoMatter`].
+    #[serde(default)]
+    pub units: Units,
+    /// Whether the model rejects negative values. Defaults to false.
+    #[serde(default)]
+    pub non_negative: bool,
+    /// Whether labels are read as regression targets rather than classes. Defaults to false.
+    #[serde(default)]
+    pub targets: bool,
+    /// Whether the model learns from implicit feedback, so that a (user, item) pair without a rating counts
+    /// as 1. Defaults to false.
+    #[serde(default)]
+    #[doc(alias = "implicit_feedback")]
+    pub deeds: bool,
+    /// The rule for pairing labeled rows, for models that learn from pairs. Defaults to [`Pairing::None`].
+    #[serde(default)]
+    pub pairing: Pairing,
+    /// The destination for blocks that are spilled to disk. Set by [`super::read_to_disk`].
+    #[serde(skip)]
+    #[doc(alias = "spill")]
+    pub shelf: Option<Shelf>,
+}
+
+/// A model's sensitivity to the scales of its features, such as one column in millimeters and another in
+/// years.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Units {
+    /// The model does not depend on feature scales.
+    #[default]
+    NoMatter,
+    /// The model compares rows by distance, so features with large values dominate.
+    Distances,
+    /// The model penalizes large weights, so features with small values have less influence.
+    Weights,
+}
+
+impl ReadOptions {
+    /// Sets an option from text. `name` is its command-line flag without dashes; empty `values` leave it
+    /// unchanged.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] for an unknown option or an invalid value.
+    pub fn set(&mut self, name: &str, values: &[String]) -> Result<()> {
+        match (name, values) {
+            (_, []) => {}
+            ("format", [value]) => self.format = Some(Format::from_name(value)?),
+            ("encoding", [value]) => self.encoding = Some(value.clone()),
+            ("label", [value]) => self.label = Some(value.clone()),
+            ("weight", [value]) => self.weight = Some(value.clone()),
+            ("missing", [value]) => self.missing = missing(value)?,
+            ("header", [value]) => self.header = Some(parse_choice("--header", value, ["yes", "no"])?),
+            ("decimal", [value]) => {
+                self.decimal_comma = Some(parse_choice("--decimal", value, ["comma", "point"])?)
+            }
+            ("ignore", _) => self.ignore = values.to_vec(),
+            ("categorical", _) => self.categorical = values.to_vec(),
+            ("numeric", _) => {
+                self.columns.retain(|(role, _)| role != NUMERIC);
+                self.columns.extend(values.iter().map(|column| (NUMERIC.into(), column.clone())));
+            }
+            ("columns", _) => {
+                let roles = values.iter().map(|text| column(text)).collect::<Result<Vec<_>>>()?;
+                self.columns.retain(|(role, _)| role == NUMERIC);
+                self.columns.extend(roles);
+            }
+            _ => {
+                return Err(Error::Usage(format!(
+                    "--{name} {}: unknown option or too many values",
+                    values.join(",")
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the columns that are declared numeric.
+    pub fn numeric_columns(&self) -> Vec<String> {
+        self.columns.iter().filter(|(role, _)| role == NUMERIC).map(|(_, name)| name.clone()).collect()
+    }
+
+    pub(crate) fn infers_categorical(&self) -> bool {
+        self.categorical.iter().any(|name| name == "auto")
+    }
+
+    /// Returns whether the model is a classifier that learns from the labels in the data.
+    pub(crate) fn wants_classes(&self) -> bool {
+        let has_own_pairs = matches!(self.pairing, Pairing::File(_));
+        self.kind == Some(Kind::Labelled) && !self.any_labels && !self.targets && !has_own_pairs
+    }
+
+    /// Returns the hints that these options give for detecting a table's layout. See [`Hints`] for `worded`.
+    pub(crate) fn hints(&self, worded: bool) -> Hints {
+        let decimals = self.decimal_comma.map(|comma| if comma { Decimals::Comma } else { Decimals::Point });
+        Hints { header: self.header, decimals, worded }
+    }
+}
+
+fn missing(value: &str) -> Result<Missing> {
+    match value {
+        "mean" => Ok(Missing::Mean),
+        "drop" => Ok(Missing::Drop),
+        "refuse" => Ok(Missing::Refuse),
+        _ => Err(Error::Usage(format!("--missing {value}: expected mean, drop or refuse"))),
+    }
+}
+
+/// Parses a two-valued option. Returns true for the first choice.
+fn parse_choice(flag: &str, value: &str, choices: [&str; 2]) -> Result<bool> {
+    match choices.iter().position(|known| *known == value) {
+        Some(at) => Ok(at == 0),
+        None => Err(Error::Usage(format!("{flag} {value}: expected {} or {}", choices[0], choices[1]))),
+    }
+}
+
+/// Parses `user=NAME` into a role and a column name.
+fn column(text: &str) -> Result<(String, String)> {
+    let roles = ["user", "item", "rating", "time"];
+    match text.split_once('=') {
+        Some((role, name)) if roles.contains(&role) && !name.is_empty() => Ok((role.into(), name.into())),
+        _ => Err(Error::Usage(format!(
+            "--columns {text}: expected a comma-separated list of user=NAME, item=NAME, rating=NAME or \
+             time=NAME"
+        ))),
+    }
+}
+
+impl Default for ReadOptions {
+    fn default() -> ReadOptions {
+        ReadOptions {
+            format: None,
+            kind: None,
+            zero_based: false,
+            blocks: 256,
+            vocabulary: None,
+            label: None,
+            weight: None,
+            class_weight: ClassWeights::None,
+            encoding: None,
+            missing: Missing::Refuse,
+            ignore: Vec::new(),
+            columns: Vec::new(),
+            categorical: Vec::new(),
+            header: None,
+            decimal_comma: None,
+            layout: Layout::Auto,
+            any_labels: false,
+            from_origins: false,
+            units: Units::NoMatter,
+            non_negative: false,
+            targets: false,
+            deeds: false,
+            pairing: Pairing::None,
+            shelf: None,
+        }
+    }
+}
+
+/// A report on reading a dataset: how the input was interpreted, and which parts of test data were unusable
+/// because they do not occur in the training data.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Notes {
+    /// The number of entries that were dropped because their column (feature, word) is not in the training
+    /// data.
+    pub dropped_entries: u64,
+    /// The number of rows with a class, or ratings with a user, not seen in training. They are kept as
+    /// [`super::UNKNOWN`].
+    pub unknown_rows: u64,
+    /// The number of ratings with an item not seen in training. They are kept as [`super::UNKNOWN`].
+    pub unknown_columns: u64,
+    /// Up to ten labels not seen in training.
+    pub unknown_labels: Vec<String>,
+    /// The number of rows without a label. They are kept with the class [`super::UNKNOWN`] or the target 0.
+    pub unlabelled: u64,
+    /// The ascending zero-based indices of the table rows that were dropped because of a missing value.
+    pub left_out: Vec<u64>,
+    /// The detected properties of the input text.
+    pub understood: Understood,
+}
+
+impl Notes {
+    /// Returns one message for each part of the data that was dropped, unknown to the model, or read in an unexpected way.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if self.dropped_entries > 0 {
+            warnings.push(format!(
+                "{} entries in columns not seen in training were left out",
+                self.dropped_entries
+            ));
+        }
+        if !self.unknown_labels.is_empty() {
+            let labels = self.unknown_labels.join(", ");
+            warnings.push(format!(
+                "{} with labels not seen in training ({labels})",
+                counted(self.unknown_rows, "row")
+            ));
+        } else if self.unknown_rows > 0 {
+            warnings.push(format!("{} by users not seen in training", counted(self.unknown_rows, "rating")));
+        }
+        if self.unknown_columns > 0 {
+            warnings
+                .push(format!("{} of items not seen in training", counted(self.unknown_columns, "rating")));
+        }
+        warnings.extend_from_slice(&self.understood.remarks);
+        warnings
+    }
+}

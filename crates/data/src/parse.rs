@@ -1,0 +1,264 @@
+//! Allocation-free parsing of numbers and tokens from bytes, and formatting helpers for messages.
+
+/// The result of parsing a line. The reader adds the file name and line number to an error.
+pub(crate) type Parsed<T> = std::result::Result<T, String>;
+
+/// The powers of ten that an `f64` represents exactly.
+const POWERS: [f64; 23] = [
+    1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18,
+    1e19, 1e20, 1e21, 1e22,
+];
+
+/// Returns whether `byte` separates tokens within a line.
+#[inline(always)]
+pub(crate) fn is_blank(byte: u8) -> bool {
+    byte == b' ' || byte == b'\t' || byte == b'\r'
+}
+
+/// Returns the first position from `at` on that is not whitespace.
+#[inline(always)]
+pub(crate) fn skip_blanks(line: &[u8], mut at: usize) -> usize {
+    while at < line.len() && is_blank(line[at]) {
+        at += 1;
+    }
+    at
+}
+
+/// Returns the end of the token that starts at `at`.
+#[inline(always)]
+pub(crate) fn token_end(line: &[u8], mut at: usize) -> usize {
+    while at < line.len() && !is_blank(line[at]) {
+        at += 1;
+    }
+    at
+}
+
+/// Returns the whitespace-separated tokens of a line.
+pub(crate) fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
+    line.split(|byte| is_blank(*byte)).filter(|token| !token.is_empty())
+}
+
+/// Parses the digits at `at` and returns their value and end position. Returns `None` if there are none or
+/// more than 18.
+#[inline(always)]
+pub(crate) fn digits(line: &[u8], at: usize) -> Option<(u64, usize)> {
+    let mut value = 0u64;
+    let mut end = at;
+    while end < line.len() && line[end].is_ascii_digit() {
+        value = value.wrapping_mul(10).wrapping_add(u64::from(line[end] - b'0'));
+        end += 1;
+    }
+    (end > at && end - at <= 18).then_some((value, end))
+}
+
+/// Parses a token that consists of 1 to 18 digits.
+#[inline(always)]
+pub(crate) fn whole(token: &[u8]) -> Option<u64> {
+    digits(token, 0).filter(|(_, end)| *end == token.len()).map(|(value, _)| value)
+}
+
+/// Parses the number from `at` up to the next whitespace, and returns the nearest `f64` and the end position.
+/// Returns `None` unless it is a finite number.
+#[inline(always)]
+pub(crate) fn number(line: &[u8], at: usize) -> Option<(f64, usize)> {
+    number_to::<b'.'>(line, at, b' ')
+}
+
+/// Parses a number as [`number`] does, but also stops at `stop` and uses `POINT` as the decimal mark.
+///
+/// A mantissa below 2^53 and a power of ten up to 10^22 are both exact as `f64`, so a single division rounds
+/// correctly. Other numbers fall back to the standard library, which supports only `.` as the decimal mark.
+#[inline(always)]
+pub(crate) fn number_to<const POINT: u8>(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
+    let mut end = at;
+    let negative = end < line.len() && line[end] == b'-';
+    if end < line.len() && (line[end] == b'-' || line[end] == b'+') {
+        end += 1;
+    }
+    let first = end;
+    let (mut mantissa, mut decimals) = (0u64, 0usize);
+    while end < line.len() && line[end].is_ascii_digit() {
+        mantissa = mantissa.wrapping_mul(10).wrapping_add(u64::from(line[end] - b'0'));
+        end += 1;
+    }
+    let mut count = end - first;
+    if end < line.len() && line[end] == POINT {
+        end += 1;
+        let start = end;
+        while end < line.len() && line[end].is_ascii_digit() {
+            mantissa = mantissa.wrapping_mul(10).wrapping_add(u64::from(line[end] - b'0'));
+            end += 1;
+        }
+        decimals = end - start;
+        count += decimals;
+    }
+    let plain = end == line.len() || is_blank(line[end]) || line[end] == stop;
+    if plain && count > 0 && count <= 19 && mantissa < 1 << 53 && decimals <= 22 {
+        let value = mantissa as f64 / POWERS[decimals];
+        return Some((if negative { -value } else { value }, end));
+    }
+    if POINT == b'.' { slow_number(line, at, stop) } else { None }
+}
+
+#[cold]
+fn slow_number(line: &[u8], at: usize, stop: u8) -> Option<(f64, usize)> {
+    let ends = |byte: &u8| is_blank(*byte) || *byte == stop;
+    let end = line[at..].iter().position(ends).map_or(line.len(), |length| at + length);
+    let token = std::str::from_utf8(&line[at..end]).ok()?;
+    // The standard library also accepts "inf" and "nan".
+    token.parse::<f64>().ok().filter(|value| value.is_finite()).map(|value| (value, end))
+}
+
+/// Parses a number within the range of `f32`, without rounding it to single precision.
+///
+/// # Errors
+/// Returns a message that starts with `what` if the token is not a finite number within that range.
+#[inline(always)]
+pub(crate) fn real(token: &[u8], what: &str) -> Parsed<f64> {
+    match number(token, 0) {
+        Some((value, end)) if end == token.len() && (value as f32).is_finite() => Ok(value),
+        _ => Err(bad_number(token, what)),
+    }
+}
+
+/// Returns the message that explains why `token` is not a valid number.
+#[cold]
+pub(crate) fn bad_number(token: &[u8], what: &str) -> String {
+    let shown = show(token);
+    let bare = shown.trim_start_matches(['+', '-']).to_ascii_lowercase();
+    if ["nan", "inf", "infinity"].contains(&bare.as_str()) {
+        return format!("{what} {shown}; it must be a finite number");
+    }
+    match shown.parse::<f64>() {
+        Ok(_) => format!("{what} {shown} is too large; the maximum magnitude is 3.4e38"),
+        Err(_) => format!("{what} {shown:?} is not a number"),
+    }
+}
+
+/// Parses a class label: an integer, which may also be written as `+1` or `1.0`.
+///
+/// # Errors
+/// Returns a message for any other token, with specific hints for multiple labels and regression targets.
+pub(crate) fn label(token: &[u8]) -> Parsed<i64> {
+    let limit = (1u64 << 53) as f64;
+    match number(token, 0) {
+        Some((value, end)) if end == token.len() && value.fract() == 0.0 && value.abs() <= limit => {
+            Ok(value as i64)
+        }
+        _ => Err(bad_label(token)),
+    }
+}
+
+/// Returns the message that explains why `token` is not a valid label.
+#[cold]
+pub(crate) fn bad_label(token: &[u8]) -> String {
+    let shown = show(token);
+    if token.contains(&b',') {
+        format!("several labels ({shown}); each row must have one class")
+    } else if token.contains(&b':') {
+        format!("expected a label, found {shown:?}; the row format is label index:value index:value ...")
+    } else if number(token, 0).is_some_and(|(_, end)| end == token.len()) {
+        format!(
+            "label {shown} is not an integer; labels are classes such as -1, 1, 7 (for regression, use \
+             lasso, mlp with --set task=regression, or `dunlin data --targets`)"
+        )
+    } else {
+        format!("label {shown:?} is not an integer; labels are classes such as -1, 1, 7")
+    }
+}
+
+/// Converts `bytes` to text for a message, truncated to 40 characters.
+#[cold]
+pub(crate) fn show(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(160)]);
+    let mut shown: String = text.chars().take(40).collect();
+    if shown.len() < text.len() || bytes.len() > 160 {
+        shown.push('…');
+    }
+    shown
+}
+
+/// Returns the warning about `rows` that were dropped because of missing values, if there are any.
+pub(crate) fn left_out(rows: &[u64]) -> Option<String> {
+    match rows.len() {
+        0 => None,
+        1 => Some("1 row lacks a value and was left out".into()),
+        more => Some(format!("{} rows lack a value and were left out", with_separators(more as u64))),
+    }
+}
+
+/// Formats a count with its noun: `1 row`, `1,200 rows`.
+pub(crate) fn counted(count: u64, noun: &str) -> String {
+    format!("{} {noun}{}", with_separators(count), if count == 1 { "" } else { "s" })
+}
+
+/// Joins the first ten items and counts the rest.
+pub(crate) fn listed(mut items: impl Iterator<Item = String>) -> String {
+    let shown = items.by_ref().take(10).collect::<Vec<_>>().join(", ");
+    match items.count() {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+/// Formats `count` with thousands separators.
+pub(crate) fn with_separators(count: u64) -> String {
+    let plain = count.to_string();
+    let mut shown = String::new();
+    for (at, digit) in plain.chars().enumerate() {
+        if at > 0 && (plain.len() - at).is_multiple_of(3) {
+            shown.push(',');
+        }
+        shown.push(digit);
+    }
+    shown
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_are_the_nearest_doubles() {
+        let mut rng = dunlin_rng::stream(5, "numbers", &[]);
+        for round in 0..20_000 {
+            let value = f64::from_bits(rng.next());
+            let text = match round % 3 {
+                0 => format!("{value}"),
+                1 => format!("{:.6}", rng.unit() * 1000.0 - 500.0),
+                _ => format!("{:e}", rng.normal()),
+            };
+            match text.parse::<f64>() {
+                Ok(expected) if expected.is_finite() => {
+                    assert_eq!(number(text.as_bytes(), 0), Some((expected, text.len())), "{text}");
+                }
+                _ => assert_eq!(number(text.as_bytes(), 0), None, "{text}"),
+            }
+        }
+        for invalid in ["", "-", ".", "1e", "+-1", "1_0", "0x1", "1.2.3", "e5", "nan", "-inf", "1e999"] {
+            assert_eq!(number(invalid.as_bytes(), 0), None, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn labels_accept_any_integer_notation() {
+        for (text, expected) in [("1", 1), ("+1", 1), ("-1", -1), ("1.0", 1), ("7.", 7), ("1e3", 1000)] {
+            assert_eq!(label(text.as_bytes()), Ok(expected), "{text}");
+        }
+        for (text, part) in
+            [("1,2", "several"), ("2.5", "classes"), ("3:1", "index:value"), ("x", "not an integer")]
+        {
+            assert!(label(text.as_bytes()).is_err_and(|message| message.contains(part)), "{text}");
+        }
+    }
+
+    #[test]
+    fn invalid_numbers_get_specific_messages() {
+        assert!(real(b"NaN", "value").is_err_and(|m| m.contains("finite")));
+        assert!(real(b"1e39", "value").is_err_and(|m| m.contains("too large")));
+        assert!(real(b"1e999", "value").is_err_and(|m| m.contains("too large")));
+        assert!(real(b"one", "value").is_err_and(|m| m.contains("not a number")));
+        assert_eq!(with_separators(1_234_567), "1,234,567");
+        assert_eq!(with_separators(999), "999");
+    }
+}

@@ -1,0 +1,231 @@
+//! Partitioning of rows into blocks. The number of blocks and their bounds depend only on the data, never on
+//! the workers.
+
+use super::scratch::{Piece, Scratch, ScratchFile};
+use bytemuck::{cast_slice, cast_slice_mut};
+use dunlin_error::{Error, Result};
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// The maximum number of entries that a block's `u32` offsets can address.
+const MAX_ENTRIES: u64 = u32::MAX as u64;
+
+/// Partitions rows with the given weights (entries, tokens, or ratings per user) into at most `blocks` ranges
+/// of about equal weight.
+///
+/// No range is empty: if there are fewer rows than blocks, each row is its own range. A range whose weight
+/// exceeds `u32::MAX` is split further, so data with more than 10^12 entries may yield more ranges than
+/// requested.
+///
+/// Each range takes rows until the next row would move it further from an equal share of the remaining
+/// weight.
+#[doc(alias = "partition")]
+pub fn cut(weights: &[u64], blocks: usize) -> Vec<Range<usize>> {
+    cut_rows(weights.len(), |row| weights[row], blocks)
+}
+
+/// Partitions `rows` rows as [`cut()`] does, given a function that returns the weight of a row.
+pub(crate) fn cut_rows(rows: usize, weight_of: impl Fn(usize) -> u64, blocks: usize) -> Vec<Range<usize>> {
+    let total: u64 = (0..rows).map(&weight_of).sum();
+    let weight = |row: usize| if total == 0 { 1 } else { weight_of(row) };
+    let mut remaining = if total == 0 { rows as u64 } else { total };
+    let (mut start, blocks) = (0, blocks.max(1).min(rows));
+    let mut ranges = Vec::with_capacity(blocks);
+    for block in 0..blocks {
+        let later_blocks = blocks - block - 1;
+        let share = remaining / (later_blocks as u64 + 1);
+        let last = rows - later_blocks;
+        let (mut end, mut taken) = (start + 1, weight(start));
+        while end < last && (later_blocks == 0 || taken + weight(end) / 2 < share) {
+            taken += weight(end);
+            end += 1;
+        }
+        remaining -= taken;
+        split_large(&weight_of, start..end, &mut ranges);
+        start = end;
+    }
+    ranges
+}
+
+fn split_large(weight: impl Fn(usize) -> u64, range: Range<usize>, ranges: &mut Vec<Range<usize>>) {
+    let (mut start, mut taken) = (range.start, 0u64);
+    for row in range.clone() {
+        if taken + weight(row) > MAX_ENTRIES && row > start {
+            ranges.push(start..row);
+            (start, taken) = (row, 0);
+        }
+        taken += weight(row);
+    }
+    ranges.push(start..range.end);
+}
+
+/// A FIFO queue whose chunks are freed as they are consumed, so that reading and partitioning a file needs
+/// one copy of the data instead of two. If the queue has a scratch file, full chunks are spilled to it.
+#[derive(Debug)]
+pub(crate) struct ChunkQueue<T> {
+    full: VecDeque<Chunk<T>>,
+    last: Vec<T>,
+    used: usize,
+    scratch: Option<Arc<ScratchFile>>,
+    /// The error from spilling a chunk, which [`ChunkQueue::take`] reports.
+    failed: Option<Error>,
+}
+
+/// A full chunk.
+#[derive(Debug)]
+enum Chunk<T> {
+    InMemory(Vec<T>),
+    Spilled(Piece),
+}
+
+const CHUNK_LEN: usize = 1 << 17;
+
+impl<T> Default for ChunkQueue<T> {
+    fn default() -> ChunkQueue<T> {
+        ChunkQueue { full: VecDeque::new(), last: Vec::new(), used: 0, scratch: None, failed: None }
+    }
+}
+
+impl<T: bytemuck::Pod> ChunkQueue<T> {
+    /// Creates an empty queue that spills full chunks to `scratch`, if given.
+    pub(crate) fn new(scratch: Option<&Scratch>) -> ChunkQueue<T> {
+        match scratch.map(|scratch| scratch.file("reading")) {
+            None => ChunkQueue::default(),
+            Some(Ok(file)) => ChunkQueue { scratch: Some(file), ..ChunkQueue::default() },
+            Some(Err(error)) => ChunkQueue { failed: Some(error), ..ChunkQueue::default() },
+        }
+    }
+
+    /// Appends a value.
+    #[inline(always)]
+    pub(crate) fn push(&mut self, value: T) {
+        if self.last.len() == CHUNK_LEN {
+            self.finish_chunk();
+        }
+        self.last.push(value);
+    }
+
+    /// Moves the last chunk, which is full, to the list of full chunks.
+    #[cold]
+    fn finish_chunk(&mut self) {
+        match &self.scratch {
+            None if self.failed.is_some() => self.last.clear(),
+            None => {
+                let full = std::mem::replace(&mut self.last, Vec::with_capacity(CHUNK_LEN));
+                self.full.push_back(Chunk::InMemory(full));
+            }
+            Some(file) => {
+                match file.append(&[cast_slice(&self.last)]) {
+                    Ok(piece) => self.full.push_back(Chunk::Spilled(piece)),
+                    Err(error) => (self.scratch, self.failed) = (None, Some(error)),
+                }
+                self.last.clear();
+            }
+        }
+    }
+
+    /// Removes up to `count` values from the front.
+    ///
+    /// # Errors
+    /// Returns an error if a chunk could not be spilled or cannot be read back.
+    pub(crate) fn take(&mut self, count: usize) -> Result<Vec<T>> {
+        if let Some(error) = self.failed.take() {
+            return Err(error);
+        }
+        let mut taken = Vec::with_capacity(count);
+        while taken.len() < count {
+            if let (Some(Chunk::Spilled(piece)), Some(file)) = (self.full.front(), &self.scratch) {
+                let mut loaded = vec![T::zeroed(); CHUNK_LEN];
+                file.read(*piece, &mut [cast_slice_mut(&mut loaded)])?;
+                self.full[0] = Chunk::InMemory(loaded);
+            }
+            let front = match self.full.front() {
+                Some(Chunk::InMemory(front)) => front,
+                _ => &self.last,
+            };
+            let end = front.len().min(self.used + count - taken.len());
+            if end == self.used && self.full.is_empty() {
+                break;
+            }
+            taken.extend_from_slice(&front[self.used..end]);
+            self.used = end;
+            if self.used == front.len() && self.full.pop_front().is_some() {
+                self.used = 0;
+            }
+        }
+        Ok(taken)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_cover_all_rows_and_are_never_empty() {
+        for seed in 0..500 {
+            let mut rng = dunlin_rng::stream(seed, "cut", &[]);
+            let rows = rng.below(300);
+            let spread = [1, 2, 50, 10_000][rng.below(4)];
+            let weights: Vec<u64> = (0..rows).map(|_| rng.below(spread) as u64).collect();
+            let blocks = 1 + rng.below(40);
+            let ranges = cut(&weights, blocks);
+            assert_eq!(ranges.len(), blocks.min(rows), "seed {seed}");
+            let mut at = 0;
+            for range in &ranges {
+                assert!(range.start == at && range.end > at, "seed {seed}: {ranges:?}");
+                at = range.end;
+            }
+            assert_eq!(at, rows, "seed {seed}");
+            let total: u64 = weights.iter().sum();
+            let max_weight = weights.iter().max().copied().unwrap_or(0);
+            for range in ranges {
+                let weight: u64 = weights[range].iter().sum();
+                assert!(
+                    weight <= total / blocks as u64 + 2 * max_weight + 1,
+                    "seed {seed}: {weight} of {total}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn ranges_are_split_to_fit_u32_offsets() {
+        let weights = vec![3_000_000_000u64; 5];
+        assert_eq!(cut(&weights, 2), [0..1, 1..2, 2..3, 3..4, 4..5]);
+    }
+
+    #[test]
+    fn queue_preserves_order_in_memory_and_on_disk() {
+        let scratch = Scratch::new(&std::env::temp_dir());
+        for scratch in [None, Some(&scratch)] {
+            let mut queue = ChunkQueue::new(scratch);
+            let count = 3 * CHUNK_LEN + 17;
+            (0..count).for_each(|value| queue.push(value));
+            let spilled = queue.full.iter().filter(|piece| matches!(piece, Chunk::Spilled(_))).count();
+            assert_eq!(spilled, if scratch.is_some() { 3 } else { 0 });
+            let mut rng = dunlin_rng::stream(1, "pile", &[]);
+            let mut next = 0;
+            while next < count {
+                let requested = rng.below(2 * CHUNK_LEN);
+                let taken = queue.take(requested).unwrap();
+                assert_eq!(taken.len(), requested.min(count - next));
+                assert!(taken.iter().enumerate().all(|(at, value)| *value == next + at));
+                next += taken.len();
+            }
+            assert!(queue.take(5).unwrap().is_empty());
+        }
+    }
+
+    #[test]
+    fn spill_errors_are_reported_by_take() {
+        let mut queue = ChunkQueue::new(Some(&Scratch::new(std::path::Path::new("/no/such/folder"))));
+        (0..3 * CHUNK_LEN as u32).for_each(|value| queue.push(value));
+        assert!(
+            queue.last.len() <= CHUNK_LEN && queue.full.is_empty(),
+            "a failed queue must discard its chunks"
+        );
+        assert!(queue.take(5).unwrap_err().to_string().contains("/no/such/folder"));
+    }
+}

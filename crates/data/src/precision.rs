@@ -1,0 +1,131 @@
+//! Detection of features whose variation is lost when they are stored as `f32`, such as an hour of Unix times.
+
+use super::{ReadOptions, feature_remap};
+use dunlin_error::{Error, Result};
+
+/// The rounding error, as a fraction of a column's range, above which the column gets an origin or a warning.
+const NOTICEABLE_ERROR: f64 = 1e-3;
+/// The fraction above which a column without an origin is rejected.
+const MAX_ERROR: f64 = 1e-2;
+
+#[derive(Debug)]
+struct Column {
+    index: u32,
+    min: f64,
+    max: f64,
+    max_error: f64,
+}
+
+impl Column {
+    fn relative_error(&self) -> f64 {
+        let range = self.max - self.min;
+        // A smaller range is arithmetic noise in a constant column.
+        if range > f64::max(1e-6, 1e-15 * self.max.abs()) { self.max_error / range } else { 0.0 }
+    }
+}
+
+/// The columns whose range has so far been small compared with their magnitude. Most columns drop out within a few rows.
+#[derive(Debug)]
+pub(crate) struct PrecisionCheck {
+    columns: Vec<Column>,
+}
+
+impl PrecisionCheck {
+    /// Starts checking the given columns. For sparse data those of the first row suffice, since a column with a zero is safe.
+    pub(crate) fn new(columns: impl IntoIterator<Item = u32>) -> PrecisionCheck {
+        let column = |index| Column { index, min: f64::INFINITY, max: f64::NEG_INFINITY, max_error: 0.0 };
+        PrecisionCheck { columns: columns.into_iter().map(column).collect() }
+    }
+
+    /// Adds a row, given as a function from column to value. NaN stands for a missing value.
+    #[inline]
+    pub(crate) fn add(&mut self, row: impl Fn(u32) -> f64) {
+        self.columns.retain_mut(|column| {
+            let value = row(column.index);
+            if !(value as f32).is_finite() {
+                return true;
+            }
+            (column.min, column.max) = (column.min.min(value), column.max.max(value));
+            column.max_error = column.max_error.max((value - f64::from(value as f32)).abs());
+            column.max - column.min < 1e-3 * value.abs()
+        });
+    }
+
+    /// Adds row number `row`, given as (column, value) entries. Row 0 selects the columns to check.
+    pub(crate) fn add_sparse(&mut self, row: usize, entries: &[(u32, f64)]) {
+        if row == 0 {
+            *self = PrecisionCheck::new(entries.iter().map(|entry| entry.0));
+        }
+        self.add(|column| {
+            entries.binary_search_by_key(&column, |entry| entry.0).map_or(0.0, |at| entries[at].1)
+        });
+    }
+
+    fn affected(&self) -> impl Iterator<Item = &Column> {
+        self.columns.iter().filter(|column| column.relative_error() > NOTICEABLE_ERROR)
+    }
+
+    /// Moves the origin of each affected column to its minimum, if the model allows it. Returns whether any origin moved.
+    pub(crate) fn move_origins(&self, origins: &mut Vec<f64>, options: &ReadOptions) -> bool {
+        let mut moved = false;
+        for column in self
+            .affected()
+            .filter(|column| options.from_origins && column.index < feature_remap::FIRST_REMAPPED)
+        {
+            let index = column.index as usize;
+            origins.resize(origins.len().max(index + 1), 0.0);
+            origins[index] += column.min;
+            moved = true;
+        }
+        moved
+    }
+
+    /// Returns a warning if rounding is noticeable. `name` gives the name of a column.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if the data is read for a model and rounding destroys a column.
+    pub(crate) fn finish(
+        &self,
+        source: &str,
+        options: &ReadOptions,
+        name: impl Fn(usize) -> String,
+    ) -> Result<Option<String>> {
+        let describe = |Column { index, min, max, max_error }: &Column| {
+            format!(
+                "column {:?} ranges from {min} to {max}, and single precision changes its values by up to {}; subtract {min} from it",
+                name(*index as usize),
+                *max_error as f32
+            )
+        };
+        let message = self.affected().take(5).map(describe).collect::<Vec<_>>().join("; ");
+        if options.kind.is_some() && self.affected().any(|column| column.relative_error() > MAX_ERROR) {
+            return Err(Error::Data(format!("{source}: {message}")));
+        }
+        Ok((!message.is_empty()).then_some(message))
+    }
+}
+
+/// The non-zero origins of sparse rows, by ascending column.
+pub(crate) struct SparseOrigins(Vec<(u32, f64)>);
+
+impl SparseOrigins {
+    pub(crate) fn new(origins: &[f64], columns: usize) -> SparseOrigins {
+        SparseOrigins(
+            (0..).zip(origins.iter().copied()).take(columns).filter(|(_, origin)| *origin != 0.0).collect(),
+        )
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Subtracts the origins from a row of (column, value) entries, including from its implicit zeros.
+    pub(crate) fn subtract(&self, row: &mut Vec<(u32, f64)>) {
+        for (column, origin) in &self.0 {
+            match row.binary_search_by_key(column, |entry| entry.0) {
+                Ok(at) => row[at].1 -= origin,
+                Err(at) => row.insert(at, (*column, -origin)),
+            }
+        }
+    }
+}

@@ -1,0 +1,403 @@
+//! The reader for ratings: rows with a user, an item and a rating, separated by tabs, commas, semicolons,
+//! `|`, `::` or spaces.
+//!
+//! | Layout | Interpretation |
+//! |---|---|
+//! | no header | `user item rating [time]` |
+//! | no header, implicit feedback ([`ReadOptions::deeds`]) | `user item [count] [time]`; the count defaults to 1 |
+//! | header | columns are matched by name, in any order (see `columns`); `--columns` overrides this |
+//! | Netflix Prize | a line such as `17:` names the item for the `user,rating,date` lines below it |
+//!
+//! If all user IDs are integers, they are indexed in ascending order, and otherwise in order of first
+//! appearance. The same holds for item IDs. Well-formed lines are split in place. Lines with quotes or
+//! missing values go through the general table parser.
+
+mod builder;
+mod columns;
+mod external;
+mod ids;
+mod layout;
+mod lookup;
+#[cfg(test)]
+mod tests;
+
+use super::csv::is_missing_class;
+use super::input::Input;
+use super::parse::{self, Parsed, bad_number, is_blank, number_to, show, skip_blanks, token_end};
+use super::reader::{Loaded, Purpose, Reader};
+use super::{Contents, Data, Missing, Notes, ReadOptions, Schema, UNKNOWN, Understood};
+pub(crate) use builder::{RatingsBuilder, blocks_of, dealt};
+pub(crate) use columns::RatingsEvidence;
+#[cfg(feature = "parquet")]
+pub(crate) use columns::named;
+use columns::{ABSENT, ColumnPositions};
+use dunlin_error::{Error, Result};
+use dunlin_text::{Cutter, Decimals, Form, Hints, Row, Separator, is_missing, number, rows, sniff};
+use layout::Layout;
+use std::io::Write;
+
+/// The role of a column that is not the user, the item or the rating. Roles index the fields in
+/// [`Plan::parse_fast`].
+const OTHER: u8 = 3;
+
+/// The hint for training data that has users and items but no ratings.
+const NO_RATINGS: &str = "; `dunlin train implicit` learns from users and items alone";
+
+/// The error for a row to predict that has no values and is followed by other rows.
+const EMPTY_ROW: &str = "the row has no user and no item; add --missing drop";
+
+/// The rules for parsing the lines of a file.
+struct Plan {
+    separator: Separator,
+    decimals: Decimals,
+    /// The role of each column: 0 for the user, 1 for the item, 2 for the rating, or [`OTHER`].
+    roles: Vec<u8>,
+    /// The rating that every row gets if ratings are not read: in prediction, and in implicit feedback
+    /// without counts.
+    constant_rating: Option<f32>,
+    /// The current item, in the Netflix Prize layout.
+    block: Option<Vec<u8>>,
+}
+
+impl Plan {
+    /// Returns the user, item and rating of a line that has one field per column, no quotes and no missing
+    /// values. Returns `None` for any other line.
+    #[inline(always)]
+    fn parse_fast<'l>(&'l self, line: &'l [u8]) -> Option<(&'l [u8], &'l [u8], f32)> {
+        let mut found = [&line[..0]; 4];
+        let (mut rest, mut count) = (Some(line), 0);
+        while let Some(remaining) = rest {
+            let (field, next) = field(self.separator, remaining);
+            if field.first() == Some(&b'"') {
+                return None;
+            }
+            found[usize::from(*self.roles.get(count)? & 3)] = field;
+            (rest, count) = (next, count + 1);
+        }
+        let [user, item, rating, _] = found;
+        let item = self.block.as_deref().unwrap_or(item);
+        if let Some(value) = self.constant_rating {
+            let is_complete = count == self.roles.len() && !user.is_empty() && !item.is_empty();
+            return is_complete.then_some((user, item, value));
+        }
+        let number = match self.decimals {
+            Decimals::Comma => number_to::<b','>(rating, 0, b' '),
+            Decimals::Plain | Decimals::Point => number_to::<b'.'>(rating, 0, b' '),
+        };
+        let (value, end) = number?;
+        let is_complete = count == self.roles.len() && end == rating.len() && (value as f32).is_finite();
+        (is_complete && !user.is_empty() && !item.is_empty()).then_some((user, item, value as f32))
+    }
+}
+
+/// Returns the first field of `rest`, trimmed, and the bytes after its separator.
+#[inline(always)]
+fn field(separator: Separator, rest: &[u8]) -> (&[u8], Option<&[u8]>) {
+    let (end, width) = match separator {
+        // Fields are a few bytes long, so a plain loop is faster than `memchr`.
+        Separator::Byte(byte) => (rest.iter().position(|other| *other == byte), 1),
+        Separator::Colons => (rest.windows(2).position(|pair| pair == b"::"), 2),
+        Separator::Blanks => {
+            let rest = &rest[skip_blanks(rest, 0)..];
+            let end = token_end(rest, 0);
+            let next = skip_blanks(rest, end);
+            return (&rest[..end], (next < rest.len()).then_some(&rest[next..]));
+        }
+    };
+    let mut field = &rest[..end.unwrap_or(rest.len())];
+    while let [first, inner @ ..] = field
+        && is_blank(*first)
+    {
+        field = inner;
+    }
+    while let [inner @ .., last] = field
+        && is_blank(*last)
+    {
+        field = inner;
+    }
+    (field, end.map(|end| &rest[end + width..]))
+}
+
+/// The parser state and the ratings parsed so far.
+struct Table {
+    plan: Plan,
+    columns: ColumnPositions,
+    missing: Missing,
+    /// Whether a row of empty fields counts as a row, as it does for prediction.
+    keeps_empty_rows: bool,
+    /// The number of such rows since the last complete row. They are an error unless they end the file.
+    trailing_empty_rows: u64,
+    /// The zero-based positions of the rows that were dropped because of missing values.
+    left_out: Vec<u64>,
+    /// The number of user-item pairs without a rating.
+    unrated: u64,
+    cutter: Cutter,
+    /// Whether a quoted field continues on the next line.
+    is_open: bool,
+    builder: RatingsBuilder,
+}
+
+impl Table {
+    /// Creates a parser for a table of the given form.
+    fn new(form: &Form, mut columns: ColumnPositions, reader: Reader, builder: RatingsBuilder) -> Table {
+        let (options, is_prediction) = (reader.options, reader.purpose == Purpose::Prediction);
+        if is_prediction {
+            columns.by_role[2] = ABSENT;
+        }
+        let mut roles = vec![OTHER; form.width.min(*columns.width.end())];
+        for (role, position) in (0..).zip(columns.by_role) {
+            roles.get_mut(position).into_iter().for_each(|slot| *slot = role);
+        }
+        let constant_rating = (is_prediction || options.deeds && columns.by_role[2] == ABSENT).then_some(1.0);
+        let plan =
+            Plan { separator: form.separator, decimals: form.decimals, roles, constant_rating, block: None };
+        let (cutter, missing) = (Cutter::new(form.separator), options.missing);
+        Table {
+            plan,
+            columns,
+            missing,
+            keeps_empty_rows: is_prediction,
+            trailing_empty_rows: 0,
+            left_out: Vec::new(),
+            unrated: 0,
+            cutter,
+            is_open: false,
+            builder,
+        }
+    }
+
+    /// Creates a parser for the Netflix Prize layout: `user,rating[,date]` lines below each item.
+    fn netflix(missing: Missing, builder: RatingsBuilder) -> Table {
+        let separator = Separator::Byte(b',');
+        let (roles, block) = (vec![0, 2, OTHER], Some(Vec::new()));
+        let plan = Plan { separator, decimals: Decimals::Plain, roles, constant_rating: None, block };
+        let columns =
+            ColumnPositions { by_role: [0, 3, 1], width: 2..=3, rating: String::new(), remark: None };
+        let cutter = Cutter::new(separator);
+        Table {
+            plan,
+            columns,
+            missing,
+            keeps_empty_rows: false,
+            trailing_empty_rows: 0,
+            left_out: Vec::new(),
+            unrated: 0,
+            cutter,
+            is_open: false,
+            builder,
+        }
+    }
+
+    #[inline(always)]
+    fn line(&mut self, line: &[u8]) -> Parsed<()> {
+        match self.plan.parse_fast(line) {
+            Some((user, item, rating))
+                if !self.is_open && self.trailing_empty_rows == 0 && !self.lacks_id(user, item) =>
+            {
+                self.builder.add(user, item, rating)
+            }
+            _ => self.parse_slow(line),
+        }
+    }
+
+    /// Returns whether an ID is empty or, if incomplete rows are dropped, a marker such as `NA`.
+    #[inline(always)]
+    fn lacks_id(&self, user: &[u8], item: &[u8]) -> bool {
+        let is_marker =
+            |id: &[u8]| !id[0].is_ascii_digit() && std::str::from_utf8(id).is_ok_and(is_missing_class);
+        user.is_empty()
+            || item.is_empty()
+            || (self.missing == Missing::Drop && (is_marker(user) || is_marker(item)))
+    }
+
+    /// Parses a line that is blank, starts an item's block, contains quotes or is invalid.
+    #[cold]
+    fn parse_slow(&mut self, line: &[u8]) -> Parsed<()> {
+        if let Some(item) = block(line).filter(|_| self.plan.block.is_some()) {
+            self.plan.block = Some(item.to_vec());
+            return Ok(());
+        }
+        self.is_open = !self.cutter.add(line)?;
+        let fields: Vec<&[u8]> = self.cutter.fields().collect();
+        let is_empty = fields.iter().all(|field| field.is_empty());
+        if self.is_open || (is_empty && !(self.keeps_empty_rows && fields.len() > 1)) {
+            return Ok(());
+        }
+        if is_empty && self.missing != Missing::Drop {
+            self.trailing_empty_rows += 1;
+            return Ok(());
+        }
+        if self.trailing_empty_rows > 0 {
+            return Err(EMPTY_ROW.into());
+        }
+        let field = |role: usize| fields.get(self.columns.by_role[role]).copied().unwrap_or_default();
+        let (user, item, rating) = (field(0), self.plan.block.as_deref().unwrap_or(field(1)), field(2));
+        let has_valid_width = self.columns.width.contains(&fields.len())
+            || fields
+                .get(*self.columns.width.end()..)
+                .is_some_and(|more| more.iter().all(|field| field.is_empty()));
+        if self.columns.by_role[2] == ABSENT && has_valid_width && !self.lacks_id(user, item) {
+            self.unrated += u64::from(self.plan.constant_rating.is_none());
+            return self.builder.add(user, item, self.plan.constant_rating.unwrap_or(0.0));
+        }
+        let rating_text = std::str::from_utf8(rating).unwrap_or("?");
+        let is_incomplete = self.lacks_id(user, item) || is_missing(rating_text);
+        if has_valid_width && is_incomplete && self.missing == Missing::Drop {
+            self.left_out.push((self.builder.len() + self.left_out.len()) as u64);
+            return Ok(());
+        }
+        if !has_valid_width || user.is_empty() || item.is_empty() || rating.is_empty() {
+            return Err(self.line_error(line, fields.len()));
+        }
+        match number(rating_text, self.plan.decimals).filter(|value| (*value as f32).is_finite()) {
+            Some(value) => self.builder.add(user, item, value as f32),
+            None => Err(self.rating_error(rating, rating_text)),
+        }
+    }
+
+    fn line_error(&self, line: &[u8], count: usize) -> String {
+        let (shown, separator) = (show(line), self.plan.separator);
+        if self.plan.block.is_some() {
+            return format!(
+                "{shown:?} is invalid; expected user,rating[,date] below a line that names the item, \
+                 such as 17:"
+            );
+        }
+        if self.columns.rating.is_empty() && !self.columns.width.contains(&count) {
+            let pairs = if count == 2 { NO_RATINGS } else { "" };
+            return format!(
+                "{shown:?} is invalid; expected user item rating [time], separated by {separator} as on \
+                 the first line{pairs}"
+            );
+        }
+        match self.columns.width.contains(&count) {
+            true => format!("{shown:?} lacks the user, the item or the rating; add --missing drop"),
+            false => format!(
+                "{shown:?} has {count} fields, separated by {separator}; expected {}",
+                self.columns.width.end()
+            ),
+        }
+    }
+
+    fn rating_error(&self, rating: &[u8], rating_text: &str) -> String {
+        let column = match self.columns.rating.as_str() {
+            "" => String::new(),
+            name => format!(" (column {name:?})"),
+        };
+        let hint = if is_missing(rating_text) {
+            "; add --missing drop"
+        } else if rating_text.contains(',') && number(rating_text, Decimals::Comma).is_some() {
+            "; if the comma is a decimal mark, use --decimal comma"
+        } else if !column.is_empty() && self.builder.is_empty() {
+            "; --columns rating=NAME selects another column"
+        } else {
+            ""
+        };
+        format!("{}{column}{hint}", bad_number(rating, "rating"))
+    }
+}
+
+/// Returns the item that a line such as `17:` names in the Netflix Prize layout.
+fn block(line: &[u8]) -> Option<&[u8]> {
+    let item = line.trim_ascii().strip_suffix(b":")?;
+    (!item.is_empty() && item.iter().all(u8::is_ascii_digit)).then_some(item)
+}
+
+/// Reads ratings.
+///
+/// # Errors
+/// Returns [`Error::Data`] with the file and line if the input is invalid, and [`Error::Usage`] if an option
+/// names an unknown column.
+pub(crate) fn read(input: &mut Input, reader: Reader) -> Result<Loaded> {
+    let Reader { options, like, .. } = reader;
+    if options.missing == Missing::Mean {
+        let message =
+            "--missing mean applies only to features; to skip incomplete ratings, use --missing drop";
+        return Err(Error::Usage(message.into()));
+    }
+    let builder = RatingsBuilder::new(options, like);
+    let head = input.first_lines()?;
+    let is_netflix = head.lines().find(|line| !line.trim().is_empty()).is_some_and(is_item_line);
+    let (mut table, schema, warning) = if is_netflix {
+        input.join(None);
+        (Table::netflix(options.missing, builder), Schema { header: Some(false), ..Schema::default() }, None)
+    } else {
+        let Layout { form, columns, hints, schema, warning } = Layout::detect(input, &head, reader)?;
+        input.skip(form.first_line - 1)?;
+        input.join(Some((&form, hints)));
+        (Table::new(&form, columns, reader, builder), schema, warning)
+    };
+    let mut lines_since_empty_row = 0;
+    let parsed = input.each_row_line(|line| {
+        table.line(line)?;
+        lines_since_empty_row += u64::from(table.trailing_empty_rows > 0);
+        Ok(table.is_open)
+    });
+    parsed.map_err(|error| match lines_since_empty_row {
+        0 => error,
+        lines => input.error_at(input.line().saturating_sub(lines).max(1), EMPTY_ROW),
+    })?;
+    let mut remarks: Vec<String> = table.columns.remark.into_iter().chain(warning).collect();
+    let left_out = table.left_out;
+    remarks.extend(parse::left_out(&left_out));
+    if table.trailing_empty_rows > 0 {
+        let rows = parse::counted(table.trailing_empty_rows, "empty row");
+        remarks.push(format!("skipped {rows} at the end of the table"));
+    }
+    let unlabelled = table.unrated;
+    let (data, notes) = table.builder.finish(input.name(), options, like)?;
+    if like.is_none() {
+        for (role, ids) in [("user", &data.names.rows), ("item", &data.names.columns)] {
+            if let Some(marker) = ids.iter().find(|id| is_missing_class(id)) {
+                remarks.push(format!("{marker:?} is read as one {role}; --missing drop skips such rows"));
+            }
+        }
+    }
+    let understood = Understood { header: schema.header, remarks, ..Understood::default() };
+    Ok(Loaded { data, notes: Notes { unlabelled, left_out, understood, ..notes }, schema })
+}
+
+/// Returns how strongly the first lines of a file suggest that it contains ratings.
+pub(crate) fn likeness(lines: &[&[u8]]) -> RatingsEvidence {
+    let text = String::from_utf8_lossy(&lines.join(&b'\n')).into_owned();
+    if text.lines().next().is_some_and(is_item_line) {
+        return RatingsEvidence::Named;
+    }
+    // An ambiguous decimal mark is reported later, when the file is read.
+    let hints = ReadOptions::default().hints(true);
+    let with_commas = Hints { decimals: Some(Decimals::Comma), ..hints };
+    sniff(&text, &hints).or_else(|_| sniff(&text, &with_commas)).map_or(RatingsEvidence::Other, |form| {
+        let rows: Vec<Row> = rows(&text, &form).map_while(std::result::Result::ok).collect();
+        columns::likeness(&form, &rows)
+    })
+}
+
+fn is_item_line(line: &str) -> bool {
+    block(line.as_bytes()).is_some()
+}
+
+/// Writes tab-separated ratings with their original user and item IDs.
+///
+/// # Errors
+/// Returns [`Error::Usage`] if `data` is not ratings or has an unknown ID, and [`Error::Io`] if writing
+/// fails.
+pub(crate) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
+    for block in &data.blocks {
+        let Contents::Ratings(ratings) = &block.contents else {
+            return Err(Error::Usage(
+                "cannot write this dataset in the ratings format: it does not contain ratings".into(),
+            ));
+        };
+        for at in 0..ratings.ratings.len() {
+            let (user, item) = (ratings.users[at], ratings.items[at]);
+            if user == UNKNOWN || item == UNKNOWN {
+                return Err(Error::Usage(
+                    "cannot write a rating whose user or item is not in the training data".into(),
+                ));
+            }
+            let (user, item) = (data.names.row(user as usize), data.names.column(item as usize));
+            writeln!(out, "{user}\t{item}\t{}", ratings.ratings[at]).map_err(Error::io("writing ratings"))?;
+        }
+    }
+    Ok(())
+}

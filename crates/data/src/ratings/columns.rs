@@ -1,0 +1,363 @@
+//! Detection of the user, item and rating columns of a table.
+
+use crate::ReadOptions;
+use crate::read::unknown;
+use dunlin_error::{Error, Result};
+use dunlin_text::{Decimals, Form, LABEL_NAMES, Row, is_missing, number};
+use std::ops::RangeInclusive;
+
+/// The role names that `--columns` accepts. The time column is recognized but not used.
+pub(super) const ROLES: [&str; 4] = ["user", "item", "rating", "time"];
+const TIME: usize = 3;
+
+/// The conventional column names of each role, normalized, in order of precedence.
+const KNOWN_NAMES: [&[&str]; 4] = [
+    &[
+        "userid",
+        "user",
+        "uid",
+        "customerid",
+        "customer",
+        "reviewerid",
+        "reviewer",
+        "memberid",
+        "member",
+        "personid",
+        "person",
+        "visitorid",
+        "visitor",
+        "readerid",
+        "reader",
+        "raterid",
+        "rater",
+        "listenerid",
+        "listener",
+        "playerid",
+        "player",
+        "profileid",
+        "accountid",
+        "account",
+        "clientid",
+        "client",
+        "username",
+        "customername",
+        "reviewername",
+        "profilename",
+        "users",
+        "u",
+    ],
+    &[
+        "itemid",
+        "item",
+        "movieid",
+        "movie",
+        "filmid",
+        "film",
+        "bookid",
+        "book",
+        "isbn",
+        "productid",
+        "product",
+        "asin",
+        "parentasin",
+        "songid",
+        "song",
+        "trackid",
+        "track",
+        "artistid",
+        "artist",
+        "albumid",
+        "album",
+        "animeid",
+        "anime",
+        "gameid",
+        "game",
+        "jokeid",
+        "joke",
+        "recipeid",
+        "recipe",
+        "beerid",
+        "beer",
+        "businessid",
+        "business",
+        "restaurantid",
+        "restaurant",
+        "placeid",
+        "place",
+        "venueid",
+        "venue",
+        "hotelid",
+        "hotel",
+        "courseid",
+        "course",
+        "articleid",
+        "article",
+        "videoid",
+        "video",
+        "appid",
+        "app",
+        "sku",
+        "iid",
+        "items",
+        "title",
+        "i",
+    ],
+    &[
+        "rating",
+        "ratings",
+        "score",
+        "stars",
+        "star",
+        "overall",
+        "grade",
+        "mark",
+        "vote",
+        "value",
+        "points",
+        "preference",
+        "playcount",
+        "plays",
+        "listens",
+        "count",
+        "weight",
+        "hours",
+        "quantity",
+        "r",
+    ],
+    &["timestamp", "time", "date", "datetime", "ts", "created", "createdat", "ratedat", "when", "day", "t"],
+];
+
+/// The position of the rating column in a table that has none.
+pub(super) const ABSENT: usize = usize::MAX;
+
+/// The positions of the user, item and rating columns.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct ColumnPositions {
+    /// The positions of the user, the item and the rating, in that order.
+    pub(super) by_role: [usize; 3],
+    /// The allowed number of fields in a row.
+    pub(super) width: RangeInclusive<usize>,
+    /// The name of the rating column; empty if there is no header.
+    pub(super) rating: String,
+    /// A note for the user about which columns were chosen.
+    pub(super) remark: Option<String>,
+}
+
+/// Converts a name to the form used in [`KNOWN_NAMES`]: lowercase letters and digits only.
+fn normalize(name: &str) -> String {
+    name.chars().filter(|character| character.is_alphanumeric()).flat_map(char::to_lowercase).collect()
+}
+
+/// Returns whether a column's name suggests an identifier, such as an order number.
+pub(super) fn is_identifier(name: &str) -> bool {
+    const NOUNS: [&str; 9] =
+        ["", "order", "invoice", "transaction", "session", "basket", "receipt", "row", "index"];
+    let normalized = normalize(name);
+    let noun = ["id", "no", "nr"].iter().find_map(|suffix| normalized.strip_suffix(suffix));
+    let noun = noun.or(normalized.strip_suffix("number").filter(|noun| !noun.is_empty()));
+    (!normalized.is_empty() && NOUNS.contains(&noun.unwrap_or(&normalized)))
+        || ["_id", " id", "Id", "_ID"].iter().any(|suffix| name.ends_with(suffix))
+}
+
+/// Assigns columns by name to the roles that are still unassigned in `taken`.
+pub(super) fn by_names(names: &[String], mut taken: [Option<usize>; 4]) -> [Option<usize>; 4] {
+    let names: Vec<String> = names.iter().map(|name| normalize(name)).collect();
+    for role in [TIME, 2, 0, 1] {
+        let is_free = |at: &usize| !taken.contains(&Some(*at));
+        let find = |matches: &dyn Fn(&str) -> bool| {
+            (0..names.len()).filter(is_free).find(|at| matches(names[*at].as_str()))
+        };
+        let known = || KNOWN_NAMES[role].iter().find_map(|known| find(&|name| name == *known));
+        let by_affix = || match role {
+            0 => find(&|name| name.starts_with("user") && name.ends_with("id")),
+            2 => find(&|name| ["rating", "score", "stars"].iter().any(|end| name.ends_with(end))),
+            TIME => find(&|name| ["time", "date", "timestamp"].iter().any(|end| name.ends_with(end))),
+            _ => None,
+        };
+        taken[role] = taken[role].or_else(known).or_else(by_affix);
+    }
+    taken
+}
+
+/// The strength of the evidence that a file contains ratings.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum RatingsEvidence {
+    /// The column names or the Netflix Prize layout identify it as ratings.
+    Named,
+    /// It has three or four columns, and the third is numeric.
+    Plain,
+    /// It does not look like ratings.
+    Other,
+}
+
+/// Classifies a table by its header and first rows.
+pub(super) fn likeness(form: &Form, rows: &[Row]) -> RatingsEvidence {
+    let width = form.width.max(form.names.len());
+    let is_number =
+        |row: &Row, at: usize| row.fields.get(at).is_some_and(|field| value(field, form).is_some());
+    let has_numbers = |at: usize| rows.iter().any(|row| is_number(row, at));
+    let names = || form.names.iter().map(|name| name.to_lowercase());
+    if width < 3 || names().any(|name| LABEL_NAMES.contains(&name.as_str())) {
+        return RatingsEvidence::Other;
+    }
+    let [user, item, rating, _] = by_names(&form.names, [None; 4]);
+    let found = [user, item, rating].iter().flatten().count();
+    let has_keyword = width <= 4 && names().any(|name| name.contains("user") || name.contains("rating"));
+    if (found == 3 || found == 2 && width <= 4 || has_keyword) && rating.is_none_or(has_numbers) {
+        return RatingsEvidence::Named;
+    }
+    if width <= 4 && has_numbers(2) { RatingsEvidence::Plain } else { RatingsEvidence::Other }
+}
+
+/// Returns the positions of the user, the item and the rating if `options` or the column names identify all
+/// three.
+#[cfg(feature = "parquet")]
+pub(crate) fn named(names: &[String], options: &ReadOptions) -> Option<[usize; 3]> {
+    let requested = requested("", names, options).ok()?;
+    let [user, item, rating, _] = by_names(names, requested);
+    Some([user?, item?, rating?])
+}
+
+fn value(field: &str, form: &Form) -> Option<f64> {
+    number(field, form.decimals)
+}
+
+/// Returns the name of each column, or its position if it has none.
+pub(super) fn titles(form: &Form) -> Vec<String> {
+    let title = |at: usize| match form.names.get(at) {
+        Some(name) if !name.is_empty() => name.clone(),
+        _ => at.to_string(),
+    };
+    (0..form.width.max(form.names.len())).map(title).collect()
+}
+
+/// Finds the user, item and rating columns: by `options`, else by name, else by order. `may_lack_rating`
+/// makes the rating optional, as it is for pairs to predict and for implicit feedback.
+///
+/// # Errors
+/// Returns [`Error::Usage`] if an option names an unknown column or role, and [`Error::Data`] if the columns
+/// are ambiguous.
+pub(super) fn detect_columns(
+    file: &str,
+    form: &Form,
+    rows: &[Row],
+    options: &ReadOptions,
+    may_lack_rating: bool,
+) -> Result<ColumnPositions> {
+    let titles = titles(form);
+    let width = titles.len();
+    let requested = requested(file, &titles, options)?;
+    let ambiguous = |reason: &str| {
+        let names = titles.iter().take(20).cloned().collect::<Vec<_>>().join(", ");
+        let line = form.first_line.saturating_sub(usize::from(!form.names.is_empty())).clamp(1, 1 << 20);
+        Error::Data(format!(
+            "{file}:{line}: {reason} (columns: {names}); use --columns user=NAME,item=NAME,rating=NAME, \
+             with names or zero-based positions"
+        ))
+    };
+    if form.names.is_empty() {
+        let (has_timestamps, is_default_triple) =
+            (looks_like_timestamps(rows, 2, form), requested == [None; 4] && width == 3);
+        if options.deeds && has_timestamps && is_default_triple {
+            let (rating, remark) = (String::new(), None);
+            return Ok(ColumnPositions { by_role: [0, 1, ABSENT], width: 3..=3, rating, remark });
+        }
+        return by_order(form, rows, (requested, width), may_lack_rating).map_err(ambiguous);
+    }
+    let mut found = by_names(&form.names, requested);
+    let is_unnamed = |at: usize| form.names[at].is_empty() || form.names[at].starts_with("Unnamed: ");
+    let is_free = |at: &usize| !found.contains(&Some(*at)) && !is_unnamed(*at);
+    let mut free: Vec<usize> = (0..form.names.len()).filter(is_free).collect();
+    let mut unassigned: Vec<usize> = (0..3).filter(|role| found[*role].is_none()).collect();
+    if unassigned == [2] {
+        // Only a numeric column can be the rating.
+        free.retain(|at| {
+            rows.iter().any(|row| row.fields.get(*at).is_some_and(|field| value(field, form).is_some()))
+        });
+    }
+    // For implicit feedback, if several numeric columns remain and none is named like a count, none is used.
+    let is_absent = free.is_empty() || options.deeds && free.len() > 1;
+    if unassigned == [2] && is_absent && may_lack_rating {
+        found[2] = Some(ABSENT);
+        unassigned.clear();
+    }
+    if may_lack_rating && unassigned.len() == 3 && free.len() == 2 {
+        found[2] = Some(ABSENT); // the user and the item, in that order
+        unassigned.pop();
+    }
+    // Unrecognized names, for example in another language, fall back to the order of a file without a header.
+    let by_order = free.len() == unassigned.len() || unassigned.len() == 3 && free.len() == 4;
+    if !unassigned.is_empty() && !by_order {
+        let roles: Vec<&str> = unassigned.iter().map(|role| ROLES[*role]).collect();
+        let pairs = if unassigned == [2] { super::NO_RATINGS } else { "" };
+        return Err(ambiguous(&format!("cannot find a column for the {}{pairs}", roles.join(" or the "))));
+    }
+    unassigned.iter().zip(free).for_each(|(role, at)| found[*role] = Some(at));
+    if requested[2].is_none() && found[2].is_some_and(|at| looks_like_timestamps(rows, at, form)) {
+        return Err(ambiguous("the presumed rating column looks like timestamps"));
+    }
+    let by_role = [0, 1, 2].map(|role| found[role].unwrap_or(role));
+    let [user, item, rating] = by_role.map(|at| titles.get(at).cloned().unwrap_or_default());
+    let remark = (by_role[2] != ABSENT)
+        .then(|| format!("user, item and rating: columns {user:?}, {item:?} and {rating:?}"));
+    Ok(ColumnPositions { by_role, width: form.width..=form.width, rating, remark })
+}
+
+/// Finds the columns of a table without a header. Roles that are not in `requested` take the remaining
+/// columns in order. The error describes the ambiguity.
+fn by_order(
+    form: &Form,
+    rows: &[Row],
+    (requested, width): ([Option<usize>; 4], usize),
+    may_lack_rating: bool,
+) -> std::result::Result<ColumnPositions, &'static str> {
+    let (rating, remark) = (String::new(), None);
+    if may_lack_rating && width == 2 && requested[2].is_none() {
+        let user = requested[0].or(requested[1].map(|item| 1 - item)).unwrap_or(0);
+        return Ok(ColumnPositions { by_role: [user, 1 - user, ABSENT], width: 2..=2, rating, remark });
+    }
+    let mut found = requested;
+    let mut free = (0..width.max(3)).filter(|at| !requested.contains(&Some(*at)));
+    found[..3].iter_mut().filter(|position| position.is_none()).for_each(|position| *position = free.next());
+    if requested == [None; 4] && looks_like_timestamps(rows, 2, form) && !looks_like_timestamps(rows, 3, form)
+    {
+        return Err("the third column should be the rating but looks like timestamps");
+    }
+    // Without a header, the time column is optional.
+    let width = if requested == [None; 4] { 3..=4 } else { width..=width };
+    Ok(ColumnPositions { by_role: [0, 1, 2].map(|role| found[role].unwrap_or(role)), width, rating, remark })
+}
+
+/// Returns the position of the column that `--columns` selects for each role.
+pub(super) fn requested(file: &str, titles: &[String], options: &ReadOptions) -> Result<[Option<usize>; 4]> {
+    let mut requested = [None; 4];
+    for (role, name) in &options.columns {
+        let Some(role) = ROLES.iter().position(|known| known == role) else {
+            return Err(unknown("--columns: role", role, &ROLES));
+        };
+        let exact = titles.iter().position(|title| title == name);
+        let ignoring_case = || titles.iter().position(|title| title.to_lowercase() == name.to_lowercase());
+        let by_position = || name.parse().ok().filter(|at| *at < titles.len());
+        let Some(at) = exact.or_else(ignoring_case).or_else(by_position) else {
+            let names: Vec<&str> = titles.iter().map(String::as_str).take(100).collect();
+            return Err(unknown(&format!("{file}: --columns {}", ROLES[role]), name, &names));
+        };
+        if requested.contains(&Some(at)) {
+            return Err(Error::Usage(format!("--columns: column {name:?} is given twice")));
+        }
+        requested[role] = Some(at);
+    }
+    Ok(requested)
+}
+
+/// Returns whether all values of a column are integer Unix timestamps, in seconds or milliseconds, from about
+/// 1985 to 2100.
+fn looks_like_timestamps(rows: &[Row], at: usize, form: &Form) -> bool {
+    let is_time = |value: f64| {
+        value.fract() == 0.0 && ((5e8..4.2e9).contains(&value) || (5e11..4.2e12).contains(&value))
+    };
+    let mut fields =
+        rows.iter().filter_map(|row| row.fields.get(at)).filter(|field| !is_missing(field)).peekable();
+    fields.peek().is_some()
+        && fields.all(|field| number(field, Decimals::Plain).or(value(field, form)).is_some_and(is_time))
+}

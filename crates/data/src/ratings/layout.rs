@@ -1,0 +1,216 @@
+//! The header, number format and columns of a ratings file. For new data, the training schema resolves what a few rows cannot.
+
+use super::columns::{
+    ABSENT, ColumnPositions, ROLES, by_names, detect_columns, is_identifier, requested, titles,
+};
+use crate::csv::include_leading_rows;
+use crate::csv::numbers::DecimalEvidence;
+use crate::input::Input;
+use crate::reader::{Purpose, Reader};
+use crate::{ReadOptions, Schema};
+use dunlin_error::Result;
+use dunlin_text::{Decimals, Form, Hints, Row, Separator, Unclear, rows, sniff};
+
+/// The number of rows that the layout is inferred from.
+const SAMPLE_ROWS: usize = 200;
+
+pub(super) struct Layout {
+    pub(super) form: Form,
+    pub(super) columns: ColumnPositions,
+    /// The hints for the remaining files of a dataset.
+    pub(super) hints: Hints,
+    pub(super) schema: Schema,
+    pub(super) warning: Option<String>,
+}
+
+impl Layout {
+    /// Detects the layout from `head`, the first lines of `input`.
+    pub(super) fn detect(input: &Input, head: &str, reader: Reader) -> Result<Layout> {
+        let empty = Schema::default();
+        let stored = reader.schema.unwrap_or(&empty);
+        let mut hints = reader.options.hints(true);
+        let stored_decimals = stored.decimal_comma.filter(|_| hints.decimals.is_none());
+        let mut form = detect_form(head, hints, reader, stored)
+            .or_else(|_| {
+                hints.decimals = hints.decimals.or(stored_decimals.map(decimals));
+                detect_form(head, hints, reader, stored)
+            })
+            .map_err(|unclear| input.file_error(unclear))?;
+        if reader.purpose == Purpose::Prediction {
+            include_leading_rows(head, &mut form);
+        }
+        let sample: Vec<Row> =
+            rows(head, &form).take(SAMPLE_ROWS).map_while(std::result::Result::ok).collect();
+        let mut columns = find_columns(input.name(), &form, &sample, reader, stored)?;
+        let mut warning = None;
+        if is_rating_guessed(&form, &columns, reader, stored) {
+            let name = &columns.rating;
+            if reader.options.deeds && is_identifier(name) && !reader.legacy_rules {
+                (columns.by_role[2], columns.remark) = (ABSENT, None);
+            } else if reader.purpose != Purpose::Prediction {
+                warning = Some(format!(
+                    "column {name:?} is used as the rating because it is the only other numeric column"
+                ));
+            }
+        }
+        let mut evidence = DecimalEvidence::default();
+        sample
+            .iter()
+            .filter_map(|row| row.fields.get(columns.by_role[2]))
+            .for_each(|field| evidence.add(field));
+        if form.separator == Separator::Byte(b';')
+            && form.decimals == Decimals::Plain
+            && stored_decimals.is_none()
+        {
+            warning = warning.or_else(|| evidence.thousands_warning());
+        }
+        if let Some(stored) = stored_decimals {
+            form.decimals = decimals(evidence.verdict().unwrap_or(stored));
+        }
+        let schema = Schema {
+            header: Some(!form.names.is_empty()),
+            decimal_comma: match form.decimals {
+                Decimals::Plain => evidence.verdict(),
+                decimals => Some(decimals == Decimals::Comma),
+            },
+            columns: titles(&form),
+            roles: ROLES
+                .map(String::from)
+                .into_iter()
+                .zip(columns.by_role)
+                .filter(|(_, at)| *at != ABSENT)
+                .collect(),
+            ..Schema::default()
+        };
+        Ok(Layout { form, columns, hints, schema, warning })
+    }
+}
+
+/// Returns whether names identify the user and the item, but the rating is merely the column that remains.
+fn is_rating_guessed(form: &Form, columns: &ColumnPositions, reader: Reader, stored: &Schema) -> bool {
+    let named = requested("", &form.names, reader.options).map(|requested| by_names(&form.names, requested));
+    columns.by_role[2] != ABSENT
+        && matches!(named, Ok([Some(_), Some(_), None, _]))
+        && find_stored_names(&form.names, stored)[2].is_none()
+}
+
+/// Returns the form of a serialized data frame, which is comma-separated and has a header.
+fn frame_form(head: &str, hints: Hints) -> Option<Form> {
+    let decimals = hints.decimals.unwrap_or_default();
+    let form =
+        Form { separator: Separator::Byte(b','), decimals, width: 0, names: Vec::new(), first_line: 1 };
+    let Row { line, fields: names } = rows(head, &form).next()?.ok()?;
+    let first_line = line + 1 + names.iter().map(|name| name.matches('\n').count()).sum::<usize>();
+    Some(Form { width: names.len(), names, first_line, ..form })
+}
+
+fn decimals(is_comma: bool) -> Decimals {
+    if is_comma { Decimals::Comma } else { Decimals::Point }
+}
+
+/// Returns the positions of the user, the item and the rating in the training file.
+fn stored_positions(stored: &Schema) -> [Option<usize>; 3] {
+    [0, 1, 2].map(|role| stored.roles.iter().find(|(name, _)| name == ROLES[role]).map(|(_, at)| *at))
+}
+
+/// Returns where `names` has the training file's user, item and rating columns.
+fn find_stored_names(names: &[String], stored: &Schema) -> [Option<usize>; 3] {
+    stored_positions(stored).map(|at| {
+        let wanted = stored.columns.get(at?).filter(|_| stored.header == Some(true))?;
+        let exact = names.iter().position(|name| name == wanted);
+        exact.or_else(|| names.iter().position(|name| name.to_lowercase() == wanted.to_lowercase()))
+    })
+}
+
+/// Returns how many of `users` and `items` occur in the training data.
+fn count_known(reader: Reader, [users, items]: [Vec<&str>; 2]) -> usize {
+    reader.like.map_or(0, |like| {
+        like.names.find_rows(users).into_iter().chain(like.names.find_columns(items)).flatten().count()
+    })
+}
+
+/// Detects the form. In a table of text, only the training data can distinguish a header from a first row.
+fn detect_form(
+    head: &str,
+    hints: Hints,
+    reader: Reader,
+    stored: &Schema,
+) -> std::result::Result<Form, Unclear> {
+    if let Some(form) = reader.is_frame.then(|| frame_form(head, hints)).flatten() {
+        return Ok(form);
+    }
+    let detected = sniff(head, &hints);
+    if hints.header.is_some() || (reader.like.is_none() && stored.roles.is_empty()) {
+        return detected;
+    }
+    let with_header = sniff(head, &Hints { header: Some(true), ..hints })?;
+    let first = &with_header.names;
+    if let [Some(_), Some(_), _] = find_stored_names(first, stored) {
+        return Ok(with_header);
+    }
+    if detected.as_ref().is_ok_and(|form| form.names.is_empty()) {
+        return detected;
+    }
+    if let [Some(_), Some(_), ..] = by_names(first, [None; 4]) {
+        return Ok(with_header);
+    }
+    let fields = || first.iter().map(String::as_str).collect();
+    let is_row =
+        (stored.header == Some(false) && first.len() == 2) || count_known(reader, [fields(), fields()]) > 0;
+    if is_row { sniff(head, &Hints { header: Some(false), ..hints }) } else { detected }
+}
+
+/// Finds the columns: as in the training file if they are present and the options name no others, and otherwise from scratch.
+fn find_columns(
+    file: &str,
+    form: &Form,
+    sample: &[Row],
+    reader: Reader,
+    stored: &Schema,
+) -> Result<ColumnPositions> {
+    let options = reader.options;
+    let may_lack_rating = reader.like.is_some() || options.deeds;
+    let infer = |roles: &[&str]| {
+        let columns =
+            options.columns.iter().filter(|(role, _)| roles.contains(&role.as_str())).cloned().collect();
+        detect_columns(file, form, sample, &ReadOptions { columns, ..options.clone() }, may_lack_rating)
+    };
+    let mut inferred = detect_columns(file, form, sample, options, may_lack_rating);
+    if reader.purpose == Purpose::Prediction {
+        inferred = inferred.or_else(|error| infer(&ROLES[..2]).map_err(|_| error));
+    }
+    let positions @ [Some(user), Some(item), rating] = stored_positions(stored) else { return inferred };
+    let agrees = |requested: [Option<usize>; 4]| {
+        requested.iter().zip(positions).all(|(requested, at)| requested.is_none() || *requested == at)
+    };
+    if !requested(file, &stored.columns, options).is_ok_and(agrees) {
+        return inferred;
+    }
+    // The options describe the training file, whose column names this file may lack.
+    let inferred = inferred.or_else(|error| infer(&[]).map_err(|_| error));
+    let by_role = match (find_stored_names(&form.names, stored), rating) {
+        ([Some(user), Some(item), found], _) => {
+            let renamed = || rating.and(by_names(&form.names, [Some(user), Some(item), None, None])[2]);
+            [user, item, found.or_else(renamed).unwrap_or(ABSENT)]
+        }
+        _ if !form.names.is_empty() => return inferred,
+        _ if form.width == stored.columns.len() => [user, item, rating.unwrap_or(ABSENT)],
+        (_, Some(rating))
+            if form.width + 1 == stored.columns.len() && reader.purpose == Purpose::Prediction =>
+        {
+            [user - usize::from(user > rating), item - usize::from(item > rating), ABSENT]
+        }
+        _ => return inferred,
+    };
+    let column = |at: usize| sample.iter().filter_map(|row| row.fields.get(at)).map(String::as_str).collect();
+    let known = |by_role: [usize; 3]| count_known(reader, [column(by_role[0]), column(by_role[1])]);
+    // A file without a header may also be in the standard order, which its IDs then show.
+    let fits = |other: &ColumnPositions| {
+        other.by_role == by_role || (form.names.is_empty() && known(other.by_role) > known(by_role))
+    };
+    if inferred.as_ref().is_ok_and(fits) || (by_role[2] == ABSENT && !may_lack_rating) {
+        return inferred;
+    }
+    let rating = form.names.get(by_role[2]).cloned().unwrap_or_default();
+    Ok(ColumnPositions { by_role, width: form.width..=form.width, rating, remark: None })
+}

@@ -1,0 +1,242 @@
+//! The entry point for reading training, evaluation and prediction data.
+
+use super::detect::detect;
+use super::input::Input;
+use super::parse::counted;
+use super::read::{check_kind, check_relevant};
+use super::{
+    Data, Format, Kind, Notes, ReadOptions, Schema, columnar, csv, docword, idx, matrix_market, multi_file,
+    pair, ratings, sample, svmlight, synth,
+};
+use dunlin_error::{Error, Result};
+use std::io::Read;
+use std::path::Path;
+
+mod replay;
+pub(crate) use replay::Replay;
+
+/// The number of bytes of a stream that are kept for a second pass.
+const MAX_REPLAY_BYTES: usize = 16 << 20;
+/// The same limit under a memory budget.
+const MAX_REPLAY_BYTES_ON_DISK: usize = 1 << 20;
+
+/// The use that the rows are read for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Training,
+    Evaluation,
+    Prediction,
+    /// Evaluation or prediction: labels are read where they are present.
+    Either,
+}
+
+/// A dataset with everything that was inferred while reading it.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Loaded {
+    /// The rows.
+    pub data: Data,
+    /// Warnings and counts.
+    pub notes: Notes,
+    /// The schema, to be stored with a model that is trained on the data.
+    pub schema: Schema,
+}
+
+impl From<(Data, Notes)> for Loaded {
+    fn from((data, notes): (Data, Notes)) -> Loaded {
+        Loaded { data, notes, schema: Schema::default() }
+    }
+}
+
+/// A reader that infers a [`Schema`] from training data, or applies one to new data.
+///
+/// # Examples
+/// ```
+/// use dunlin_data::{ReadOptions, Reader};
+/// let options = ReadOptions::default();
+/// let train = Reader::new(&options).read("sample:digits")?;
+/// let test = Reader::new(&options).for_evaluation(&train.data, &train.schema).read("sample:digits-test")?;
+/// assert!(test.notes.warnings().is_empty());
+/// # Ok::<(), dunlin_error::Error>(())
+/// ```
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Reader<'a> {
+    pub(crate) options: &'a ReadOptions,
+    /// The training data, unless that is what is being read.
+    pub(crate) like: Option<&'a Data>,
+    pub(crate) schema: Option<&'a Schema>,
+    pub(crate) purpose: Purpose,
+    /// Whether the input is generated CSV whose layout needs no detection.
+    pub(crate) is_frame: bool,
+    pub(crate) legacy_rules: bool,
+}
+
+impl<'a> Reader<'a> {
+    /// Creates a reader for training data.
+    pub fn new(options: &'a ReadOptions) -> Reader<'a> {
+        Reader::like(options, None)
+    }
+
+    pub(crate) fn like(options: &'a ReadOptions, like: Option<&'a Data>) -> Reader<'a> {
+        let purpose = if like.is_some() { Purpose::Either } else { Purpose::Training };
+        Reader { options, like, schema: None, purpose, is_frame: false, legacy_rules: false }
+    }
+
+    /// Reads labeled rows with the features, categories and classes of `training`.
+    pub fn for_evaluation(self, training: &'a Data, schema: &'a Schema) -> Reader<'a> {
+        Reader { like: Some(training), purpose: Purpose::Evaluation, ..self.with_schema(schema) }
+    }
+
+    /// Reads rows with the features and categories of `training`. A table's labels are ignored and its empty rows are kept.
+    pub fn for_prediction(self, training: &'a Data, schema: &'a Schema) -> Reader<'a> {
+        Reader { like: Some(training), purpose: Purpose::Prediction, ..self.with_schema(schema) }
+    }
+
+    /// Resolves an ambiguous encoding or number format as `schema` does. Explicit options take precedence.
+    pub fn with_schema(self, schema: &'a Schema) -> Reader<'a> {
+        Reader { schema: Some(schema), ..self }
+    }
+
+    /// Infers column types and classes as releases without a schema did, so that their runs can be resumed.
+    pub fn with_legacy_rules(self) -> Reader<'a> {
+        Reader { legacy_rules: true, ..self }
+    }
+
+    /// Reads any source that [`read_noting`](super::read_noting) accepts.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] with the file and line of invalid input, ending in a [`Fix`](super::Fix) if
+    /// options can resolve it. Returns [`Error::Usage`] for an invalid source or option, and [`Error::Io`] if
+    /// reading fails.
+    pub fn read(self, source: &str) -> Result<Loaded> {
+        self.pair(source, self.read_rows(source)?)
+    }
+
+    /// Reads a data frame that was serialized as UTF-8 CSV with a header. `name` is used in messages. A
+    /// caller that formats fractions itself must set [`ReadOptions::decimal_comma`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`Reader::read`].
+    pub fn read_frame(self, name: &str, csv: Vec<u8>) -> Result<Loaded> {
+        let options = &ReadOptions {
+            format: Some(if self.options.kind == Some(Kind::Ratings) {
+                Format::Ratings
+            } else {
+                Format::Csv
+            }),
+            encoding: Some("utf-8".into()),
+            header: Some(true),
+            ..self.options.clone()
+        };
+        self.pair(name, Reader { options, is_frame: true, ..self }.parse(Replay::of_bytes(name, csv.into()))?)
+    }
+
+    pub(crate) fn pair(self, name: &str, loaded: Loaded) -> Result<Loaded> {
+        let data = pair(loaded.data, name, &self.options.pairing, self.options.blocks, self.like.is_some())?;
+        Ok(Loaded { data, ..loaded })
+    }
+
+    /// Reads `source` without pairing its rows.
+    pub(crate) fn read_rows(self, source: &str) -> Result<Loaded> {
+        let Reader { options, like, .. } = self;
+        if source.is_empty() {
+            let expected = "a file, - for standard input, sample:NAME or synth:KIND";
+            return Err(Error::Usage(format!("the data source is empty; expected {expected}")));
+        }
+        if source == "-" {
+            return self.read_stream("standard input", Box::new(std::io::stdin()));
+        }
+        if let Some(what) = source.strip_prefix("synth:") {
+            return synth::read(what, options, like).map(Loaded::from);
+        }
+        if let Some(name) = source.strip_prefix("sample:") {
+            return sample::read(name, self);
+        }
+        let (path, is_test) = (Path::new(source), like.is_some());
+        if let Some(images) = idx::find_images(path, is_test) {
+            return self.parse(Replay::new(|_| Input::open(&images.to_string_lossy())));
+        }
+        if idx::find_images(path, !is_test).is_some() {
+            let expected = if is_test { "t10k" } else { "train" };
+            return Err(Error::Data(format!("{source} is a directory without {expected}-images-idx3-ubyte")));
+        }
+        if is_pipe(source) {
+            return self.read_stream(source, Box::new(std::fs::File::open(path).map_err(Error::io(source))?));
+        }
+        let files = multi_file::files(source)?;
+        let all = files.clone().unwrap_or_else(|| vec![source.to_string()]);
+        if let Some((_, as_csv)) = columnar::open(&all, options, like)? {
+            let replay = Replay::new(|_| match columnar::open(&all, options, like)? {
+                Some((table, _)) => Input::new(source, table),
+                None => Err(Error::Data(format!("{source} changed while it was being read"))),
+            });
+            return Reader { options: &as_csv, is_frame: true, ..self }.parse(replay);
+        }
+        let replay = Replay::new(|encoding| match &files {
+            Some(files) => Input::open_all(source, files.clone(), encoding),
+            None => Input::open_as(source, encoding),
+        });
+        self.parse(if all.iter().any(|file| is_pipe(file)) { replay.only_once() } else { replay })
+    }
+
+    pub(crate) fn read_stream(self, name: &str, stream: Box<dyn Read>) -> Result<Loaded> {
+        let max_bytes =
+            if self.options.shelf.is_some() { MAX_REPLAY_BYTES_ON_DISK } else { MAX_REPLAY_BYTES };
+        self.parse(Replay::of_stream(name, stream, max_bytes)?)
+    }
+
+    fn parse(self, mut replay: Replay) -> Result<Loaded> {
+        let Reader { options, like, .. } = self;
+        let training_encoding = self.schema.and_then(|schema| schema.encoding.as_deref());
+        let input = &mut replay.open(options.encoding.as_deref(), training_encoding)?;
+        let format = match options.format {
+            Some(format) => format,
+            // New rows may be too few, or have too few numbers, to be recognized as a table.
+            None if csv::has_training_header(input, self)? => Format::Csv,
+            None => detect(input, options)?,
+        };
+        if let Some(kind) = format.kind() {
+            check_kind(input.name(), format.name(), kind, options, like)?;
+        }
+        if like.is_none() {
+            check_relevant(input.name(), format.name(), options)?;
+        }
+        let has_origins =
+            |like: &Data| like.names.origins.iter().take(like.shape.columns).any(|origin| *origin != 0.0);
+        if matches!(format, Format::Idx | Format::MatrixMarket) && like.is_some_and(has_origins) {
+            return Err(input.file_error(
+                "this model has features that need double precision; provide them as csv or svmlight",
+            ));
+        }
+        let mut loaded = match format {
+            Format::Svmlight => svmlight::read(input, &replay, self)?.into(),
+            Format::Ratings => ratings::read(input, self)?,
+            Format::Docword => docword::read(input, options, like)?.into(),
+            Format::Idx => idx::read(input, options, like)?.into(),
+            Format::Csv => csv::read(input, &replay, self)?,
+            Format::MatrixMarket => matrix_market::read(input, self)?.into(),
+        };
+        if input.has_more() {
+            let name = format.name();
+            return Err(
+                input.file_error(format!("{name} data must be in a single file, but several were given"))
+            );
+        }
+        if self.purpose == Purpose::Evaluation && !options.any_labels && loaded.notes.unlabelled > 0 {
+            return Err(input.file_error(format!(
+                "{} without a label to compare with (`dunlin predict` needs no labels; --label NAME \
+                 selects the label column)",
+                counted(loaded.notes.unlabelled, "row")
+            )));
+        }
+        loaded.notes.understood.record_encoding(input.found());
+        loaded.schema.encoding.clone_from(&loaded.notes.understood.encoding);
+        Ok(loaded)
+    }
+}
+
+/// Returns whether `source` can be read only once.
+fn is_pipe(source: &str) -> bool {
+    source == "-" || std::fs::metadata(source).is_ok_and(|found| !found.is_file() && !found.is_dir())
+}

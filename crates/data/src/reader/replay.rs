@@ -1,0 +1,95 @@
+//! Input that can be read more than once, for inference that needs a second pass.
+
+use crate::input::Input;
+use dunlin_error::{Error, Result};
+use dunlin_text::How;
+use std::io::{Cursor, Read};
+use std::rc::Rc;
+
+/// A function that opens an input from its start, with the given encoding or a detected one.
+type Open<'a> = Box<dyn Fn(Option<&str>) -> Result<Input> + 'a>;
+type OpenOnce<'a> = Box<dyn FnOnce(Option<&str>) -> Result<Input> + 'a>;
+
+/// An input that can be reopened. Of a long stream, only the start can be.
+pub(crate) struct Replay<'a> {
+    open: Open<'a>,
+    /// The full contents of an input that can be read only once, until [`Replay::open`] takes them.
+    once: Option<OpenOnce<'a>>,
+    is_complete: bool,
+    encoding: Option<String>,
+}
+
+impl<'a> Replay<'a> {
+    pub(super) fn new(open: impl Fn(Option<&str>) -> Result<Input> + 'a) -> Replay<'a> {
+        Replay { open: Box::new(open), once: None, is_complete: true, encoding: None }
+    }
+
+    pub(super) fn of_bytes(name: &'a str, bytes: Rc<[u8]>) -> Replay<'a> {
+        Replay::new(move |encoding| Input::new_as(name, Box::new(Cursor::new(bytes.clone())), encoding))
+    }
+
+    /// Buffers up to `max_bytes` of a stream.
+    pub(super) fn of_stream(
+        name: &'a str,
+        mut stream: Box<dyn Read>,
+        max_bytes: usize,
+    ) -> Result<Replay<'a>> {
+        let mut start = Vec::new();
+        stream.by_ref().take(max_bytes as u64).read_to_end(&mut start).map_err(Error::io(name))?;
+        if start.len() < max_bytes {
+            return Ok(Replay::of_bytes(name, start.into()));
+        }
+        let partial_line = start.split_off(memchr::memrchr(b'\n', &start).map_or(0, |end| end + 1));
+        let start: Rc<[u8]> = start.into();
+        let whole = Cursor::new(start.clone()).chain(Cursor::new(partial_line)).chain(stream);
+        let once: OpenOnce = Box::new(move |encoding| Input::new_as(name, Box::new(whole), encoding));
+        Ok(Replay { once: Some(once), is_complete: false, ..Replay::of_bytes(name, start) })
+    }
+
+    /// Prevents a second pass, for a list of files that includes a pipe.
+    pub(super) fn only_once(self) -> Replay<'a> {
+        let closed = Replay::new(|_| Err(Error::Data("a pipe cannot be read twice".into())));
+        Replay { once: Some(Box::new(self.open)), is_complete: false, ..closed }
+    }
+
+    /// Opens the input for the first pass. An `explicit` encoding always applies. The encoding of the `training` data applies
+    /// if it can decode the input and the input is not valid Unicode.
+    pub(super) fn open(&mut self, explicit: Option<&str>, training: Option<&str>) -> Result<Input> {
+        let applies = |name: &&str| !is_utf16(name) && !self.decodes(None) && self.decodes(Some(name));
+        self.encoding = explicit.or_else(|| training.filter(applies)).map(String::from);
+        match self.once.take() {
+            Some(open) => open(self.encoding.as_deref()),
+            None => self.reopen(),
+        }
+    }
+
+    /// Opens the input for another pass.
+    pub(crate) fn reopen(&self) -> Result<Input> {
+        (self.open)(self.encoding.as_deref())
+    }
+
+    /// Returns whether [`Replay::reopen`] yields the whole input.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Returns whether the input decodes without errors and without guessing a code page.
+    fn decodes(&self, encoding: Option<&str>) -> bool {
+        let Ok(mut input) = (self.open)(encoding) else { return false };
+        input.join(None);
+        loop {
+            let found = input.found();
+            if found.how == How::Guessed {
+                return found.encoding.is_none_or(|encoding| is_utf16(&encoding.name()));
+            }
+            match input.next_line() {
+                Ok(Some(_)) => {}
+                end => return end.is_ok(),
+            }
+        }
+    }
+}
+
+fn is_utf16(encoding: &str) -> bool {
+    encoding.starts_with("utf-16")
+}

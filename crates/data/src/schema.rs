@@ -1,0 +1,63 @@
+//! The properties of a training file that are stored with the model.
+
+use super::ReadOptions;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The layout, encoding and number format of a training file.
+///
+/// Together with [`Names`](super::Names), which holds the features, categories and classes, it lets a [`Reader`](super::Reader)
+/// parse new data in the same way. The default stands for arrays and for models that were saved without a schema.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Schema {
+    /// The encoding, unless it is UTF-8.
+    pub(crate) encoding: Option<String>,
+    /// Whether the table has a header.
+    pub(crate) header: Option<bool>,
+    /// Whether more header rows, such as units, follow the column names.
+    pub(crate) has_subheader: bool,
+    /// Whether the decimal mark is a comma; `None` if the table does not show it.
+    pub(crate) decimal_comma: Option<bool>,
+    /// Whether the decimal mark is a comma, for each column that has a decimal mark of its own.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) column_decimal_comma: BTreeMap<String, bool>,
+    /// The names of all columns in file order, including the label and ignored columns.
+    pub(crate) columns: Vec<String>,
+    /// The unit, such as `$` or `%`, of each numeric column that has one.
+    pub(crate) units: BTreeMap<String, String>,
+    /// The positions of the user, item and rating columns of a ratings file.
+    pub(crate) roles: Vec<(String, usize)>,
+}
+
+impl Schema {
+    /// Returns whether the training table has decimal commas, or `None` if it does not show it.
+    pub fn decimal_comma(&self) -> Option<bool> {
+        self.decimal_comma
+    }
+
+    /// Returns whether the column `name` has decimal commas, or `None` if it has no decimal mark of its own.
+    pub fn column_decimal_comma(&self, name: &str) -> Option<bool> {
+        let marks = &self.column_decimal_comma;
+        let ignoring_case =
+            || marks.iter().find(|(column, _)| column.to_lowercase() == name.trim().to_lowercase());
+        let is_exact = marks.is_empty() || self.columns.iter().any(|column| column == name);
+        if is_exact { marks.get(name).copied() } else { ignoring_case().map(|(_, comma)| *comma) }
+    }
+
+    /// Completes the schema from the explicit training options, which are all that older models store.
+    #[doc(hidden)]
+    pub fn or_options(self, options: &ReadOptions) -> Schema {
+        if self != Schema::default() {
+            return self;
+        }
+        let encoding =
+            options.encoding.as_deref().and_then(|name| dunlin_text::Encoding::from_name(name).ok());
+        Schema {
+            encoding: encoding.map(|encoding| encoding.name()),
+            decimal_comma: options.decimal_comma,
+            ..self
+        }
+    }
+}

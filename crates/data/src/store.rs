@@ -1,0 +1,301 @@
+//! On-disk block storage. Blocks are written once and read back one at a time into reusable buffers.
+
+use super::scratch::{Piece, Scratch, ScratchFile};
+use super::{Block, Contents, DenseRows, Documents, Ratings, SparseRows};
+use bytemuck::{cast_slice, cast_slice_mut};
+use dunlin_error::{Error, Result};
+use std::ops::Range;
+use std::sync::Arc;
+
+/// A list of blocks in scratch files, in insertion order.
+#[derive(Clone, Debug)]
+pub struct Store {
+    /// The file to which new blocks are appended.
+    file: Arc<ScratchFile>,
+    entries: Vec<Entry>,
+}
+
+/// The in-memory metadata of a stored block.
+#[derive(Clone, Debug)]
+struct Entry {
+    /// The block with empty contents of the same kind.
+    stub: Block,
+    lengths: [usize; 6],
+    /// The file that holds the block. Its disk space is freed when no entry refers to it.
+    file: Arc<ScratchFile>,
+    piece: Piece,
+}
+
+impl Entry {
+    fn bytes(&self) -> usize {
+        4 * self.lengths.iter().sum::<usize>()
+    }
+}
+
+impl Store {
+    /// Creates an empty store.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the scratch file cannot be created.
+    pub fn new(scratch: &Scratch) -> Result<Store> {
+        Ok(Store { file: scratch.file("blocks")?, entries: Vec::new() })
+    }
+
+    /// Starts a new scratch file, so that the following blocks can be freed independently of the earlier
+    /// ones.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if the scratch file cannot be created.
+    pub fn begin_file(&mut self, scratch: &Scratch) -> Result<()> {
+        self.file = scratch.file("blocks")?;
+        Ok(())
+    }
+
+    /// Concatenates ranges of blocks from several stores without copying their data. Returns `None` if all
+    /// ranges are empty.
+    pub fn gathered<'a>(parts: impl IntoIterator<Item = (&'a Store, Range<usize>)>) -> Option<Store> {
+        let parts = parts.into_iter();
+        let entries: Vec<Entry> = parts.flat_map(|(store, range)| store.entries[range].to_vec()).collect();
+        let file = entries.first()?.file.clone();
+        Some(Store { file, entries })
+    }
+
+    /// Returns the number of blocks.
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Returns whether the store has no blocks.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Returns the in-memory size in bytes of the block at `at`.
+    pub fn block_bytes(&self, at: usize) -> usize {
+        self.entries[at].bytes()
+    }
+
+    /// Returns the block at `at` with its ID, row range and kind, but with empty contents.
+    pub fn stub(&self, at: usize) -> &Block {
+        &self.entries[at].stub
+    }
+
+    /// Returns the store with the bits of `mark` set in every block ID.
+    #[must_use]
+    pub fn marked(mut self, mark: u32) -> Store {
+        self.entries.iter_mut().for_each(|entry| entry.stub.id |= mark);
+        self
+    }
+
+    /// Appends a block.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] for pairs, which cannot be stored on disk, and [`Error::Io`] if writing
+    /// fails.
+    pub fn push(&mut self, block: &Block) -> Result<()> {
+        let (parts, empty): ([&[u8]; 6], _) = match &block.contents {
+            Contents::Sparse(rows) => (
+                [
+                    cast_slice(&rows.offsets),
+                    cast_slice(&rows.columns),
+                    cast_slice(&rows.values),
+                    cast_slice(&rows.classes),
+                    cast_slice(&rows.targets),
+                    cast_slice(&rows.weights),
+                ],
+                Contents::Sparse(SparseRows::default()),
+            ),
+            Contents::Dense(rows) => (
+                [
+                    cast_slice(&rows.values),
+                    cast_slice(&rows.classes),
+                    cast_slice(&rows.targets),
+                    cast_slice(&rows.weights),
+                    &[],
+                    &[],
+                ],
+                Contents::Dense(DenseRows { width: rows.width, ..DenseRows::default() }),
+            ),
+            Contents::Ratings(ratings) => (
+                [
+                    cast_slice(&ratings.users),
+                    cast_slice(&ratings.items),
+                    cast_slice(&ratings.ratings),
+                    &[],
+                    &[],
+                    &[],
+                ],
+                Contents::Ratings(Ratings::default()),
+            ),
+            Contents::Documents(documents) => (
+                [
+                    cast_slice(&documents.offsets),
+                    cast_slice(&documents.words),
+                    cast_slice(&documents.counts),
+                    &[],
+                    &[],
+                    &[],
+                ],
+                Contents::Documents(Documents::default()),
+            ),
+            Contents::Pairs(_) => return Err(pairs_unsupported()),
+        };
+        let (lengths, piece) = (parts.map(|part| part.len() / 4), self.file.append(&parts)?);
+        let stub =
+            Block { id: block.id, first_row: block.first_row, end_row: block.end_row, contents: empty };
+        self.entries.push(Entry { stub, lengths, file: self.file.clone(), piece });
+        Ok(())
+    }
+
+    /// Reads the block at `at`, reusing the buffers of `spare` if it is of the same kind.
+    ///
+    /// # Errors
+    /// Returns [`Error::Damaged`] with the path if the data are corrupt, and [`Error::Io`] if reading fails.
+    pub fn load(&self, at: usize, spare: Option<Contents>) -> Result<Block> {
+        let Entry { stub, lengths: [first, second, third, fourth, fifth, sixth], piece, .. } =
+            &self.entries[at];
+        let contents = match &stub.contents {
+            Contents::Sparse(_) => {
+                let mut rows = match spare {
+                    Some(Contents::Sparse(rows)) => rows,
+                    _ => SparseRows::default(),
+                };
+                let SparseRows { offsets, columns, values, classes, targets, weights } = &mut rows;
+                let parts = [
+                    resize_as_bytes(offsets, *first),
+                    resize_as_bytes(columns, *second),
+                    resize_as_bytes(values, *third),
+                    resize_as_bytes(classes, *fourth),
+                    resize_as_bytes(targets, *fifth),
+                    resize_as_bytes(weights, *sixth),
+                ];
+                self.read(*piece, parts, at)?;
+                Contents::Sparse(rows)
+            }
+            Contents::Dense(empty) => {
+                let mut rows = match spare {
+                    Some(Contents::Dense(rows)) => rows,
+                    _ => DenseRows::default(),
+                };
+                rows.width = empty.width;
+                let DenseRows { values, classes, targets, weights, .. } = &mut rows;
+                let parts = [
+                    resize_as_bytes(values, *first),
+                    resize_as_bytes(classes, *second),
+                    resize_as_bytes(targets, *third),
+                    resize_as_bytes(weights, *fourth),
+                ];
+                self.read(*piece, parts, at)?;
+                Contents::Dense(rows)
+            }
+            Contents::Ratings(_) => {
+                let mut ratings = match spare {
+                    Some(Contents::Ratings(ratings)) => ratings,
+                    _ => Ratings::default(),
+                };
+                let Ratings { users, items, ratings: values } = &mut ratings;
+                let parts = [
+                    resize_as_bytes(users, *first),
+                    resize_as_bytes(items, *second),
+                    resize_as_bytes(values, *third),
+                ];
+                self.read(*piece, parts, at)?;
+                Contents::Ratings(ratings)
+            }
+            Contents::Documents(_) => {
+                let mut documents = match spare {
+                    Some(Contents::Documents(documents)) => documents,
+                    _ => Documents::default(),
+                };
+                let Documents { offsets, words, counts } = &mut documents;
+                let parts = [
+                    resize_as_bytes(offsets, *first),
+                    resize_as_bytes(words, *second),
+                    resize_as_bytes(counts, *third),
+                ];
+                self.read(*piece, parts, at)?;
+                Contents::Documents(documents)
+            }
+            Contents::Pairs(_) => return Err(pairs_unsupported()),
+        };
+        Ok(Block { id: stub.id, first_row: stub.first_row, end_row: stub.end_row, contents })
+    }
+
+    fn read<const N: usize>(&self, piece: Piece, mut parts: [&mut [u8]; N], at: usize) -> Result<()> {
+        let Entry { stub, file, .. } = &self.entries[at];
+        let id = stub.id;
+        file.read(piece, &mut parts).map_err(|error| match error {
+            Error::Damaged(text) => Error::Damaged(format!("block {id} of the data: {text}")),
+            error => error,
+        })
+    }
+}
+
+/// Resizes `list` to `length` elements with unspecified values and returns its bytes.
+fn resize_as_bytes<T: bytemuck::Pod>(list: &mut Vec<T>, length: usize) -> &mut [u8] {
+    list.truncate(length);
+    list.reserve_exact(length - list.len());
+    list.resize(length, T::zeroed());
+    cast_slice_mut(list)
+}
+
+#[cold]
+fn pairs_unsupported() -> Error {
+    Error::Usage(
+        "--memory: pairs of rows cannot be stored on disk; omit --memory, or train on labeled rows".into(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ReadOptions, read};
+
+    #[test]
+    fn all_block_kinds_round_trip_with_reused_buffers() {
+        let sources = [
+            "sample:digits",
+            "synth:softmax?n=300&columns=50&nonzeros=5&classes=4",
+            "synth:mf?n=900&users=50&items=20",
+            "synth:lda?docs=40&words=60&length=30",
+        ];
+        let mut store = Store::new(&Scratch::new(&std::env::temp_dir())).unwrap();
+        let mut blocks = Vec::new();
+        for source in sources {
+            blocks.extend(
+                read(source, &ReadOptions { blocks: 7, ..ReadOptions::default() }, None).unwrap().blocks,
+            );
+        }
+        blocks.iter().for_each(|block| store.push(block).unwrap());
+        assert_eq!((store.len(), store.is_empty()), (28, false));
+        let mut spare = None;
+        for (at, block) in blocks.iter().enumerate().rev().chain(blocks.iter().enumerate()) {
+            let loaded = store.load(at, spare.take()).unwrap();
+            assert_eq!(&loaded, block);
+            let stub = store.stub(at);
+            assert_eq!((stub.id, stub.rows(), stub.entries()), (block.id, block.rows(), 0));
+            spare = Some(loaded.contents);
+        }
+    }
+
+    /// A file is closed exactly when the last block in it is dropped.
+    #[test]
+    fn gathered_stores_keep_only_the_files_they_use() {
+        let options = ReadOptions { blocks: 6, ..ReadOptions::default() };
+        let blocks = read("synth:mf?n=900&users=50&items=20", &options, None).unwrap().blocks;
+        let scratch = Scratch::new(&std::env::temp_dir());
+        let mut store = Store::new(&scratch).unwrap();
+        for pair in blocks.chunks(2) {
+            store.begin_file(&scratch).unwrap();
+            pair.iter().for_each(|block| store.push(block).unwrap());
+        }
+        let files: Vec<_> = [0, 2, 4].map(|at| Arc::downgrade(&store.entries[at].file)).into();
+        let some = Store::gathered([(&store, 4..6), (&store, 1..2), (&store, 3..3)]).unwrap();
+        drop(store);
+        let held: Vec<bool> = files.iter().map(|file| file.strong_count() > 0).collect();
+        assert_eq!(held, [true, false, true]);
+        let loaded: Vec<Block> = (0..some.len()).map(|at| some.load(at, None).unwrap()).collect();
+        assert_eq!(loaded, [4, 5, 1].map(|at: usize| blocks[at].clone()));
+        assert!(Store::gathered([(&some, 0..0)]).is_none());
+    }
+}

@@ -1,0 +1,230 @@
+//! Summary statistics of a dataset, and a description of how its text was interpreted.
+
+use super::parse::with_separators;
+use super::{Contents, Data, Kind, Notes, UNKNOWN};
+use dunlin_text::{Found, How};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The summary statistics of a dataset.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Summary {
+    /// The kind of data.
+    pub kind: Kind,
+    /// The number of rows, users or documents.
+    pub rows: usize,
+    /// The number of features, items or words.
+    pub columns: usize,
+    /// The number of non-zero entries: features, ratings, or (document, word) pairs.
+    pub nonzeros: usize,
+    /// The number of labeled rows, ratings or tokens.
+    pub samples: usize,
+    /// The fraction of non-zero entries: nonzeros / (rows · columns).
+    pub density: f64,
+    /// Whether the rows use the dense layout.
+    pub dense: bool,
+    /// The label and number of rows of each class, in class order.
+    pub classes: Vec<(String, usize)>,
+    /// The minimum, mean and maximum target, if the rows have regression targets.
+    pub targets: Option<[f64; 3]>,
+    /// The number of rows whose class, or ratings whose user or item, was not seen in training.
+    pub unknown: usize,
+    /// The minimum stored value: a non-zero feature, a rating or a count.
+    pub min: f64,
+    /// The mean of the stored values.
+    pub mean: f64,
+    /// The maximum stored value.
+    pub max: f64,
+    /// The number of blocks.
+    pub blocks: usize,
+    /// The number of stored entries in the smallest block.
+    pub smallest_block: usize,
+    /// The number of stored entries in the largest block.
+    pub largest_block: usize,
+}
+
+/// The detected properties of an input text that could have been interpreted differently.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "DetectedFormat")]
+pub struct Understood {
+    /// Whether a header was read, for formats that may have one.
+    pub header: Option<bool>,
+    /// The column that was used as the label.
+    pub label: Option<String>,
+    /// The encoding, if it is not UTF-8.
+    pub encoding: Option<String>,
+    /// Other short remarks for the user.
+    pub remarks: Vec<String>,
+}
+
+impl Understood {
+    /// Records the detected encoding, with a remark if it was guessed.
+    pub(crate) fn record_encoding(&mut self, found: Found) {
+        let encoding = found.encoding.map(|encoding| encoding.name()).filter(|name| name != "utf-8");
+        if let Some(name) = &encoding
+            && found.how == How::Guessed
+        {
+            self.remarks.push(format!("the text looks like {name} (to override: --encoding NAME)"));
+        }
+        self.encoding = encoding;
+    }
+}
+
+/// Describes in one line how training data were interpreted: `1,438 rows, 64 features, label "species": 3
+/// classes, header read`.
+#[doc(alias = "describe")]
+pub fn told(data: &Data, notes: &Notes) -> String {
+    let count =
+        |count: usize, what: &str| match (count, what.strip_suffix("es").filter(|one| one.ends_with("ss"))) {
+            (1, Some(one)) => format!("1 {one}"),
+            (1, None) => format!("1 {}", what.trim_end_matches('s')),
+            _ => format!("{} {what}", with_separators(count as u64)),
+        };
+    let (shape, understood) = (&data.shape, &notes.understood);
+    let mut parts = match shape.kind {
+        Kind::Labelled => vec![count(shape.rows, "rows"), count(shape.columns, "features")],
+        Kind::Ratings => {
+            vec![count(shape.samples, "ratings"), count(shape.rows, "users"), count(shape.columns, "items")]
+        }
+        Kind::Documents => vec![count(shape.rows, "documents"), count(shape.columns, "words")],
+    };
+    if let Some(label) = &understood.label {
+        parts.push(match shape.classes.len() {
+            0 => format!("label {label:?} from {} to {}", shape.min_target, shape.max_target),
+            classes => format!("label {label:?}: {}", count(classes, "classes")),
+        });
+    }
+    parts
+        .extend(understood.header.map(|header| if header { "header read" } else { "no header" }.to_string()));
+    parts.extend(understood.encoding.clone());
+    let remarks: String = understood.remarks.iter().map(|remark| format!("; {remark}")).collect();
+    parts.join(", ") + &remarks
+}
+
+/// Computes the summary statistics of a dataset in one pass over its blocks.
+pub fn summary(data: &Data) -> Summary {
+    let mut totals = Accumulator { counts: vec![0; data.shape.classes.len()], ..Accumulator::default() };
+    data.blocks.iter().for_each(|block| totals.add(&block.contents));
+    let rows = data.blocks.iter().map(|block| block.rows()).sum();
+    let cells = rows as f64 * data.shape.columns as f64;
+    let entries = || data.blocks.iter().map(|block| block.entries());
+    let name =
+        |(at, label): (usize, &i64)| data.names.classes.get(at).cloned().unwrap_or_else(|| label.to_string());
+    Summary {
+        kind: data.shape.kind,
+        rows,
+        columns: data.shape.columns,
+        nonzeros: totals.nonzeros,
+        samples: data.blocks.iter().map(|block| block.samples()).sum(),
+        density: if cells > 0.0 { totals.nonzeros as f64 / cells } else { 0.0 },
+        dense: data.blocks.iter().any(|block| block.contents.is_dense()),
+        classes: data.shape.classes.iter().enumerate().map(name).zip(totals.counts).collect(),
+        targets: totals.has_targets.then(|| {
+            [f64::from(data.shape.min_target), data.shape.mean_target, f64::from(data.shape.max_target)]
+        }),
+        unknown: totals.unknown,
+        min: totals.smallest.unwrap_or(0.0),
+        mean: if totals.nonzeros > 0 { totals.sum / totals.nonzeros as f64 } else { 0.0 },
+        max: totals.largest.unwrap_or(0.0),
+        blocks: data.blocks.len(),
+        smallest_block: entries().min().unwrap_or(0),
+        largest_block: entries().max().unwrap_or(0),
+    }
+}
+
+#[derive(Default)]
+struct Accumulator {
+    counts: Vec<usize>,
+    has_targets: bool,
+    unknown: usize,
+    nonzeros: usize,
+    sum: f64,
+    smallest: Option<f64>,
+    largest: Option<f64>,
+}
+
+impl Accumulator {
+    fn add(&mut self, contents: &Contents) {
+        match contents {
+            Contents::Sparse(rows) => {
+                self.labels(&rows.classes, &rows.targets);
+                rows.values.iter().for_each(|value| self.value(f64::from(*value)));
+            }
+            Contents::Dense(rows) => {
+                self.labels(&rows.classes, &rows.targets);
+                let stored = rows.values.iter().filter(|value| **value != 0.0);
+                stored.for_each(|value| self.value(f64::from(*value)));
+            }
+            Contents::Pairs(pairs) => self.add(&pairs.rows),
+            Contents::Ratings(ratings) => {
+                let pairs = ratings.users.iter().zip(&ratings.items);
+                self.unknown += pairs.filter(|(user, item)| **user == UNKNOWN || **item == UNKNOWN).count();
+                ratings.ratings.iter().for_each(|rating| self.value(f64::from(*rating)));
+            }
+            Contents::Documents(documents) => {
+                documents.counts.iter().for_each(|count| self.value(f64::from(*count)));
+            }
+        }
+    }
+
+    /// Counts the rows of each class. Rows with targets have no classes.
+    fn labels(&mut self, classes: &[u32], targets: &[f32]) {
+        self.has_targets |= !targets.is_empty();
+        for class in classes.iter().filter(|_| targets.is_empty()) {
+            match self.counts.get_mut(*class as usize) {
+                Some(count) => *count += 1,
+                None => self.unknown += 1,
+            }
+        }
+    }
+
+    fn value(&mut self, value: f64) {
+        self.nonzeros += 1;
+        self.sum += value;
+        self.smallest = Some(self.smallest.map_or(value, |smallest| smallest.min(value)));
+        self.largest = Some(self.largest.map_or(value, |largest| largest.max(value)));
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (title, rows, columns, nonzeros, values) = match self.kind {
+            Kind::Labelled => ("labeled rows", "rows", "features", "non-zeros", "non-zero values"),
+            Kind::Ratings => ("ratings", "users", "items", "ratings", "ratings"),
+            Kind::Documents => ("documents", "documents", "words", "entries", "counts"),
+        };
+        let line =
+            |out: &mut fmt::Formatter<'_>, what: &str, value: String| writeln!(out, "{what:<16} {value}");
+        let count = |count: usize| with_separators(count as u64);
+        line(out, "kind", title.into())?;
+        line(out, rows, count(self.rows))?;
+        line(out, columns, count(self.columns))?;
+        let layout = if self.dense { "dense" } else { "sparse" };
+        let layout = if self.kind == Kind::Labelled { format!(", stored {layout}") } else { String::new() };
+        let percent = 100.0 * self.density;
+        line(out, nonzeros, format!("{} ({percent:.3} %{layout})", count(self.nonzeros)))?;
+        if self.kind == Kind::Documents {
+            line(out, "tokens", count(self.samples))?;
+        }
+        // Print the values with the single precision in which they are stored.
+        let (min, mean, max) = (self.min as f32, self.mean, self.max as f32);
+        line(out, values, format!("{min} to {max}, mean {mean:.4}"))?;
+        if !self.classes.is_empty() {
+            line(out, "classes", count(self.classes.len()))?;
+            for (label, rows) in self.classes.iter().take(20) {
+                line(out, "", format!("{label}: {}", count(*rows)))?;
+            }
+            if self.classes.len() > 20 {
+                line(out, "", format!("… and {} more", count(self.classes.len() - 20)))?;
+            }
+        }
+        if let Some([smallest, mean, largest]) = self.targets {
+            line(out, "targets", format!("{} to {}, mean {mean:.4}", smallest as f32, largest as f32))?;
+        }
+        if self.unknown > 0 {
+            line(out, "not in training", count(self.unknown))?;
+        }
+        let (smallest, largest) = (count(self.smallest_block), count(self.largest_block));
+        write!(out, "{:<16} {} of {smallest} to {largest} entries", "blocks", count(self.blocks))
+    }
+}

@@ -1,0 +1,192 @@
+//! The svmlight / libsvm format: `label index:value index:value ... # comment`, one row per line.
+//!
+//! Indices start at 1 (or at 0 with `--zero-based`) and ascend within a row. A label is an integer in any
+//! notation, or any number if targets are requested. A `qid:` token after the label is skipped, because it
+//! groups rows for ranking, which no model supports. Zero values are not stored.
+
+use super::feature_remap;
+use super::input::Input;
+use super::labelled::{LAST_COLUMN, Labels, Rows};
+use super::parse::{
+    Parsed, bad_label, bad_number, digits, is_blank, label, number, real, show, skip_blanks, token_end,
+};
+use super::precision::{PrecisionCheck, SparseOrigins};
+use super::reader::{Reader, Replay};
+use super::{Contents, Data, Names, Notes};
+use dunlin_error::{Error, Result};
+use std::io::Write;
+
+/// Reads labeled rows.
+///
+/// # Errors
+/// Returns [`Error::Data`] with the file and line of invalid input.
+pub(crate) fn read(input: &mut Input, replay: &Replay, reader: Reader) -> Result<(Data, Notes)> {
+    let Reader { options, like, .. } = reader;
+    let mut names =
+        Names { origins: like.map_or(Vec::new(), |like| like.names.origins.clone()), ..Names::default() };
+    let (mut rows, mut labels, mut precision) = parse(input, reader, &names.origins)?;
+    if replay.is_complete() && precision.move_origins(&mut names.origins, options) {
+        drop(rows);
+        *input = replay.reopen()?;
+        (rows, labels, precision) = parse(input, reader, &names.origins)?;
+    }
+    let warning = precision
+        .finish(input.name(), options, |column| (column + usize::from(!options.zero_based)).to_string())?;
+    let (mut data, mut notes) = rows.finish(input.name(), &labels, names, options, like)?;
+    if like.is_none() && (1..data.shape.columns).contains(&data.names.origins.len()) {
+        data.names.origins.resize(data.shape.columns, 0.0);
+    }
+    notes.understood.remarks.extend(warning);
+    Ok((data, notes))
+}
+
+/// Parses all rows and subtracts `origins` from their features.
+fn parse(input: &mut Input, reader: Reader, origins: &[f64]) -> Result<(Rows, Labels, PrecisionCheck)> {
+    let Reader { options, like, .. } = reader;
+    let (mut rows, mut labels) = (Rows::new(options, like), Labels::default());
+    let origins = SparseOrigins::new(origins, like.map_or(usize::MAX, |like| like.shape.columns));
+    let (mut precision, mut entries) = (PrecisionCheck::new([]), Vec::new());
+    let first = u64::from(!options.zero_based);
+    input.join(None);
+    input.each_line(|line| {
+        let line = &line[..memchr::memchr(b'#', line).unwrap_or(line.len())];
+        let Some(label) = row(line, first, &mut entries, (!options.targets).then_some(&mut labels))? else {
+            return Ok(());
+        };
+        origins.subtract(&mut entries);
+        if like.is_none() && !reader.legacy_rules {
+            precision.add_sparse(rows.len(), &entries);
+        }
+        entries.drain(..).for_each(|(column, value)| rows.entry(column, value as f32));
+        match label {
+            Label::Class(position) => rows.end_row(position),
+            Label::Target(target) => rows.end_row_with(target),
+        }
+        Ok(())
+    })?;
+    Ok((rows, labels, precision))
+}
+
+enum Label {
+    Class(u32),
+    Target(f64),
+}
+
+/// Parses one row into `entries` and returns its label, which is a target if there are no `labels`. A blank line has none.
+fn row(
+    line: &[u8],
+    first: u64,
+    entries: &mut Vec<(u32, f64)>,
+    labels: Option<&mut Labels>,
+) -> Parsed<Option<Label>> {
+    let mut at = skip_blanks(line, 0);
+    if at == line.len() {
+        return Ok(None);
+    }
+    let end = token_end(line, at);
+    let token = &line[at..end];
+    let label = match labels {
+        Some(labels) => Label::Class(labels.position(label(token)?)),
+        None => Label::Target(target(token)?),
+    };
+    at = skip_blanks(line, end);
+    if line[at..].starts_with(b"qid:") {
+        at = skip_blanks(line, token_end(line, at));
+    }
+    let mut min_index = first;
+    while at < line.len() {
+        let Some((index, colon)) = digits(line, at).filter(|(_, end)| line.get(*end) == Some(&b':')) else {
+            return Err(bad_pair(line, at));
+        };
+        if index < min_index || index - first > LAST_COLUMN {
+            return Err(bad_index(index, first, min_index));
+        }
+        min_index = index + 1;
+        let value = match number(line, colon + 1) {
+            Some((value, end))
+                if (value as f32).is_finite() && (end == line.len() || is_blank(line[end])) =>
+            {
+                at = skip_blanks(line, end);
+                value
+            }
+            _ => return Err(bad_number(&line[colon + 1..token_end(line, colon + 1)], "value")),
+        };
+        entries.push(((index - first) as u32, value));
+    }
+    Ok(Some(label))
+}
+
+fn target(token: &[u8]) -> Parsed<f64> {
+    if token.contains(&b':') { Err(bad_label(token)) } else { real(token, "target") }
+}
+
+#[cold]
+fn bad_pair(line: &[u8], at: usize) -> String {
+    let token = show(&line[at..token_end(line, at)]);
+    if token.starts_with('-') && token.contains(':') {
+        return format!("{token:?}: a feature index cannot be negative");
+    }
+    format!("{token:?} is not index:value; expected label index:value index:value ...")
+}
+
+#[cold]
+fn bad_index(index: u64, first: u64, min_index: u64) -> String {
+    if index < first {
+        "feature index 0; indices start at 1 (for files that start at 0: --zero-based)".into()
+    } else if index - first > LAST_COLUMN {
+        format!("feature index {index}; the maximum is {}", LAST_COLUMN + first)
+    } else if index + 1 == min_index {
+        format!("feature index {index} occurs twice in one row")
+    } else {
+        format!("feature index {index} after {}; indices must ascend within a row", min_index - 1)
+    }
+}
+
+/// Writes labeled rows with one-based indices.
+///
+/// # Errors
+/// Returns [`Error::Usage`] if a row's class is unknown or the rows have weights, and [`Error::Io`] if
+/// writing fails.
+pub(crate) fn write(data: &Data, out: &mut dyn Write) -> Result<()> {
+    if data.shape.total_weight > 0.0 {
+        return Err(Error::Usage("svmlight cannot store row weights; omit --weight".into()));
+    }
+    let failed = |error| Error::io("writing svmlight rows")(error);
+    for block in &data.blocks {
+        for row in 0..block.rows() {
+            match &block.contents {
+                Contents::Sparse(rows) => {
+                    let range = rows.offsets[row] as usize..rows.offsets[row + 1] as usize;
+                    let entries = rows.columns[range.clone()].iter().zip(&rows.values[range]);
+                    let entries = entries.map(|(column, value)| (*column as usize, *value));
+                    write_row(data, (&rows.classes, &rows.targets), row, entries, out)?.map_err(failed)?;
+                }
+                Contents::Dense(rows) => {
+                    let values = &rows.values[row * rows.width..][..rows.width];
+                    let entries = values.iter().copied().enumerate().filter(|(_, value)| *value != 0.0);
+                    write_row(data, (&rows.classes, &rows.targets), row, entries, out)?.map_err(failed)?;
+                }
+                _ => return Err(Error::Usage("only labeled rows can be written as svmlight".into())),
+            }
+        }
+    }
+    Ok(())
+}
+
+fn write_row(
+    data: &Data,
+    (classes, targets): (&[u32], &[f32]),
+    row: usize,
+    entries: impl Iterator<Item = (usize, f32)>,
+    out: &mut dyn Write,
+) -> Result<std::io::Result<()>> {
+    let label = data.shape.classes.get(classes[row] as usize).map(i64::to_string);
+    let Some(mut line) = targets.get(row).map(f32::to_string).or(label) else {
+        return Err(Error::Usage("cannot write a row whose class was not seen in training".into()));
+    };
+    for (column, value) in entries {
+        line.push_str(&format!(" {}:{value}", feature_remap::number(&data.names.far_columns, column) + 1));
+    }
+    line.push('\n');
+    Ok(out.write_all(line.as_bytes()))
+}

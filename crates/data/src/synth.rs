@@ -1,0 +1,152 @@
+//! Synthetic data with a known ground truth: `synth:KIND?key=value&...`.
+//!
+//! The ground truth (factors, topics, weights or subspace) is determined by the sizes and `seed`, and
+//! `part=test` draws different rows from the same ground truth. A source string yields bitwise identical data
+//! on every platform.
+
+mod correlated;
+mod dml;
+mod lasso;
+mod lda;
+mod mf;
+mod softmax;
+
+use super::read::{check_kind, check_relevant, unknown};
+use super::{Data, Kind, Notes, ReadOptions};
+use dunlin_error::{Error, Result};
+use dunlin_rng::{Stream, stream};
+
+type Make = fn(&Keys, &ReadOptions, Option<&Data>) -> Result<(Data, Notes)>;
+
+/// A generator with its name, one-line description, keys and their defaults, and the kind of data that it
+/// produces.
+struct Generator {
+    name: &'static str,
+    about: &'static str,
+    keys: &'static [(&'static str, &'static str)],
+    kind: Kind,
+    make: Make,
+}
+
+const GENERATORS: [&Generator; 6] = [
+    &mf::GENERATOR,
+    &lda::GENERATOR,
+    &softmax::GENERATOR,
+    &dml::GENERATOR,
+    &lasso::GENERATOR,
+    &correlated::GENERATOR,
+];
+
+/// The keys that every generator accepts.
+const COMMON: [(&str, &str); 2] = [("seed", "1"), ("part", "train")];
+
+/// Returns, for each generator, a source string with all keys at their defaults and a one-line description.
+pub fn generators() -> Vec<(String, &'static str)> {
+    let source = |generator: &&Generator| {
+        let keys: Vec<String> =
+            generator.keys.iter().chain(&COMMON).map(|(key, value)| format!("{key}={value}")).collect();
+        (format!("synth:{}?{}", generator.name, keys.join("&")), generator.about)
+    };
+    GENERATORS.iter().map(source).collect()
+}
+
+/// Generates the data described by `what`, the source without its `synth:` prefix.
+///
+/// # Errors
+/// Returns [`Error::Usage`] for an unknown generator or key, or a value that is out of range.
+pub(crate) fn read(what: &str, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
+    let (name, query) = what.split_once('?').unwrap_or((what, ""));
+    let names = GENERATORS.map(|generator| generator.name);
+    let found = GENERATORS.iter().find(|generator| generator.name == name);
+    let generator = found.ok_or_else(|| unknown("generator", name, &names))?;
+    let source = format!("synth:{what}");
+    check_kind(&source, "synthetic", generator.kind, options, like)?;
+    if like.is_none() {
+        check_relevant(&source, "synthetic", options)?;
+    }
+    (generator.make)(&Keys::parse(source, generator, query)?, options, like)
+}
+
+/// The parameters from the query string, completed with defaults.
+struct Keys {
+    source: String,
+    values: Vec<(&'static str, String)>,
+}
+
+impl Keys {
+    fn parse(source: String, generator: &Generator, query: &str) -> Result<Keys> {
+        let defaults = generator.keys.iter().chain(&COMMON);
+        let mut values: Vec<(&str, String)> =
+            defaults.map(|(key, value)| (*key, value.to_string())).collect();
+        let mut given: Vec<&str> = Vec::new();
+        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+            let (key, value) = pair.split_once('=').ok_or_else(|| {
+                Error::Usage(format!("{source}: invalid parameter {pair:?}; expected key=value&key=value"))
+            })?;
+            let names: Vec<&str> = values.iter().map(|(name, _)| *name).collect();
+            let at = names.iter().position(|name| *name == key);
+            let at = at.ok_or_else(|| unknown(&format!("synth:{} key", generator.name), key, &names))?;
+            if given.contains(&key) {
+                return Err(Error::Usage(format!("{source}: {key} is given twice")));
+            }
+            given.push(key);
+            values[at].1 = value.to_string();
+        }
+        Ok(Keys { source, values })
+    }
+
+    fn text(&self, key: &str) -> &str {
+        self.values.iter().find(|(name, _)| *name == key).map_or("", |(_, value)| value)
+    }
+
+    fn usage_error(&self, message: impl std::fmt::Display) -> Error {
+        Error::Usage(format!("{}: {message}", self.source))
+    }
+
+    /// Parses an integer from `min` to `max`. Scientific notation such as `1e6` is accepted.
+    fn count(&self, key: &str, min: usize, max: usize) -> Result<usize> {
+        let text = self.text(key);
+        let round = || text.parse::<f64>().ok().filter(|v| v.fract() == 0.0 && (0.0..9e15).contains(v));
+        let value = text.parse::<usize>().ok().or_else(|| round().map(|value| value as usize));
+        value
+            .filter(|value| (min..=max).contains(value))
+            .ok_or_else(|| self.usage_error(format!("{key}={text}; expected an integer from {min} to {max}")))
+    }
+
+    /// Parses a number from 0 to one million.
+    fn real(&self, key: &str) -> Result<f64> {
+        let text = self.text(key);
+        let value = text.parse::<f64>().ok().filter(|value| (0.0..=1e6).contains(value));
+        value.ok_or_else(|| self.usage_error(format!("{key}={text}; expected a number from 0 to 1e6")))
+    }
+
+    fn seed(&self) -> Result<u64> {
+        Ok(self.count("seed", 0, 9_000_000_000_000_000)? as u64)
+    }
+
+    /// Returns the random stream for the rows, which differs between the training and test parts.
+    fn rows(&self, purpose: &str) -> Result<Stream> {
+        let part = match self.text("part") {
+            "train" => 0,
+            "test" => 1,
+            other => return Err(self.usage_error(format!("part={other}; expected train or test"))),
+        };
+        Ok(stream(self.seed()?, purpose, &[part]))
+    }
+
+    /// Rejects sizes whose product exceeds `max`.
+    fn limit(&self, what: &str, sizes: &[usize], max: u64) -> Result<()> {
+        let product = sizes.iter().try_fold(1u64, |all, size| all.checked_mul(*size as u64));
+        match product.filter(|product| *product <= max) {
+            Some(_) => Ok(()),
+            None => Err(self.usage_error(format!(
+                "{what} = {sizes:?} would generate too many numbers; the maximum is {max}"
+            ))),
+        }
+    }
+}
+
+/// Rounds `value` to four decimals, so that written files are compact and read back identically.
+fn rounded(value: f64) -> f32 {
+    ((value * 1e4).round() / 1e4) as f32
+}

@@ -1,0 +1,95 @@
+//! Sparse regression data with correlated neighboring columns, as used to evaluate scheduling by Lee et al.
+//! (2014).
+//!
+//! Each column has `nonzeros` values. With probability `keep`, it is the previous column plus noise of
+//! relative size `jitter`, rescaled to the same variance; otherwise its rows and normal values are drawn
+//! anew. The targets are x·w + noise, where w is normal on `support` columns and the noise has `noise` times
+//! the standard deviation of x·w.
+
+use super::{Generator, Keys, rounded};
+use crate::labelled::{Labels, Rows};
+use crate::{Data, Kind, Names, Notes, ReadOptions};
+use dunlin_error::Result;
+use dunlin_rng::{Stream, stream};
+
+pub(super) const GENERATOR: Generator = Generator {
+    name: "correlated",
+    about: "sparse regression: each column is the previous one plus noise, with targets from a sparse linear \
+     model",
+    keys: &[
+        ("n", "5000"),
+        ("columns", "10000"),
+        ("nonzeros", "25"),
+        ("keep", "0.9"),
+        ("jitter", "0.3"),
+        ("support", "100"),
+        ("noise", "0.1"),
+    ],
+    kind: Kind::Labelled,
+    make,
+};
+
+fn make(keys: &Keys, options: &ReadOptions, like: Option<&Data>) -> Result<(Data, Notes)> {
+    let (count, columns) = (keys.count("n", 1, 1 << 31)?, keys.count("columns", 1, 1 << 30)?);
+    let nonzeros = keys.count("nonzeros", 1, count)?;
+    keys.limit("columns x nonzeros", &[columns, nonzeros], 1 << 31)?;
+    let (keep, jitter, support) =
+        (keys.real("keep")?, keys.real("jitter")?, keys.count("support", 0, columns)?);
+    if keep > 1.0 {
+        return Err(keys.usage_error(format!("keep={keep}; expected a probability from 0 to 1")));
+    }
+    let weights = weights(keys.seed()?, columns, support);
+    let mut rng = keys.rows("synth correlated columns")?;
+    let mut entries: Vec<Vec<(u32, f32)>> = vec![Vec::new(); count];
+    let (mut row_indices, mut values, mut targets) = (Vec::new(), Vec::new(), vec![0.0; count]);
+    for (column, weight) in weights.iter().enumerate() {
+        if column > 0 && rng.unit() < keep {
+            let scale = 1.0 / (1.0 + jitter * jitter).sqrt();
+            values.iter_mut().for_each(|value: &mut f64| *value = scale * (*value + jitter * rng.normal()));
+        } else {
+            row_indices = sample_rows(&mut rng, count, nonzeros);
+            values = (0..nonzeros).map(|_| rng.normal()).collect();
+        }
+        for (row, value) in row_indices.iter().zip(&values) {
+            let value = rounded(*value);
+            entries[*row].push((column as u32, value));
+            targets[*row] += weight * f64::from(value);
+        }
+    }
+    let square: f64 = targets.iter().map(|target| target * target).sum();
+    let noise = keys.real("noise")? * (square / count as f64).sqrt();
+    let mut rows = Rows::new(options, like);
+    rows.at_least(columns);
+    for (entries, target) in entries.into_iter().zip(targets) {
+        entries.into_iter().for_each(|(column, value)| rows.entry(column, value));
+        rows.end_row_with(rounded(target + noise * rng.normal()));
+    }
+    rows.finish(&keys.source, &Labels::default(), Names::default(), options, like)
+}
+
+/// Samples `sample_size` distinct rows out of `count`.
+fn sample_rows(rng: &mut Stream, count: usize, sample_size: usize) -> Vec<usize> {
+    if sample_size * 2 > count {
+        let mut all: Vec<usize> = (0..count).collect();
+        rng.shuffle(&mut all);
+        all.truncate(sample_size);
+        return all;
+    }
+    let mut rows: Vec<usize> = Vec::with_capacity(sample_size);
+    while rows.len() < sample_size {
+        let row = rng.below(count);
+        if !rows.contains(&row) {
+            rows.push(row);
+        }
+    }
+    rows
+}
+
+/// Returns the weights of all columns, of which `support` randomly chosen ones are non-zero.
+fn weights(seed: u64, columns: usize, support: usize) -> Vec<f64> {
+    let mut rng = stream(seed, "synth correlated weights", &[]);
+    let mut weights = vec![0.0; columns];
+    weights[..support].iter_mut().for_each(|weight| *weight = rng.normal());
+    rng.shuffle(&mut weights);
+    weights
+}

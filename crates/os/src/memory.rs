@@ -1,0 +1,168 @@
+//! Memory limits, memory usage and huge pages.
+
+use rustix::process::{Resource, getrlimit};
+use std::path::{Path, PathBuf};
+
+/// Returns the memory available to this process in bytes: the machine's, or its cgroup's limit if that is
+/// lower, as in a container or batch job. Returns `None` if it is unknown.
+pub fn physical_limit() -> Option<u64> {
+    let machine = system::installed()?;
+    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let files = groups.lines().flat_map(group_files);
+    let limits = files.filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
+    Some(limits.fold(machine, u64::min))
+}
+
+/// Returns the limit that `ulimit -v` sets for this process, in bytes. Batch schedulers often set one.
+pub fn address_space_limit() -> Option<u64> {
+    getrlimit(Resource::As).current
+}
+
+/// The memory that this process uses, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Usage {
+    /// Resident memory. On Linux, it excludes mapped files.
+    pub resident: u64,
+    /// Virtual memory, which [`address_space_limit`] restricts.
+    pub address_space: u64,
+}
+
+impl Usage {
+    /// Returns the current usage, or `None` if it is unknown.
+    pub fn current() -> Option<Usage> {
+        system::usage()
+    }
+}
+
+/// Returns the peak resident memory of this process in bytes, or `None` if it is unknown.
+pub fn peak_resident() -> Option<u64> {
+    system::peak_resident()
+}
+
+/// Returns the memory limit files of the cgroup in a line of `/proc/self/cgroup` (cgroups(7)) and of all its
+/// ancestors. Inside a container the path is the host's, and only the root's file exists.
+fn group_files(line: &str) -> Vec<PathBuf> {
+    let mut fields = line.splitn(3, ':').skip(1);
+    let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
+    let (root, name) = match controllers {
+        "" => ("/sys/fs/cgroup", "memory.max"),
+        some if some.split(',').any(|controller| controller == "memory") => {
+            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+        }
+        _ => return Vec::new(),
+    };
+    let groups = Path::new(path.trim_start_matches('/')).ancestors();
+    groups.map(|group| Path::new(root).join(group).join(name)).collect()
+}
+
+/// The size of a huge page on x86-64 in bytes. It is a multiple of the base page size on every platform.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
+
+/// Returns an empty vector with capacity for `count` numbers, backed by huge pages where available. The
+/// caller should fill all of it. By default Linux maps memory 4 KiB at a time, which takes three times as long
+/// as filling it.
+#[allow(unsafe_code)]
+pub fn with_huge_pages(count: usize) -> Vec<f32> {
+    let mut buffer = Vec::<f32>::with_capacity(count);
+    let padding = buffer.as_ptr().align_offset(HUGE_PAGE_BYTES).min(count);
+    let aligned = &mut buffer.spare_capacity_mut()[padding..];
+    let bytes = size_of_val(aligned) / HUGE_PAGE_BYTES * HUGE_PAGE_BYTES;
+    if bytes > 0 {
+        // SAFETY: The range consists of whole pages within the vector's allocation, and this advice changes
+        // neither their contents nor their protection. If the call fails, the kernel uses base pages.
+        #[cfg(target_os = "linux")]
+        let _ = unsafe {
+            rustix::mm::madvise(aligned.as_mut_ptr().cast(), bytes, rustix::mm::Advice::LinuxHugepage)
+        };
+    }
+    buffer
+}
+
+#[cfg(not(target_os = "macos"))]
+mod system {
+    use super::Usage;
+
+    pub(super) fn installed() -> Option<u64> {
+        size_field(&std::fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")
+    }
+
+    pub(super) fn usage() -> Option<Usage> {
+        let status = std::fs::read_to_string("/proc/self/status").ok()?;
+        Some(Usage {
+            resident: size_field(&status, "RssAnon:")?,
+            address_space: size_field(&status, "VmSize:")?,
+        })
+    }
+
+    /// Unlike `getrusage`, this does not include the peak of the process that started this one.
+    pub(super) fn peak_resident() -> Option<u64> {
+        size_field(&std::fs::read_to_string("/proc/self/status").ok()?, "VmHWM:")
+    }
+
+    /// Parses a line `KEY 123 kB` of a `/proc` file into bytes.
+    fn size_field(text: &str, key: &str) -> Option<u64> {
+        let value = text.lines().find_map(|line| line.strip_prefix(key))?;
+        value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
+    }
+}
+
+#[cfg(target_os = "macos")]
+#[expect(unsafe_code, reason = "rustix does not wrap these calls")]
+mod system {
+    use super::Usage;
+    use std::mem::MaybeUninit;
+
+    pub(super) fn installed() -> Option<u64> {
+        // SAFETY: `sysconf` has no preconditions.
+        let [pages, size] =
+            [libc::_SC_PHYS_PAGES, libc::_SC_PAGESIZE].map(|name| unsafe { libc::sysconf(name) });
+        u64::try_from(pages).ok()?.checked_mul(u64::try_from(size).ok()?)
+    }
+
+    pub(super) fn usage() -> Option<Usage> {
+        let mut info = MaybeUninit::<libc::proc_taskinfo>::uninit();
+        let size = size_of_val(&info) as libc::c_int;
+        // SAFETY: the buffer has `size` bytes, and is read only if the call has filled all of them.
+        let info = unsafe {
+            let written =
+                libc::proc_pidinfo(libc::getpid(), libc::PROC_PIDTASKINFO, 0, info.as_mut_ptr().cast(), size);
+            (written == size).then(|| info.assume_init())?
+        };
+        Some(Usage { resident: info.pti_resident_size, address_space: info.pti_virtual_size })
+    }
+
+    pub(super) fn peak_resident() -> Option<u64> {
+        let mut usage = MaybeUninit::<libc::rusage>::zeroed();
+        // SAFETY: the pointer is valid, and `rusage` consists of integers.
+        let usage = unsafe {
+            (libc::getrusage(libc::RUSAGE_SELF, usage.as_mut_ptr()) == 0).then(|| usage.assume_init())?
+        };
+        u64::try_from(usage.ru_maxrss).ok() // macOS reports bytes, not kilobytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cgroup_limits_include_all_ancestors() {
+        let files = |line: &str| -> Vec<String> {
+            group_files(line).iter().map(|file| file.display().to_string()).collect()
+        };
+        let expected =
+            ["/sys/fs/cgroup/a/b/memory.max", "/sys/fs/cgroup/a/memory.max", "/sys/fs/cgroup/memory.max"];
+        assert_eq!(files("0::/a/b"), expected);
+        assert_eq!(files("4:cpu,memory:/")[..], ["/sys/fs/cgroup/memory/memory.limit_in_bytes"]);
+        assert_eq!(files("7:blkio:/a"), [""; 0]);
+    }
+
+    #[test]
+    fn usage_includes_a_new_allocation() {
+        let allocation = std::hint::black_box(vec![1_u8; 64 << 20]);
+        let (usage, size) = (Usage::current().unwrap(), allocation.len() as u64);
+        assert!(size <= usage.resident && usage.resident <= usage.address_space, "{usage:?}");
+        assert!((size..physical_limit().unwrap()).contains(&peak_resident().unwrap()));
+    }
+}
