@@ -18,16 +18,16 @@ use dunlin::{Block, Data, Shape};
 use dunlin_models::softmax::{Config, Softmax, Solver};
 use std::collections::{BTreeMap, BTreeSet};
 
-type Failure = Box<dyn std::error::Error>;
+type BoxError = Box<dyn std::error::Error>;
 
 #[allow(clippy::print_stdout, reason = "a program whose output is its result")]
-fn main() -> Result<(), Failure> {
-    let (options, files) = arguments()?;
+fn main() -> Result<(), BoxError> {
+    let (options, files) = parse_arguments()?;
     let option = |name: &str, default: &str| options.get(name).map_or(default.to_owned(), String::clone);
     let number = |name: &str, default: &str| option(name, default).parse::<f64>();
     let (mut rows, labels) = match files.as_slice() {
-        [file] => svmlight(&std::fs::read_to_string(file)?)?,
-        [images, labels] => idx(&std::fs::read(images)?, &std::fs::read(labels)?)?,
+        [file] => parse_svmlight(&std::fs::read_to_string(file)?)?,
+        [images, labels] => parse_idx(&std::fs::read(images)?, &std::fs::read(labels)?)?,
         _ => return Err("expected one svmlight file, or an image file and a label file".into()),
     };
     let mut order: Vec<usize> = (0..labels.len()).collect();
@@ -62,14 +62,14 @@ fn main() -> Result<(), Failure> {
     for epoch in 1..=number("epochs", "30")? as usize {
         let start = clock.now();
         run.epoch()?;
-        let spent = clock.now().since(start).as_secs_f64();
-        seconds += spent;
+        let elapsed = clock.now().since(start).as_secs_f64();
+        seconds += elapsed;
         let metrics = run.metrics(None);
         let text: Vec<String> = metrics.iter().map(|(name, value)| format!("{name} {value:.6}")).collect();
         let excess = metrics[0].1 / optimum - 1.0;
         println!(
             "epoch {epoch}: {seconds:.4} s (+{:.1} ms), excess {excess:.2e}, {}",
-            1e3 * spent,
+            1e3 * elapsed,
             text.join(", ")
         );
         if excess <= within {
@@ -82,7 +82,7 @@ fn main() -> Result<(), Failure> {
 }
 
 /// Parses the command line into named options and file paths.
-fn arguments() -> Result<(BTreeMap<String, String>, Vec<String>), Failure> {
+fn parse_arguments() -> Result<(BTreeMap<String, String>, Vec<String>), BoxError> {
     let (mut options, mut files) = (BTreeMap::new(), Vec::new());
     let mut arguments = std::env::args().skip(1);
     while let Some(argument) = arguments.next() {
@@ -97,7 +97,7 @@ fn arguments() -> Result<(BTreeMap<String, String>, Vec<String>), Failure> {
 }
 
 /// Parses the rows and labels of an svmlight file.
-fn svmlight(text: &str) -> Result<(SparseRows, Vec<i64>), Failure> {
+fn parse_svmlight(text: &str) -> Result<(SparseRows, Vec<i64>), BoxError> {
     let (mut rows, mut labels) = (SparseRows { offsets: vec![0], ..SparseRows::default() }, Vec::new());
     for line in text.lines() {
         let mut fields = line.split('#').next().unwrap_or_default().split_ascii_whitespace();
@@ -114,7 +114,7 @@ fn svmlight(text: &str) -> Result<(SparseRows, Vec<i64>), Failure> {
 }
 
 /// Parses the rows and labels of a pair of IDX files, omitting zero pixels.
-fn idx(images: &[u8], labels: &[u8]) -> Result<(SparseRows, Vec<i64>), Failure> {
+fn parse_idx(images: &[u8], labels: &[u8]) -> Result<(SparseRows, Vec<i64>), BoxError> {
     let size =
         |at: usize| images.get(at..at + 4).map(|b| u32::from_be_bytes([b[0], b[1], b[2], b[3]]) as usize);
     let width = size(8).zip(size(12)).map(|(height, width)| height * width).ok_or("not an IDX image file")?;

@@ -75,7 +75,7 @@ pub struct DsSoftmax {
     features: usize,
     classes: usize,
     isa: Isa,
-    /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
+    /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
 }
 
@@ -295,7 +295,7 @@ impl Algorithm for DsSoftmax {
                 check_rows("ds-softmax", unit.block, self.features, self.classes)?;
                 let count = labeled_rows.as_ref().map_or(0, |(_, labels)| labels.len());
                 labeled_rows.map_or_else(Local::default, |(mut rows, _)| {
-                    Local::start(&mut rows, count, self.bias.is_enabled())
+                    Local::new(&mut rows, count, self.bias.is_enabled())
                 })
             }
         };
@@ -321,9 +321,9 @@ impl Algorithm for DsSoftmax {
         if has_duals && unit.visits > 1 && local.reserve.is_none() {
             reserve::check(&local.squares, self.config.c)?;
             let blocks = self.rows as f64 / labels.len().max(1) as f64;
-            local.reserve = Some(Reserve::start(labels.len(), self.width(), blocks, self.classes));
+            local.reserve = Some(Reserve::new(labels.len(), self.width(), blocks, self.classes));
         }
-        local.parts[unit.row_block] = Part::start(range.start, range.len(), labels, has_duals);
+        local.parts[unit.row_block] = Part::new(range.start, range.len(), labels, has_duals);
         Ok(local)
     }
 
@@ -412,9 +412,9 @@ impl Algorithm for DsSoftmax {
             metrics.push(("dual_objective", dual));
             metrics.push(("relative_gap", (primal - dual).max(0.0) / primal.abs().max(f64::MIN_POSITIVE)));
         }
-        let at_zero = self.config.c * train.get("rows") * (self.classes as f64).ln();
-        if self.config.solver == Solver::Stochastic && primal > at_zero {
-            metrics.push(("objective_of_zero_weights", at_zero));
+        let objective_at_zero = self.config.c * train.get("rows") * (self.classes as f64).ln();
+        if self.config.solver == Solver::Stochastic && primal > objective_at_zero {
+            metrics.push(("objective_of_zero_weights", objective_at_zero));
         }
         metrics.push(("train_accuracy", train.get("correct") / train.get("rows").max(1.0)));
         if let Some(test) = test {
@@ -438,8 +438,8 @@ impl Algorithm for DsSoftmax {
             let (columns, values) = rows.row(row);
             tile.dot(columns, values, self.bias(), &mut margins);
             let predicted = &mut margins[..self.classes];
-            let top = predicted.iter().fold(f32::NEG_INFINITY, |top, margin| top.max(*margin));
-            predicted.iter_mut().for_each(|margin| *margin = (*margin - top).exp());
+            let max = predicted.iter().fold(f32::NEG_INFINITY, |max, margin| max.max(*margin));
+            predicted.iter_mut().for_each(|margin| *margin = (*margin - max).exp());
             let inverse = 1.0 / predicted.iter().sum::<f32>();
             predicted.iter_mut().for_each(|p| *p *= inverse);
             out(row, predicted);

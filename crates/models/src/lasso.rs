@@ -49,7 +49,7 @@ mod tests;
 mod working_set;
 
 use crate::linear::{is_within_tolerance, per_row};
-use crate::proximal::{POWER_ITERATIONS, Published, VECTORS, delay};
+use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState, delay};
 use columns::Columns;
 pub use config::{Config, Cut, Screening, Solver};
 use dunlin::algorithm::metadata::ModelInfo;
@@ -60,7 +60,7 @@ use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
 use input::{PreparedBlock, targets};
-use outcome::Solved;
+use outcome::LambdaStatus;
 use protocol::{Clock, RoundState};
 use serde::{Deserialize, Serialize};
 use settings::LassoSettings;
@@ -78,9 +78,9 @@ pub const INTERCEPT: usize = 1;
 /// The index of the path table. It has one row per λ: λ, the number of nonzeros, the objective and the
 /// relative gap.
 pub const PATH: usize = 2;
-/// Σ x, Σ (x − center)² and Σ x (y − mean y) of each column.
-const SQUARES: usize = 3;
-/// Scalar state, indexed by [`TARGET_SUM`] through [`RESIDUAL`].
+/// The index of the table with Σ x, Σ (x − center)² and Σ x (y − mean y) of each column.
+const COLUMN_SUMS: usize = 3;
+/// The index of the table of scalar state, whose fields are [`TARGET_SUM`] through [`RESIDUAL_SUMS`].
 const STATE: usize = 4;
 /// x̃ᵀ r of each column, summed over lanes.
 const CORRELATIONS: usize = 5;
@@ -88,17 +88,20 @@ const CORRELATIONS: usize = 5;
 const PRODUCTS: usize = 6;
 /// For scheduled updates partitioned by columns: the unshifted residual, its shift and its sum. Otherwise a
 /// single zero.
-const RESIDUALS: usize = 7;
+const RESIDUAL_TABLE: usize = 7;
 
+/// The weighted sum of the targets.
 const TARGET_SUM: usize = 0;
+/// The number of data blocks.
 const BLOCKS: usize = 1;
+/// The current λ.
 const LAMBDA: usize = 2;
 /// The number of λs solved so far.
 const SOLVED: usize = 3;
 /// 1 once the duality gap has been computed.
 const HAS_GAP: usize = 4;
 /// ‖r‖², followed by yᵀr, both summed over lanes.
-const RESIDUAL: usize = 5;
+const RESIDUAL_SUMS: usize = 5;
 const FIELDS: usize = 7;
 
 /// Lasso and elastic net.
@@ -132,15 +135,15 @@ pub struct Local {
     rows: RoundState<by_rows::ByRows>,
     columns: RoundState<by_columns::ByColumns>,
     residual: scheduled::Residual,
-    published: Published,
+    proximal_state: ProximalState,
     /// Rebuilt after restoring a checkpoint.
     #[serde(skip)]
     prepared: Option<PreparedBlock>,
 }
 
 impl Lasso {
-    fn from_config(config: &Config, at: &TrainingContext) -> Result<Lasso> {
-        let &TrainingContext { shape, strategy, staleness, .. } = at;
+    fn from_config(config: &Config, context: &TrainingContext) -> Result<Lasso> {
+        let &TrainingContext { shape, strategy, staleness, .. } = context;
         let reject = |text: &str| Err(Error::Usage(format!("lasso: {text}")));
         if shape.kind != Kind::Labelled {
             let kind = shape.kind;
@@ -179,7 +182,7 @@ impl Lasso {
             isa: isa::level(),
             delay: delay(staleness),
             strategy,
-            by_columns: column_lanes(config, solver, at)?,
+            by_columns: column_lanes(config, solver, context)?,
             cg: None,
             selector: None,
             selected: OnceLock::new(),
@@ -198,12 +201,12 @@ impl Lasso {
 
     fn plan(&self) -> Plan {
         let table = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64);
-        let (new, max_columns) = match (self.solver, self.by_columns) {
-            (Solver::Proximal, _) => (self.width, VECTORS),
+        let (product_rows, product_width) = match (self.solver, self.by_columns) {
+            (Solver::Proximal, _) => (self.width, POWER_VECTORS),
             (_, Some(lanes)) => (by_columns::slots(lanes), self.rows),
             _ => by_rows::sizes(self.width),
         };
-        let correlations = self.by_columns.map_or(self.width, |lanes| new + lanes);
+        let correlations = self.by_columns.map_or(self.width, |lanes| product_rows + lanes);
         let element = if self.by_columns.is_some() { Type::F32 } else { Type::F64 };
         let mut tables = vec![
             table("coefficients", self.width, 1),
@@ -212,31 +215,32 @@ impl Lasso {
             table("squares", self.width, 3).working(),
             table("lasso_state", 1, FIELDS).axis(Axis::Whole).working(),
             table("correlations", correlations, 1).working(),
-            table("products", new, max_columns).axis(Axis::Whole).working().element(element),
+            table("products", product_rows, product_width).axis(Axis::Whole).working().element(element),
             table("residual", 1, 1).axis(Axis::Whole).working(),
         ];
         if let Some(cg) = self.cg() {
             return cg.plan(tables);
         }
         if self.schedules_columns() {
-            tables[SQUARES] = table("squares", self.width, scheduled::by_columns::COLUMN_STATS).working();
+            tables[COLUMN_SUMS] = table("squares", self.width, scheduled::by_columns::COLUMN_STATS).working();
             tables[CORRELATIONS] = table("correlations", 1, 1).working();
             tables[PRODUCTS] = table("products", 1, 1).axis(Axis::Whole).working();
-            tables[RESIDUALS] = table("residual", self.rows + 2, 1).axis(Axis::Whole).working();
+            tables[RESIDUAL_TABLE] = table("residual", self.rows + 2, 1).axis(Axis::Whole).working();
         }
         let cut = if self.by_columns.is_some() { algorithm::Cut::Columns } else { algorithm::Cut::Rows };
-        let rounds = if self.solver == Solver::Proximal { proximal::FIRST + POWER_ITERATIONS } else { 2 };
+        let rounds =
+            if self.solver == Solver::Proximal { proximal::FIRST_POWER_CLOCK + POWER_ITERATIONS } else { 2 };
         Plan { cut, rounds, ..Plan::new(tables) }
     }
 
     /// Returns the range of columns that `lane` holds.
-    fn own(&self, lane: usize) -> Range<usize> {
+    fn column_range(&self, lane: usize) -> Range<usize> {
         self.by_columns.map_or(0..self.width, |lanes| share(self.width, lanes, lane))
     }
 
     /// Returns whether `lane` contributes to sums over the targets. If every lane has all rows, only lane 0
     /// does.
-    fn counts(&self, lane: usize) -> bool {
+    fn sums_targets(&self, lane: usize) -> bool {
         lane == 0 || self.by_columns.is_none()
     }
 
@@ -250,14 +254,14 @@ impl Lasso {
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if `cut = columns` is requested but not supported for this run.
-fn column_lanes(config: &Config, solver: Solver, at: &TrainingContext) -> Result<Option<usize>> {
+fn column_lanes(config: &Config, solver: Solver, context: &TrainingContext) -> Result<Option<usize>> {
     let &TrainingContext {
         shape: Shape { rows, columns, total_weight, .. }, strategy, lanes, at_hand, ..
-    } = at;
+    } = context;
     let is_supported =
         solver == Solver::WorkingSet && matches!(strategy, StrategyKind::AllReduce | StrategyKind::Scheduled);
     let reject = |text: &str| Err(Error::Usage(format!("lasso: cut = columns: {text}")));
-    let is_wide = match config.cut {
+    let uses_columns = match config.cut {
         Cut::Rows => false,
         Cut::Columns if !is_supported => {
             return reject("needs --strategy allreduce or scheduled, and solver = workingset or auto");
@@ -275,7 +279,7 @@ fn column_lanes(config: &Config, solver: Solver, at: &TrainingContext) -> Result
         }
         Cut::Auto => false,
     };
-    Ok((is_wide && lanes > 1 && lanes <= *columns).then_some(lanes))
+    Ok((uses_columns && lanes > 1 && lanes <= *columns).then_some(lanes))
 }
 
 impl Settings for Config {
@@ -290,8 +294,8 @@ impl Algorithm for Lasso {
     type Config = Config;
     type Local = Local;
 
-    fn new(config: &Config, at: &TrainingContext) -> Result<(Lasso, Plan)> {
-        let model = Lasso::from_config(config, at)?;
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Lasso, Plan)> {
+        let model = Lasso::from_config(config, context)?;
         let plan = model.plan();
         Ok((model, plan))
     }
@@ -325,9 +329,10 @@ impl Algorithm for Lasso {
         if local.prepared.is_none() {
             // A single lane computes correlations row by row, so it only needs to transpose the columns of
             // its working set.
-            let is_alone = unit.lanes == 1 && self.solver == Solver::WorkingSet;
-            let columns = if is_alone { Columns::lazy } else { Columns::new };
-            local.prepared = Some(self.prepare_block(unit.block, params, self.own(unit.lane), columns)?);
+            let is_single_lane = unit.lanes == 1 && self.solver == Solver::WorkingSet;
+            let columns = if is_single_lane { Columns::lazy } else { Columns::new };
+            local.prepared =
+                Some(self.prepare_block(unit.block, params, self.column_range(unit.lane), columns)?);
         }
         if self.solver == Solver::Proximal {
             proximal::step(self, unit, params, local);
@@ -338,11 +343,16 @@ impl Algorithm for Lasso {
             let clock = Clock { model: self, unit, params, progress, prepared, sums };
             return if self.by_columns.is_some() { columns.step(clock) } else { rows.step(clock) };
         }
-        let mut found = Vec::new();
-        single::advance(&self.resolved_config(), self.isa, unit.block, prepared, progress, |at, solved| {
-            found.push((at, solved))
-        })?;
-        self.write(params, progress, &found);
+        let mut statuses = Vec::new();
+        single::advance(
+            &self.resolved_config(),
+            self.isa,
+            unit.block,
+            prepared,
+            progress,
+            |index, status| statuses.push((index, status)),
+        )?;
+        self.publish(params, progress, &statuses);
         Ok(())
     }
 
@@ -378,7 +388,7 @@ impl Algorithm for Lasso {
         let mean = |sums: &Sums| per_row(sums, "squares");
         let nonzeros =
             params.table::<f64>(COEFFICIENTS).flat().iter().filter(|weight| **weight != 0.0).count();
-        let objective = 0.5 * mean(train) + self.penalty(params);
+        let objective = 0.5 * mean(train) + self.total_penalty(params);
         let mut metrics = vec![
             ("train_objective", objective),
             ("relative_gap", self.relative_gap(objective, train, params)),

@@ -58,7 +58,7 @@ use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{
     add_accuracy_counts, check, check_rows, is_within_tolerance, per_row, primal, test_metrics, weights_text,
 };
-use crate::proximal::{Published, delay};
+use crate::proximal::{ProximalState, delay};
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, StrategyKind, TrainingContext};
@@ -81,10 +81,10 @@ pub struct Logistic {
     /// Never [`Bias::Auto`].
     bias: Bias,
     /// Number of training rows.
-    examples: usize,
+    train_rows: usize,
     features: usize,
     isa: Isa,
-    /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
+    /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
     /// For `solver=proximal`: the maximum age, in clocks, of the weights that a step is computed from.
     delay: u64,
@@ -101,10 +101,10 @@ pub struct Local {
     /// The row scores of `solver=coordinate`.
     scores: scheduled::Scores,
     /// The block's last contribution to the shared tables of `solver=proximal`.
-    published: Published,
+    proximal_state: ProximalState,
     /// The row scores from the last evaluation, which `solver=newton` reuses.
     #[serde(skip)]
-    seen: EvalCache<Vec<f32>>,
+    cached_scores: EvalCache<Vec<f32>>,
 }
 
 impl Logistic {
@@ -137,7 +137,7 @@ impl Logistic {
 
     /// Returns the problem for the quasi-Newton solver if the intercept is unpenalized.
     fn problem(&self) -> Option<primal::Problem<LogLoss>> {
-        let (c, bias, rows, isa) = (self.config.c, self.bias, self.examples, self.isa);
+        let (c, bias, rows, isa) = (self.config.c, self.bias, self.train_rows, self.isa);
         let (model, loss) = (Logistic::ABOUT.name, LogLoss);
         (bias == Bias::Free).then_some(primal::Problem {
             model,
@@ -198,14 +198,14 @@ impl Logistic {
         let fits = || primal::check(name, context.shape.columns + 1, 1);
         let is_smooth =
             config.penalty == Penalty::L2 && matches!(config.solver, Solver::Auto | Solver::Newton);
-        let is_lock_step = matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp);
+        let is_synchronous = matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp);
         match (config.bias, config.solver) {
-            (Bias::Free, _) if is_smooth && !is_lock_step => strategy_error(
+            (Bias::Free, _) if is_smooth && !is_synchronous => strategy_error(
                 context,
                 "bias = free does not support stale reads; allowed: auto, true or false",
             ),
             (Bias::Free, _) if is_smooth => fits().map(|()| Bias::Free),
-            (Bias::Auto, _) if !is_smooth || !is_lock_step => Ok(Bias::None),
+            (Bias::Auto, _) if !is_smooth || !is_synchronous => Ok(Bias::None),
             (Bias::Auto, Solver::Newton) => Ok(fits().map_or(Bias::None, |()| Bias::Free)),
             (Bias::Auto, _) if primal::is_suitable(context.shape.columns + 1, 1, config.c, context.shape) => {
                 Ok(Bias::Free)
@@ -286,9 +286,9 @@ impl Build<Logistic> for Extended<Config> {
         let (config, shape) = (&self.base, context.shape);
         check("logistic", config.c, config.tolerance, shape)?;
         if shape.classes.len() > 2 {
-            let given = shape.classes.len();
+            let class_count = shape.classes.len();
             return Err(Error::Usage(format!(
-                "logistic: the data has {given} classes, but this model supports only two; use softmax \
+                "logistic: the data has {class_count} classes, but this model supports only two; use softmax \
                  instead"
             )));
         }
@@ -311,7 +311,7 @@ impl Build<Logistic> for Extended<Config> {
             },
             plbfgs,
             bias,
-            examples: shape.rows,
+            train_rows: shape.rows,
             features: shape.columns,
             isa: isa::level(),
             delay: delay(context.staleness),
@@ -332,7 +332,7 @@ impl Algorithm for Logistic {
 
     fn begin(&self, unit: &Unit, params: &mut Params, local: Option<Local>) -> Result<Local> {
         if unit.epoch > 0 {
-            proximal::power(self, unit, params);
+            proximal::power_iteration(self, unit, params);
             return Ok(local.unwrap_or_default());
         }
         check_rows("logistic", unit.block, self.features, 2)?;
@@ -345,7 +345,7 @@ impl Algorithm for Logistic {
         let (Solver::Dual, Some((mut rows, classes))) = (self.solver, Rows::new(unit.block)) else {
             return Ok(Local::default());
         };
-        let duals = Duals::start(&mut rows, classes.len(), self.bias.is_enabled());
+        let duals = Duals::new(&mut rows, classes.len(), self.bias.is_enabled());
         Ok(Local { duals, ..Local::default() })
     }
 
@@ -361,11 +361,11 @@ impl Algorithm for Logistic {
             Solver::Dual => self.dual_pass(unit, params, &mut local.duals),
             Solver::Coordinate => Err(requires_scheduled_error()),
             Solver::Proximal => {
-                proximal::take(self, unit, params, local);
+                proximal::step(self, unit, params, local);
                 Ok(())
             }
             _ => {
-                let cached = local.seen.take(params, &[WEIGHTS]);
+                let cached = local.cached_scores.take(params, &[WEIGHTS]);
                 let scores = cached.unwrap_or_else(|| self.margins(unit.block, params));
                 newton::evaluate(self, unit, scores, params, sums)
             }
@@ -393,11 +393,11 @@ impl Algorithm for Logistic {
         let Some((_, classes)) = Rows::new(unit.block) else { return };
         let mut margins = self.margins(unit.block, params);
         if let Some(local) = local.filter(|_| self.solver == Solver::Newton && self.bias != Bias::Free) {
-            local.seen.put(params, &[WEIGHTS], margins.clone());
+            local.cached_scores.put(params, &[WEIGHTS], margins.clone());
         }
         add_accuracy_counts(unit.block, |row| u32::from(margins[row] > 0.0) == classes[row], sums);
         let weights = unit.block.weights();
-        let loss = run_at(self.isa, Losses { margins: &mut margins, classes, weights, rates: &mut [] });
+        let loss = run_at(self.isa, Losses { margins: &mut margins, classes, weights, curvatures: &mut [] });
         sums.add("loss", loss);
         if let Some(local) = local {
             sums.add("entropy", run_at(self.isa, Entropy(&local.duals.logits, weights)));

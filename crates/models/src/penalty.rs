@@ -17,15 +17,17 @@ impl Penalty {
 
     /// Returns the penalty of one weight.
     #[inline(always)]
-    pub fn of(&self, weight: f64) -> f64 {
+    pub fn value(&self, weight: f64) -> f64 {
         self.l1 * weight.abs() + 0.5 * self.l2 * weight * weight
     }
 
-    /// Returns the w that minimizes ½ square w² − pull w + penalty(w), or 0 if the curvature is 0.
+    /// Returns the w that minimizes ½ `squared_norm` w² − `correlation` w + penalty(w), or 0 if the curvature
+    /// is 0.
     ///
-    /// `squared_norm` is ‖x̃‖²/n, and `correlation` is the column's correlation with the residual of all other columns.
+    /// In coordinate descent, `squared_norm` is ‖x̃‖²/n, and `correlation` is the column's correlation with
+    /// the residual of all other columns.
     #[inline(always)]
-    pub fn best(&self, correlation: f64, squared_norm: f64) -> f64 {
+    pub fn minimizer(&self, correlation: f64, squared_norm: f64) -> f64 {
         let curvature = squared_norm + self.l2;
         if curvature > 0.0 { soft_threshold(correlation, self.l1) / curvature } else { 0.0 }
     }

@@ -33,8 +33,8 @@ impl History {
     }
 
     /// Deserializes a trailing field that older checkpoints lack, defaulting to an empty history.
-    pub(crate) fn or_none<'de, D: Deserializer<'de>>(from: D) -> Result<History, D::Error> {
-        Ok(History::deserialize(from).unwrap_or_default())
+    pub(crate) fn or_none<'de, D: Deserializer<'de>>(deserializer: D) -> Result<History, D::Error> {
+        Ok(History::deserialize(deserializer).unwrap_or_default())
     }
 }
 
@@ -73,15 +73,15 @@ mod tests {
             plateau.is_reached()
         };
         for value in 0..9 {
-            history.push(f64::from(value));
-            assert!(!update(&history), "{value}: too short");
+            history.push(f64::deserializer(value));
+            assert!(!update(&history), "{value}: the history is too short");
         }
         history.push(9.0);
-        assert!(!update(&history), "gains 5 nats");
+        assert!(!update(&history), "the later window is 5 nats higher");
         (0..9).for_each(|_| history.push(9.0));
         // The history now holds ten equal values.
         assert!(update(&history));
         plateau.update(&Sums::default(), 0.01);
-        assert!(!plateau.is_reached(), "no data, no plateau");
+        assert!(!plateau.is_reached(), "an evaluation without tokens is not a plateau");
     }
 }

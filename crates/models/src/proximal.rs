@@ -36,16 +36,17 @@ use dunlin::rng::stream;
 use dunlin::{Params, Unit};
 use serde::{Deserialize, Serialize};
 
-/// The staleness, in clocks, that is assumed when the strategy has no bound.
+/// The staleness bound, in clocks, that the step size assumes under `asp`, which has no bound.
+#[doc(alias = "ASSUMED_STALENESS")]
 pub const ASSUMED: u64 = 8;
 /// The number of power-method iterations, one per clock.
 pub(crate) const POWER_ITERATIONS: usize = 16;
 /// The number of vectors in the power method's ring buffer: current, previous, next and being cleared. No
 /// vector is read and written in the same clock, so results do not depend on when other lanes' writes become
 /// visible.
-pub(crate) const VECTORS: usize = 4;
+pub(crate) const POWER_VECTORS: usize = 4;
 /// The number of sums that each lane contributes to the lower bound.
-pub(crate) const NUMBERS: usize = 2;
+pub(crate) const BOUND_SUMS: usize = 2;
 
 /// Returns the maximum age τ, in clocks, of the weights behind a step, given the staleness bound.
 pub(crate) fn delay(staleness: Option<u64>) -> u64 {
@@ -57,19 +58,20 @@ pub(crate) fn delay(staleness: Option<u64>) -> u64 {
 pub(crate) struct Tables {
     /// Σ −loss' x over all rows, with shape (weights, 1).
     pub(crate) gradient: usize,
-    /// The power method's vectors, with shape (weights, [`VECTORS`]).
-    pub(crate) products: usize,
-    /// The single-row table that holds the [`NUMBERS`] lower-bound sums of all lanes, and their first column.
-    pub(crate) numbers: (usize, usize),
+    /// The power method's vectors, with shape (weights, [`POWER_VECTORS`]).
+    pub(crate) power_vectors: usize,
+    /// The location of the [`BOUND_SUMS`] lower-bound sums of all lanes: a single-row table and the first
+    /// column.
+    pub(crate) bound_sums: (usize, usize),
 }
 
 /// The parts of the optimization problem that do not depend on the rows.
 pub(crate) trait Problem {
     /// Returns the number of weights.
-    fn weights(&self) -> usize;
+    fn weight_count(&self) -> usize;
 
     /// Returns the factor f that multiplies the sum of the row losses.
-    fn share(&self) -> f64;
+    fn loss_scale(&self) -> f64;
 
     /// Returns the per-weight penalty.
     fn penalty(&self, params: &Params) -> Penalty;
@@ -80,11 +82,11 @@ pub(crate) trait Problem {
     /// Returns the indices of the solver's tables.
     fn tables(&self) -> Tables;
 
-    /// Returns the weight at index `at`.
-    fn weight(&self, params: &Params, at: usize) -> f64;
+    /// Returns the weight at index `index`.
+    fn weight(&self, params: &Params, index: usize) -> f64;
 
-    /// Sets the weight at index `at`, skipping the write if it is unchanged.
-    fn set(&self, params: &mut Params, at: usize, weight: f64);
+    /// Sets the weight at index `index`, skipping the write if it is unchanged.
+    fn set_weight(&self, params: &mut Params, index: usize, weight: f64);
 }
 
 /// The rows of a lane, and their losses.
@@ -101,77 +103,81 @@ pub(crate) trait Rows {
     fn scores(&mut self, weights: &[f64]) -> Vec<f64>;
 
     /// Replaces each score by −loss' and returns the sums needed for the lower bound.
-    fn pulls(&self, scores: &mut [f64]) -> [f64; NUMBERS];
+    fn negative_derivatives(&self, scores: &mut [f64]) -> [f64; BOUND_SUMS];
 
-    /// Writes Σ v x over the rows to `out`, which must be zeroed.
-    fn products(&mut self, vector: Vec<f64>, out: &mut [f64]);
+    /// Writes Xᵀ `vector` to `out`, which must be zeroed.
+    fn transpose_multiply(&mut self, vector: Vec<f64>, out: &mut [f64]);
 }
 
-/// The values that a lane's block last contributed to the shared tables.
+/// The solver state of one lane, including the values that it last added to the shared tables.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Published {
-    /// The gradient of its rows; empty before the first clock.
+pub(crate) struct ProximalState {
+    /// The gradient over the lane's rows; empty before the first clock.
     gradient: Vec<f64>,
-    numbers: [f64; NUMBERS],
+    bound_sums: [f64; BOUND_SUMS],
     /// The reciprocal of the step size, L'.
-    steepness: f64,
-    /// The lane's own weights in double precision, so that steps too small for an `f32` table are not lost.
-    own: Vec<f64>,
+    inverse_step: f64,
+    /// The weights that the lane owns, in double precision, so that steps too small for an `f32` table are
+    /// not lost.
+    owned_weights: Vec<f64>,
 }
 
-impl Published {
+impl ProximalState {
     /// Runs one clock of one lane: publishes its gradient, then takes a proximal step on the weights it owns.
-    pub(crate) fn take<R: Rows>(
+    /// `first_clock` is the clock in which the power iterations started.
+    pub(crate) fn step<R: Rows>(
         &mut self,
         problem: &impl Problem,
         unit: &Unit,
         params: &mut Params,
         rows: &mut R,
-        first: usize,
+        first_clock: usize,
     ) {
         if self.gradient.is_empty() {
-            self.gradient = vec![0.0; problem.weights()];
+            self.gradient = vec![0.0; problem.weight_count()];
             let delay = if unit.lanes == 1 { 0 } else { problem.delay() };
-            let greatest = greatest(params, problem.tables().products, first);
-            self.steepness = problem.share() * R::MAX_CURVATURE * greatest * (1.0 + delay as f64);
+            let eigenvalue = largest_eigenvalue(params, problem.tables().power_vectors, first_clock);
+            self.inverse_step = problem.loss_scale() * R::MAX_CURVATURE * eigenvalue * (1.0 + delay as f64);
         }
         self.publish(problem, params, rows);
         self.descend(problem, unit, params);
     }
 
     fn publish(&mut self, problem: &impl Problem, params: &mut Params, rows: &mut impl Rows) {
-        let weights: Vec<f64> = (0..problem.weights()).map(|at| problem.weight(params, at)).collect();
-        let mut pulls = rows.scores(&weights);
-        let numbers = rows.pulls(&mut pulls);
+        let weights: Vec<f64> =
+            (0..problem.weight_count()).map(|index| problem.weight(params, index)).collect();
+        let mut derivatives = rows.scores(&weights);
+        let bound_sums = rows.negative_derivatives(&mut derivatives);
         let mut gradient = vec![0.0; weights.len()];
-        rows.products(pulls, &mut gradient);
+        rows.transpose_multiply(derivatives, &mut gradient);
         let tables = problem.tables();
         let mut table = params.table_mut::<f64>(tables.gradient);
-        for (at, (new, old)) in gradient.iter().zip(&self.gradient).enumerate() {
-            table.row_mut(at)[0] += new - old;
+        for (index, (new, old)) in gradient.iter().zip(&self.gradient).enumerate() {
+            table.row_mut(index)[0] += new - old;
         }
-        let (table, column) = tables.numbers;
+        let (table, column) = tables.bound_sums;
         let mut table = params.table_mut::<f64>(table);
-        let sums = &mut table.row_mut(0)[column..column + NUMBERS];
+        let sums = &mut table.row_mut(0)[column..column + BOUND_SUMS];
         sums.iter_mut()
-            .zip(numbers.iter().zip(&self.numbers))
+            .zip(bound_sums.iter().zip(&self.bound_sums))
             .for_each(|(sum, (new, old))| *sum += new - old);
-        (self.gradient, self.numbers) = (gradient, numbers);
+        (self.gradient, self.bound_sums) = (gradient, bound_sums);
     }
 
     fn descend(&mut self, problem: &impl Problem, unit: &Unit, params: &mut Params) {
-        let (steepness, table) = (self.steepness, problem.tables().gradient);
-        if steepness <= 0.0 {
+        let (inverse_step, table) = (self.inverse_step, problem.tables().gradient);
+        if inverse_step <= 0.0 {
             return; // all columns are zero
         }
-        let (penalty, owned) = (problem.penalty(params), share(problem.weights(), unit.lanes, unit.lane));
-        if self.own.is_empty() {
-            self.own = owned.clone().map(|at| problem.weight(params, at)).collect();
+        let (penalty, owned_range) =
+            (problem.penalty(params), share(problem.weight_count(), unit.lanes, unit.lane));
+        if self.owned_weights.is_empty() {
+            self.owned_weights = owned_range.clone().map(|index| problem.weight(params, index)).collect();
         }
-        for (at, weight) in owned.zip(&mut self.own) {
-            let pull = problem.share() * params.table::<f64>(table).row(at)[0];
-            *weight = penalty.best(steepness * *weight + pull, steepness);
-            problem.set(params, at, *weight);
+        for (index, weight) in owned_range.zip(&mut self.owned_weights) {
+            let negative_gradient = problem.loss_scale() * params.table::<f64>(table).row(index)[0];
+            *weight = penalty.minimizer(inverse_step * *weight + negative_gradient, inverse_step);
+            problem.set_weight(params, index, *weight);
         }
     }
 }
@@ -187,38 +193,38 @@ fn inner(a: &[f64], b: &[f64]) -> f64 {
     a.iter().zip(b).map(|(a, b)| a * b).sum()
 }
 
-/// Returns the power method's iterate `number`.
-fn vector(params: &Params, table: usize, number: usize) -> Vec<f64> {
+/// Returns the power method's iterate `iteration`.
+fn power_vector(params: &Params, table: usize, iteration: usize) -> Vec<f64> {
     let table = params.table::<f64>(table);
-    (0..table.rows()).map(|at| table.row(at)[number % VECTORS]).collect()
+    (0..table.rows()).map(|index| table.row(index)[iteration % POWER_VECTORS]).collect()
 }
 
 /// Runs one lane's part of a power iteration. The next vector is the sum over lanes of Xᵀ X v, with rows
-/// weighted by their sample weights. The [`POWER_ITERATIONS`] iterations start in clock `first` of `begin`.
-pub(crate) fn power(
+/// weighted by their sample weights. The [`POWER_ITERATIONS`] iterations start in clock `first_clock` of `begin`.
+pub(crate) fn power_iteration(
     problem: &impl Problem,
     unit: &Unit,
     params: &mut Params,
     rows: &mut impl Rows,
-    first: usize,
+    first_clock: usize,
 ) {
-    let (round, number) = (unit.epoch, problem.tables().products);
-    let old = if round == first {
+    let (clock, table) = (unit.epoch, problem.tables().power_vectors);
+    let old = if clock == first_clock {
         let mut rng = stream(unit.seed, "proximal power", &[]);
-        (0..problem.weights()).map(|_| rng.normal()).collect()
+        (0..problem.weight_count()).map(|_| rng.normal()).collect()
     } else {
-        vector(params, number, round)
+        power_vector(params, table, clock)
     };
-    let mut image = rows.scores(&unit_vector(old));
-    image.iter_mut().enumerate().for_each(|(row, value)| *value *= rows.weight(row));
-    let mut products = vec![0.0; problem.weights()];
-    rows.products(image, &mut products);
-    let mut table = params.table_mut::<f64>(number);
-    for (at, product) in products.iter().enumerate() {
-        let row = table.row_mut(at);
-        row[(round + 1) % VECTORS] += product;
+    let mut product = rows.scores(&unit_vector(old));
+    product.iter_mut().enumerate().for_each(|(row, value)| *value *= rows.weight(row));
+    let mut products = vec![0.0; problem.weight_count()];
+    rows.transpose_multiply(product, &mut products);
+    let mut table = params.table_mut::<f64>(table);
+    for (index, product) in products.iter().enumerate() {
+        let row = table.row_mut(index);
+        row[(clock + 1) % POWER_VECTORS] += product;
         if unit.lane == 0 {
-            row[(round + 2) % VECTORS] = 0.0;
+            row[(clock + 2) % POWER_VECTORS] = 0.0;
         }
     }
 }
@@ -227,10 +233,12 @@ pub(crate) fn power(
 ///
 /// For a unit vector v and u = A v, θ = vᵀu lies within ‖u − θ v‖ of an eigenvalue. That eigenvalue is the
 /// largest one once v is closest to the top eigenvector.
-pub(crate) fn greatest(params: &Params, table: usize, first: usize) -> f64 {
-    let last = first + POWER_ITERATIONS;
-    let (before, image) = (unit_vector(vector(params, table, last - 1)), vector(params, table, last));
-    let value = inner(&before, &image);
-    let residual_norm = before.iter().zip(&image).map(|(v, u)| (u - value * v).powi(2)).sum::<f64>().sqrt();
-    value + residual_norm
+pub(crate) fn largest_eigenvalue(params: &Params, table: usize, first_clock: usize) -> f64 {
+    let last = first_clock + POWER_ITERATIONS;
+    let (vector, product) =
+        (unit_vector(power_vector(params, table, last - 1)), power_vector(params, table, last));
+    let rayleigh_quotient = inner(&vector, &product);
+    let residual_norm =
+        vector.iter().zip(&product).map(|(v, u)| (u - rayleigh_quotient * v).powi(2)).sum::<f64>().sqrt();
+    rayleigh_quotient + residual_norm
 }

@@ -113,11 +113,11 @@ impl Default for Config {
 pub struct Softmax {
     /// The settings with `auto` resolved, except as noted at `plbfgs`.
     config: Config,
-    examples: usize,
+    train_rows: usize,
     features: usize,
     classes: usize,
     isa: Isa,
-    /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
+    /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
 }
 
@@ -168,7 +168,7 @@ impl Softmax {
     /// Returns the problem that `newton` solves.
     fn problem(&self) -> primal::Problem<CrossEntropy> {
         let Config { c, bias, .. } = self.config;
-        let (columns, rows, isa) = (self.classes, self.examples, self.isa);
+        let (columns, rows, isa) = (self.classes, self.train_rows, self.isa);
         primal::Problem {
             model: "softmax",
             c,
@@ -260,7 +260,7 @@ impl Build<Softmax> for Extended<Config> {
         }
         let bias = config.bias.resolve("softmax", plbfgs.is_some() || solver == Solver::Newton)?;
         let config = Config { solver, bias, ..config.clone() };
-        let model = Softmax { config, examples: shape.rows, features, classes, isa, plbfgs };
+        let model = Softmax { config, train_rows: shape.rows, features, classes, isa, plbfgs };
         let plan = model.plan();
         Ok((model, plan))
     }
@@ -284,7 +284,7 @@ impl Algorithm for Softmax {
             return Ok(Duals::default());
         };
         let stride = params.table::<f32>(WEIGHTS).stride();
-        Ok(Duals::start(&mut rows, classes, stride, self.config.bias.is_enabled()))
+        Ok(Duals::new(&mut rows, classes, stride, self.config.bias.is_enabled()))
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, duals: &mut Duals, sums: &mut Sums) -> Result<()> {
@@ -314,18 +314,18 @@ impl Algorithm for Softmax {
         let Some((rows, classes)) = Rows::new(unit.block) else { return };
         let weights = params.table::<f32>(WEIGHTS);
         let probabilities = local.map_or(&[][..], |duals| &duals.probabilities);
-        let measure = Evaluation {
+        let evaluation = Evaluation {
             rows,
             labels: classes,
             probabilities,
             weights,
             classes: self.classes,
             bias: self.bias(),
-            each: None,
+            on_row: None,
         };
-        let totals = dispatch_width(self.isa, weights.stride(), measure);
+        let totals = dispatch_width(self.isa, weights.stride(), evaluation);
         sums.add("rows", totals.rows);
-        sums.add("known", totals.known);
+        sums.add("known", totals.class_count);
         sums.add("correct", totals.correct);
         sums.add("loss", totals.loss);
         sums.add("entropy", totals.entropy);
@@ -358,17 +358,17 @@ impl Algorithm for Softmax {
             return Err(Error::Data(format!("softmax: block {} contains no labeled rows", block.id)));
         };
         let weights = params.table::<f32>(WEIGHTS);
-        let (known, bias) = (self.classes, self.bias());
-        let measure = Evaluation {
+        let (class_count, bias) = (self.classes, self.bias());
+        let evaluation = Evaluation {
             rows,
             labels: classes,
             probabilities: &[],
             weights,
-            classes: known,
+            classes: class_count,
             bias,
-            each: Some(out),
+            on_row: Some(out),
         };
-        dispatch_width(self.isa, weights.stride(), measure);
+        dispatch_width(self.isa, weights.stride(), evaluation);
         Ok(())
     }
 

@@ -108,11 +108,11 @@ impl Default for Config {
 pub struct Svm {
     /// The settings with `auto` resolved, except as noted at `plbfgs`.
     config: Config,
-    examples: usize,
+    train_rows: usize,
     features: usize,
     labels: Vec<i64>,
     isa: Isa,
-    /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
+    /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
 }
 
@@ -120,7 +120,7 @@ pub struct Svm {
 pub const WEIGHTS: usize = 0;
 
 /// The key under which the loss is summed over rows.
-const HINGES: &str = "hinges";
+const HINGE_LOSS: &str = "hinges";
 
 impl Svm {
     fn plan(&self) -> Plan {
@@ -153,7 +153,7 @@ impl Svm {
     /// Returns the problem that `newton` solves.
     fn problem(&self) -> primal::Problem<SquaredHinge> {
         let Config { c, bias, .. } = self.config;
-        let (columns, rows, isa) = (self.columns(), self.examples, self.isa);
+        let (columns, rows, isa) = (self.columns(), self.train_rows, self.isa);
         primal::Problem {
             model: "svm",
             c,
@@ -168,7 +168,7 @@ impl Svm {
 
     /// Returns the upper bound on a dual variable and the curvature D that the loss adds, for a row of weight
     /// 1.
-    fn limits(&self) -> (f32, f32) {
+    fn dual_parameters(&self) -> (f32, f32) {
         match self.config.loss {
             Loss::Hinge => (self.config.c as f32, 0.0),
             Loss::SquaredHinge => (f32::INFINITY, (0.5 / self.config.c) as f32),
@@ -200,8 +200,14 @@ impl Build<Svm> for Extended<Config> {
         let loss = if is_smooth { plbfgs::Loss::SquaredHinge } else { plbfgs::Loss::Hinge };
         let objective = self.objective("svm", loss, config.c, config.bias);
         let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?;
-        let mut model =
-            Svm { config: config.clone(), examples: shape.rows, features, labels, isa: isa::level(), plbfgs };
+        let mut model = Svm {
+            config: config.clone(),
+            train_rows: shape.rows,
+            features,
+            labels,
+            isa: isa::level(),
+            plbfgs,
+        };
         let (rows, columns) = (model.rows(), model.columns());
         match config.solver {
             _ if plbfgs.is_some() => {}
@@ -242,7 +248,7 @@ impl Algorithm for Svm {
             return Ok(Duals::default());
         };
         let stride = params.table::<f32>(WEIGHTS).stride();
-        Ok(Duals::start(&mut rows, classes.len(), stride, self.config.bias.is_enabled()))
+        Ok(Duals::new(&mut rows, classes.len(), stride, self.config.bias.is_enabled()))
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, duals: &mut Duals, sums: &mut Sums) -> Result<()> {
@@ -257,7 +263,7 @@ impl Algorithm for Svm {
         let order = duals.active_rows(unit.epoch, &mut unit.rng("svm order"));
         let weights = params.table_mut::<f32>(WEIGHTS);
         let stride = weights.stride();
-        let (max_dual, curvature) = self.limits();
+        let (max_dual, curvature) = self.dual_parameters();
         let pass = Pass {
             rows,
             classes,
@@ -294,22 +300,25 @@ impl Algorithm for Svm {
         let Some((rows, classes)) = Rows::new(unit.block) else { return };
         let weights = params.table::<f32>(WEIGHTS);
         let (columns, bias) = (self.columns(), self.bias());
-        let measure = Evaluation { rows, classes, weights, columns, bias, each: None };
-        let totals = dispatch_width(self.isa, weights.stride(), measure);
+        let evaluation = Evaluation { rows, classes, weights, columns, bias, on_row: None };
+        let totals = dispatch_width(self.isa, weights.stride(), evaluation);
         sums.add("rows", totals.rows);
         sums.add("known", totals.known);
         sums.add("correct", totals.correct);
         sums.add(
-            HINGES,
+            HINGE_LOSS,
             match self.config.loss {
                 Loss::Hinge => totals.hinge,
                 Loss::SquaredHinge => totals.squared,
             },
         );
         if let (Some(duals), Solver::Dual) = (local, self.config.solver) {
-            let (_, curvature) = self.limits();
+            let (_, curvature) = self.dual_parameters();
             let row_weights = unit.block.weights();
-            sums.add("duals", duals.value(columns, weights.stride(), f64::from(curvature), row_weights));
+            sums.add(
+                "duals",
+                duals.objective_term(columns, weights.stride(), f64::from(curvature), row_weights),
+            );
         }
     }
 
@@ -323,7 +332,7 @@ impl Algorithm for Svm {
             _ => train.get("duals") - penalty,
         };
         let (penalty, dual) = self.plbfgs.map_or((penalty, dual), |solver| solver.penalty_and_bound(params));
-        let primal = self.config.c * train.get(HINGES) + penalty;
+        let primal = self.config.c * train.get(HINGE_LOSS) + penalty;
         let mut metrics = vec![
             ("train_objective", primal),
             ("dual_objective", dual),
@@ -343,7 +352,7 @@ impl Algorithm for Svm {
         dispatch_width(
             self.isa,
             weights.stride(),
-            Evaluation { rows, classes, weights, columns, bias, each: Some(out) },
+            Evaluation { rows, classes, weights, columns, bias, on_row: Some(out) },
         );
         Ok(())
     }

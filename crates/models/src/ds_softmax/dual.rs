@@ -64,10 +64,10 @@ impl Kernel for Pass<'_> {
     fn run(mut self) -> Option<bool> {
         let mut moved = false;
         let (width, classes) = (self.tile.width, self.classes);
-        let (active_classes, hold) =
+        let (active_classes, gamma) =
             self.reserve.as_ref().map_or((classes, 1.0), |reserve| (classes + 1, reserve.hold));
         let mut scratch = Scratch::new(Any::<false>(width));
-        let [mut margins, mut new, mut old, mut shares] = std::array::from_fn(|_| vec![0.0f32; width]);
+        let [mut margins, mut new, mut old, mut buffer] = std::array::from_fn(|_| vec![0.0f32; width]);
         let (order, passes) = (self.order, self.passes);
         for index in (0..passes).flat_map(|_| 0..order.len()) {
             self.prefetch_rows(index);
@@ -82,18 +82,26 @@ impl Kernel for Pass<'_> {
             let (columns, values) = self.rows.row(row);
             self.tile.dot(columns, values, self.bias, &mut margins);
             // Prefetch the next row's weights while this row is being solved.
-            self.tile.fetch(next);
+            self.tile.prefetch(next);
             let curvature = self.c * mass * self.squares[row];
             let solved = match &self.reserve {
                 None if curvature > double::CURVATURE_THRESHOLD => {
-                    let (all, a, own) = (..classes, f64::from(curvature), self.labels[row] as usize);
-                    let (new, step) = (&mut new[all], &mut shares[all]);
-                    if !double::solve(&margins[all], &old[all], |_| a, Some(own), new, step)? {
+                    let (class_range, a, label) =
+                        (..classes, f64::from(curvature), self.labels[row] as usize);
+                    let (new, step) = (&mut new[class_range], &mut buffer[class_range]);
+                    if !double::solve(
+                        &margins[class_range],
+                        &old[class_range],
+                        |_| a,
+                        Some(label),
+                        new,
+                        step,
+                    )? {
                         continue;
                     }
-                    self.duals[row * classes..][all].copy_from_slice(new);
+                    self.duals[row * classes..][class_range].copy_from_slice(new);
                     step.iter_mut().for_each(|step| *step *= self.c);
-                    for (chunk, step) in shares.chunks(16).enumerate() {
+                    for (chunk, step) in buffer.chunks(16).enumerate() {
                         self.tile.add(columns, values, self.bias, step, 16 * chunk);
                     }
                     moved = true;
@@ -103,11 +111,11 @@ impl Kernel for Pass<'_> {
                 Some(reserve) => {
                     margins[classes] += reserve.prices[row];
                     let inverse = 1.0 / mass;
-                    shares.iter_mut().zip(&old).for_each(|(share, old)| *share = old * inverse);
+                    buffer.iter_mut().zip(&old).for_each(|(share, old)| *share = old * inverse);
                     solve_with_reserve(
                         &mut margins,
-                        &shares,
-                        [curvature, hold],
+                        &buffer,
+                        [curvature, gamma],
                         classes,
                         &mut new,
                         &mut scratch,
@@ -129,14 +137,14 @@ impl Kernel for Pass<'_> {
             if let Some(reserve) = &mut self.reserve {
                 reserve.masses[row] = new[classes];
             }
-            update_weights(self.tile, (columns, values, self.bias), &old, &mut new, self.c, (classes, hold));
+            update_weights(self.tile, (columns, values, self.bias), &old, &mut new, self.c, (classes, gamma));
         }
         Some(moved)
     }
 }
 
 /// Applies a row's dual update to the weights: w_k += C (old_k − new_k) x. The update of class `reserve` is
-/// scaled by `hold`. Overwrites `new`.
+/// scaled by `gamma`. Overwrites `new`.
 #[inline(always)]
 fn update_weights(
     tile: &mut Tile,
@@ -144,7 +152,7 @@ fn update_weights(
     old: &[f32],
     new: &mut [f32],
     c: f32,
-    (reserve, hold): (usize, f32),
+    (reserve, gamma): (usize, f32),
 ) {
     for (chunk, (old, new)) in old.chunks(16).zip(new.chunks_mut(16)).enumerate() {
         if *old == *new {
@@ -152,50 +160,51 @@ fn update_weights(
         }
         new.iter_mut().zip(old).for_each(|(new, old)| *new = c * (*old - *new));
         if let Some(step) = new.get_mut(reserve.wrapping_sub(16 * chunk)) {
-            *step *= hold;
+            *step *= gamma;
         }
         tile.add(columns, values, bias, new, 16 * chunk);
     }
 }
 
 /// Solves for the new distribution over the resident classes and the reserve, whose curvature is scaled by
-/// `hold`. Returns false if a margin is not finite.
+/// `gamma`. Returns false if a margin is not finite.
 #[inline(always)]
 fn solve_with_reserve<R: AsMut<[f32]>>(
     margins: &mut [f32],
-    shares: &[f32],
-    [curvature, hold]: [f32; 2],
+    old: &[f32],
+    [curvature, gamma]: [f32; 2],
     classes: usize,
     new: &mut [f32],
     scratch: &mut Scratch<R>,
 ) -> bool {
-    let (max_curvature, all) = (curvature * hold.max(1.0), ..=classes);
-    let curvature = |k: usize| if k == classes { hold * curvature } else { curvature };
+    let (max_curvature, class_range) = (curvature * gamma.max(1.0), ..=classes);
+    let curvature = |k: usize| if k == classes { gamma * curvature } else { curvature };
     if max_curvature <= double::CURVATURE_THRESHOLD {
-        return solve_with(margins, shares, (curvature, max_curvature), classes + 1, new, scratch);
+        return solve_with(margins, old, (curvature, max_curvature), classes + 1, new, scratch);
     }
-    let (a, moves) = (|k: usize| f64::from(curvature(k)), &mut vec![0.0; classes + 1]);
-    double::solve(&margins[all], &shares[all], a, None, &mut new[all], moves).is_some()
+    let (a, has_changes) = (|k: usize| f64::from(curvature(k)), &mut vec![0.0; classes + 1]);
+    double::solve(&margins[class_range], &old[class_range], a, None, &mut new[class_range], has_changes)
+        .is_some()
 }
 
 /// Reverts chunks of dual variables that barely changed, and preserves the total mass by adding the
 /// difference to the largest variable. Returns false if no change remains.
 #[inline(always)]
 fn drop_small_changes(old: &[f32], new: &mut [f32], min_change: f32) -> bool {
-    let mut moves = false;
+    let mut has_changes = false;
     for (old, new) in old.chunks(16).zip(new.chunks_mut(16)) {
         match distance(old, new) <= min_change {
             true => new.copy_from_slice(old),
-            false => moves = true,
+            false => has_changes = true,
         }
     }
-    if moves {
-        let rest = sum(old) - sum(new);
-        let top = greatest(new);
-        let greatest = new.iter_mut().find(|new| **new == top);
-        greatest.into_iter().for_each(|new| *new = (*new + rest).max(0.0));
+    if has_changes {
+        let lost_mass = sum(old) - sum(new);
+        let max = greatest(new);
+        let greatest = new.iter_mut().find(|new| **new == max);
+        greatest.into_iter().for_each(|new| *new = (*new + lost_mass).max(0.0));
     }
-    moves
+    has_changes
 }
 
 impl Pass<'_> {

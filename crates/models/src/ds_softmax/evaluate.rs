@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 /// Number of statistics per row; see [`Visit::statistics`].
 pub(super) const FIELDS: usize = 6;
 
-const TOP: usize = 0;
-const REST: usize = 1;
-const BEST: usize = 2;
+const MAX_MARGIN: usize = 0;
+const OTHER_EXP_SUM: usize = 1;
+const BEST_CLASS: usize = 2;
 const LABEL_MARGIN: usize = 3;
 const ENTROPY: usize = 4;
 const SHIFT: usize = 5;
@@ -79,7 +79,7 @@ impl Kernel for Visit<'_> {
             let next = self.rows.stored_columns(row + 1);
             let (columns, values) = self.rows.row(row);
             self.tile.dot(columns, values, self.bias, &mut margins);
-            self.tile.fetch(next);
+            self.tile.prefetch(next);
             if let Some(Duals { values: duals, stride, start, excess }) = &mut self.duals {
                 let row_duals = &duals[row * *stride..][..*stride];
                 let duals = &row_duals[*start..][..self.classes];
@@ -89,9 +89,9 @@ impl Kernel for Visit<'_> {
                     let a = scale * a;
                     *term = -a * ln(a.max(1e-30));
                 }
-                let own = (self.labels[row] as usize).wrapping_sub(self.first);
-                if excess.is_none() && duals.get(own).is_some_and(|p| *p > NEAR_ONE) {
-                    terms[own] = double::label_entropy(row_duals, *start + own) as f32;
+                let label = (self.labels[row] as usize).wrapping_sub(self.first);
+                if excess.is_none() && duals.get(label).is_some_and(|p| *p > NEAR_ONE) {
+                    terms[label] = double::label_entropy(row_duals, *start + label) as f32;
                 }
                 statistics[ENTROPY] += sum(&terms[..self.classes]);
                 if let Some((_, tile)) = excess {
@@ -111,36 +111,37 @@ impl Kernel for Visit<'_> {
                 }
             }
             margins[self.classes..].fill(f32::NEG_INFINITY);
-            let top = greatest(&margins);
-            if let Some(own) =
+            let max = greatest(&margins);
+            if let Some(label) =
                 margins[..self.classes].get((self.labels[row] as usize).wrapping_sub(self.first))
             {
-                statistics[LABEL_MARGIN] = *own;
+                statistics[LABEL_MARGIN] = *label;
             }
-            accumulate_margins(statistics, top, self.first, &margins, &mut terms);
+            accumulate_margins(statistics, max, self.first, &margins, &mut terms);
             terms[self.classes..].fill(0.0);
         }
     }
 }
 
-/// Adds the `margins` of the classes starting at `first` to a row's `statistics`. `top` is the largest of the
+/// Adds the `margins` of the classes starting at `first` to a row's `statistics`. `max` is the largest of the
 /// margins, and `terms` is scratch space.
 #[inline(always)]
-fn accumulate_margins(statistics: &mut [f32], top: f32, first: usize, margins: &[f32], terms: &mut [f32]) {
-    let new_top = if top > statistics[TOP] { top } else { statistics[TOP] };
+fn accumulate_margins(statistics: &mut [f32], max: f32, first: usize, margins: &[f32], terms: &mut [f32]) {
+    let new_max = if max > statistics[MAX_MARGIN] { max } else { statistics[MAX_MARGIN] };
     for (term, margin) in terms.iter_mut().zip(margins) {
-        *term = exp(margin - new_top);
+        *term = exp(margin - new_max);
     }
     // Leave out the maximum's own term, 1, so that much smaller terms are not lost to rounding.
-    if top > statistics[TOP] {
-        let position = margins.iter().position(|margin| *margin == top).unwrap_or(0);
-        statistics[BEST] = (first + position) as f32;
+    if max > statistics[MAX_MARGIN] {
+        let position = margins.iter().position(|margin| *margin == max).unwrap_or(0);
+        statistics[BEST_CLASS] = (first + position) as f32;
         terms[position] = 0.0;
-        statistics[REST] = (1.0 + statistics[REST]) * exp(statistics[TOP] - new_top) + sum(terms);
+        statistics[OTHER_EXP_SUM] =
+            (1.0 + statistics[OTHER_EXP_SUM]) * exp(statistics[MAX_MARGIN] - new_max) + sum(terms);
     } else {
-        statistics[REST] += sum(terms);
+        statistics[OTHER_EXP_SUM] += sum(terms);
     }
-    statistics[TOP] = new_top;
+    statistics[MAX_MARGIN] = new_max;
 }
 
 /// Reduces the statistics after the last class block. Adds the row counts, loss, entropy of the dual
@@ -152,11 +153,11 @@ pub(super) fn finish(statistics: &[f32], labels: &[u32], is_test: bool, sums: &m
     for (statistics, label) in statistics.chunks_exact(FIELDS).zip(labels) {
         // The margins are subtracted first, because their difference is exactly 0 if the true class is the
         // best.
-        let log_rest = f64::from(statistics[REST]).ln_1p();
-        let best = statistics[BEST] as u32;
+        let log_rest = f64::from(statistics[OTHER_EXP_SUM]).ln_1p();
+        let best = statistics[BEST_CLASS] as u32;
         if *label != UNKNOWN {
             known += 1;
-            loss += (f64::from(statistics[TOP]) - f64::from(statistics[LABEL_MARGIN])) + log_rest;
+            loss += (f64::from(statistics[MAX_MARGIN]) - f64::from(statistics[LABEL_MARGIN])) + log_rest;
             correct += usize::from(best == *label);
         }
         entropy += f64::from(statistics[ENTROPY]);
@@ -174,22 +175,26 @@ pub(super) fn finish(statistics: &[f32], labels: &[u32], is_test: bool, sums: &m
     sums.add("loss", loss);
     sums.add("entropy", entropy);
     sums.add("shift", shift);
-    for (class, [hits, wrong, missed]) in counts {
-        sums.add_at("hits", class as usize, hits);
-        sums.add_at("wrong", class as usize, wrong);
-        sums.add_at("missed", class as usize, missed);
+    for (class, [true_positives, false_positives, false_negatives]) in counts {
+        sums.add_at("hits", class as usize, true_positives);
+        sums.add_at("wrong", class as usize, false_positives);
+        sums.add_at("missed", class as usize, false_negatives);
     }
 }
 
-/// Returns the mean F1 = 2 p r / (p + r), with p = hits / (hits + wrong) and r = hits / (hits + missed), over
-/// the classes that occur in the labels or predictions. This matches scikit-learn's
+/// Returns the mean F1 = 2 p r / (p + r), with precision p = TP / (TP + FP) and recall r = TP / (TP + FN),
+/// over the classes that occur in the labels or predictions. This matches scikit-learn's
 /// `f1_score(average="macro")`. Returns `None` if there are no such classes.
 pub(super) fn macro_f1(sums: &Sums, classes: usize) -> Option<f64> {
     let f1 = |class: usize| {
-        let [hits, wrong, missed] = ["hits", "wrong", "missed"].map(|name| sums.get_at(name, class));
-        let (precision, recall) = (hits / (hits + wrong), hits / (hits + missed));
-        let f1 = if hits > 0.0 { 2.0 * precision * recall / (precision + recall) } else { 0.0 };
-        (hits + wrong + missed > 0.0).then_some(f1)
+        let [true_positives, false_positives, false_negatives] =
+            ["hits", "wrong", "missed"].map(|name| sums.get_at(name, class));
+        let (precision, recall) = (
+            true_positives / (true_positives + false_positives),
+            true_positives / (true_positives + false_negatives),
+        );
+        let f1 = if true_positives > 0.0 { 2.0 * precision * recall / (precision + recall) } else { 0.0 };
+        (true_positives + false_positives + false_negatives > 0.0).then_some(f1)
     };
     let scores: Vec<f64> = (0..classes).filter_map(f1).collect();
     (!scores.is_empty()).then(|| scores.iter().sum::<f64>() / scores.len() as f64)

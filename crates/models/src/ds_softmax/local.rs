@@ -35,7 +35,7 @@ pub struct Part {
 
 impl Part {
     /// Returns the initial state, with all mass on each row's true class, which corresponds to zero weights.
-    pub(super) fn start(first: usize, classes: usize, labels: &[u32], has_duals: bool) -> Part {
+    pub(super) fn new(first: usize, classes: usize, labels: &[u32], has_duals: bool) -> Part {
         let mut part = Part { first, classes, ..Part::default() };
         if !has_duals {
             part.log_mass = if classes == 0 { Vec::new() } else { vec![(classes as f32).ln(); labels.len()] };
@@ -54,7 +54,7 @@ impl Part {
 
 impl Local {
     /// Returns a state in which only the squared row norms are filled in.
-    pub(super) fn start(rows: &mut Rows, count: usize, bias: bool) -> Local {
+    pub(super) fn new(rows: &mut Rows, count: usize, bias: bool) -> Local {
         let square = |row: usize| {
             let (_, values) = rows.row(row);
             let square = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
@@ -65,33 +65,33 @@ impl Local {
 }
 
 /// A kernel that combines the log-masses of all class blocks into each row's log-sum-exp over all classes.
-pub(super) struct LogSums<'a> {
+pub(super) struct LogSumExp<'a> {
     pub(super) parts: &'a [Part],
     /// Number of rows.
     pub(super) rows: usize,
 }
 
-impl Kernel for LogSums<'_> {
+impl Kernel for LogSumExp<'_> {
     type Out = Vec<f32>;
 
     #[inline(always)]
     fn run(self) -> Vec<f32> {
         let parts = || self.parts.iter().filter(|part| part.classes > 0);
-        let mut tops = vec![f32::NEG_INFINITY; self.rows];
+        let mut maxima = vec![f32::NEG_INFINITY; self.rows];
         for part in parts() {
-            for (top, log) in tops.iter_mut().zip(&part.log_mass) {
-                *top = if *log > *top { *log } else { *top };
+            for (max, log) in maxima.iter_mut().zip(&part.log_mass) {
+                *max = if *log > *max { *log } else { *max };
             }
         }
         let mut sums = vec![0.0f32; self.rows];
         for part in parts() {
-            for ((sum, log), top) in sums.iter_mut().zip(&part.log_mass).zip(&tops) {
-                *sum += exp(log - top);
+            for ((sum, log), max) in sums.iter_mut().zip(&part.log_mass).zip(&maxima) {
+                *sum += exp(log - max);
             }
         }
-        for (top, sum) in tops.iter_mut().zip(&sums) {
-            *top += ln(*sum);
+        for (max, sum) in maxima.iter_mut().zip(&sums) {
+            *max += ln(*sum);
         }
-        tops
+        maxima
     }
 }

@@ -18,7 +18,7 @@
 //!
 //! The reserve then behaves like any other class, with margin ln ε + τ_i + v·x_i, weights v = γ C Σ_b Δ_i x_i
 //! and γ times the curvature. Every visit increases L, on any number of lanes. After each epoch, the
-//! multipliers move toward the values that would give the same price of mass at r_i = ε: τ_i += s (v·x_i −
+//! multipliers move toward the values that would give the same margin for the reserve at r_i = ε: τ_i += s (v·x_i −
 //! ln(r_i / ε)).
 //!
 //! # Safeguard
@@ -81,10 +81,12 @@ pub struct Reserve {
     /// The mass r_i of each row.
     pub masses: Vec<f32>,
     /// The Lagrange multiplier of each row, stored as ln ε + τ_i.
+    #[doc(alias = "multipliers")]
     pub prices: Vec<f32>,
     /// The weights v of the reserve class, with the bias last.
     pub weights: Vec<f32>,
     /// The penalty coefficient γ of the augmented Lagrangian.
+    #[doc(alias = "gamma")]
     pub hold: f32,
     /// The step size s of the multiplier update.
     pub step: f32,
@@ -95,7 +97,7 @@ pub struct Reserve {
 impl Reserve {
     /// Returns the reserve at zero weights for a block of `rows` rows and `width` features. The dataset has
     /// `classes` classes and is `blocks` times as large as this block.
-    pub(super) fn start(rows: usize, width: usize, blocks: f64, classes: usize) -> Reserve {
+    pub(super) fn new(rows: usize, width: usize, blocks: f64, classes: usize) -> Reserve {
         Reserve {
             masses: vec![RESERVE_MASS; rows],
             prices: vec![(classes as f32 * RESERVE_MASS).ln(); rows],
@@ -117,14 +119,14 @@ impl Reserve {
     pub(super) fn check_residual(&mut self) -> bool {
         let excess = self.masses.iter().map(|mass| f64::from(RESERVE_MASS - mass));
         let residual = excess.map(|excess| excess * excess).sum::<f64>();
-        let grew = self.residual > 0.0 && residual > MAX_RESIDUAL_GROWTH * self.residual;
+        let has_grown = self.residual > 0.0 && residual > MAX_RESIDUAL_GROWTH * self.residual;
         self.residual = residual;
-        if grew {
+        if has_grown {
             self.step *= 0.5;
             self.hold *= 2.0;
             self.weights.iter_mut().for_each(|weight| *weight *= 2.0);
         }
-        !grew
+        !has_grown
     }
 }
 
@@ -143,13 +145,13 @@ impl Kernel for MultiplierUpdate<'_> {
     fn run(mut self) {
         let Reserve { masses, prices, weights, step, .. } = self.reserve;
         let bias = self.bias.map_or(0.0, |bias| weights[bias]);
-        for (row, (mass, price)) in masses.iter().zip(prices).enumerate() {
+        for (row, (mass, multiplier)) in masses.iter().zip(prices).enumerate() {
             let (columns, values) = self.rows.row(row);
             let mut margin = bias;
             for (column, value) in columns.iter().zip(values) {
                 margin = value.mul_add(weights[*column as usize], margin);
             }
-            *price += *step * (margin - ln((mass / RESERVE_MASS).max(1e-6)));
+            *multiplier += *step * (margin - ln((mass / RESERVE_MASS).max(1e-6)));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The solver of the DS-MLR paper: stochastic gradient steps on the weights, with an exact update of the
 //! auxiliary variables once per epoch.
 
-use super::local::{Local, LogSums};
+use super::local::{Local, LogSumExp};
 use super::tile::Tile;
 use super::{DsSoftmax, WEIGHTS};
 use crate::kernel::Rows;
@@ -54,11 +54,11 @@ impl Kernel for Pass<'_> {
             self.tile.dot(columns, values, self.bias, &mut margins);
             margins.iter_mut().for_each(|margin| *margin *= scale);
             margins[self.classes..].fill(f32::NEG_INFINITY);
-            let top = greatest(&margins);
+            let max = greatest(&margins);
             for (step, margin) in step.iter_mut().zip(&margins) {
-                *step = exp(margin - top);
+                *step = exp(margin - max);
             }
-            self.log_mass[row] = top + ln(sum(&step));
+            self.log_mass[row] = max + ln(sum(&step));
             if !self.log_mass[row].is_finite() {
                 return None;
             }
@@ -67,8 +67,8 @@ impl Kernel for Pass<'_> {
             for (step, margin) in step.iter_mut().zip(&margins) {
                 *step = -exp((margin + offset).min(0.0));
             }
-            if let Some(own) = step[..self.classes].get_mut(self.labels[row]) {
-                *own += 1.0;
+            if let Some(label_step) = step[..self.classes].get_mut(self.labels[row]) {
+                *label_step += 1.0;
             }
             scale *= self.decay;
             for first in (0..width).step_by(16) {
@@ -105,7 +105,7 @@ impl DsSoftmax {
     pub(super) fn stochastic_visit(&self, unit: &Unit, params: &mut Params, local: &mut Local) -> Result<()> {
         let Some((rows, labels)) = Rows::new(unit.block) else { return Ok(()) };
         if unit.visit == 0 {
-            let logs = LogSums { parts: &local.parts, rows: labels.len() };
+            let logs = LogSumExp { parts: &local.parts, rows: labels.len() };
             local.offsets = run_at(self.isa, logs);
             local.offsets.iter_mut().for_each(|log| *log = -*log);
         }
@@ -114,13 +114,14 @@ impl DsSoftmax {
         };
         let mut order: Vec<u32> = (0..labels.len() as u32).collect();
         unit.rng("ds-softmax order").shuffle(&mut order);
-        let own: Vec<usize> = labels.iter().map(|label| (*label as usize).wrapping_sub(part.first)).collect();
+        let resident_labels: Vec<usize> =
+            labels.iter().map(|label| (*label as usize).wrapping_sub(part.first)).collect();
         let mut tile = self.tile(params, part.first, part.classes);
         let rate = self.rate_at(unit.epoch);
         let pass = Pass {
             rows,
             order: &order,
-            labels: &own,
+            labels: &resident_labels,
             tile: &mut tile,
             classes: part.classes,
             bias: self.bias(),

@@ -87,7 +87,7 @@ fn data(rows: &[Vec<f32>], labels: &[u32], classes: usize, blocks: usize, dense:
 }
 
 /// Returns a dataset with six classes, one of which has no examples, and some empty rows.
-fn small(blocks: usize, dense: bool) -> Data {
+fn small_data(blocks: usize, dense: bool) -> Data {
     let (mut values, labels) = rows(240, 20, 5);
     values.iter_mut().step_by(40).for_each(|row| row.fill(0.0));
     data(&values, &labels, 6, blocks, dense)
@@ -98,7 +98,7 @@ fn optimum(c: f64) -> f64 {
     let solver = crate::softmax::Solver::Lbfgs;
     let bias = crate::linear::Bias::None;
     let config = crate::softmax::Config { c, solver, bias, tolerance: 1e-6, ..Default::default() };
-    let mut run = Serial::<Softmax>::new(&config, small(1, false), 1, 1, 3).expect("valid settings");
+    let mut run = Serial::<Softmax>::new(&config, small_data(1, false), 1, 1, 3).expect("valid settings");
     (0..80).for_each(|_| run.epoch().expect("finite"));
     run.metrics(None).into_iter().find(|(name, _)| *name == "train_objective").expect("a known metric").1
 }
@@ -107,7 +107,7 @@ fn outcome(config: &Config, lanes: usize, workers: usize, epochs: usize) -> dunl
     let mut run = Run { workers, lanes, ..crate::run("ds-softmax", "rows").expect("known") };
     run.settings = serde_json::to_value(config).expect("a value");
     run.stop.epochs = epochs;
-    let source = Source::new(small(lanes, false), Some(small(lanes, true)));
+    let source = Source::new(small_data(lanes, false), Some(small_data(lanes, true)));
     crate::train(&Cluster::Threads(workers), &run, &source).expect("trained")
 }
 
@@ -190,7 +190,7 @@ fn converges_under_async_rotation() {
     run.settings = serde_json::to_value(&config).expect("a value");
     run.stop.epochs = 200;
     let outcome =
-        crate::train(&Cluster::Threads(2), &run, &Source::new(small(2, false), None)).expect("trained");
+        crate::train(&Cluster::Threads(2), &run, &Source::new(small_data(2, false), None)).expect("trained");
     let found = outcome.metrics["train_objective"];
     assert!((-1e-5..2e-4).contains(&(found / best - 1.0)), "got {found}, expected {best}");
 }
@@ -199,7 +199,8 @@ fn converges_under_async_rotation() {
 fn weights_match_duals_on_one_lane() {
     let config = Config { c: 0.5, tolerance: 1e-6, solver: Solver::Dual, ..Config::default() };
     for dense in [false, true] {
-        let mut run = Serial::<DsSoftmax>::new(&config, small(1, dense), 1, 1, 3).expect("valid settings");
+        let mut run =
+            Serial::<DsSoftmax>::new(&config, small_data(1, dense), 1, 1, 3).expect("valid settings");
         (0..6).for_each(|_| run.epoch().expect("finite"));
         let (mut entries, labels) = Rows::new(&run.blocks()[0]).expect("labeled rows");
         let part = &run.locals[0].parts[0];
@@ -239,18 +240,18 @@ fn stochastic_solver_approaches_the_optimum() {
 
 #[test]
 fn single_class_and_invalid_settings_are_rejected() {
-    let shape = small(1, false).shape;
-    let one = Shape { classes: vec![7], ..shape.clone() };
+    let shape = small_data(1, false).shape;
+    let one_class = Shape { classes: vec![7], ..shape.clone() };
     let error_message = |config: Config, shape: &Shape| {
         DsSoftmax::new(&config, &at(shape)).expect_err("must be rejected").to_string()
     };
-    assert!(error_message(Config::default(), &one).contains("at least two classes"));
+    assert!(error_message(Config::default(), &one_class).contains("at least two classes"));
     assert!(error_message(Config { c: 0.0, ..Config::default() }, &shape).contains("c = 0"));
     assert!(error_message(Config { tolerance: 1.0, ..Config::default() }, &shape).contains("tolerance = 1"));
     assert!(error_message(Config { passes: 0, ..Config::default() }, &shape).contains("passes = 0"));
     assert!(error_message(Config { rate: f64::NAN, ..Config::default() }, &shape).contains("rate = NaN"));
-    let far = Config { solver: Solver::Stochastic, c: 1e-6, ..Config::default() };
-    assert!(error_message(far, &shape).contains("overshoots"));
+    let tiny_c = Config { solver: Solver::Stochastic, c: 1e-6, ..Config::default() };
+    assert!(error_message(tiny_c, &shape).contains("overshoots"));
 }
 
 #[test]
@@ -267,9 +268,9 @@ fn macro_f1_is_over_the_classes_that_occur_or_are_predicted() {
 
 #[test]
 fn test_metrics_are_omitted_without_rows_to_evaluate() {
-    let mut run = Serial::<DsSoftmax>::new(&Config::default(), small(1, false), 1, 1, 3).expect("valid");
+    let mut run = Serial::<DsSoftmax>::new(&Config::default(), small_data(1, false), 1, 1, 3).expect("valid");
     run.epoch().expect("finite");
-    let mut test = small(1, true);
+    let mut test = small_data(1, true);
     let names = |test: &Data| {
         let names = run.metrics(Some(test)).into_iter().map(|(name, _)| name);
         names.filter(|name| name.starts_with("test") || name.ends_with("f1")).collect::<Vec<_>>()
@@ -287,7 +288,7 @@ fn several_lanes_reject_c_too_large_for_single_precision() {
     let mut run = Run { workers: 1, lanes: 3, ..crate::run("ds-softmax", "rows").expect("known") };
     run.settings = serde_json::json!({ "c": 1e8 });
     run.stop.epochs = 3;
-    let result = crate::train(&Cluster::Threads(1), &run, &Source::new(small(3, false), None));
+    let result = crate::train(&Cluster::Threads(1), &run, &Source::new(small_data(3, false), None));
     let text = result.expect_err("must be rejected").to_string();
     assert!(text.contains("c = 100000000") && text.contains("--lanes 1"), "{text}");
 }

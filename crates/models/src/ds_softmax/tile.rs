@@ -70,7 +70,7 @@ impl Tile {
 
     /// Prefetches the weights of the features `columns` if the tile is large.
     #[inline(always)]
-    pub(super) fn fetch(&self, columns: &[u32]) {
+    pub(super) fn prefetch(&self, columns: &[u32]) {
         let values = self.values.as_slice();
         if size_of_val(values) <= PREFETCH_THRESHOLD_BYTES {
             return;

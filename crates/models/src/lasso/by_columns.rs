@@ -16,7 +16,7 @@
 
 use super::columns::Residual;
 use super::input::gather;
-use super::kernel::{Matrix, VECTOR, axpy, dot_f64, exact_pairs, pairs};
+use super::kernel::{Matrix, SIMD_WIDTH, axpy, dot_f64, pairs, pairs_f64};
 use super::problem::Scale;
 use super::protocol::{Clock, Partitioning};
 use super::single::{Progress, Round, max_outside_set};
@@ -47,8 +47,8 @@ pub(super) fn slots(lanes: usize) -> usize {
 pub(super) struct ByColumns {
     set: SetColumns,
     /// The correlations of this lane's columns. `correlations` has those of the working set.
-    own: Vec<f64>,
-    correlations: Vec<f64>,
+    local_correlations: Vec<f64>,
+    set_correlations: Vec<f64>,
     /// The residual r.
     residual: Vec<f64>,
     /// The residual at the published coefficients; `None` until some are published.
@@ -68,13 +68,13 @@ struct SetColumns {
 
 impl SetColumns {
     fn stride(&self) -> usize {
-        self.values.first().map_or(0, |column| column.len().next_multiple_of(VECTOR))
+        self.values.first().map_or(0, |column| column.len().next_multiple_of(SIMD_WIDTH))
     }
 
     /// Scales the new columns and fills in the missing Gram matrix entries of `progress`.
-    fn complete(&mut self, isa: Isa, scales: &[Scale], progress: &mut Progress) {
+    fn update_gram(&mut self, isa: Isa, scales: &[Scale], progress: &mut Progress) {
         let (stride, working_set) = (self.stride(), &mut progress.working_set);
-        self.scaled.resize(self.scaled.len().min(working_set.known * stride), 0.0);
+        self.scaled.resize(self.scaled.len().min(working_set.gram_columns * stride), 0.0);
         let scaled_count = self.scaled.len() / stride.max(1);
         for (column, Scale { centre, factor }) in self.values.iter().zip(scales).skip(scaled_count) {
             let end = self.scaled.len() + stride;
@@ -82,15 +82,15 @@ impl SetColumns {
             self.scaled.resize(end, 0.0);
         }
         let matrix = Matrix { values: &self.scaled, stride };
-        let which: Vec<u32> = (0..self.values.len() as u32).collect();
+        let indices: Vec<u32> = (0..self.values.len() as u32).collect();
         let rows = self.values.first().map_or(1, Vec::len) as f64;
-        let (first, exact) = (working_set.known, working_set.is_exact());
-        let set = |i: usize, j: usize, product: f64| working_set.set(i, j, product / rows);
-        match exact {
-            true => exact_pairs(isa, matrix, &which, first, set),
-            false => pairs(isa, matrix, &which, first, set),
+        let (first, is_double) = (working_set.gram_columns, working_set.is_double_precision());
+        let store = |i: usize, j: usize, product: f64| working_set.set_gram(i, j, product / rows);
+        match is_double {
+            true => pairs_f64(isa, matrix, &indices, first, store),
+            false => pairs(isa, matrix, &indices, first, store),
         }
-        working_set.known = which.len();
+        working_set.gram_columns = indices.len();
     }
 
     /// Returns `target` − Σ w x̃, computed from the raw values.
@@ -166,9 +166,9 @@ impl ByColumns {
     fn receive(&mut self, slots: usize, params: &Params) -> Vec<u32> {
         let mut new = Vec::new();
         for slot in 0..slots {
-            let number = params.table::<f64>(CORRELATIONS).row(slot)[0];
-            if number > 0.0 {
-                new.push(number as u32 - 1);
+            let index_plus_one = params.table::<f64>(CORRELATIONS).row(slot)[0];
+            if index_plus_one > 0.0 {
+                new.push(index_plus_one as u32 - 1);
                 self.set.values.push(params.table::<f32>(PRODUCTS).row(slot).to_vec());
             }
         }
@@ -187,11 +187,11 @@ impl ByColumns {
     }
 
     /// Writes as many of the `missing` columns as fit into this lane's slots.
-    fn offer(&self, unit: &Unit, params: &mut Params, first: usize, missing: &[u32], width: usize) {
+    fn send_columns(&self, unit: &Unit, params: &mut Params, first: usize, missing: &[u32], width: usize) {
         let slots = share(slots(unit.lanes), unit.lanes, unit.lane);
         let chosen = &missing[..missing.len().min(slots.len())];
-        let places: Vec<u32> = chosen.iter().map(|column| column - first as u32).collect();
-        for ((slot, column), values) in slots.zip(chosen).zip(gather(unit.block, &places, width)) {
+        let local_indices: Vec<u32> = chosen.iter().map(|column| column - first as u32).collect();
+        for ((slot, column), values) in slots.zip(chosen).zip(gather(unit.block, &local_indices, width)) {
             params.table_mut::<f64>(CORRELATIONS).row_mut(slot)[0] = f64::from(*column) + 1.0;
             params.table_mut::<f32>(PRODUCTS).row_mut(slot).copy_from_slice(&values);
         }
@@ -212,21 +212,22 @@ impl Partitioning for ByColumns {
         let columns = progress.working_set.columns.iter();
         let scales: Vec<Scale> = columns.map(|column| model.scale(params, *column as usize)).collect();
         if let Some((lambda, new)) = pending_lambda {
-            self.set.complete(model.isa, &scales, progress);
+            self.set.update_gram(model.isa, &scales, progress);
             let correlations = self.set.correlations(model.isa, &scales, &self.residual);
             let penalty = Penalty::new(lambda, model.config.l1_ratio);
-            progress.improve(model.isa, penalty, correlations, [!new.is_empty(), false]);
+            progress.solve_subproblem(model.isa, penalty, correlations, [!new.is_empty(), false]);
             sums.add(RECEIVED, 1.0);
         }
         self.residual =
             self.set.residual(model.isa, &scales, &progress.working_set.weights, &prepared.target);
-        self.correlations = self.set.correlations(model.isa, &scales, &self.residual);
+        self.set_correlations = self.set.correlations(model.isa, &scales, &self.residual);
         let residual = Residual::new(self.residual.clone());
-        let which = progress.unscreened.as_ref().unwrap_or(&prepared.all);
-        self.own = prepared.correlations_with(unit.block, &residual, which, std::iter::empty());
-        self.own.iter_mut().for_each(|c| *c /= model.rows as f64);
+        let indices = progress.unscreened.as_ref().unwrap_or(&prepared.all_columns);
+        self.local_correlations =
+            prepared.correlations_with(unit.block, &residual, indices, std::iter::empty());
+        self.local_correlations.iter_mut().for_each(|c| *c /= model.rows as f64);
         let first = share(model.width, unit.lanes, unit.lane).start;
-        let max_outside = max_outside_set(&self.own, first, &progress.working_set);
+        let max_outside = max_outside_set(&self.local_correlations, first, &progress.working_set);
         params.table_mut::<f64>(CORRELATIONS).row_mut(slots + unit.lane)[0] = max_outside;
     }
 
@@ -236,8 +237,15 @@ impl Partitioning for ByColumns {
         let max_outside = (0..unit.lanes).map(|lane| table.row(slots + lane)[0]).fold(0.0, f64::max);
         params.table_mut::<f64>(CORRELATIONS).row_mut(slots + unit.lane)[0] = 0.0;
         let first = share(model.width, unit.lanes, unit.lane).start;
-        let (correlations, set) = (std::mem::take(&mut self.own), std::mem::take(&mut self.correlations));
-        Round { correlations, first, set, max_outside, point: prepared.point(&self.residual) }
+        let (correlations, set_correlations) =
+            (std::mem::take(&mut self.local_correlations), std::mem::take(&mut self.set_correlations));
+        Round {
+            correlations,
+            first,
+            set_correlations,
+            max_outside,
+            point: prepared.gap_terms(&self.residual),
+        }
     }
 
     fn finish_round(&mut self, _: &mut Clock, _: Round) {
@@ -248,7 +256,7 @@ impl Partitioning for ByColumns {
         let Clock { model, unit, params, progress, prepared, .. } = clock;
         self.make_room(slots(unit.lanes), progress)?;
         let first = share(model.width, unit.lanes, unit.lane).start;
-        self.offer(unit, params, first, &missing, prepared.all.len());
+        self.send_columns(unit, params, first, &missing, prepared.all_columns.len());
         Ok(())
     }
 }

@@ -9,7 +9,7 @@
 use super::problem::Point;
 use super::protocol::{Clock, Partitioning};
 use super::single::Round;
-use super::{CORRELATIONS, PRODUCTS, RESIDUAL, STATE};
+use super::{CORRELATIONS, PRODUCTS, RESIDUAL_SUMS, STATE};
 use crate::penalty::Penalty;
 use dunlin::Result;
 use serde::{Deserialize, Serialize};
@@ -31,33 +31,33 @@ pub(super) struct ByRows {
     /// The correlations of all columns at the current coefficients.
     correlations: Vec<f64>,
     /// The number of columns whose products are in the table.
-    new: usize,
+    new_columns: usize,
 }
 
 impl ByRows {
     /// Reads the products of the new columns and solves the subproblem.
-    fn improve(&mut self, clock: &mut Clock, lambda: f64) {
+    fn solve_subproblem(&mut self, clock: &mut Clock, lambda: f64) {
         let Clock { model, unit, params, progress, .. } = clock;
-        let new = std::mem::take(&mut self.new);
-        let first = progress.working_set.known;
+        let new = std::mem::take(&mut self.new_columns);
+        let first = progress.working_set.gram_columns;
         let table = params.table::<f64>(PRODUCTS);
         for row in 0..new {
             for i in 0..=first + row {
-                progress.working_set.set(i, first + row, table.row(row)[i] / model.rows as f64);
+                progress.working_set.set_gram(i, first + row, table.row(row)[i] / model.rows as f64);
             }
         }
         if unit.lane == 0 {
             let mut table = params.table_mut::<f64>(PRODUCTS);
             (0..new).for_each(|row| table.row_mut(row).fill(0.0));
         }
-        progress.working_set.known += new;
-        if progress.working_set.known < progress.working_set.len() {
+        progress.working_set.gram_columns += new;
+        if progress.working_set.gram_columns < progress.working_set.len() {
             return; // Recomputing the Gram matrix takes several rounds.
         }
         let penalty = Penalty::new(lambda, model.config.l1_ratio);
         let columns = progress.working_set.columns.iter();
-        let own = columns.map(|column| self.correlations[*column as usize]).collect();
-        progress.improve(model.isa, penalty, own, [new > 0, false]);
+        let correlations = columns.map(|column| self.correlations[*column as usize]).collect();
+        progress.solve_subproblem(model.isa, penalty, correlations, [new > 0, false]);
     }
 }
 
@@ -66,15 +66,16 @@ impl Partitioning for ByRows {
 
     fn solve(&mut self, clock: &mut Clock, pending_lambda: Option<f64>) {
         if let Some(lambda) = pending_lambda {
-            self.improve(clock, lambda);
+            self.solve_subproblem(clock, lambda);
         }
         let Clock { unit, params, progress, prepared, .. } = clock;
-        let (correlations, point) = prepared.correlations(unit.block, &progress.working_set, &prepared.all);
+        let (correlations, point) =
+            prepared.correlations(unit.block, &progress.working_set, &prepared.all_columns);
         let mut table = params.table_mut::<f64>(CORRELATIONS);
-        table.flat_mut().iter_mut().zip(&correlations).for_each(|(sum, own)| *sum += own);
+        table.flat_mut().iter_mut().zip(&correlations).for_each(|(sum, local)| *sum += local);
         let mut state = params.table_mut::<f64>(STATE);
-        state.row_mut(0)[RESIDUAL] += point.square;
-        state.row_mut(0)[RESIDUAL + 1] += point.with_target;
+        state.row_mut(0)[RESIDUAL_SUMS] += point.square;
+        state.row_mut(0)[RESIDUAL_SUMS + 1] += point.with_target;
     }
 
     fn round(&mut self, Clock { model, params, progress, .. }: &mut Clock) -> Round {
@@ -82,7 +83,7 @@ impl Partitioning for ByRows {
         let sums = params.table::<f64>(CORRELATIONS).flat();
         let correlations: Vec<f64> = sums.iter().map(|sum| sum / rows).collect();
         let state = params.table::<f64>(STATE).row(0);
-        let (square, with_target) = (state[RESIDUAL], state[RESIDUAL + 1]);
+        let (square, with_target) = (state[RESIDUAL_SUMS], state[RESIDUAL_SUMS + 1]);
         let point = Point { rows, square, with_target, ..Point::default() };
         Round::new(correlations, &progress.working_set, point)
     }
@@ -91,28 +92,28 @@ impl Partitioning for ByRows {
         self.correlations = round.correlations;
         if unit.lane == 0 {
             params.table_mut::<f64>(CORRELATIONS).flat_mut().fill(0.0);
-            params.table_mut::<f64>(STATE).row_mut(0)[RESIDUAL..RESIDUAL + 2].fill(0.0);
+            params.table_mut::<f64>(STATE).row_mut(0)[RESIDUAL_SUMS..RESIDUAL_SUMS + 2].fill(0.0);
         }
     }
 
     fn add_columns(&mut self, clock: &mut Clock, mut missing: Vec<u32>) -> Result<()> {
         let Clock { model, params, progress, prepared, .. } = clock;
         let (max_new, max_columns) = sizes(model.width);
-        if progress.working_set.known < progress.working_set.len() {
+        if progress.working_set.gram_columns < progress.working_set.len() {
             missing.clear();
         }
         missing.truncate(max_new);
         progress.make_room(&mut missing, max_columns)?;
-        let first = progress.working_set.known;
+        let first = progress.working_set.gram_columns;
         progress.working_set.extend(&missing);
         let end = progress.working_set.len().min(first + max_new);
         let columns = progress.working_set.columns[..end].to_vec();
         let mut table = params.table_mut::<f64>(PRODUCTS);
-        let exact = progress.working_set.is_exact();
+        let exact = progress.working_set.is_double_precision();
         prepared
             .columns
             .pairs(&columns, first, exact, |i, j, product| table.row_mut(j - first)[i] += product);
-        self.new = end - first;
+        self.new_columns = end - first;
         Ok(())
     }
 }

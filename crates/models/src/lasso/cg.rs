@@ -12,7 +12,7 @@ mod search;
 
 use super::kernel::dot_f64;
 use super::settings::LassoSettings;
-use super::{COEFFICIENTS, HAS_GAP, INTERCEPT, LAMBDA, Lasso, Local, PATH, SOLVED, SQUARES, STATE};
+use super::{COEFFICIENTS, COLUMN_SUMS, HAS_GAP, INTERCEPT, LAMBDA, Lasso, Local, PATH, SOLVED, STATE};
 use dunlin::algorithm::{LaneBlocks, Plan};
 use dunlin::table::{Replica, Type};
 use dunlin::{Algorithm, Axis, Block, Params, Result, Sums, TableSpec, Unit};
@@ -84,7 +84,7 @@ impl Cg<'_> {
     }
 
     fn columns(&self, params: &Params) -> Vec<Column> {
-        let (squares, rows) = (params.table::<f64>(SQUARES), self.model.rows.max(1) as f64);
+        let (squares, rows) = (params.table::<f64>(COLUMN_SUMS), self.model.rows.max(1) as f64);
         let column = |at: usize| {
             let (scale, sums) = (self.model.scale(params, at), squares.row(at));
             let variance = if scale.factor > 0.0 { sums[1] / rows } else { 0.0 };

@@ -1,6 +1,6 @@
 //! Cholesky factorizations for Newton steps. The caller refines the single-precision solutions iteratively.
 
-use super::kernel::{VECTOR, Vector, axpy, dot_f64};
+use super::kernel::{SIMD_WIDTH, Vector, axpy, dot_f64};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
 /// A pivot below this fraction of its diagonal entry marks a column as linearly dependent on the previous
@@ -21,7 +21,7 @@ impl Cholesky {
     /// Factors a symmetric matrix. `row(i, values)` must fill `values[..=i]` with row i of its lower
     /// triangle.
     pub(super) fn new(isa: Isa, size: usize, mut row: impl FnMut(usize, &mut [f32])) -> Cholesky {
-        let stride = size.next_multiple_of(VECTOR);
+        let stride = size.next_multiple_of(SIMD_WIDTH);
         let mut values = vec![0.0f32; size * stride];
         values.chunks_exact_mut(stride.max(1)).enumerate().for_each(|(at, values)| row(at, values));
         let mut inverses = vec![0.0; size];
@@ -43,71 +43,74 @@ struct Factor<'a> {
 }
 
 /// The number of rows that are reduced together.
-const ROWS: usize = 6;
+const ROW_BATCH: usize = 6;
 
 impl Factor<'_> {
-    /// Transposes the first `done` columns of the `VECTOR` rows that start at `done`, so that `packed[k]`
-    /// holds column k.
+    /// Transposes the first `panel_start` columns of the `SIMD_WIDTH` rows that start at `panel_start`, so
+    /// that `packed[k]` holds column k.
     #[inline(always)]
-    fn pack(&self, done: usize, packed: &mut [Vector]) {
-        for lane in 0..VECTOR.min(self.size - done) {
-            let row = &self.values[(done + lane) * self.stride..][..done];
+    fn pack(&self, panel_start: usize, packed: &mut [Vector]) {
+        for lane in 0..SIMD_WIDTH.min(self.size - panel_start) {
+            let row = &self.values[(panel_start + lane) * self.stride..][..panel_start];
             packed.iter_mut().zip(row).for_each(|(packed, value)| packed[lane] = *value);
         }
     }
 
-    /// Multiplies each row from `first` on, starting at column `start`, by `packed`. Calls `each` with the
-    /// row's panel at column `done` and the product.
+    /// Multiplies each row from `first` on, starting at column `start`, by `packed`. Calls `update` with the
+    /// row's panel at column `panel_start` and the product.
     #[inline(always)]
-    fn each_row(
+    fn update_rows(
         &mut self,
         first: usize,
         start: usize,
         packed: &[Vector],
-        done: usize,
-        each: impl Fn(&mut [f32], &Vector),
+        panel_start: usize,
+        update: impl Fn(&mut [f32], &Vector),
     ) {
         let (stride, last) = (self.stride, self.size - 1);
-        for first in (first..self.size).step_by(ROWS) {
-            let rows: [&[f32]; ROWS] = std::array::from_fn(|next| {
+        for first in (first..self.size).step_by(ROW_BATCH) {
+            let rows: [&[f32]; ROW_BATCH] = std::array::from_fn(|next| {
                 &self.values[(first + next).min(last) * stride + start..][..packed.len()]
             });
-            let found = times(rows, packed);
-            for (row, found) in (first..self.size).zip(&found) {
-                each(&mut self.values[row * stride + done..][..VECTOR], found);
+            let product = multiply_rows(rows, packed);
+            for (row, product) in (first..self.size).zip(&product) {
+                update(&mut self.values[row * stride + panel_start..][..SIMD_WIDTH], product);
             }
         }
     }
 
-    /// Factors the diagonal block at `done` and returns the inverse of its factor, in column-major order.
+    /// Factors the diagonal block at `panel_start` and returns the inverse of its factor, in column-major order.
     #[allow(clippy::needless_range_loop, reason = "several arrays are indexed by row and column")]
     #[inline(always)]
-    fn square(&mut self, done: usize, diagonal: &[f32]) -> [Vector; VECTOR] {
-        let count = VECTOR.min(self.size - done);
-        let mut square = [[0.0f32; VECTOR]; VECTOR];
+    fn factor_diagonal_block(&mut self, panel_start: usize, diagonal: &[f32]) -> [Vector; SIMD_WIDTH] {
+        let count = SIMD_WIDTH.min(self.size - panel_start);
+        let mut block = [[0.0f32; SIMD_WIDTH]; SIMD_WIDTH];
         for row in 0..count {
-            square[row].copy_from_slice(&self.values[(done + row) * self.stride + done..][..VECTOR]);
+            block[row].copy_from_slice(
+                &self.values[(panel_start + row) * self.stride + panel_start..][..SIMD_WIDTH],
+            );
         }
-        let mut inverse = [[0.0f32; VECTOR]; VECTOR];
+        let mut inverse = [[0.0f32; SIMD_WIDTH]; SIMD_WIDTH];
         for row in 0..count {
             for column in 0..row {
-                let sum: f32 = (0..column).map(|at| square[row][at] * square[column][at]).sum();
-                square[row][column] = (square[row][column] - sum) * inverse[column][column];
+                let sum: f32 = (0..column).map(|at| block[row][at] * block[column][at]).sum();
+                block[row][column] = (block[row][column] - sum) * inverse[column][column];
             }
-            let sum: f32 = (0..row).map(|at| square[row][at] * square[row][at]).sum();
-            let pivot = square[row][row] - sum;
-            square[row][row..].fill(0.0);
-            if pivot > MIN_PIVOT * diagonal[done + row] {
-                square[row][row] = pivot.sqrt();
-                self.inverses[done + row] = 1.0 / f64::from(square[row][row]);
-                let own = self.inverses[done + row] as f32;
+            let sum: f32 = (0..row).map(|at| block[row][at] * block[row][at]).sum();
+            let pivot = block[row][row] - sum;
+            block[row][row..].fill(0.0);
+            if pivot > MIN_PIVOT * diagonal[panel_start + row] {
+                block[row][row] = pivot.sqrt();
+                self.inverses[panel_start + row] = 1.0 / f64::from(block[row][row]);
+                let inverse_pivot = self.inverses[panel_start + row] as f32;
                 for column in 0..row {
-                    let sum: f32 = (column..row).map(|at| square[row][at] * inverse[column][at]).sum();
-                    inverse[column][row] = -sum * own;
+                    let sum: f32 = (column..row).map(|at| block[row][at] * inverse[column][at]).sum();
+                    inverse[column][row] = -sum * inverse_pivot;
                 }
-                inverse[row][row] = own;
+                inverse[row][row] = inverse_pivot;
             }
-            self.values[(done + row) * self.stride + done..][..VECTOR].copy_from_slice(&square[row]);
+            self.values[(panel_start + row) * self.stride + panel_start..][..SIMD_WIDTH]
+                .copy_from_slice(&block[row]);
         }
         inverse
     }
@@ -115,14 +118,14 @@ impl Factor<'_> {
 
 /// Returns the products of the row segments with the `packed` columns.
 #[inline(always)]
-fn times(rows: [&[f32]; ROWS], packed: &[Vector]) -> [Vector; ROWS] {
-    let mut sums = [[0.0f32; VECTOR]; ROWS];
+fn multiply_rows(rows: [&[f32]; ROW_BATCH], packed: &[Vector]) -> [Vector; ROW_BATCH] {
+    let mut sums = [[0.0f32; SIMD_WIDTH]; ROW_BATCH];
     let [a, b, c, d, e, f] = rows;
     let values = a.iter().zip(b).zip(c).zip(d).zip(e).zip(f).zip(packed);
     for ((((((a, b), c), d), e), f), columns) in values {
         let values = [*a, *b, *c, *d, *e, *f];
-        for row in 0..ROWS {
-            for lane in 0..VECTOR {
+        for row in 0..ROW_BATCH {
+            for lane in 0..SIMD_WIDTH {
                 sums[row][lane] = values[row].mul_add(columns[lane], sums[row][lane]);
             }
         }
@@ -136,14 +139,20 @@ impl Kernel for Factor<'_> {
     #[inline(always)]
     fn run(mut self) {
         let diagonal: Vec<f32> = (0..self.size).map(|at| self.values[at * self.stride + at]).collect();
-        let mut packed = vec![[0.0f32; VECTOR]; self.size];
-        for done in (0..self.size).step_by(VECTOR) {
-            self.pack(done, &mut packed[..done]);
-            self.each_row(done, 0, &packed[..done], done, |to, found| {
-                to.iter_mut().zip(found).for_each(|(to, found)| *to -= found);
+        let mut packed = vec![[0.0f32; SIMD_WIDTH]; self.size];
+        for panel_start in (0..self.size).step_by(SIMD_WIDTH) {
+            self.pack(panel_start, &mut packed[..panel_start]);
+            self.update_rows(panel_start, 0, &packed[..panel_start], panel_start, |panel, product| {
+                panel.iter_mut().zip(product).for_each(|(panel, product)| *panel -= product);
             });
-            let inverse = self.square(done, &diagonal);
-            self.each_row(done + VECTOR, done, &inverse, done, |to, found| to.copy_from_slice(found));
+            let inverse = self.factor_diagonal_block(panel_start, &diagonal);
+            self.update_rows(
+                panel_start + SIMD_WIDTH,
+                panel_start,
+                &inverse,
+                panel_start,
+                |panel, product| panel.copy_from_slice(product),
+            );
         }
     }
 }
@@ -190,15 +199,15 @@ impl DoubleCholesky {
         values.chunks_exact_mut(size.max(1)).enumerate().for_each(|(at, values)| row(at, values));
         let inner = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
         for at in 0..size {
-            let (above, own) = values.split_at_mut(at * size);
-            let own = &mut own[..=at];
+            let (above, current) = values.split_at_mut(at * size);
+            let current = &mut current[..=at];
             for column in 0..at {
                 let other = &above[column * size..][..=column];
-                own[column] = (own[column] - inner(&own[..column], other)) / other[column];
+                current[column] = (current[column] - inner(&current[..column], other)) / other[column];
             }
-            let (before, diagonal) = (inner(&own[..at], &own[..at]), own[at]);
+            let (partial_sum, diagonal) = (inner(&current[..at], &current[..at]), current[at]);
             let ridge = (RIDGE * diagonal).max(f64::MIN_POSITIVE);
-            own[at] = (diagonal + ridge - before).max(0.1 * ridge).sqrt();
+            current[at] = (diagonal + ridge - partial_sum).max(0.1 * ridge).sqrt();
         }
         DoubleCholesky { size, values }
     }
@@ -207,8 +216,8 @@ impl DoubleCholesky {
     pub(super) fn solve(&self, vector: &mut [f64]) {
         let row = |at: usize| &self.values[at * self.size..][..=at];
         for at in 0..self.size {
-            let before: f64 = row(at).iter().zip(&vector[..at]).map(|(a, b)| a * b).sum();
-            vector[at] = (vector[at] - before) / row(at)[at];
+            let partial_sum: f64 = row(at).iter().zip(&vector[..at]).map(|(a, b)| a * b).sum();
+            vector[at] = (vector[at] - partial_sum) / row(at)[at];
         }
         for at in (0..self.size).rev() {
             vector[at] /= row(at)[at];
@@ -230,24 +239,28 @@ mod tests {
             let root: Vec<f64> = (0..size * (size + 5)).map(|_| rng.normal()).collect();
             let rows: Vec<&[f64]> = root.chunks(size + 5).take(size).collect();
             let product = |i: usize, j: usize| rows[i].iter().zip(rows[j]).map(|(a, b)| a * b).sum::<f64>();
-            let wanted: Vec<f64> = (0..size).map(|_| rng.normal()).collect();
-            let image = |x: &[f64]| -> Vec<f64> {
+            let expected: Vec<f64> = (0..size).map(|_| rng.normal()).collect();
+            let multiply = |x: &[f64]| -> Vec<f64> {
                 (0..size)
                     .map(|i| (0..size).map(|j| (product(i, j) + f64::from(i == j)) * x[j]).sum())
                     .collect()
             };
-            let mut answers = Vec::new();
+            let mut solutions = Vec::new();
             for isa in Isa::available() {
                 let factor = Cholesky::new(isa, size, |i, row| {
                     (0..=i).for_each(|j| row[j] = (product(i, j) + f64::from(i == j)) as f32);
                 });
-                let mut answer = image(&wanted);
-                factor.solve(&mut answer);
-                let worst = answer.iter().zip(&wanted).map(|(a, b)| (a - b).abs()).fold(0.0, f64::max);
-                assert!(worst < 1e-3, "{size}: off by {worst}");
-                answers.push(answer);
+                let mut solution = multiply(&expected);
+                factor.solve(&mut solution);
+                let max_error =
+                    solution.iter().zip(&expected).map(|(a, b)| (a - b).abs()).fold(0.0, f64::max);
+                assert!(max_error < 1e-3, "size {size}: error {max_error}");
+                solutions.push(solution);
             }
-            assert!(answers.iter().all(|answer| *answer == answers[0]), "levels differ at {size}");
+            assert!(
+                solutions.iter().all(|solution| *solution == solutions[0]),
+                "instruction levels differ at size {size}"
+            );
         }
     }
 
@@ -255,8 +268,8 @@ mod tests {
     fn duplicate_column_gets_a_zero_component() {
         let matrix = [[2.0f32, 2.0, 1.0], [2.0, 2.0, 1.0], [1.0, 1.0, 3.0]];
         let factor = Cholesky::new(Isa::Portable, 3, |i, row| row[..=i].copy_from_slice(&matrix[i][..=i]));
-        let mut answer = vec![3.0, 3.0, 4.0];
-        factor.solve(&mut answer);
-        assert!((answer[0] - 1.0).abs() < 1e-6 && answer[1] == 0.0 && (answer[2] - 1.0).abs() < 1e-6);
+        let mut solution = vec![3.0, 3.0, 4.0];
+        factor.solve(&mut solution);
+        assert!((solution[0] - 1.0).abs() < 1e-6 && solution[1] == 0.0 && (solution[2] - 1.0).abs() < 1e-6);
     }
 }

@@ -1,7 +1,7 @@
 //! Column-major storage of a block, centered and scaled. Sparse columns are centered implicitly, so their
 //! zeros are not stored.
 
-use super::kernel::{Matrix, VECTOR, Vector, add, exact_pairs, pairs, products};
+use super::kernel::{Matrix, SIMD_WIDTH, Vector, add, pairs, pairs_f64, products};
 use super::problem::Scale;
 use dunlin::data::{Block, Contents};
 use dunlin_math::isa::{Isa, Kernel, run_at};
@@ -13,7 +13,7 @@ pub(super) struct Columns {
     pub(super) isa: Isa,
     layout: Layout,
     /// The root weight that multiplies each centered and scaled row; empty if the rows are unweighted.
-    pub(super) roots: Vec<f64>,
+    pub(super) root_weights: Vec<f64>,
 }
 
 #[derive(Clone, Debug)]
@@ -23,12 +23,12 @@ enum Layout {
         stride: usize,
         values: Vec<f32>,
         /// The position of each data column among the loaded ones, or [`NOT_LOADED`].
-        places: Vec<u32>,
+        positions: Vec<u32>,
     },
     /// Compressed columns whose values are scaled but not centered.
     Sparse {
         offsets: Vec<usize>,
-        places: Vec<u32>,
+        row_indices: Vec<u32>,
         values: Vec<f32>,
         /// center · factor of each column.
         shifts: Vec<f64>,
@@ -53,7 +53,7 @@ pub(super) struct Residual {
 impl Residual {
     pub(super) fn new(exact: Vec<f64>) -> Residual {
         let mut single: Vec<f32> = exact.iter().map(|value| *value as f32).collect();
-        single.resize(exact.len().next_multiple_of(VECTOR), 0.0);
+        single.resize(exact.len().next_multiple_of(SIMD_WIDTH), 0.0);
         let sum = exact.iter().sum();
         Residual { exact, single, sum }
     }
@@ -66,7 +66,7 @@ pub(super) enum Column<'a> {
     Dense(&'a [f32]),
     /// The stored rows and values. `shift` must be subtracted from every row, and `sum` is the sum of the
     /// stored values.
-    Sparse { places: &'a [u32], values: &'a [f32], shift: f64, sum: f64 },
+    Sparse { row_indices: &'a [u32], values: &'a [f32], shift: f64, sum: f64 },
 }
 
 impl Column<'_> {
@@ -92,106 +92,108 @@ impl Columns {
     pub(super) fn column(&self, column: u32) -> Column<'_> {
         let column = column as usize;
         match &self.layout {
-            Layout::Dense { stride, values, places } => {
-                Column::Dense(&values[places[column] as usize * stride..][..self.rows])
+            Layout::Dense { stride, values, positions } => {
+                Column::Dense(&values[positions[column] as usize * stride..][..self.rows])
             }
-            Layout::Sparse { offsets, places, values, shifts, sums } => {
+            Layout::Sparse { offsets, row_indices, values, shifts, sums } => {
                 let range = offsets[column]..offsets[column + 1];
-                let (places, values) = (&places[range.clone()], &values[range]);
-                Column::Sparse { places, values, shift: shifts[column], sum: sums[column] }
+                let (row_indices, values) = (&row_indices[range.clone()], &values[range]);
+                Column::Sparse { row_indices, values, shift: shifts[column], sum: sums[column] }
             }
         }
     }
 
     /// Builds all columns of a block from their `scales` and the root weights. Returns `None` if the block
     /// has no feature rows.
-    pub(super) fn new(block: &Block, scales: &[Scale], roots: Vec<f64>, isa: Isa) -> Option<Columns> {
+    pub(super) fn new(block: &Block, scales: &[Scale], root_weights: Vec<f64>, isa: Isa) -> Option<Columns> {
         let mut layout = match &block.contents {
-            Contents::Dense(rows) => dense(&rows.values, block.rows(), scales, isa),
-            Contents::Sparse(rows) => sparse(&rows.offsets, &rows.columns, &rows.values, scales),
+            Contents::Dense(rows) => dense_layout(&rows.values, block.rows(), scales, isa),
+            Contents::Sparse(rows) => sparse_layout(&rows.offsets, &rows.columns, &rows.values, scales),
             _ => return None,
         };
-        if !roots.is_empty() {
-            layout.multiply(&roots);
+        if !root_weights.is_empty() {
+            layout.multiply(&root_weights);
         }
-        Some(Columns { rows: block.rows(), isa, layout, roots })
+        Some(Columns { rows: block.rows(), isa, layout, root_weights })
     }
 
-    /// Works like [`Columns::new`], but defers dense columns until [`Columns::fetch`] loads them. Transposing
+    /// Works like [`Columns::new`], but defers dense columns until [`Columns::load`] loads them. Transposing
     /// all columns would copy the whole dataset, and a working set needs only a few.
-    pub(super) fn lazy(block: &Block, scales: &[Scale], roots: Vec<f64>, isa: Isa) -> Option<Columns> {
+    pub(super) fn lazy(block: &Block, scales: &[Scale], root_weights: Vec<f64>, isa: Isa) -> Option<Columns> {
         if !matches!(block.contents, Contents::Dense(_)) {
-            return Columns::new(block, scales, roots, isa);
+            return Columns::new(block, scales, root_weights, isa);
         }
-        let (stride, places) = (block.rows().next_multiple_of(VECTOR), vec![NOT_LOADED; scales.len()]);
-        let layout = Layout::Dense { stride, values: Vec::new(), places };
-        Some(Columns { rows: block.rows(), isa, layout, roots })
+        let (stride, positions) = (block.rows().next_multiple_of(SIMD_WIDTH), vec![NOT_LOADED; scales.len()]);
+        let layout = Layout::Dense { stride, values: Vec::new(), positions };
+        Some(Columns { rows: block.rows(), isa, layout, root_weights })
     }
 
     /// Returns whether all columns are loaded.
     pub(super) fn is_fully_loaded(&self) -> bool {
         match &self.layout {
-            Layout::Dense { stride, values, places } => values.len() == stride * places.len(),
+            Layout::Dense { stride, values, positions } => values.len() == stride * positions.len(),
             Layout::Sparse { .. } => true,
         }
     }
 
-    /// Loads the columns `which` that are not loaded yet. `block` must be the block that `self` was built
+    /// Loads the columns `indices` that are not loaded yet. `block` must be the block that `self` was built
     /// from.
-    pub(super) fn fetch(&mut self, block: &Block, scales: &[Scale], which: &[u32]) {
-        let (Layout::Dense { stride, values, places }, Contents::Dense(rows)) =
+    pub(super) fn load(&mut self, block: &Block, scales: &[Scale], indices: &[u32]) {
+        let (Layout::Dense { stride, values, positions }, Contents::Dense(rows)) =
             (&mut self.layout, &block.contents)
         else {
             return;
         };
         let (stride, start) = (*stride, values.len());
-        let new: Vec<u32> = which.iter().copied().filter(|at| places[*at as usize] == NOT_LOADED).collect();
+        let new: Vec<u32> =
+            indices.iter().copied().filter(|at| positions[*at as usize] == NOT_LOADED).collect();
         if new.is_empty() {
             return;
         }
         let first = (start / stride) as u32;
-        new.iter().zip(first..).for_each(|(column, place)| places[*column as usize] = place);
+        new.iter().zip(first..).for_each(|(column, position)| positions[*column as usize] = position);
         values.resize(start + new.len() * stride, 0.0);
         // Process one vector of rows at a time, so that they stay in cache while all columns are copied.
-        for (first, rows) in (0..).step_by(VECTOR).zip(rows.values.chunks(VECTOR * scales.len())) {
+        for (first, rows) in (0..).step_by(SIMD_WIDTH).zip(rows.values.chunks(SIMD_WIDTH * scales.len())) {
             for (column, values) in new.iter().zip(values[start..].chunks_exact_mut(stride)) {
                 let Scale { centre, factor } = scales[*column as usize];
-                for (row, line) in (first..).zip(rows.chunks_exact(scales.len())) {
-                    let value = (f64::from(line[*column as usize]) - centre) * factor;
-                    values[row] = (value * self.roots.get(row).unwrap_or(&1.0)) as f32;
+                for (row, row_values) in (first..).zip(rows.chunks_exact(scales.len())) {
+                    let value = (f64::from(row_values[*column as usize]) - centre) * factor;
+                    values[row] = (value * self.root_weights.get(row).unwrap_or(&1.0)) as f32;
                 }
             }
         }
     }
 
     /// Returns the sum of the squared root weights.
-    pub(super) fn squares(&self) -> f64 {
-        match self.roots.is_empty() {
+    pub(super) fn total_weight(&self) -> f64 {
+        match self.root_weights.is_empty() {
             true => self.rows as f64,
-            false => self.roots.iter().map(|root| root * root).sum(),
+            false => self.root_weights.iter().map(|root| root * root).sum(),
         }
     }
 
     /// Returns the dot product of `vector` with the root weights.
     pub(super) fn weighted_sum(&self, vector: &[f64]) -> f64 {
-        match self.roots.is_empty() {
+        match self.root_weights.is_empty() {
             true => vector.iter().sum(),
-            false => vector.iter().zip(&self.roots).map(|(value, root)| value * root).sum(),
+            false => vector.iter().zip(&self.root_weights).map(|(value, root)| value * root).sum(),
         }
     }
 
     /// Sets `out[k]` to x̃ᵀ v for column `which[k]`.
-    pub(super) fn products(&self, which: &[u32], vector: &Residual, out: &mut [f64]) {
+    pub(super) fn products(&self, indices: &[u32], vector: &Residual, out: &mut [f64]) {
         match &self.layout {
-            Layout::Dense { stride, values, places } => {
-                let which = positions(which, places);
-                products(self.isa, Matrix { values, stride: *stride }, &which, &vector.single, out);
+            Layout::Dense { stride, values, positions } => {
+                let indices = storage_positions(indices, positions);
+                products(self.isa, Matrix { values, stride: *stride }, &indices, &vector.single, out);
             }
-            Layout::Sparse { offsets, places, values, shifts, .. } => {
-                let total = if self.roots.is_empty() { vector.sum } else { self.weighted_sum(&vector.exact) };
-                for (column, out) in which.iter().map(|column| *column as usize).zip(out) {
+            Layout::Sparse { offsets, row_indices, values, shifts, .. } => {
+                let total =
+                    if self.root_weights.is_empty() { vector.sum } else { self.weighted_sum(&vector.exact) };
+                for (column, out) in indices.iter().map(|column| *column as usize).zip(out) {
                     let range = offsets[column]..offsets[column + 1];
-                    let entries = places[range.clone()].iter().zip(&values[range]);
+                    let entries = row_indices[range.clone()].iter().zip(&values[range]);
                     let sum: f64 =
                         entries.map(|(row, value)| f64::from(*value) * vector.exact[*row as usize]).sum();
                     *out = sum - shifts[column] * total;
@@ -207,62 +209,66 @@ impl Columns {
         for (column, weight) in weights.filter(|(_, weight)| *weight != 0.0) {
             let column = column as usize;
             match &self.layout {
-                Layout::Dense { stride, values, places } => {
-                    let start = places[column] as usize * stride;
+                Layout::Dense { stride, values, positions } => {
+                    let start = positions[column] as usize * stride;
                     add(self.isa, &mut residual, -weight, &values[start..][..self.rows]);
                 }
-                Layout::Sparse { offsets, places, values, shifts, .. } => {
+                Layout::Sparse { offsets, row_indices, values, shifts, .. } => {
                     let range = offsets[column]..offsets[column + 1];
-                    for (row, value) in places[range.clone()].iter().zip(&values[range]) {
+                    for (row, value) in row_indices[range.clone()].iter().zip(&values[range]) {
                         residual[*row as usize] -= weight * f64::from(*value);
                     }
                     shift += weight * shifts[column];
                 }
             }
         }
-        if shift != 0.0 && self.roots.is_empty() {
+        if shift != 0.0 && self.root_weights.is_empty() {
             residual.iter_mut().for_each(|residual| *residual += shift);
         } else if shift != 0.0 {
-            residual.iter_mut().zip(&self.roots).for_each(|(residual, root)| *residual += root * shift);
+            residual
+                .iter_mut()
+                .zip(&self.root_weights)
+                .for_each(|(residual, root)| *residual += root * shift);
         }
         Residual::new(residual)
     }
 
-    /// Calls `out(i, j, x̃_iᵀ x̃_j)` for all positions i ≤ j in `which` with j ≥ `first`. With `exact`, sums
+    /// Calls `out(i, j, x̃_iᵀ x̃_j)` for all positions i ≤ j in `indices` with j ≥ `first`. With `exact`, sums
     /// are in double precision.
     pub(super) fn pairs(
         &self,
-        which: &[u32],
+        indices: &[u32],
         first: usize,
         exact: bool,
         mut out: impl FnMut(usize, usize, f64),
     ) {
         match &self.layout {
-            Layout::Dense { stride, values, places } => {
-                let (matrix, which) = (Matrix { values, stride: *stride }, positions(which, places));
+            Layout::Dense { stride, values, positions } => {
+                let (matrix, indices) =
+                    (Matrix { values, stride: *stride }, storage_positions(indices, positions));
                 match exact {
-                    true => exact_pairs(self.isa, matrix, &which, first, out),
-                    false => pairs(self.isa, matrix, &which, first, out),
+                    true => pairs_f64(self.isa, matrix, &indices, first, out),
+                    false => pairs(self.isa, matrix, &indices, first, out),
                 }
             }
-            Layout::Sparse { offsets, places, values, shifts, sums } => {
+            Layout::Sparse { offsets, row_indices, values, shifts, sums } => {
                 let entries = |column: u32| {
                     let range = offsets[column as usize]..offsets[column as usize + 1];
-                    places[range.clone()].iter().zip(&values[range])
+                    row_indices[range.clone()].iter().zip(&values[range])
                 };
-                let mut spread = vec![0.0f64; self.rows];
-                let squares = self.squares();
-                for (j, right) in which.iter().enumerate().skip(first) {
-                    entries(*right).for_each(|(row, value)| spread[*row as usize] = f64::from(*value));
-                    for (i, left) in which[..=j].iter().enumerate() {
-                        let plain: f64 = entries(*left)
-                            .map(|(row, value)| f64::from(*value) * spread[*row as usize])
+                let mut dense_right = vec![0.0f64; self.rows];
+                let total_weight = self.total_weight();
+                for (j, right) in indices.iter().enumerate().skip(first) {
+                    entries(*right).for_each(|(row, value)| dense_right[*row as usize] = f64::from(*value));
+                    for (i, left) in indices[..=j].iter().enumerate() {
+                        let uncentered: f64 = entries(*left)
+                            .map(|(row, value)| f64::from(*value) * dense_right[*row as usize])
                             .sum();
                         let (left, right) = (*left as usize, *right as usize);
                         let (a, b) = (shifts[left], shifts[right]);
-                        out(i, j, plain - a * sums[right] - b * sums[left] + squares * a * b);
+                        out(i, j, uncentered - a * sums[right] - b * sums[left] + total_weight * a * b);
                     }
-                    entries(*right).for_each(|(row, _)| spread[*row as usize] = 0.0);
+                    entries(*right).for_each(|(row, _)| dense_right[*row as usize] = 0.0);
                 }
             }
         }
@@ -271,40 +277,43 @@ impl Columns {
 
 impl Layout {
     /// Multiplies every row by its root weight.
-    fn multiply(&mut self, roots: &[f64]) {
-        let times = |value: &mut f32, root: f64| *value = (f64::from(*value) * root) as f32;
+    fn multiply(&mut self, root_weights: &[f64]) {
+        let multiply = |value: &mut f32, root: f64| *value = (f64::from(*value) * root) as f32;
         match self {
             Layout::Dense { stride, values, .. } => {
                 for column in values.chunks_exact_mut((*stride).max(1)) {
-                    column.iter_mut().zip(roots).for_each(|(value, root)| times(value, *root));
+                    column.iter_mut().zip(root_weights).for_each(|(value, root)| multiply(value, *root));
                 }
             }
-            Layout::Sparse { offsets, places, values, sums, .. } => {
-                values.iter_mut().zip(&*places).for_each(|(value, row)| times(value, roots[*row as usize]));
+            Layout::Sparse { offsets, row_indices, values, sums, .. } => {
+                values
+                    .iter_mut()
+                    .zip(&*row_indices)
+                    .for_each(|(value, row)| multiply(value, root_weights[*row as usize]));
                 for (sum, range) in sums.iter_mut().zip(offsets.windows(2)) {
-                    let stored = places[range[0]..range[1]].iter().zip(&values[range[0]..range[1]]);
-                    *sum = stored.map(|(row, value)| roots[*row as usize] * f64::from(*value)).sum();
+                    let stored = row_indices[range[0]..range[1]].iter().zip(&values[range[0]..range[1]]);
+                    *sum = stored.map(|(row, value)| root_weights[*row as usize] * f64::from(*value)).sum();
                 }
             }
         }
     }
 }
 
-/// Returns the storage positions of the columns `which`.
-fn positions(which: &[u32], places: &[u32]) -> Vec<u32> {
-    which.iter().map(|column| places[*column as usize]).collect()
+/// Returns the storage positions of the columns `indices`.
+fn storage_positions(indices: &[u32], positions: &[u32]) -> Vec<u32> {
+    indices.iter().map(|column| positions[*column as usize]).collect()
 }
 
-fn dense(rows: &[f32], count: usize, scales: &[Scale], isa: Isa) -> Layout {
-    let (width, stride) = (scales.len(), count.next_multiple_of(VECTOR));
+fn dense_layout(rows: &[f32], count: usize, scales: &[Scale], isa: Isa) -> Layout {
+    let (width, stride) = (scales.len(), count.next_multiple_of(SIMD_WIDTH));
     let mut values = vec![0.0f32; width * stride];
     run_at(isa, Transpose { rows, count, scales, stride, values: &mut values });
-    Layout::Dense { stride, values, places: (0..width as u32).collect() }
+    Layout::Dense { stride, values, positions: (0..width as u32).collect() }
 }
 
 /// The number of columns that are transposed together: enough for rows to be prefetched, and few enough for
 /// the written pages to stay in the TLB.
-const PANEL_COLUMNS: usize = 16 * VECTOR;
+const PANEL_COLUMNS: usize = 16 * SIMD_WIDTH;
 
 /// A kernel that centers, scales and transposes dense rows.
 struct Transpose<'a> {
@@ -322,16 +331,16 @@ impl Kernel for Transpose<'_> {
     fn run(self) {
         let Transpose { rows, count, scales, stride, values } = self;
         for block in (0..scales.len()).step_by(PANEL_COLUMNS) {
-            for first in (0..count).step_by(VECTOR) {
-                for column in (block..scales.len().min(block + PANEL_COLUMNS)).step_by(VECTOR) {
+            for first in (0..count).step_by(SIMD_WIDTH) {
+                for column in (block..scales.len().min(block + PANEL_COLUMNS)).step_by(SIMD_WIDTH) {
                     let rows = rows[first * scales.len()..].chunks_exact(scales.len());
-                    let scales = &scales[column..scales.len().min(column + VECTOR)];
-                    let square = square(rows.take(count - first).map(|row| &row[column..]), scales);
+                    let scales = &scales[column..scales.len().min(column + SIMD_WIDTH)];
+                    let tile = scaled_tile(rows.take(count - first).map(|row| &row[column..]), scales);
                     for (values, lane) in
                         values[column * stride..].chunks_exact_mut(stride).zip(0..scales.len())
                     {
-                        let values = &mut values[first..first + VECTOR];
-                        values.iter_mut().zip(&square).for_each(|(value, row)| *value = row[lane]);
+                        let values = &mut values[first..first + SIMD_WIDTH];
+                        values.iter_mut().zip(&tile).for_each(|(value, row)| *value = row[lane]);
                     }
                 }
             }
@@ -341,36 +350,36 @@ impl Kernel for Transpose<'_> {
 
 /// Returns a tile of the leading values of `rows`, centered and scaled. Missing rows are zero.
 #[inline(always)]
-fn square<'a>(rows: impl Iterator<Item = &'a [f32]>, scales: &[Scale]) -> [Vector; VECTOR] {
-    let (mut centers, mut factors) = ([0.0f64; VECTOR], [0.0f64; VECTOR]);
+fn scaled_tile<'a>(rows: impl Iterator<Item = &'a [f32]>, scales: &[Scale]) -> [Vector; SIMD_WIDTH] {
+    let (mut centers, mut factors) = ([0.0f64; SIMD_WIDTH], [0.0f64; SIMD_WIDTH]);
     for (lane, scale) in scales.iter().enumerate() {
         (centers[lane], factors[lane]) = (scale.centre, scale.factor);
     }
-    let mut square = [[0.0f32; VECTOR]; VECTOR];
-    for (row, out) in rows.zip(&mut square) {
-        let given = row.first_chunk().copied().unwrap_or_else(|| {
-            let mut given = [0.0f32; VECTOR];
-            given.iter_mut().zip(row).for_each(|(given, value)| *given = *value);
-            given
+    let mut tile = [[0.0f32; SIMD_WIDTH]; SIMD_WIDTH];
+    for (row, out) in rows.zip(&mut tile) {
+        let values = row.first_chunk().copied().unwrap_or_else(|| {
+            let mut values = [0.0f32; SIMD_WIDTH];
+            values.iter_mut().zip(row).for_each(|(values, value)| *values = *value);
+            values
         });
-        for lane in 0..VECTOR {
-            out[lane] = ((f64::from(given[lane]) - centers[lane]) * factors[lane]) as f32;
+        for lane in 0..SIMD_WIDTH {
+            out[lane] = ((f64::from(values[lane]) - centers[lane]) * factors[lane]) as f32;
         }
     }
-    square
+    tile
 }
 
-fn sparse(row_offsets: &[u32], columns: &[u32], stored: &[f32], scales: &[Scale]) -> Layout {
+fn sparse_layout(row_offsets: &[u32], columns: &[u32], stored: &[f32], scales: &[Scale]) -> Layout {
     let mut offsets = vec![0usize; scales.len() + 1];
     columns.iter().for_each(|column| offsets[*column as usize + 1] += 1);
     (0..scales.len()).for_each(|column| offsets[column + 1] += offsets[column]);
     let mut next = offsets.clone();
-    let (mut places, mut values) = (vec![0u32; columns.len()], vec![0.0f32; columns.len()]);
+    let (mut row_indices, mut values) = (vec![0u32; columns.len()], vec![0.0f32; columns.len()]);
     for row in 0..row_offsets.len().saturating_sub(1) {
         let range = row_offsets[row] as usize..row_offsets[row + 1] as usize;
         for (column, value) in columns[range.clone()].iter().zip(&stored[range]) {
             let column = *column as usize;
-            places[next[column]] = row as u32;
+            row_indices[next[column]] = row as u32;
             values[next[column]] = (f64::from(*value) * scales[column].factor) as f32;
             next[column] += 1;
         }
@@ -378,5 +387,5 @@ fn sparse(row_offsets: &[u32], columns: &[u32], stored: &[f32], scales: &[Scale]
     let sum = |range: &[usize]| values[range[0]..range[1]].iter().map(|value| f64::from(*value)).sum();
     let sums = offsets.windows(2).map(sum).collect();
     let shifts = scales.iter().map(|scale| scale.centre * scale.factor).collect();
-    Layout::Sparse { offsets, places, values, shifts, sums }
+    Layout::Sparse { offsets, row_indices, values, shifts, sums }
 }

@@ -42,6 +42,7 @@ pub struct Config {
 /// The partitioning of the data among lanes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[doc(alias = "Partitioning")]
 pub enum Cut {
     /// By columns if they outnumber the rows and the working-set solver runs under `allreduce`; otherwise by
     /// rows.

@@ -60,7 +60,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
     tables: &[
         table("coefficients", "columns x 1", "coefficients of the unscaled columns"),
         table("intercept", "1 x 1", "added to every prediction"),
-        table("path", "λs x 4", "λ, non-zero coefficients, objective, relative gap"),
+        table("path", "λs x 4", "λ, nonzero coefficients, objective, relative gap"),
         table(
             "squares",
             "columns x 3",
@@ -78,7 +78,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
             "products",
             "up to 64 x 2048",
             "new rows of the Gram matrix (solver=proximal: columns x 4, its products with vectors; by \
-             columns: 128 x rows, the new columns); working memory",
+             columns: 128 x rows, the new columns; solver=cg: sums over lanes); working memory",
         ),
         table(
             "residual",

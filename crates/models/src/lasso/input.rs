@@ -18,17 +18,17 @@ pub(super) struct PreparedBlock {
     /// The targets, centered if there is an intercept and multiplied by the root weights.
     pub(super) target: Vec<f64>,
     /// The indices of all columns.
-    pub(super) all: Vec<u32>,
+    pub(super) all_columns: Vec<u32>,
     /// The center and scale factor of every column.
     pub(super) scales: Vec<Scale>,
     /// ‖x̃‖ / √n of every column, over the rows of all lanes.
-    pub(super) lengths: Vec<f64>,
+    pub(super) column_norms: Vec<f64>,
     /// x̃ᵀ target of every column, over the rows of all lanes.
-    pub(super) start: Vec<f64>,
+    pub(super) target_products: Vec<f64>,
 }
 
 impl PreparedBlock {
-    /// Returns x̃ᵀ r for the columns `which`, and the sums of the residual r, at the coefficients of `working_set`.
+    /// Returns x̃ᵀ r for the columns `indices`, and the sums of the residual r, at the coefficients of `working_set`.
     /// Other columns with a zero coefficient get 0. `block` must be the block that `self` was built from.
     ///
     /// The duality gap depends on the residual, the correlations of active columns and the largest
@@ -38,80 +38,82 @@ impl PreparedBlock {
         &self,
         block: &Block,
         working_set: &WorkingSet,
-        which: &[u32],
+        indices: &[u32],
     ) -> (Vec<f64>, Point) {
         if !self.columns.is_fully_loaded() && working_set.nonzeros() == 0 {
             // Only a single lane defers loading, and it has all rows.
-            return (self.start.clone(), self.point(&self.target));
+            return (self.target_products.clone(), self.gap_terms(&self.target));
         }
         let residual = Residual::new(self.residual(block, working_set));
-        let used = working_set.iter().filter(|(_, weight)| *weight != 0.0).map(|(column, _)| column);
-        let correlations = self.correlations_with(block, &residual, which, used);
-        (correlations, self.point(&residual.exact))
+        let active = working_set.iter().filter(|(_, weight)| *weight != 0.0).map(|(column, _)| column);
+        let correlations = self.correlations_with(block, &residual, indices, active);
+        (correlations, self.gap_terms(&residual.exact))
     }
 
     /// Returns ‖r‖² and yᵀ r for a residual r.
-    pub(super) fn point(&self, residual: &[f64]) -> Point {
+    pub(super) fn gap_terms(&self, residual: &[f64]) -> Point {
         let inner = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
         let (square, with_target) = (inner(residual, residual), inner(&self.target, residual));
         Point { rows: self.target.len() as f64, square, with_target, ..Point::default() }
     }
 
-    /// Returns x̃ᵀ r for the columns `which`. The largest values and those of the `used` columns are exact.
-    /// Columns in neither set get 0.
+    /// Returns x̃ᵀ r for the columns `indices`. The largest values and those of the `active` columns are
+    /// exact. Columns in neither set get 0.
     pub(super) fn correlations_with(
         &self,
         block: &Block,
         residual: &Residual,
-        which: &[u32],
-        used: impl Iterator<Item = u32>,
+        indices: &[u32],
+        active: impl Iterator<Item = u32>,
     ) -> Vec<f64> {
         if !self.columns.is_fully_loaded() {
-            return self.correlations_by_rows(block, &residual.exact, which);
+            return self.correlations_by_rows(block, &residual.exact, indices);
         }
-        let mut correlations = vec![0.0; self.all.len()];
-        if which.len() == self.all.len() {
-            self.columns.products(which, residual, &mut correlations);
+        let mut correlations = vec![0.0; self.all_columns.len()];
+        if indices.len() == self.all_columns.len() {
+            self.columns.products(indices, residual, &mut correlations);
         } else {
-            let mut products = vec![0.0; which.len()];
-            self.columns.products(which, residual, &mut products);
-            which.iter().zip(products).for_each(|(at, product)| correlations[*at as usize] = product);
+            let mut products = vec![0.0; indices.len()];
+            self.columns.products(indices, residual, &mut products);
+            indices.iter().zip(products).for_each(|(at, product)| correlations[*at as usize] = product);
         }
         let max = correlations.iter().fold(0.0f64, |max, c| max.max(c.abs()));
-        let mut near: Vec<u32> =
-            which.iter().copied().filter(|at| correlations[*at as usize].abs() >= NEAR_MAX * max).collect();
-        near.extend(used);
-        near.sort_unstable();
-        near.dedup();
-        let exact = self.products(block, &near, &residual.exact);
-        near.iter().zip(exact).for_each(|(column, exact)| correlations[*column as usize] = exact);
+        let mut exact_columns: Vec<u32> =
+            indices.iter().copied().filter(|at| correlations[*at as usize].abs() >= NEAR_MAX * max).collect();
+        exact_columns.extend(active);
+        exact_columns.sort_unstable();
+        exact_columns.dedup();
+        let exact = self.products(block, &exact_columns, &residual.exact);
+        exact_columns.iter().zip(exact).for_each(|(column, exact)| correlations[*column as usize] = exact);
         correlations
     }
 
-    /// Returns x̃ᵀ r for the columns `which` and 0 for the others, computed in double precision from the raw
+    /// Returns x̃ᵀ r for the columns `indices` and 0 for the others, computed in double precision from the raw
     /// values.
-    fn correlations_by_rows(&self, block: &Block, residual: &[f64], which: &[u32]) -> Vec<f64> {
-        if which.len() < self.all.len() {
-            let mut correlations = vec![0.0; self.all.len()];
-            let products = self.products(block, which, residual);
-            which.iter().zip(products).for_each(|(at, product)| correlations[*at as usize] = product);
+    fn correlations_by_rows(&self, block: &Block, residual: &[f64], indices: &[u32]) -> Vec<f64> {
+        if indices.len() < self.all_columns.len() {
+            let mut correlations = vec![0.0; self.all_columns.len()];
+            let products = self.products(block, indices, residual);
+            indices.iter().zip(products).for_each(|(at, product)| correlations[*at as usize] = product);
             return correlations;
         }
-        let roots = &self.columns.roots;
-        let weighted: Vec<f64> = residual.iter().zip(roots).map(|(value, root)| value * root).collect();
-        let vector = if roots.is_empty() { residual } else { &weighted };
+        let root_weights = &self.columns.root_weights;
+        let weighted: Vec<f64> =
+            residual.iter().zip(root_weights).map(|(value, root)| value * root).collect();
+        let vector = if root_weights.is_empty() { residual } else { &weighted };
         let total: f64 = vector.iter().sum();
-        let sums = moments::column_dots(block, vector, self.all.len(), self.columns.isa);
+        let sums = moments::column_dots(block, vector, self.all_columns.len(), self.columns.isa);
         let centered = |(sum, scale): (f64, &Scale)| (sum - scale.centre * total) * scale.factor;
         sums.into_iter().zip(&self.scales).map(centered).collect()
     }
 
     /// Returns `target` − root Σ w (x − center) factor, computed from the raw values.
     fn residual(&self, block: &Block, working_set: &WorkingSet) -> Vec<f64> {
-        let roots = &self.columns.roots;
+        let root_weights = &self.columns.root_weights;
         // With sample weights, first compute the negated predictions, then multiply them by the root weights
         // and add the targets.
-        let mut residual = if roots.is_empty() { self.target.clone() } else { vec![0.0; self.target.len()] };
+        let mut residual =
+            if root_weights.is_empty() { self.target.clone() } else { vec![0.0; self.target.len()] };
         let weights = working_set.iter().filter(|(_, weight)| *weight != 0.0);
         let weights: Vec<(u32, f64)> =
             weights.map(|(column, weight)| (column, weight * self.scales[column as usize].factor)).collect();
@@ -128,34 +130,37 @@ impl PreparedBlock {
                 let mut by_column = vec![0.0; self.scales.len()];
                 weights.iter().for_each(|(column, a)| by_column[*column as usize] = *a);
                 residual.iter_mut().for_each(|residual| *residual += shift);
-                each_value(block, |row, column, value| residual[row] -= by_column[column] * value);
+                for_each_value(block, |row, column, value| residual[row] -= by_column[column] * value);
             }
             _ => {}
         }
-        for ((residual, target), root) in residual.iter_mut().zip(&self.target).zip(roots) {
+        for ((residual, target), root) in residual.iter_mut().zip(&self.target).zip(root_weights) {
             *residual = root.mul_add(*residual, *target);
         }
         residual
     }
 
-    /// Returns Σ root (x − center) factor v for the columns `which`, computed from the raw values.
-    fn products(&self, block: &Block, which: &[u32], vector: &[f64]) -> Vec<f64> {
-        let roots = &self.columns.roots;
-        let weighted: Vec<f64> = vector.iter().zip(roots).map(|(value, root)| value * root).collect();
-        let vector = if roots.is_empty() { vector } else { &weighted };
-        let mut sums = vec![0.0; which.len()];
+    /// Returns Σ root (x − center) factor v for the columns `indices`, computed from the raw values.
+    fn products(&self, block: &Block, indices: &[u32], vector: &[f64]) -> Vec<f64> {
+        let root_weights = &self.columns.root_weights;
+        let weighted: Vec<f64> = vector.iter().zip(root_weights).map(|(value, root)| value * root).collect();
+        let vector = if root_weights.is_empty() { vector } else { &weighted };
+        let mut sums = vec![0.0; indices.len()];
         match &block.contents {
             Contents::Dense(rows) => {
                 for (v, row) in vector.iter().zip(rows.values.chunks_exact(rows.width.max(1))) {
-                    for (sum, column) in sums.iter_mut().zip(which) {
+                    for (sum, column) in sums.iter_mut().zip(indices) {
                         *sum += v * f64::from(row[*column as usize]);
                     }
                 }
             }
             Contents::Sparse(_) => {
                 let mut by_column = vec![usize::MAX; self.scales.len()];
-                which.iter().enumerate().for_each(|(place, column)| by_column[*column as usize] = place);
-                each_value(block, |row, column, value| {
+                indices
+                    .iter()
+                    .enumerate()
+                    .for_each(|(position, column)| by_column[*column as usize] = position);
+                for_each_value(block, |row, column, value| {
                     if let Some(sum) = sums.get_mut(by_column[column]) {
                         *sum += vector[row] * value;
                     }
@@ -164,7 +169,7 @@ impl PreparedBlock {
             _ => {}
         }
         let total: f64 = vector.iter().sum();
-        let scales = which.iter().map(|column| self.scales[*column as usize]);
+        let scales = indices.iter().map(|column| self.scales[*column as usize]);
         sums.into_iter().zip(scales).map(|(sum, scale)| (sum - scale.centre * total) * scale.factor).collect()
     }
 }
@@ -180,19 +185,19 @@ pub(super) fn targets(block: &Block) -> Option<&[f32]> {
 }
 
 /// Calls `each(row, column, value)` for every nonzero dense value or stored sparse value of the block.
-pub(super) fn each_value(block: &Block, mut each: impl FnMut(usize, usize, f64)) {
+pub(super) fn for_each_value(block: &Block, mut visit: impl FnMut(usize, usize, f64)) {
     match &block.contents {
         Contents::Dense(rows) => {
             for (row, values) in rows.values.chunks_exact(rows.width.max(1)).enumerate() {
                 for (column, value) in values.iter().enumerate().filter(|(_, value)| **value != 0.0) {
-                    each(row, column, f64::from(*value));
+                    visit(row, column, f64::from(*value));
                 }
             }
         }
         Contents::Sparse(rows) => {
             for row in 0..rows.offsets.len().saturating_sub(1) {
                 for at in rows.offsets[row] as usize..rows.offsets[row + 1] as usize {
-                    each(row, rows.columns[at] as usize, f64::from(rows.values[at]));
+                    visit(row, rows.columns[at] as usize, f64::from(rows.values[at]));
                 }
             }
         }
@@ -200,17 +205,17 @@ pub(super) fn each_value(block: &Block, mut each: impl FnMut(usize, usize, f64))
     }
 }
 
-/// Returns the raw values of the columns `which` over all rows of `block`.
-pub(super) fn gather(block: &Block, which: &[u32], width: usize) -> Vec<Vec<f32>> {
-    let mut place = vec![usize::MAX; width];
-    which.iter().enumerate().for_each(|(at, column)| place[*column as usize] = at);
-    let mut found = vec![vec![0.0f32; block.rows()]; which.len()];
-    each_value(block, |row, column, value| {
-        if let Some(values) = found.get_mut(place[column]) {
+/// Returns the raw values of the columns `indices` over all rows of `block`.
+pub(super) fn gather(block: &Block, indices: &[u32], width: usize) -> Vec<Vec<f32>> {
+    let mut positions = vec![usize::MAX; width];
+    indices.iter().enumerate().for_each(|(at, column)| positions[*column as usize] = at);
+    let mut gathered = vec![vec![0.0f32; block.rows()]; indices.len()];
+    for_each_value(block, |row, column, value| {
+        if let Some(values) = gathered.get_mut(positions[column]) {
             values[row] = value as f32;
         }
     });
-    found
+    gathered
 }
 
 /// Rejects missing or non-finite targets, non-finite sparse values and out-of-range columns. The caller runs
@@ -229,21 +234,23 @@ pub(super) fn check(block: &Block, width: usize) -> Result<()> {
     if let Contents::Dense(rows) = &block.contents
         && rows.width != width
     {
-        let (found, wanted) = (rows.width, width);
-        return Err(Error::Data(format!("lasso: a block has {found} columns, but the dataset has {wanted}")));
+        let (actual, expected) = (rows.width, width);
+        return Err(Error::Data(format!(
+            "lasso: a block has {actual} columns, but the dataset has {expected}"
+        )));
     }
     if block.contents.is_dense() { Ok(()) } else { check_values(block, width) }
 }
 
 /// Rejects non-finite values and out-of-range columns.
 pub(super) fn check_values(block: &Block, width: usize) -> Result<()> {
-    let (first, mut bad) = (block.first_row, None);
-    each_value(block, |row, column, value| {
+    let (first, mut invalid) = (block.first_row, None);
+    for_each_value(block, |row, column, value| {
         if column >= width || !value.is_finite() {
-            bad = Some((first + row, column, value));
+            invalid = Some((first + row, column, value));
         }
     });
-    match bad {
+    match invalid {
         None => Ok(()),
         Some((row, column, value)) => Err(Error::Data(format!(
             "lasso: row {row}, column {column} of {} (from 0): value {value}; values must be finite and \

@@ -7,19 +7,19 @@
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
 /// The number of values in a vector. Columns are padded to a multiple of it.
-pub(super) const VECTOR: usize = 16;
+pub(super) const SIMD_WIDTH: usize = 16;
 /// The number of rows after which the accumulators are flushed.
 const CHUNK: usize = 1024;
 /// The number of four-column tiles that stay in cache while the other columns are streamed.
 const TILES: usize = 8;
 
 /// A SIMD vector.
-pub(super) type Vector = [f32; VECTOR];
+pub(super) type Vector = [f32; SIMD_WIDTH];
 
 /// Iterates over the vectors of four columns in step.
 #[inline(always)]
-fn four([a, b, c, d]: [&[f32]; 4]) -> impl Iterator<Item = [Vector; 4]> {
-    let [a, b, c, d] = [a, b, c, d].map(|column| column.as_chunks::<VECTOR>().0.iter());
+fn zip_vectors([a, b, c, d]: [&[f32]; 4]) -> impl Iterator<Item = [Vector; 4]> {
+    let [a, b, c, d] = [a, b, c, d].map(|column| column.as_chunks::<SIMD_WIDTH>().0.iter());
     a.zip(b).zip(c).zip(d).map(|(((a, b), c), d)| [*a, *b, *c, *d])
 }
 
@@ -27,12 +27,13 @@ fn four([a, b, c, d]: [&[f32]; 4]) -> impl Iterator<Item = [Vector; 4]> {
 #[allow(clippy::needless_range_loop, reason = "indices of tiles")]
 #[inline(always)]
 fn tile(left: [&[f32]; 4], right: [&[f32]; 4]) -> [[f32; 4]; 4] {
-    let mut parts = [[[0.0f32; VECTOR]; 4]; 4];
-    for (left, right) in four(left).zip(four(right)) {
+    let mut accumulators = [[[0.0f32; SIMD_WIDTH]; 4]; 4];
+    for (left, right) in zip_vectors(left).zip(zip_vectors(right)) {
         for i in 0..4 {
             for j in 0..4 {
-                for lane in 0..VECTOR {
-                    parts[i][j][lane] = left[i][lane].mul_add(right[j][lane], parts[i][j][lane]);
+                for lane in 0..SIMD_WIDTH {
+                    accumulators[i][j][lane] =
+                        left[i][lane].mul_add(right[j][lane], accumulators[i][j][lane]);
                 }
             }
         }
@@ -41,41 +42,44 @@ fn tile(left: [&[f32]; 4], right: [&[f32]; 4]) -> [[f32; 4]; 4] {
     let mut sums = [[0.0f32; 4]; 4];
     for i in 0..4 {
         for j in 0..4 {
-            sums[i][j] = total(&parts[i][j]);
+            sums[i][j] = horizontal_sum(&accumulators[i][j]);
         }
     }
     sums
 }
 
 /// Returns the dot products of eight columns with a vector. All have the same length, a multiple of
-/// [`VECTOR`].
+/// [`SIMD_WIDTH`].
 #[allow(clippy::needless_range_loop, reason = "indices of tiles")]
 #[inline(always)]
 fn dot8(columns: [&[f32]; 8], vector: &[f32]) -> [f64; 8] {
     let mut sums = [0.0f64; 8];
     for start in (0..vector.len()).step_by(CHUNK) {
         let range = start..vector.len().min(start + CHUNK);
-        let vector = vector[range.clone()].as_chunks::<VECTOR>().0;
-        let columns = columns.map(|column| &column[range.clone()].as_chunks::<VECTOR>().0[..vector.len()]);
-        let mut parts = [[0.0f32; VECTOR]; 8];
+        let vector = vector[range.clone()].as_chunks::<SIMD_WIDTH>().0;
+        let columns =
+            columns.map(|column| &column[range.clone()].as_chunks::<SIMD_WIDTH>().0[..vector.len()]);
+        let mut accumulators = [[0.0f32; SIMD_WIDTH]; 8];
         for (at, right) in vector.iter().enumerate() {
             for i in 0..8 {
                 let left = columns[i][at];
-                for lane in 0..VECTOR {
-                    parts[i][lane] = left[lane].mul_add(right[lane], parts[i][lane]);
+                for lane in 0..SIMD_WIDTH {
+                    accumulators[i][lane] = left[lane].mul_add(right[lane], accumulators[i][lane]);
                 }
             }
         }
-        sums.iter_mut().zip(&parts).for_each(|(sum, part)| *sum += f64::from(total(part)));
+        sums.iter_mut()
+            .zip(&accumulators)
+            .for_each(|(sum, accumulator)| *sum += f64::from(horizontal_sum(accumulator)));
     }
     sums
 }
 
 /// Returns the sum of a vector's elements, by pairwise reduction.
 #[inline(always)]
-fn total(parts: &[f32; VECTOR]) -> f32 {
+fn horizontal_sum(accumulators: &[f32; SIMD_WIDTH]) -> f32 {
     let mut eight = [0.0f32; 8];
-    (0..8).for_each(|at| eight[at] = parts[at] + parts[at + 8]);
+    (0..8).for_each(|at| eight[at] = accumulators[at] + accumulators[at + 8]);
     let mut four = [0.0f32; 4];
     (0..4).for_each(|at| four[at] = eight[at] + eight[at + 4]);
     (four[0] + four[2]) + (four[1] + four[3])
@@ -96,42 +100,42 @@ impl<'a> Matrix<'a> {
 }
 
 /// Sets `out[k]` to the dot product of column `which[k]` with `vector`.
-pub(super) fn products(isa: Isa, matrix: Matrix, which: &[u32], vector: &[f32], out: &mut [f64]) {
+pub(super) fn products(isa: Isa, matrix: Matrix, indices: &[u32], vector: &[f32], out: &mut [f64]) {
     struct Products<'a>(Matrix<'a>, &'a [u32], &'a [f32], &'a mut [f64]);
     impl Kernel for Products<'_> {
         type Out = ();
         #[inline(always)]
         fn run(self) {
-            let Products(matrix, which, vector, out) = self;
-            for (which, out) in which.chunks(8).zip(out.chunks_mut(8)) {
+            let Products(matrix, indices, vector, out) = self;
+            for (indices, out) in indices.chunks(8).zip(out.chunks_mut(8)) {
                 // Pad an incomplete group by repeating the last column.
-                let column = |at: usize| matrix.column(which[at.min(which.len() - 1)]);
+                let column = |at: usize| matrix.column(indices[at.min(indices.len() - 1)]);
                 out.copy_from_slice(&dot8(std::array::from_fn(column), vector)[..out.len()]);
             }
         }
     }
-    run_at(isa, Products(matrix, which, vector, out));
+    run_at(isa, Products(matrix, indices, vector, out));
 }
 
-/// Calls `out(i, j, product)` for all positions i ≤ j in `which` with j ≥ `first`.
+/// Calls `out(i, j, product)` for all positions i ≤ j in `indices` with j ≥ `first`.
 ///
 /// A block of new columns stays in cache while all columns are streamed, [`CHUNK`] rows at a time.
 pub(super) fn pairs(
     isa: Isa,
     matrix: Matrix,
-    which: &[u32],
+    indices: &[u32],
     first: usize,
     mut out: impl FnMut(usize, usize, f64),
 ) {
-    let mut sums = vec![[[0.0f64; 4]; 4]; which.len().div_ceil(4) * TILES];
-    for start in (first..which.len()).step_by(4 * TILES) {
-        let which = &which[..which.len().min(start + 4 * TILES)];
+    let mut sums = vec![[[0.0f64; 4]; 4]; indices.len().div_ceil(4) * TILES];
+    for start in (first..indices.len()).step_by(4 * TILES) {
+        let indices = &indices[..indices.len().min(start + 4 * TILES)];
         sums.fill([[0.0; 4]; 4]);
-        run_at(isa, Tiles { matrix, which, start, sums: &mut sums });
-        for (i, j, at) in places(which.len(), start) {
+        run_at(isa, Tiles { matrix, indices, start, sums: &mut sums });
+        for (i, j, at) in upper_tiles(indices.len(), start) {
             for (a, row) in sums[at].iter().enumerate() {
                 for (b, product) in row.iter().enumerate() {
-                    if i + a <= j + b && j + b < which.len() {
+                    if i + a <= j + b && j + b < indices.len() {
                         out(i + a, j + b, *product);
                     }
                 }
@@ -143,16 +147,16 @@ pub(super) fn pairs(
 /// Iterates over the tiles on or above the diagonal in the column block at `start`. Yields each tile's first
 /// row, first column and index into the sums.
 #[inline(always)]
-fn places(count: usize, start: usize) -> impl Iterator<Item = (usize, usize, usize)> {
-    let rights = move |i: usize| (start..count).step_by(4).enumerate().filter(move |(_, j)| i < j + 4);
-    (0..count).step_by(4).flat_map(move |i| rights(i).map(move |(at, j)| (i, j, i / 4 * TILES + at)))
+fn upper_tiles(count: usize, start: usize) -> impl Iterator<Item = (usize, usize, usize)> {
+    let tiles_in_row = move |i: usize| (start..count).step_by(4).enumerate().filter(move |(_, j)| i < j + 4);
+    (0..count).step_by(4).flat_map(move |i| tiles_in_row(i).map(move |(at, j)| (i, j, i / 4 * TILES + at)))
 }
 
-/// A kernel that adds the products of all columns in `which` with those from `start` on to the tiles of
+/// A kernel that adds the products of all columns in `indices` with those from `start` on to the tiles of
 /// `sums`.
 struct Tiles<'a> {
     matrix: Matrix<'a>,
-    which: &'a [u32],
+    indices: &'a [u32],
     start: usize,
     sums: &'a mut [[[f64; 4]; 4]],
 }
@@ -162,17 +166,17 @@ impl Kernel for Tiles<'_> {
 
     #[inline(always)]
     fn run(self) {
-        let Tiles { matrix, which, start, sums } = self;
+        let Tiles { matrix, indices, start, sums } = self;
         for first in (0..matrix.stride).step_by(CHUNK) {
             let range = first..matrix.stride.min(first + CHUNK);
             // Pad an incomplete tile by repeating the last column.
-            let last = which.len() - 1;
-            let four = |at: usize| -> [&[f32]; 4] {
-                std::array::from_fn(|next| &matrix.column(which[(at + next).min(last)])[range.clone()])
+            let last = indices.len() - 1;
+            let four_columns = |at: usize| -> [&[f32]; 4] {
+                std::array::from_fn(|next| &matrix.column(indices[(at + next).min(last)])[range.clone()])
             };
-            for (i, j, at) in places(which.len(), start) {
-                for (sums, found) in sums[at].iter_mut().zip(&tile(four(i), four(j))) {
-                    sums.iter_mut().zip(found).for_each(|(sum, found)| *sum += f64::from(*found));
+            for (i, j, at) in upper_tiles(indices.len(), start) {
+                for (sums, products) in sums[at].iter_mut().zip(&tile(four_columns(i), four_columns(j))) {
+                    sums.iter_mut().zip(products).for_each(|(sum, product)| *sum += f64::from(*product));
                 }
             }
         }
@@ -180,7 +184,7 @@ impl Kernel for Tiles<'_> {
 }
 
 /// Computes `to += factor · by` at the given instruction level.
-pub(super) fn add(isa: Isa, to: &mut [f64], factor: f64, by: &[f32]) {
+pub(super) fn add(isa: Isa, y: &mut [f64], factor: f64, x: &[f32]) {
     struct Add<'a>(&'a mut [f64], f64, &'a [f32]);
     impl Kernel for Add<'_> {
         type Out = ();
@@ -189,20 +193,20 @@ pub(super) fn add(isa: Isa, to: &mut [f64], factor: f64, by: &[f32]) {
             axpy(self.0, self.1, self.2);
         }
     }
-    run_at(isa, Add(to, factor, by));
+    run_at(isa, Add(y, factor, x));
 }
 
 /// Computes `to += factor · by` inside a kernel.
 #[inline(always)]
-pub(super) fn axpy<T: Copy + Into<f64>>(to: &mut [f64], factor: f64, by: &[T]) {
-    to.iter_mut().zip(by).for_each(|(to, by)| *to = factor.mul_add((*by).into(), *to));
+pub(super) fn axpy<T: Copy + Into<f64>>(y: &mut [f64], factor: f64, x: &[T]) {
+    y.iter_mut().zip(x).for_each(|(y, x)| *y = factor.mul_add((*x).into(), *y));
 }
 
 /// Works like [`pairs`], but entirely in double precision.
-pub(super) fn exact_pairs(
+pub(super) fn pairs_f64(
     isa: Isa,
     matrix: Matrix,
-    which: &[u32],
+    indices: &[u32],
     first: usize,
     mut out: impl FnMut(usize, usize, f64),
 ) {
@@ -211,17 +215,17 @@ pub(super) fn exact_pairs(
         type Out = ();
         #[inline(always)]
         fn run(self) {
-            let Row(matrix, which, out) = self;
-            let Some(last) = which.last() else { return };
-            let wide: Vec<f64> = matrix.column(*last).iter().map(|value| f64::from(*value)).collect();
-            for (column, out) in which.iter().zip(out) {
-                *out = dot_f64(&wide, matrix.column(*column));
+            let Row(matrix, indices, out) = self;
+            let Some(last) = indices.last() else { return };
+            let last_f64: Vec<f64> = matrix.column(*last).iter().map(|value| f64::from(*value)).collect();
+            for (column, out) in indices.iter().zip(out) {
+                *out = dot_f64(&last_f64, matrix.column(*column));
             }
         }
     }
-    let mut products = vec![0.0; which.len()];
-    for j in first..which.len() {
-        run_at(isa, Row(matrix, &which[..=j], &mut products));
+    let mut products = vec![0.0; indices.len()];
+    for j in first..indices.len() {
+        run_at(isa, Row(matrix, &indices[..=j], &mut products));
         products[..=j].iter().enumerate().for_each(|(i, product)| out(i, j, *product));
     }
 }
@@ -252,31 +256,34 @@ mod tests {
             let values: Vec<f32> = (0..count * rows).map(|_| rng.normal() as f32).collect();
             let matrix = Matrix { values: &values, stride: rows };
             let vector: Vec<f64> = (0..rows).map(|_| f64::from(rng.normal() as f32)).collect();
-            let short: Vec<f32> = vector.iter().map(|value| *value as f32).collect();
-            let which: Vec<u32> = (0..count as u32).rev().collect();
-            let product = |i: usize, with: &[f64]| -> f64 {
-                matrix.column(which[i]).iter().zip(with).map(|(a, b)| f64::from(*a) * b).sum()
+            let vector_f32: Vec<f32> = vector.iter().map(|value| *value as f32).collect();
+            let indices: Vec<u32> = (0..count as u32).rev().collect();
+            let product = |i: usize, other: &[f64]| -> f64 {
+                matrix.column(indices[i]).iter().zip(other).map(|(a, b)| f64::from(*a) * b).sum()
             };
-            let close = |found: f64, wanted: f64| (found - wanted).abs() < 1e-6 * rows as f64;
-            let mut all: Vec<Vec<f64>> = Vec::new();
+            let is_close = |actual: f64, expected: f64| (actual - expected).abs() < 1e-6 * rows as f64;
+            let mut all_columns: Vec<Vec<f64>> = Vec::new();
             for isa in Isa::available() {
-                let mut rough = vec![0.0; count];
-                products(isa, matrix, &which, &short, &mut rough);
-                assert!((0..count).all(|at| close(rough[at], product(at, &vector))));
+                let mut dots = vec![0.0; count];
+                products(isa, matrix, &indices, &vector_f32, &mut dots);
+                assert!((0..count).results(|at| is_close(dots[at], product(at, &vector))));
                 let first = count / 3;
-                let mut found = vec![f64::NAN; count * count];
-                pairs(isa, matrix, &which, first, |i, j, product| found[i * count + j] = product);
+                let mut actual = vec![f64::NAN; count * count];
+                pairs(isa, matrix, &indices, first, |i, j, product| actual[i * count + j] = product);
                 for (i, j) in (0..count).flat_map(|i| (0..count).map(move |j| (i, j))) {
-                    let right: Vec<f64> = matrix.column(which[j]).iter().map(|b| f64::from(*b)).collect();
-                    let found = found[i * count + j];
-                    let is_asked = i <= j && j >= first;
-                    assert_eq!(is_asked, !found.is_nan(), "{i}, {j} of {count}");
-                    assert!(!is_asked || close(found, product(i, &right)), "{i}, {j} of {count}");
+                    let right: Vec<f64> = matrix.column(indices[j]).iter().map(|b| f64::from(*b)).collect();
+                    let actual = actual[i * count + j];
+                    let is_requested = i <= j && j >= first;
+                    assert_eq!(is_requested, !actual.is_nan(), "{i}, {j} of {count}");
+                    assert!(!is_requested || is_close(actual, product(i, &right)), "{i}, {j} of {count}");
                 }
-                found.retain(|product| !product.is_nan());
-                all.push([rough, found].concat());
+                actual.retain(|product| !product.is_nan());
+                results.push([dots, actual].concat());
             }
-            assert!(all.iter().all(|found| *found == all[0]), "levels differ at {count} x {rows}");
+            assert!(
+                results.iter().results(|actual| *actual == results[0]),
+                "levels differ at {count} x {rows}"
+            );
         }
     }
 }

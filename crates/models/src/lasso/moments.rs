@@ -1,6 +1,6 @@
 //! Column sums and sums of squares over the raw rows of a block.
 
-use super::input::each_value;
+use super::input::for_each_value;
 use dunlin::data::{Block, Contents};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
@@ -30,13 +30,13 @@ pub(super) fn squares(
         return out;
     }
     let squares = match weights.is_empty() {
-        true => plain_squares(block, centers),
+        true => unweighted_squares(block, centers),
         false => weighted_squares(block, weights, centers),
     };
     [squares, column_dots(block, vector, centers.len(), isa)]
 }
 
-fn plain_squares(block: &Block, centers: &[f64]) -> Vec<f64> {
+fn unweighted_squares(block: &Block, centers: &[f64]) -> Vec<f64> {
     let mut out = vec![0.0; centers.len()];
     if let Contents::Sparse(rows) = &block.contents {
         let mut stored = vec![0usize; centers.len()];
@@ -45,8 +45,8 @@ fn plain_squares(block: &Block, centers: &[f64]) -> Vec<f64> {
             stored[column] += 1;
             out[column] += (f64::from(*value) - centers[column]).powi(2);
         }
-        for ((out, stored), centre) in out.iter_mut().zip(stored).zip(centers) {
-            *out += (block.rows() - stored) as f64 * centre * centre;
+        for ((out, stored), center) in out.iter_mut().zip(stored).zip(centers) {
+            *out += (block.rows() - stored) as f64 * center * center;
         }
     }
     out
@@ -55,13 +55,13 @@ fn plain_squares(block: &Block, centers: &[f64]) -> Vec<f64> {
 /// Sums in row order, so that the weights of a column without zeros add up to exactly the total weight.
 fn weighted_squares(block: &Block, weights: &[f64], centers: &[f64]) -> Vec<f64> {
     let (mut out, mut stored) = (vec![0.0; centers.len()], vec![0.0; centers.len()]);
-    each_value(block, |row, column, value| {
+    for_each_value(block, |row, column, value| {
         stored[column] += weights[row];
         out[column] += weights[row] * (value - centers[column]).powi(2);
     });
     let total = weights.iter().fold(0.0, |total, weight| total + weight);
-    for ((out, stored), centre) in out.iter_mut().zip(stored).zip(centers) {
-        *out += (total - stored) * centre * centre;
+    for ((out, stored), center) in out.iter_mut().zip(stored).zip(centers) {
+        *out += (total - stored) * center * center;
     }
     out
 }
@@ -96,24 +96,24 @@ impl Kernel for Squares<'_> {
     #[inline(always)]
     fn run(self) {
         let (width, [squares, products]) = (self.centers.len(), self.out);
-        let square = |value: f32, centre: f64| (f64::from(value) - centre) * (f64::from(value) - centre);
+        let square = |value: f32, center: f64| (f64::from(value) - center) * (f64::from(value) - center);
         let mut groups = self.values.chunks_exact((GROUP_ROWS * width).max(1));
-        let (numbers, rest) = self.vector.as_chunks::<GROUP_ROWS>();
-        for (rows, [s, t, u, v]) in (&mut groups).zip(numbers) {
-            let [a, b, c, d] = four(rows, width);
+        let (factors, rest) = self.vector.as_chunks::<GROUP_ROWS>();
+        for (rows, [s, t, u, v]) in (&mut groups).zip(factors) {
+            let [a, b, c, d] = split_group(rows, width);
             let out = squares.iter_mut().zip(products.iter_mut()).zip(self.centers);
-            for (at, ((out, product), centre)) in out.enumerate() {
-                *out += (square(a[at], *centre) + square(b[at], *centre))
-                    + (square(c[at], *centre) + square(d[at], *centre));
+            for (at, ((out, product), center)) in out.enumerate() {
+                *out += (square(a[at], *center) + square(b[at], *center))
+                    + (square(c[at], *center) + square(d[at], *center));
                 *product += (f64::from(a[at]) * s + f64::from(b[at]) * t)
                     + (f64::from(c[at]) * u + f64::from(d[at]) * v);
             }
         }
-        for (row, number) in groups.remainder().chunks_exact(width.max(1)).zip(rest) {
+        for (row, factor) in groups.remainder().chunks_exact(width.max(1)).zip(rest) {
             let out = squares.iter_mut().zip(products.iter_mut()).zip(self.centers);
-            for (((out, product), centre), value) in out.zip(row) {
-                *out += square(*value, *centre);
-                *product += f64::from(*value) * number;
+            for (((out, product), center), value) in out.zip(row) {
+                *out += square(*value, *center);
+                *product += f64::from(*value) * factor;
             }
         }
     }
@@ -132,23 +132,23 @@ impl Kernel for ColumnDots<'_> {
     fn run(self) {
         let width = self.out.len();
         let mut groups = self.values.chunks_exact((GROUP_ROWS * width).max(1));
-        let (numbers, rest) = self.vector.as_chunks::<GROUP_ROWS>();
-        for (rows, [s, t, u, v]) in (&mut groups).zip(numbers) {
-            let [a, b, c, d] = four(rows, width);
+        let (factors, rest) = self.vector.as_chunks::<GROUP_ROWS>();
+        for (rows, [s, t, u, v]) in (&mut groups).zip(factors) {
+            let [a, b, c, d] = split_group(rows, width);
             for (at, out) in self.out.iter_mut().enumerate() {
                 *out += (f64::from(a[at]) * s + f64::from(b[at]) * t)
                     + (f64::from(c[at]) * u + f64::from(d[at]) * v);
             }
         }
-        for (row, number) in groups.remainder().chunks_exact(width.max(1)).zip(rest) {
-            self.out.iter_mut().zip(row).for_each(|(out, value)| *out += f64::from(*value) * number);
+        for (row, factor) in groups.remainder().chunks_exact(width.max(1)).zip(rest) {
+            self.out.iter_mut().zip(row).for_each(|(out, value)| *out += f64::from(*value) * factor);
         }
     }
 }
 
 /// Splits a group into its four rows of `width` values.
 #[inline(always)]
-fn four(rows: &[f32], width: usize) -> [&[f32]; GROUP_ROWS] {
+fn split_group(rows: &[f32], width: usize) -> [&[f32]; GROUP_ROWS] {
     let (ab, cd) = rows.split_at(2 * width);
     let ((a, b), (c, d)) = (ab.split_at(width), cd.split_at(width));
     [&a[..width], &b[..width], &c[..width], &d[..width]]

@@ -1,10 +1,10 @@
 //! Publishing the solution to the tables, and the metrics and text files derived from it.
 
-use super::input::each_value;
+use super::input::for_each_value;
 use super::problem::{self, Point, Scale};
 use super::single::Progress;
 use super::{
-    COEFFICIENTS, CORRELATIONS, HAS_GAP, INTERCEPT, LAMBDA, Lasso, Local, PATH, RESIDUAL, SOLVED, STATE,
+    COEFFICIENTS, CORRELATIONS, HAS_GAP, INTERCEPT, LAMBDA, Lasso, Local, PATH, RESIDUAL_SUMS, SOLVED, STATE,
     Solver, cg, scheduled,
 };
 use crate::penalty::Penalty;
@@ -14,7 +14,7 @@ use std::ops::Range;
 
 /// The status of one λ at the current coefficients.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Solved {
+pub(super) struct LambdaStatus {
     pub(super) lambda: f64,
     pub(super) nonzeros: usize,
     pub(super) point: Point,
@@ -23,30 +23,35 @@ pub(super) struct Solved {
 
 impl Lasso {
     /// Writes the coefficients, converted to the unscaled columns, with the intercept and the path.
-    pub(super) fn write(&self, params: &mut Params, progress: &Progress, found: &[(usize, Solved)]) {
-        let used = progress.working_set.iter().filter(|(_, weight)| *weight != 0.0);
-        let used: Vec<(u32, f64, Scale)> =
-            used.map(|(column, weight)| (column, weight, self.scale(params, column as usize))).collect();
+    pub(super) fn publish(
+        &self,
+        params: &mut Params,
+        progress: &Progress,
+        statuses: &[(usize, LambdaStatus)],
+    ) {
+        let active = progress.working_set.iter().filter(|(_, weight)| *weight != 0.0);
+        let active: Vec<(u32, f64, Scale)> =
+            active.map(|(column, weight)| (column, weight, self.scale(params, column as usize))).collect();
         let mut intercept = self.target_center(params);
         let mut table = params.table_mut::<f64>(COEFFICIENTS);
         let flat = table.flat_mut();
         flat.fill(0.0);
-        for (column, weight, Scale { centre, factor }) in used {
+        for (column, weight, Scale { centre, factor }) in active {
             flat[column as usize] = weight * factor;
             intercept -= centre * weight * factor;
         }
         params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = intercept;
         let mut path = params.table_mut::<f64>(PATH);
-        for (at, found) in found {
+        for (at, statuses) in statuses {
             path.row_mut(*at).copy_from_slice(&[
-                found.lambda,
-                found.nonzeros as f64,
-                found.point.primal(),
-                found.gap,
+                statuses.lambda,
+                statuses.nonzeros as f64,
+                statuses.point.primal(),
+                statuses.gap,
             ]);
         }
         let mut state = params.table_mut::<f64>(STATE);
-        if let Some((_, last)) = found.last() {
+        if let Some((_, last)) = statuses.last() {
             state.row_mut(0)[LAMBDA] = last.lambda;
             state.row_mut(0)[HAS_GAP] = 1.0;
         }
@@ -82,7 +87,7 @@ impl Lasso {
     }
 
     /// Returns the total penalty of the coefficients.
-    pub(super) fn penalty(&self, params: &Params) -> f64 {
+    pub(super) fn total_penalty(&self, params: &Params) -> f64 {
         if self.cg.is_some() {
             return params.table::<f64>(STATE).row(0)[cg::PENALTY];
         }
@@ -90,14 +95,14 @@ impl Lasso {
         let (coefficients, scales) = (params.table::<f64>(COEFFICIENTS), self.scales(params));
         let scaled = |(column, scale): (usize, &Scale)| {
             let weight = coefficients.row(column)[0];
-            if weight == 0.0 || scale.factor == 0.0 { 0.0 } else { penalty.of(weight / scale.factor) }
+            if weight == 0.0 || scale.factor == 0.0 { 0.0 } else { penalty.value(weight / scale.factor) }
         };
         scales.iter().enumerate().map(scaled).sum()
     }
 
     /// Returns the terms of the duality gap at the current coefficients, given ‖r‖², yᵀ r and x̃ᵀ r for every
     /// column. The lower bound is valid for any r.
-    pub(super) fn point(
+    pub(super) fn gap_terms(
         &self,
         penalty: Penalty,
         [square, with_target]: [f64; 2],
@@ -110,14 +115,14 @@ impl Lasso {
             let stored = coefficients.row(column)[0];
             let weight = if scale.factor > 0.0 { stored / scale.factor } else { 0.0 };
             point.weights_square += weight * weight;
-            point.penalty += penalty.of(weight);
+            point.penalty += penalty.value(weight);
             point.greatest = point.greatest.max((product / rows - penalty.l2 * weight).abs());
         }
         point
     }
 
     /// Returns the largest gap along the path, or 1 until the whole path is solved.
-    pub(super) fn gap(&self, params: &Params) -> f64 {
+    pub(super) fn path_gap(&self, params: &Params) -> f64 {
         let state = params.table::<f64>(STATE).row(0);
         let is_known = if self.config.path == 1 {
             state[HAS_GAP] > 0.0
@@ -134,15 +139,17 @@ impl Lasso {
         let coefficients = params.table::<f64>(COEFFICIENTS).flat();
         let mut out = vec![params.table::<f64>(INTERCEPT).row(0)[0]; block.rows()];
         if let Contents::Dense(rows) = &block.contents {
-            let used: Vec<usize> =
+            let active: Vec<usize> =
                 (0..self.width.min(rows.width)).filter(|column| coefficients[*column] != 0.0).collect();
             for (out, values) in out.iter_mut().zip(rows.values.chunks_exact(rows.width.max(1))) {
-                *out +=
-                    used.iter().map(|column| coefficients[*column] * f64::from(values[*column])).sum::<f64>();
+                *out += active
+                    .iter()
+                    .map(|column| coefficients[*column] * f64::from(values[*column]))
+                    .sum::<f64>();
             }
             return out;
         }
-        each_value(block, |row, column, value| {
+        for_each_value(block, |row, column, value| {
             if let (Some(out), Some(coefficient)) = (out.get_mut(row), coefficients.get(column)) {
                 *out += coefficient * value;
             }
@@ -158,11 +165,14 @@ impl Lasso {
             _ if train.get("gaps") > 0.0 => train.get("gap"),
             Solver::Proximal if self.cg.is_none() && state[HAS_GAP] > 0.0 => {
                 let penalty = Penalty::new(state[LAMBDA], self.config.l1_ratio);
-                let squares = [state[RESIDUAL], state[RESIDUAL + 1]];
+                let squares = [state[RESIDUAL_SUMS], state[RESIDUAL_SUMS + 1]];
                 let products = params.table::<f64>(CORRELATIONS).flat();
-                problem::relative_gap(objective, self.point(penalty, squares, products, params).dual(penalty))
+                problem::relative_gap(
+                    objective,
+                    self.gap_terms(penalty, squares, products, params).dual(penalty),
+                )
             }
-            _ => self.gap(params),
+            _ => self.path_gap(params),
         }
     }
 
@@ -170,9 +180,9 @@ impl Lasso {
     pub(super) fn coefficients_tsv(&self, shape: &Shape, names: &Names, params: &Params) -> String {
         let coefficients = params.table::<f64>(COEFFICIENTS);
         // Express the intercept in the file's coordinates, even if columns were read relative to an origin.
-        let moved: f64 =
+        let offset: f64 =
             names.origins.iter().zip(coefficients.flat()).map(|(origin, weight)| origin * weight).sum();
-        let intercept = params.table::<f64>(INTERCEPT).row(0)[0] + names.target_origin(shape) - moved;
+        let intercept = params.table::<f64>(INTERCEPT).row(0)[0] + names.target_origin(shape) - offset;
         let mut text = format!("feature\tcoefficient\n(intercept)\t{intercept}\n");
         for (column, weight) in coefficients.flat().iter().enumerate() {
             if *weight != 0.0 {

@@ -23,6 +23,7 @@ pub struct Point {
     /// Σ penalty(w).
     pub penalty: f64,
     /// max_j |c_j − l2 w_j|.
+    #[doc(alias = "max_correlation")]
     pub greatest: f64,
 }
 
@@ -61,7 +62,7 @@ pub fn relative_gap(primal: f64, dual: f64) -> f64 {
 
 /// A column is constant if its centered sum of squares is below this fraction of Σ x², which is rounding
 /// error.
-const CONSTANT: f64 = 1e-26;
+const MIN_RELATIVE_VARIANCE: f64 = 1e-26;
 
 /// The centering and scaling of a column.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -79,7 +80,7 @@ impl Scale {
     pub fn new(rows: usize, sum: f64, squares: f64, intercept: bool, standardise: bool) -> Scale {
         let rows = rows.max(1) as f64;
         let centre = if intercept { sum / rows } else { 0.0 };
-        let constant = squares <= CONSTANT * (squares + rows * centre * centre);
+        let constant = squares <= MIN_RELATIVE_VARIANCE * (squares + rows * centre * centre);
         let factor = match (constant, standardise) {
             (true, _) => 0.0,
             (false, true) => 1.0 / (squares / rows).sqrt(),
@@ -99,8 +100,8 @@ pub fn lambdas(max: f64, last: f64, count: usize) -> Vec<f64> {
         return vec![last; count];
     }
     let ratio = (last / max).ln();
-    let at = |step: usize| max * (ratio * step as f64 / (count - 1) as f64).exp();
-    (0..count).map(|step| if step + 1 == count { last } else { at(step) }).collect()
+    let lambda_at = |step: usize| max * (ratio * step as f64 / (count - 1) as f64).exp();
+    (0..count).map(|step| if step + 1 == count { last } else { lambda_at(step) }).collect()
 }
 
 #[cfg(test)]
@@ -111,13 +112,13 @@ mod tests {
     #[test]
     fn proximal_step_matches_grid_search() {
         let penalty = Penalty::new(0.7, 0.6);
-        for pull in [-3.0, -0.4, 0.0, 0.3, 0.43, 2.0] {
-            let value = |w: f64| 0.5 * 1.7 * w * w - pull * w + penalty.of(w);
-            let best = penalty.best(pull, 1.7);
+        for correlation in [-3.0, -0.4, 0.0, 0.3, 0.43, 2.0] {
+            let value = |w: f64| 0.5 * 1.7 * w * w - correlation * w + penalty.value(w);
+            let best = penalty.minimizer(correlation, 1.7);
             let grid = (-4000..=4000).map(|at| value(f64::from(at) * 1e-3)).fold(f64::INFINITY, f64::min);
-            assert!(value(best) <= grid + 1e-12, "{pull}: {best}");
+            assert!(value(best) <= grid + 1e-12, "{correlation}: {best}");
         }
-        assert_eq!((Penalty::new(0.7, 1.0).best(1.0, 0.0), soft_threshold(-1.0, 0.25)), (0.0, -0.75));
+        assert_eq!((Penalty::new(0.7, 1.0).minimizer(1.0, 0.0), soft_threshold(-1.0, 0.25)), (0.0, -0.75));
     }
 
     #[test]

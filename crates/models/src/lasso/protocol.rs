@@ -6,7 +6,7 @@
 
 use super::input::PreparedBlock;
 use super::single::{Progress, Round};
-use super::{Lasso, Screening, Solved};
+use super::{LambdaStatus, Lasso, Screening};
 use dunlin::{Params, Result, Sums, Unit};
 use serde::{Deserialize, Serialize};
 
@@ -44,15 +44,15 @@ pub(super) trait Partitioning {
 
 /// The phase of the current round, and the state that the next phase needs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct RoundState<F> {
+pub(super) struct RoundState<P> {
     /// Whether the inputs of the duality gap have been published.
     is_solved: bool,
     /// The λ of the next subproblem.
     pending_lambda: Option<f64>,
-    pub(super) partitioning: F,
+    pub(super) partitioning: P,
 }
 
-impl<F: Partitioning> RoundState<F> {
+impl<P: Partitioning> RoundState<P> {
     /// Runs one clock of one lane.
     ///
     /// # Errors
@@ -72,14 +72,14 @@ impl<F: Partitioning> RoundState<F> {
         if clock.progress.lambdas.is_empty() {
             clock.progress.start(&model.resolved_config(), round.max_outside);
         }
-        let screens = F::SUPPORTS_SCREENING && model.config.screening == Screening::GapSafe;
-        let lengths = if screens { &prepared.lengths[..] } else { &[] };
-        let mut found: Vec<(usize, Solved)> = Vec::new();
-        let next = clock
-            .progress
-            .check_convergence(&model.config, &mut round, lengths, |at, solved| found.push((at, solved)));
+        let screens = P::SUPPORTS_SCREENING && model.config.screening == Screening::GapSafe;
+        let column_norms = if screens { &prepared.column_norms[..] } else { &[] };
+        let mut statuses: Vec<(usize, LambdaStatus)> = Vec::new();
+        let next = clock.progress.check_convergence(&model.config, &mut round, column_norms, |at, status| {
+            statuses.push((at, status))
+        });
         if unit.lane == 0 {
-            model.write(clock.params, clock.progress, &found);
+            model.publish(clock.params, clock.progress, &statuses);
         }
         self.partitioning.finish_round(&mut clock, round);
         let Some((penalty, missing)) = next else { return Ok(()) };

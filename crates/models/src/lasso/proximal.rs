@@ -4,23 +4,23 @@
 use super::columns::Columns;
 use super::input::PreparedBlock;
 use super::{
-    COEFFICIENTS, CORRELATIONS, HAS_GAP, INTERCEPT, LAMBDA, Lasso, Local, PRODUCTS, RESIDUAL, STATE,
+    COEFFICIENTS, CORRELATIONS, HAS_GAP, INTERCEPT, LAMBDA, Lasso, Local, PRODUCTS, RESIDUAL_SUMS, STATE,
 };
 use crate::lasso::columns::Residual;
 use crate::penalty::Penalty;
-use crate::proximal::{self, NUMBERS, Problem, Rows, Tables};
+use crate::proximal::{self, BOUND_SUMS, Problem, Rows, Tables};
 use dunlin::{Params, Result, Unit};
 
 /// The round of `begin` in which the power iteration starts. The earlier rounds compute the column
 /// statistics.
-pub(super) const FIRST: usize = 2;
+pub(super) const FIRST_POWER_CLOCK: usize = 2;
 
 impl Problem for Lasso {
-    fn weights(&self) -> usize {
+    fn weight_count(&self) -> usize {
         self.width
     }
 
-    fn share(&self) -> f64 {
+    fn loss_scale(&self) -> f64 {
         1.0 / self.rows.max(1) as f64
     }
 
@@ -33,7 +33,7 @@ impl Problem for Lasso {
     }
 
     fn tables(&self) -> Tables {
-        Tables { gradient: CORRELATIONS, products: PRODUCTS, numbers: (STATE, RESIDUAL) }
+        Tables { gradient: CORRELATIONS, power_vectors: PRODUCTS, bound_sums: (STATE, RESIDUAL_SUMS) }
     }
 
     fn weight(&self, params: &Params, at: usize) -> f64 {
@@ -41,7 +41,7 @@ impl Problem for Lasso {
         if factor > 0.0 { stored / factor } else { 0.0 }
     }
 
-    fn set(&self, params: &mut Params, at: usize, weight: f64) {
+    fn set_weight(&self, params: &mut Params, at: usize, weight: f64) {
         let scale = self.scale(params, at);
         let (stored, new) = (params.table::<f64>(COEFFICIENTS).row(at)[0], weight * scale.factor);
         if new != stored {
@@ -61,8 +61,8 @@ impl Rows for &PreparedBlock {
     }
 
     /// Replaces `scores` with the residual r, and returns ‖r‖² and yᵀ r.
-    fn pulls(&self, scores: &mut [f64]) -> [f64; NUMBERS] {
-        let mut sums = [0.0; NUMBERS];
+    fn negative_derivatives(&self, scores: &mut [f64]) -> [f64; BOUND_SUMS] {
+        let mut sums = [0.0; BOUND_SUMS];
         for (score, target) in scores.iter_mut().zip(&self.target) {
             *score = target - *score;
             sums = [sums[0] + *score * *score, sums[1] + target * *score];
@@ -70,32 +70,32 @@ impl Rows for &PreparedBlock {
         sums
     }
 
-    fn products(&mut self, vector: Vec<f64>, out: &mut [f64]) {
-        self.columns.products(&self.all, &Residual::new(vector), out);
+    fn transpose_multiply(&mut self, vector: Vec<f64>, out: &mut [f64]) {
+        self.columns.products(&self.all_columns, &Residual::new(vector), out);
     }
 }
 
 /// Runs a round of `begin` after the column statistics are known: sets the initial intercept and λ, and
 /// advances the power iteration.
 pub(super) fn begin(model: &Lasso, unit: &Unit, params: &mut Params, local: &mut Local) -> Result<()> {
-    if unit.epoch == FIRST && unit.lane == 0 {
+    if unit.epoch == FIRST_POWER_CLOCK && unit.lane == 0 {
         let (lambda, centre) = (model.lambda(params), model.target_center(params));
         params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = centre;
         params.table_mut::<f64>(STATE).row_mut(0)[LAMBDA] = lambda;
     }
     let prepared = match local.prepared.take() {
         Some(prepared) => prepared,
-        None => model.prepare_block(unit.block, params, model.own(unit.lane), Columns::new)?,
+        None => model.prepare_block(unit.block, params, model.column_range(unit.lane), Columns::new)?,
     };
-    proximal::power(model, unit, params, &mut &prepared, FIRST);
+    proximal::power_iteration(model, unit, params, &mut &prepared, FIRST_POWER_CLOCK);
     local.prepared = Some(prepared);
     Ok(())
 }
 
 /// Runs one clock of one lane.
 pub(super) fn step(model: &Lasso, unit: &Unit, params: &mut Params, local: &mut Local) {
-    let Local { prepared: Some(prepared), published, .. } = local else { return };
-    published.take(model, unit, params, &mut &*prepared, FIRST);
+    let Local { prepared: Some(prepared), proximal_state, .. } = local else { return };
+    proximal_state.step(model, unit, params, &mut &*prepared, FIRST_POWER_CLOCK);
     if unit.lane == 0 {
         params.table_mut::<f64>(STATE).row_mut(0)[HAS_GAP] = 1.0;
     }

@@ -7,7 +7,7 @@ pub(super) mod by_columns;
 
 use super::columns::{Column, Columns};
 use super::problem::Scale;
-use super::{COEFFICIENTS, INTERCEPT, LAMBDA, Lasso, Local, SQUARES, STATE};
+use super::{COEFFICIENTS, COLUMN_SUMS, INTERCEPT, LAMBDA, Lasso, Local, STATE};
 use crate::penalty::Penalty;
 use dunlin::schedule::{Change, Exchange, Pair, Scheduled};
 use dunlin::{Block, Params, Result, Sums};
@@ -27,7 +27,7 @@ pub(super) struct Residual {
 
 /// A borrowed residual.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct View<'a> {
+pub(super) struct ResidualView<'a> {
     /// r without `shift`.
     pub(super) stored: &'a [f64],
     /// The offset that centering the sparse columns adds to every row.
@@ -36,15 +36,15 @@ pub(super) struct View<'a> {
     sum: f64,
 }
 
-impl View<'_> {
+impl ResidualView<'_> {
     /// Returns x̃ᵀ r.
     fn product(&self, column: &Column) -> f64 {
         match column {
             Column::Dense(values) => {
                 values.iter().zip(self.stored).map(|(value, residual)| f64::from(*value) * residual).sum()
             }
-            Column::Sparse { places, values, shift, sum } => {
-                let entries = places.iter().zip(*values);
+            Column::Sparse { row_indices, values, shift, sum } => {
+                let entries = row_indices.iter().zip(*values);
                 let stored: f64 =
                     entries.map(|(row, value)| f64::from(*value) * self.stored[*row as usize]).sum();
                 stored + self.shift * sum - shift * self.sum
@@ -54,36 +54,36 @@ impl View<'_> {
 }
 
 impl Residual {
-    fn view(&self) -> View<'_> {
-        View { stored: &self.stored, shift: self.shift, sum: self.sum }
+    fn view(&self) -> ResidualView<'_> {
+        ResidualView { stored: &self.stored, shift: self.shift, sum: self.sum }
     }
 
-    /// Subtracts `delta` · x̃ from r. `squares` is the sum of the squared root weights.
-    fn subtract(&mut self, column: &Column, delta: f64, squares: f64) {
+    /// Subtracts `delta` · x̃ from r. `total_weight` is the sum of the squared root weights.
+    fn subtract(&mut self, column: &Column, delta: f64, total_weight: f64) {
         match column {
             Column::Dense(values) => {
                 let rows = self.stored.iter_mut().zip(*values);
                 rows.for_each(|(residual, value)| *residual -= delta * f64::from(*value));
             }
-            Column::Sparse { places, values, shift, sum } => {
-                for (row, value) in places.iter().zip(*values) {
+            Column::Sparse { row_indices, values, shift, sum } => {
+                for (row, value) in row_indices.iter().zip(*values) {
                     self.stored[*row as usize] -= delta * f64::from(*value);
                 }
                 self.shift += delta * shift;
-                self.sum -= delta * (sum - shift * squares);
+                self.sum -= delta * (sum - shift * total_weight);
             }
         }
     }
 }
 
-/// Returns x̃_jᵀ x̃_k. `squares` is the sum of the squared root weights.
-fn product(left: &Column, right: &Column, squares: f64) -> f64 {
+/// Returns x̃_jᵀ x̃_k. `total_weight` is the sum of the squared root weights.
+fn product(left: &Column, right: &Column, total_weight: f64) -> f64 {
     match (left, right) {
         (Column::Dense(left), Column::Dense(right)) => {
             left.iter().zip(*right).map(|(left, right)| f64::from(*left) * f64::from(*right)).sum()
         }
         (Column::Sparse { shift: a, sum: left_sum, .. }, Column::Sparse { shift: b, sum: right_sum, .. }) => {
-            sparse_dot(left, right) - a * right_sum - b * left_sum + squares * a * b
+            sparse_dot(left, right) - a * right_sum - b * left_sum + total_weight * a * b
         }
         _ => 0.0, // The columns of a block are either all dense or all sparse.
     }
@@ -91,18 +91,20 @@ fn product(left: &Column, right: &Column, squares: f64) -> f64 {
 
 /// Returns the dot product of the stored values of two sparse columns.
 fn sparse_dot(left: &Column, right: &Column) -> f64 {
-    let (Column::Sparse { places, values, .. }, Column::Sparse { places: others, values: factors, .. }) =
-        (left, right)
+    let (
+        Column::Sparse { row_indices, values, .. },
+        Column::Sparse { row_indices: right_rows, values: right_values, .. },
+    ) = (left, right)
     else {
         return 0.0;
     };
     let (mut at, mut sum) = (0, 0.0);
-    for (row, value) in places.iter().zip(*values) {
-        while others.get(at).is_some_and(|other| other < row) {
+    for (row, value) in row_indices.iter().zip(*values) {
+        while right_rows.get(at).is_some_and(|other| other < row) {
             at += 1;
         }
-        if others.get(at) == Some(row) {
-            sum += f64::from(*value) * f64::from(factors[at]);
+        if right_rows.get(at) == Some(row) {
+            sum += f64::from(*value) * f64::from(right_values[at]);
         }
     }
     sum
@@ -113,28 +115,36 @@ impl Lasso {
     /// zero.
     pub(super) fn lambda(&self, params: &Params) -> f64 {
         self.resolved_config().lambda.unwrap_or_else(|| {
-            let squares = params.table::<f64>(SQUARES);
-            let pull = |column: usize| (squares.row(column)[2] * self.scale(params, column).factor).abs();
-            let max_correlation = (0..self.width).map(pull).fold(0.0, f64::max) / self.rows.max(1) as f64;
+            let squares = params.table::<f64>(COLUMN_SUMS);
+            let correlation =
+                |column: usize| (squares.row(column)[2] * self.scale(params, column).factor).abs();
+            let max_correlation =
+                (0..self.width).map(correlation).fold(0.0, f64::max) / self.rows.max(1) as f64;
             self.config.lambda_fraction * max_correlation / self.config.l1_ratio
         })
     }
 
     /// Returns the penalty for coordinate updates, even before the first round has stored λ in the table.
-    fn rule(&self, params: &Params) -> Penalty {
-        let known = params.table::<f64>(STATE).row(0)[LAMBDA];
-        Penalty::new(if known > 0.0 { known } else { self.lambda(params) }, self.config.l1_ratio)
+    fn current_penalty(&self, params: &Params) -> Penalty {
+        let stored = params.table::<f64>(STATE).row(0)[LAMBDA];
+        Penalty::new(if stored > 0.0 { stored } else { self.lambda(params) }, self.config.l1_ratio)
     }
 }
 
 /// Returns the current and the optimal coefficient of a scaled column, given `product`, which is x̃ᵀ r over
 /// all rows.
-fn updated(model: &Lasso, rule: Penalty, params: &Params, column: usize, product: f64) -> [f64; 2] {
+fn coordinate_update(
+    model: &Lasso,
+    penalty: Penalty,
+    params: &Params,
+    column: usize,
+    product: f64,
+) -> [f64; 2] {
     let (rows, factor) = (model.rows.max(1) as f64, model.scale(params, column).factor);
-    let square = params.table::<f64>(SQUARES).row(column)[1] * factor * factor / rows;
+    let square = params.table::<f64>(COLUMN_SUMS).row(column)[1] * factor * factor / rows;
     let stored = params.table::<f64>(COEFFICIENTS).row(column)[0];
     let old = if factor > 0.0 { stored / factor } else { 0.0 };
-    [old, rule.best(product / rows + square * old, square)]
+    [old, penalty.minimizer(product / rows + square * old, square)]
 }
 
 impl Scheduled<Local> for Lasso {
@@ -143,7 +153,8 @@ impl Scheduled<Local> for Lasso {
     }
 
     fn prepare(&self, block: &Block, params: &Params, local: &mut Local) -> Result<()> {
-        let prepared = self.prepare_block(block, params, self.own(block.id as usize), Columns::new)?;
+        let prepared =
+            self.prepare_block(block, params, self.column_range(block.id as usize), Columns::new)?;
         if local.residual.stored.is_empty() && self.by_columns.is_none() {
             let sum = prepared.columns.weighted_sum(&prepared.target);
             local.residual = Residual { stored: prepared.target.clone(), shift: 0.0, sum };
@@ -166,17 +177,17 @@ impl Scheduled<Local> for Lasso {
         }
     }
 
-    fn pull(&self, variables: &[u32], sums: &[f64], params: &mut Params, changes: &mut Vec<Change>) {
+    fn correlation(&self, variables: &[u32], sums: &[f64], params: &mut Params, changes: &mut Vec<Change>) {
         if params.table::<f64>(STATE).row(0)[LAMBDA] == 0.0 {
             let lambda = self.lambda(params);
             params.table_mut::<f64>(STATE).row_mut(0)[LAMBDA] = lambda;
             let centre = self.target_center(params);
             params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = centre;
         }
-        let rule = self.rule(params);
+        let penalty = self.current_penalty(params);
         for (variable, sum) in variables.iter().zip(sums) {
             let column = *variable as usize;
-            let [old, new] = updated(self, rule, params, column, *sum);
+            let [old, new] = coordinate_update(self, penalty, params, column, *sum);
             if new != old {
                 let Scale { centre, factor } = self.scale(params, column);
                 let [mut coefficients, mut intercept] =
@@ -193,10 +204,10 @@ impl Scheduled<Local> for Lasso {
         if self.by_columns.is_some() {
             return; // The residual table is already up to date.
         }
-        let squares = prepared.columns.squares();
+        let total_weight = prepared.columns.total_weight();
         for change in changes {
             let column = prepared.columns.column(change.variable);
-            residual.subtract(&column, change.new - change.old, squares);
+            residual.subtract(&column, change.new - change.old, total_weight);
         }
     }
 
@@ -205,31 +216,33 @@ impl Scheduled<Local> for Lasso {
         if self.by_columns.is_some() {
             return self.pack_columns(pairs, block, params, prepared, out);
         }
-        let squares = prepared.columns.squares();
+        let total_weight = prepared.columns.total_weight();
         for ((left, right), out) in pairs.iter().zip(out) {
-            *out += product(&prepared.columns.column(*left), &prepared.columns.column(*right), squares);
+            *out += product(&prepared.columns.column(*left), &prepared.columns.column(*right), total_weight);
         }
     }
 
-    /// Counts x̃ᵀ r for every column, ‖r‖² and yᵀ r.
+    /// Returns the number of sums that `survey` accumulates for the duality gap: x̃ᵀ r for every column, ‖r‖²
+    /// and yᵀ r.
     fn survey_numbers(&self) -> usize {
         self.width + 2
     }
 
     fn survey(&self, block: &Block, params: &Params, local: &Local, out: &mut [f64]) {
         let Some(prepared) = &local.prepared else { return };
-        let (own, lane) = (self.own(block.id as usize), block.id as usize);
+        let (range, lane) = (self.column_range(block.id as usize), block.id as usize);
         let residual = match self.by_columns {
             Some(_) => by_columns::residual(params, self.rows),
             None => local.residual.view(),
         };
         let (products, squares) = out.split_at_mut(self.width);
-        for (column, product) in products[own].iter_mut().enumerate() {
+        for (column, product) in products[range].iter_mut().enumerate() {
             *product += residual.product(&prepared.columns.column(column as u32));
         }
-        if self.counts(lane) {
+        if self.sums_targets(lane) {
             for (row, (stored, target)) in residual.stored.iter().zip(&prepared.target).enumerate() {
-                let residual = stored + residual.shift * prepared.columns.roots.get(row).unwrap_or(&1.0);
+                let residual =
+                    stored + residual.shift * prepared.columns.root_weights.get(row).unwrap_or(&1.0);
                 squares[0] += residual * residual;
                 squares[1] += residual * target;
             }
@@ -239,7 +252,7 @@ impl Scheduled<Local> for Lasso {
     fn judge(&self, sums: &[f64], params: &Params, train: &mut Sums) {
         let (products, &[square, with_target]) = sums.split_at(self.width) else { return };
         let penalty = Penalty::new(self.lambda(params), self.config.l1_ratio);
-        let point = self.point(penalty, [square, with_target], products, params);
+        let point = self.gap_terms(penalty, [square, with_target], products, params);
         if (point.primal() + point.dual(penalty)).is_finite() {
             train.add("gaps", 1.0);
             train.add("gap", point.relative_gap(penalty));

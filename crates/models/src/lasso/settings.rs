@@ -192,34 +192,34 @@ impl LassoSettings {
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
     }
 
-    fn build_cg(&self, at: &TrainingContext) -> Result<Lasso> {
+    fn build_cg(&self, context: &TrainingContext) -> Result<Lasso> {
         let config = Config {
             intercept: self.intercept,
             tolerance: self.tolerance,
             cut: Cut::Rows,
             ..Config::default()
         };
-        Ok(Lasso { cg: Some(self.clone()), ..Lasso::from_config(&config, at)? })
+        Ok(Lasso { cg: Some(self.clone()), ..Lasso::from_config(&config, context)? })
     }
 }
 
 impl Build<Lasso> for LassoSettings {
-    fn build(&self, at: &TrainingContext) -> Result<(Lasso, Plan)> {
+    fn build(&self, context: &TrainingContext) -> Result<(Lasso, Plan)> {
         self.check()?;
-        self.check_precision(at.shape)?;
+        self.check_precision(context.shape)?;
         let config = self.config();
-        let model = match (self.requires_cg(), self.excludes_cg(at.strategy)) {
+        let model = match (self.requires_cg(), self.excludes_cg(context.strategy)) {
             (Some(first), Some(second)) => {
                 return Err(Error::Usage(format!(
                     "lasso: {first} cannot be combined with {second}; remove one of them"
                 )));
             }
-            (None, _) if !self.selects_penalty() => Lasso::from_config(&config, at)?,
-            (_, None) => self.build_cg(at)?,
+            (None, _) if !self.selects_penalty() => Lasso::from_config(&config, context)?,
+            (_, None) => self.build_cg(context)?,
             (None, Some(_)) => {
                 let standardise = if config.standardise { Scaling::All } else { Scaling::None };
-                let selector = LassoSettings { standardise, ..self.clone() }.build_cg(at)?;
-                Lasso { selector: Some(Box::new(selector)), ..Lasso::from_config(&config, at)? }
+                let selector = LassoSettings { standardise, ..self.clone() }.build_cg(context)?;
+                Lasso { selector: Some(Box::new(selector)), ..Lasso::from_config(&config, context)? }
             }
         };
         let plan = model.plan();

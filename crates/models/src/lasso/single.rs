@@ -6,7 +6,7 @@
 use super::input::PreparedBlock;
 use super::problem::{Point, lambdas};
 use super::working_set::WorkingSet;
-use super::{Config, Screening, Solved};
+use super::{Config, LambdaStatus, Screening};
 use crate::penalty::Penalty;
 use dunlin::data::Block;
 use dunlin::{Error, Result};
@@ -23,10 +23,10 @@ const NEW_COLUMN_FRACTION: f64 = 0.7;
 /// The smallest subproblem tolerance, relative to the configured tolerance.
 const MIN_RELATIVE_TOLERANCE: f64 = 1e-7;
 /// While columns are still being added, the subproblem is solved to this fraction of its worst violation.
-const COARSE: f64 = 0.02;
-/// The maximum subproblem iterations, each of sweeps and a Newton step, for a coarse and for an accurate
-/// solve.
-const ROUNDS: [usize; 2] = [2, 100];
+const COARSE_TOLERANCE: f64 = 0.02;
+/// The maximum number of subproblem iterations for a coarse and for an accurate solve. An iteration consists
+/// of sweeps and a Newton step.
+const MAX_ITERATIONS: [usize; 2] = [2, 100];
 /// If an accurate solve leaves more than this fraction of the gap, the solver switches to double precision.
 const STALL_RATIO: f64 = 0.3;
 /// The number of warm-start steps from the λ at which all coefficients are zero to the first λ.
@@ -44,17 +44,17 @@ pub(super) struct Progress {
     pub(super) solved: usize,
     /// Warm-start λs before the first one, which get one round each. A small λ needs few Newton steps when
     /// started near its optimum.
-    warm: Vec<f64>,
+    warm_start_lambdas: Vec<f64>,
     /// The tolerance of the subproblem, in units of l1.
     inner_tolerance: f64,
     /// The gap before the subproblem was solved accurately; `None` unless that happened in the last round.
-    before: Option<f64>,
+    previous_gap: Option<f64>,
     /// The gap at the current coefficients.
     gap: f64,
     /// The columns that survived screening for this λ; `None` means all.
     pub(super) unscreened: Option<Vec<u32>>,
     /// Whether the previous λ has just been solved.
-    is_new: bool,
+    is_new_lambda: bool,
 }
 
 /// The correlations and residual sums at the current coefficients.
@@ -63,7 +63,7 @@ pub(super) struct Round {
     pub(super) correlations: Vec<f64>,
     pub(super) first: usize,
     /// The correlations of the working set.
-    pub(super) set: Vec<f64>,
+    pub(super) set_correlations: Vec<f64>,
     /// The largest absolute correlation among all columns outside the working set.
     pub(super) max_outside: f64,
     pub(super) point: Point,
@@ -72,9 +72,10 @@ pub(super) struct Round {
 impl Round {
     /// Builds a round from the correlations of all columns.
     pub(super) fn new(correlations: Vec<f64>, working_set: &WorkingSet, point: Point) -> Round {
-        let set = working_set.columns.iter().map(|column| correlations[*column as usize]).collect();
+        let set_correlations =
+            working_set.columns.iter().map(|column| correlations[*column as usize]).collect();
         let max_outside = max_outside_set(&correlations, 0, working_set);
-        Round { correlations, first: 0, set, max_outside, point }
+        Round { correlations, first: 0, set_correlations, max_outside, point }
     }
 }
 
@@ -82,15 +83,15 @@ impl Round {
 pub(super) fn max_outside_set(correlations: &[f64], first: usize, working_set: &WorkingSet) -> f64 {
     let mut is_outside = vec![true; correlations.len()];
     for column in &working_set.columns {
-        let own = (*column as usize).checked_sub(first).and_then(|at| is_outside.get_mut(at));
-        own.into_iter().for_each(|is_outside| *is_outside = false);
+        let entry = (*column as usize).checked_sub(first).and_then(|at| is_outside.get_mut(at));
+        entry.into_iter().for_each(|is_outside| *is_outside = false);
     }
     let outside = correlations.iter().zip(is_outside).filter(|(_, is_outside)| *is_outside);
     outside.fold(0.0f64, |max, (c, _)| max.max(c.abs()))
 }
 
 /// Returns the largest absolute correlation.
-pub(super) fn greatest(correlations: &[f64]) -> f64 {
+pub(super) fn max_abs(correlations: &[f64]) -> f64 {
     correlations.iter().fold(0.0f64, |max, c| max.max(c.abs()))
 }
 
@@ -100,58 +101,59 @@ impl Progress {
     }
 
     /// Initializes the λs from the largest correlation at zero coefficients, and the subproblem tolerance.
-    pub(super) fn start(&mut self, config: &Config, greatest: f64) {
-        let max_lambda = greatest / config.l1_ratio;
+    pub(super) fn start(&mut self, config: &Config, max_correlation: f64) {
+        let max_lambda = max_correlation / config.l1_ratio;
         let last = config.lambda.unwrap_or(config.lambda_fraction * max_lambda);
         self.lambdas = lambdas(max_lambda, last, config.path);
-        self.warm = lambdas(max_lambda, self.lambdas[0], WARM_START_STEPS);
-        self.warm.retain(|lambda| *lambda < max_lambda && *lambda > self.lambdas[0]);
+        self.warm_start_lambdas = lambdas(max_lambda, self.lambdas[0], WARM_START_STEPS);
+        self.warm_start_lambdas.retain(|lambda| *lambda < max_lambda && *lambda > self.lambdas[0]);
         self.inner_tolerance = 0.5 * config.tolerance;
     }
 
     /// Advances to the next λ.
-    fn next(&mut self, config: &Config) {
+    fn next_lambda(&mut self, config: &Config) {
         self.solved += 1;
         self.inner_tolerance = 0.5 * config.tolerance;
-        self.before = None;
-        self.is_new = true;
+        self.previous_gap = None;
+        self.is_new_lambda = true;
     }
 
-    /// Computes the duality gap, reports it to `solved` and advances past every λ that has converged.
+    /// Computes the duality gap, reports it to `report` and advances past every λ that has converged.
     ///
     /// Returns the penalty to solve next and the columns to add to the working set. Returns `None` if the
     /// path is complete, or if the next λ may need columns that were screened out of this round. Screening is
-    /// enabled by passing the `lengths` of the columns.
+    /// enabled by passing the `column_norms`.
     pub(super) fn check_convergence(
         &mut self,
         config: &Config,
         round: &mut Round,
-        lengths: &[f64],
-        mut solved: impl FnMut(usize, Solved),
+        column_norms: &[f64],
+        mut report: impl FnMut(usize, LambdaStatus),
     ) -> Option<(Penalty, Vec<u32>)> {
         while self.solved < self.lambdas.len() {
             let lambda = self.lambdas[self.solved];
             let penalty = Penalty::new(lambda, config.l1_ratio);
-            self.complete(penalty, round);
+            self.add_penalty_terms(penalty, round);
             let gap = round.point.relative_gap(penalty);
             self.check_precision(config, gap);
-            let stuck = self.inner_tolerance < MIN_RELATIVE_TOLERANCE * config.tolerance;
-            let found = Solved { lambda, nonzeros: self.working_set.nonzeros(), point: round.point, gap };
-            solved(self.solved, found);
-            if gap > config.tolerance && !stuck {
-                self.screen(penalty, round, lengths);
+            let is_stalled = self.inner_tolerance < MIN_RELATIVE_TOLERANCE * config.tolerance;
+            let status =
+                LambdaStatus { lambda, nonzeros: self.working_set.nonzeros(), point: round.point, gap };
+            report(self.solved, status);
+            if gap > config.tolerance && !is_stalled {
+                self.screen(penalty, round, column_norms);
                 // Skip warm-start λs that would add no column.
-                self.warm.retain(|lambda| lambda * config.l1_ratio < round.max_outside);
-                if !self.warm.is_empty() {
-                    let warm_start = Penalty::new(self.warm.remove(0), config.l1_ratio);
-                    return Some((warm_start, self.missing(warm_start, None, round)));
+                self.warm_start_lambdas.retain(|lambda| lambda * config.l1_ratio < round.max_outside);
+                if !self.warm_start_lambdas.is_empty() {
+                    let warm_start = Penalty::new(self.warm_start_lambdas.remove(0), config.l1_ratio);
+                    return Some((warm_start, self.select_new_columns(warm_start, None, round)));
                 }
-                let before = (self.is_new && self.solved > 0).then(|| self.lambdas[self.solved - 1]);
-                let before = before.map(|lambda| Penalty::new(lambda, config.l1_ratio));
-                self.is_new = false;
-                return Some((penalty, self.missing(penalty, before, round)));
+                let previous = (self.is_new_lambda && self.solved > 0).then(|| self.lambdas[self.solved - 1]);
+                let previous = previous.map(|lambda| Penalty::new(lambda, config.l1_ratio));
+                self.is_new_lambda = false;
+                return Some((penalty, self.select_new_columns(penalty, previous, round)));
             }
-            self.next(config);
+            self.next_lambda(config);
             if self.solved < self.lambdas.len() && self.unscreened.take().is_some() {
                 return None;
             }
@@ -165,25 +167,27 @@ impl Progress {
     /// This is the gap-safe sphere test (Ndiaye, Fercoq, Gramfort and Salmon 2017). The dual optimum u* lies
     /// within √(2 n gap) of the current dual point u, so |x̃ᵀ u| / n + √(2 gap) ‖x̃‖ / √n < l1 implies |x̃ᵀ
     /// u*| / n < l1. The elastic net uses the columns of the equivalent lasso problem.
-    fn screen(&mut self, penalty: Penalty, round: &Round, lengths: &[f64]) {
+    fn screen(&mut self, penalty: Penalty, round: &Round, column_norms: &[f64]) {
         let point = &round.point;
         let radius = (2.0 * (point.primal() - point.dual(penalty)).max(0.0)).sqrt();
-        if lengths.is_empty() || radius >= penalty.l1 {
+        if column_norms.is_empty() || radius >= penalty.l1 {
             return;
         }
         // Leave a margin, because correlations far below the maximum are computed in single precision.
         let (scale, threshold) = (penalty.l1 / penalty.l1.max(point.greatest), penalty.l1 * (1.0 - 1e-4));
-        let reaches = |column: usize, length: f64| {
-            scale * round.correlations[column].abs() + radius * (length * length + penalty.l2).sqrt()
-                >= threshold
+        let can_reach_threshold = |column: usize, norm: f64| {
+            scale * round.correlations[column].abs() + radius * (norm * norm + penalty.l2).sqrt() >= threshold
         };
-        let mut may_be_active: Vec<bool> =
-            lengths.iter().enumerate().map(|(column, length)| reaches(column, *length)).collect();
+        let mut may_be_active: Vec<bool> = column_norms
+            .iter()
+            .enumerate()
+            .map(|(column, norm)| can_reach_threshold(column, *norm))
+            .collect();
         for (column, _) in self.working_set.iter().filter(|(_, weight)| *weight != 0.0) {
-            let own = (column as usize).checked_sub(round.first).and_then(|at| may_be_active.get_mut(at));
-            own.into_iter().for_each(|may_be_active| *may_be_active = true);
+            let entry = (column as usize).checked_sub(round.first).and_then(|at| may_be_active.get_mut(at));
+            entry.into_iter().for_each(|may_be_active| *may_be_active = true);
         }
-        let all = 0..lengths.len() as u32;
+        let all = 0..column_norms.len() as u32;
         self.unscreened = Some(match self.unscreened.take() {
             Some(unscreened) => {
                 unscreened.into_iter().filter(|column| may_be_active[*column as usize]).collect()
@@ -195,44 +199,46 @@ impl Progress {
     /// Records the gap, and switches the Gram matrix to double precision if an accurate solve barely reduced
     /// it.
     fn check_precision(&mut self, config: &Config, gap: f64) {
-        let is_slow = self.before.is_some_and(|before| gap > STALL_RATIO * before);
-        if is_slow && gap > config.tolerance && !self.working_set.is_exact() {
-            self.working_set.make_exact();
+        let is_slow = self.previous_gap.is_some_and(|before| gap > STALL_RATIO * before);
+        if is_slow && gap > config.tolerance && !self.working_set.is_double_precision() {
+            self.working_set.use_double_precision();
             self.inner_tolerance = 0.5 * config.tolerance;
         }
         self.gap = gap;
-        self.before = None;
+        self.previous_gap = None;
     }
 
     /// Fills in the terms of the duality gap that depend on the penalty.
-    fn complete(&self, penalty: Penalty, round: &mut Round) {
-        let (square, cost) = self.working_set.norms(penalty);
-        (round.point.weights_square, round.point.penalty) = (square, cost);
+    fn add_penalty_terms(&self, penalty: Penalty, round: &mut Round) {
+        let (square, total_penalty) = self.working_set.norms(penalty);
+        (round.point.weights_square, round.point.penalty) = (square, total_penalty);
         let shifted = |(c, weight): (&f64, &f64)| (c - penalty.l2 * weight).abs();
-        let set = round.set.iter().zip(&self.working_set.weights).map(shifted);
+        let set = round.set_correlations.iter().zip(&self.working_set.weights).map(shifted);
         round.point.greatest = set.fold(round.max_outside, f64::max);
     }
 
     /// Returns the columns outside the working set that violate the optimality conditions, worst first. For a
     /// new λ, it includes those that the strong rule predicts: |c| ≥ 2 λ − the previous λ (Tibshirani et al.
     /// 2012).
-    fn missing(&self, penalty: Penalty, last: Option<Penalty>, round: &Round) -> Vec<u32> {
-        let threshold = last.map_or(penalty.l1, |last| (2.0 * penalty.l1 - last.l1).max(0.5 * penalty.l1));
+    fn select_new_columns(&self, penalty: Penalty, previous: Option<Penalty>, round: &Round) -> Vec<u32> {
+        let threshold =
+            previous.map_or(penalty.l1, |previous| (2.0 * penalty.l1 - previous.l1).max(0.5 * penalty.l1));
         let (correlations, first) = (&round.correlations, round.first as u32);
-        let mut known = vec![false; correlations.len()];
+        let mut is_in_set = vec![false; correlations.len()];
         for column in &self.working_set.columns {
-            let own = column.checked_sub(first).and_then(|at| known.get_mut(at as usize));
-            own.into_iter().for_each(|known| *known = true);
+            let entry = column.checked_sub(first).and_then(|at| is_in_set.get_mut(at as usize));
+            entry.into_iter().for_each(|is_in_set| *is_in_set = true);
         }
-        let size = |column: u32| correlations[(column - first) as usize].abs();
+        let magnitude = |column: u32| correlations[(column - first) as usize].abs();
         let mut missing: Vec<u32> = (first..first + correlations.len() as u32)
-            .filter(|column| size(*column) > threshold && !known[(*column - first) as usize])
+            .filter(|column| magnitude(*column) > threshold && !is_in_set[(*column - first) as usize])
             .collect();
-        let room = MIN_NEW_COLUMNS.max((NEW_COLUMN_FRACTION * self.working_set.nonzeros() as f64) as usize);
-        let order = |a: &u32, b: &u32| size(*b).total_cmp(&size(*a)).then(a.cmp(b));
-        if missing.len() > room {
-            missing.select_nth_unstable_by(room, order);
-            missing.truncate(room);
+        let capacity =
+            MIN_NEW_COLUMNS.max((NEW_COLUMN_FRACTION * self.working_set.nonzeros() as f64) as usize);
+        let order = |a: &u32, b: &u32| magnitude(*b).total_cmp(&magnitude(*a)).then(a.cmp(b));
+        if missing.len() > capacity {
+            missing.select_nth_unstable_by(capacity, order);
+            missing.truncate(capacity);
         }
         missing.sort_unstable_by(order);
         missing
@@ -244,10 +250,14 @@ impl Progress {
     /// Returns [`Error::Usage`] if more than `max_columns` columns remain.
     pub(super) fn shrink_to(&mut self, max_columns: usize) -> Result<()> {
         self.working_set.shrink();
-        if self.working_set.len() <= max_columns { Ok(()) } else { Err(self.too_many(max_columns)) }
+        if self.working_set.len() <= max_columns {
+            Ok(())
+        } else {
+            Err(self.too_many_nonzeros_error(max_columns))
+        }
     }
 
-    fn too_many(&self, max_columns: usize) -> Error {
+    fn too_many_nonzeros_error(&self, max_columns: usize) -> Error {
         let lambda = self.lambdas.get(self.solved).copied().unwrap_or_default();
         Error::Usage(format!(
             "lasso: more than {max_columns} nonzero coefficients at lambda = {lambda:e}; increase lambda or \
@@ -264,36 +274,38 @@ impl Progress {
         if self.working_set.len() + missing.len() > max_columns {
             self.working_set.shrink();
             missing.retain(|column| !self.working_set.columns.contains(column));
-            let room = max_columns - self.working_set.len().min(max_columns);
-            if room == 0 && !missing.is_empty() {
-                return Err(self.too_many(max_columns));
+            let capacity = max_columns - self.working_set.len().min(max_columns);
+            if capacity == 0 && !missing.is_empty() {
+                return Err(self.too_many_nonzeros_error(max_columns));
             }
-            missing.truncate(room);
+            missing.truncate(capacity);
         }
         Ok(())
     }
 
     /// Solves the subproblem from the correlations of the working set, and returns the approximate number of
-    /// multiply-adds. The solve is accurate only if no column was `missing` or the subproblem `is_quick`.
-    pub(super) fn improve(
+    /// multiply-adds. The solve is coarse during the warm start, and if it `has_new_columns` and is not
+    /// `is_cheap`.
+    pub(super) fn solve_subproblem(
         &mut self,
         isa: Isa,
         penalty: Penalty,
-        mut own: Vec<f64>,
-        [missing, is_quick]: [bool; 2],
+        mut correlations: Vec<f64>,
+        [has_new_columns, is_cheap]: [bool; 2],
     ) -> f64 {
-        let violations = own.iter().zip(&self.working_set.weights).map(|(c, w)| violation(*c, *w, penalty));
-        let worst = violations.fold(0.0, f64::max);
+        let violations =
+            correlations.iter().zip(&self.working_set.weights).map(|(c, w)| violation(*c, *w, penalty));
+        let max_violation = violations.fold(0.0, f64::max);
         let mut tolerance = self.inner_tolerance * penalty.l1;
-        let rough = (missing && !is_quick) || !self.warm.is_empty();
-        if rough {
-            tolerance = tolerance.max(COARSE * worst);
-        } else if !missing {
+        let is_coarse = (has_new_columns && !is_cheap) || !self.warm_start_lambdas.is_empty();
+        if is_coarse {
+            tolerance = tolerance.max(COARSE_TOLERANCE * max_violation);
+        } else if !has_new_columns {
             self.inner_tolerance *= 0.1;
-            self.before = Some(self.gap);
+            self.previous_gap = Some(self.gap);
         }
-        let rounds = ROUNDS[usize::from(!rough)];
-        self.working_set.solve(isa, penalty, &mut own, (tolerance, rounds))
+        let max_iterations = MAX_ITERATIONS[usize::from(!is_coarse)];
+        self.working_set.solve(isa, penalty, &mut correlations, (tolerance, max_iterations))
     }
 }
 
@@ -306,7 +318,7 @@ fn violation(correlation: f64, weight: f64, penalty: Penalty) -> f64 {
 }
 
 /// Runs rounds until all λs are solved or the work budget of a clock is spent. Reports the status of each λ
-/// to `solved`.
+/// to `report`.
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if there are too many nonzero coefficients.
@@ -316,22 +328,22 @@ pub(super) fn advance(
     block: &Block,
     prepared: &mut PreparedBlock,
     progress: &mut Progress,
-    mut solved: impl FnMut(usize, Solved),
+    mut report: impl FnMut(usize, LambdaStatus),
 ) -> Result<()> {
-    let (rows, width) = (prepared.target.len(), prepared.all.len());
+    let (rows, width) = (prepared.target.len(), prepared.all_columns.len());
     let (scale, mut work) = (1.0 / rows as f64, 0.0);
     let screens = config.screening == Screening::GapSafe;
     loop {
-        let lengths = if screens { &prepared.lengths[..] } else { &[] };
-        let which = progress.unscreened.as_ref().unwrap_or(&prepared.all);
-        let (mut correlations, point) = prepared.correlations(block, &progress.working_set, which);
+        let column_norms = if screens { &prepared.column_norms[..] } else { &[] };
+        let indices = progress.unscreened.as_ref().unwrap_or(&prepared.all_columns);
+        let (mut correlations, point) = prepared.correlations(block, &progress.working_set, indices);
         correlations.iter_mut().for_each(|c| *c *= scale);
         if progress.lambdas.is_empty() {
-            progress.start(config, greatest(&correlations));
+            progress.start(config, max_abs(&correlations));
         }
         let mut round = Round::new(correlations, &progress.working_set, point);
         let Some((penalty, mut missing)) =
-            progress.check_convergence(config, &mut round, lengths, &mut solved)
+            progress.check_convergence(config, &mut round, column_norms, &mut report)
         else {
             if progress.is_done() {
                 break;
@@ -342,21 +354,21 @@ pub(super) fn advance(
             break;
         }
         progress.make_room(&mut missing, MAX_COLUMNS)?;
-        let (first, exact) = (progress.working_set.known, progress.working_set.is_exact());
+        let (first, exact) = (progress.working_set.gram_columns, progress.working_set.is_double_precision());
         progress.working_set.extend(&missing);
         let columns = progress.working_set.columns.clone();
-        prepared.columns.fetch(block, &prepared.scales, &columns);
-        prepared
-            .columns
-            .pairs(&columns, first, exact, |i, j, product| progress.working_set.set(i, j, product * scale));
-        progress.working_set.known = columns.len();
+        prepared.columns.load(block, &prepared.scales, &columns);
+        prepared.columns.pairs(&columns, first, exact, |i, j, product| {
+            progress.working_set.set_gram(i, j, product * scale)
+        });
+        progress.working_set.gram_columns = columns.len();
         work += (rows * width) as f64;
         let new = (columns.len() - first) as f64;
         work += rows as f64 * new * (first as f64 + 0.5 * new);
-        let own = columns.iter().map(|column| round.correlations[*column as usize]).collect();
+        let set_correlations = columns.iter().map(|column| round.correlations[*column as usize]).collect();
         // An accurate solve is worthwhile if it costs less than another pass over all columns.
-        let is_quick = (columns.len() as f64).powi(3) < (rows * width) as f64;
-        work += progress.improve(isa, penalty, own, [!missing.is_empty(), is_quick]);
+        let is_cheap = (columns.len() as f64).powi(3) < (rows * width) as f64;
+        work += progress.solve_subproblem(isa, penalty, set_correlations, [!missing.is_empty(), is_cheap]);
     }
     Ok(())
 }

@@ -12,23 +12,23 @@ use std::path::Path;
 
 const SEED: u64 = 11;
 
-/// Returns `count` rows of `width` columns with nonzero means, and their targets. `filled` is the fraction of
+/// Returns `count` rows of `width` columns with nonzero means, and their targets. `density` is the fraction of
 /// nonzero values.
-fn rows(count: usize, width: usize, filled: f64) -> (Vec<Vec<f32>>, Vec<f32>) {
+fn rows(count: usize, width: usize, density: f64) -> (Vec<Vec<f32>>, Vec<f32>) {
     let mut rng = stream(SEED, "lasso test", &[count as u64, width as u64]);
     let mut table = vec![vec![0.0f32; width]; count];
     for row in &mut table {
         let mut value = 0.0;
-        for (column, place) in row.iter_mut().enumerate() {
+        for (column, entry) in row.iter_mut().enumerate() {
             value = 0.6 * value + 0.8 * rng.normal();
-            if rng.unit() < filled {
-                *place = ((1.0 + column as f64 % 3.0) * (value + (column % 5) as f64)) as f32;
+            if rng.unit() < density {
+                *entry = ((1.0 + column as f64 % 3.0) * (value + (column % 5) as f64)) as f32;
             }
         }
     }
     let weights: Vec<f64> = (0..width).map(|at| if at % 7 == 0 { rng.normal() } else { 0.0 }).collect();
-    let clean = |row: &Vec<f32>| row.iter().zip(&weights).map(|(x, w)| f64::from(*x) * w).sum::<f64>();
-    let targets = table.iter().map(|row| (3.0 + clean(row) + 0.5 * rng.normal()) as f32).collect();
+    let signal = |row: &Vec<f32>| row.iter().zip(&weights).map(|(x, w)| f64::from(*x) * w).sum::<f64>();
+    let targets = table.iter().map(|row| (3.0 + signal(row) + 0.5 * rng.normal()) as f32).collect();
     (table, targets)
 }
 
@@ -144,25 +144,25 @@ impl Reference {
 
     fn objective(&self, penalty: Penalty, weights: &[f64]) -> f64 {
         let square: f64 = self.residual(weights).iter().map(|r| r * r).sum();
-        square / (2.0 * self.target.len() as f64) + weights.iter().map(|w| penalty.of(*w)).sum::<f64>()
+        square / (2.0 * self.target.len() as f64) + weights.iter().map(|w| penalty.value(*w)).sum::<f64>()
     }
 
     fn optimum(&self, penalty: Penalty) -> f64 {
         let mut weights = vec![0.0; self.columns.len()];
         let mut residual = self.target.clone();
         for _ in 0..20_000 {
-            let mut moved = 0.0f64;
+            let mut max_change = 0.0f64;
             for (at, weight) in weights.iter_mut().enumerate() {
                 let square = self.columns[at].iter().map(|x| x * x).sum::<f64>() / self.target.len() as f64;
-                let new = penalty.best(self.correlation(at, &residual) + square * *weight, square);
+                let new = penalty.minimizer(self.correlation(at, &residual) + square * *weight, square);
                 let step = new - *weight;
                 if step != 0.0 {
                     residual.iter_mut().zip(&self.columns[at]).for_each(|(r, x)| *r -= step * x);
-                    moved = moved.max(step.abs() * square.sqrt());
+                    max_change = max_change.max(step.abs() * square.sqrt());
                     *weight = new;
                 }
             }
-            if moved < 1e-12 {
+            if max_change < 1e-12 {
                 break;
             }
         }
@@ -180,8 +180,8 @@ fn optimum_matches_reference_coordinate_descent() {
         Config { lambda_fraction: 0.02, l1_ratio: 0.5, ..Config::default() },
         Config { lambda: Some(0.3), l1_ratio: 0.9, intercept: false, ..Config::default() },
     ];
-    for (count, width, filled) in [(60, 25, 1.0), (40, 90, 1.0), (120, 70, 0.15)] {
-        let (rows, targets) = rows(count, width, filled);
+    for (count, width, density) in [(60, 25, 1.0), (40, 90, 1.0), (120, 70, 0.15)] {
+        let (rows, targets) = rows(count, width, density);
         for config in &settings {
             let reference = Reference::new(config, &rows, &targets);
             let lambda =
@@ -189,20 +189,20 @@ fn optimum_matches_reference_coordinate_descent() {
             let penalty = Penalty::new(lambda, config.l1_ratio);
             let best = reference.optimum(penalty);
             for (lanes, dense) in [(1, true), (1, false), (3, true), (3, false)] {
-                let what = format!("{count} x {width}, {lanes} lanes, dense {dense}, {config:?}");
+                let context = format!("{count} x {width}, {lanes} lanes, dense {dense}, {config:?}");
                 let run = trained(config, data(&rows, &targets, lanes, dense), lanes, 100);
                 let scaled: Vec<f64> = coefficients(&run)
                     .iter()
                     .zip(&reference.factors)
                     .map(|(w, factor)| if *factor == 0.0 { 0.0 } else { w / factor })
                     .collect();
-                let reached = reference.objective(penalty, &scaled);
-                assert!(metric(&run, "relative_gap") <= 1e-6, "{what}: {}", metric(&run, "relative_gap"));
-                assert!(reached <= best * (1.0 + 2e-6), "{what}: {reached} for {best}");
+                let actual = reference.objective(penalty, &scaled);
+                assert!(metric(&run, "relative_gap") <= 1e-6, "{context}: {}", metric(&run, "relative_gap"));
+                assert!(actual <= best * (1.0 + 2e-6), "{context}: got {actual}, expected {best}");
                 let reported = metric(&run, "train_objective");
                 assert!(
-                    (reported / reached - 1.0).abs() < 1e-6,
-                    "{what}: reported {reported}, expected {reached}"
+                    (reported / actual - 1.0).abs() < 1e-6,
+                    "{context}: reported {reported}, expected {actual}"
                 );
             }
         }
@@ -221,7 +221,10 @@ fn path_matches_separate_fits() {
         assert!((path.row(0)[0] / reference.max_lambda() - 1.0).abs() < 1e-6 && path.row(0)[1] == 0.0);
         for row in (0..12).map(|row| path.row(row)) {
             let best = reference.optimum(Penalty::new(row[0], 1.0));
-            assert!(row[2] <= best * (1.0 + 2e-6) && row[2] >= best * (1.0 - 1e-6), "{row:?}: {best}");
+            assert!(
+                row[2] <= best * (1.0 + 2e-6) && row[2] >= best * (1.0 - 1e-6),
+                "{row:?}: expected {best}"
+            );
         }
         assert!((path.row(11)[0] / (0.02 * reference.max_lambda()) - 1.0).abs() < 1e-6);
         let mut files = Vec::new();
@@ -258,10 +261,10 @@ fn handles_degenerate_data() {
         constant.iter_mut().for_each(|row| row[2] = 7.1);
         let run = trained(config, data(&constant, &targets, lanes, dense), lanes, 100);
         assert!(metric(&run, "relative_gap") <= 1e-6 && (coefficients(&run)[2] == 0.0 || !config.intercept));
-        let same = vec![2.5; 30];
+        let constant_targets = vec![2.5; 30];
         let run = trained(
             &Config { intercept: true, ..config.clone() },
-            data(&table, &same, lanes, dense),
+            data(&table, &constant_targets, lanes, dense),
             lanes,
             9,
         );
@@ -295,18 +298,18 @@ fn invalid_settings_and_data_are_rejected() {
         let error = Lasso::new(&config, &at(&data(&rows, &targets, 1, true).shape)).expect_err("rejected");
         assert!(error.to_string().contains(expected), "{error}");
     }
-    let rejected = |data: Data, lanes: usize, expected: &str| {
+    let assert_rejected = |data: Data, lanes: usize, expected: &str| {
         let error = Serial::<Lasso>::new(&default(), data, lanes, 1, SEED).expect_err("rejected").to_string();
         assert!(error.contains(expected), "{error}");
     };
-    rejected(data(&rows, &[], 1, true), 1, "rows 0..10 have no targets");
-    rejected(data(&rows, &targets, 4, true), 2, "4 blocks for 2 lanes");
+    assert_rejected(data(&rows, &[], 1, true), 1, "rows 0..10 have no targets");
+    assert_rejected(data(&rows, &targets, 4, true), 2, "4 blocks for 2 lanes");
     let mut bad = targets.clone();
     bad[4] = f32::NAN;
-    rejected(data(&rows, &bad, 2, true), 2, "row 4: target NaN");
+    assert_rejected(data(&rows, &bad, 2, true), 2, "row 4: target NaN");
     let mut bad = rows.clone();
     bad[6][1] = f32::INFINITY;
-    rejected(data(&bad, &targets, 1, true), 1, "row 6, column 1 of 3 (from 0): value inf");
+    assert_rejected(data(&bad, &targets, 1, true), 1, "row 6, column 1 of 3 (from 0): value inf");
 }
 
 /// The reference values come from the README of the datasets.
@@ -341,12 +344,15 @@ fn real_data_reach_their_known_optima() {
                 let data = read(&dir.join(file).to_string_lossy(), &options, None).expect("read");
                 let config = Config { lambda_fraction: fraction, tolerance: 1e-8, ..Config::default() };
                 let run = trained(&config, data, lanes, 60);
-                let what = format!("{file}, {fraction}, {lanes} lanes, {layout:?}");
+                let context = format!("{file}, {fraction}, {lanes} lanes, {layout:?}");
                 let lambda = run.params.table::<f64>(PATH).row(0)[0];
-                assert!((lambda / (fraction * max_lambda) - 1.0).abs() < 1e-6, "{what}: λ {lambda}");
+                assert!((lambda / (fraction * max_lambda) - 1.0).abs() < 1e-6, "{context}: λ {lambda}");
                 let reported = metric(&run, "train_objective");
-                assert!((reported / objective - 1.0).abs() < 2e-7, "{what}: {reported} for {objective}");
-                assert_eq!(metric(&run, "nonzeros"), nonzeros, "{what}");
+                assert!(
+                    (reported / objective - 1.0).abs() < 2e-7,
+                    "{context}: got {reported}, expected {objective}"
+                );
+                assert_eq!(metric(&run, "nonzeros"), nonzeros, "{context}");
             }
         }
     }

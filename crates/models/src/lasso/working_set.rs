@@ -7,11 +7,11 @@
 //!
 //! This is insufficient for small λ. With nearly as many nonzero coefficients as rows, the matrix has
 //! eigenvalues below its rounding error, and steps along those directions stop converging. The caller then
-//! switches to double precision ([`WorkingSet::make_exact`]) and supplies all products again.
+//! switches to double precision ([`WorkingSet::use_double_precision`]) and supplies all products again.
 
 mod solver;
 
-use super::kernel::VECTOR;
+use super::kernel::SIMD_WIDTH;
 use crate::penalty::Penalty;
 use dunlin_math::isa::Isa;
 use serde::{Deserialize, Serialize};
@@ -42,24 +42,24 @@ macro_rules! with_entries {
 
 /// Copies a matrix of `old` columns from row stride `from` to row stride `to`, reserving capacity for `size`
 /// rows.
-fn widened<T: Real>(gram: &[T], old: usize, from: usize, to: usize, size: usize) -> Vec<T> {
-    let mut wide = Vec::with_capacity(to * size);
+fn with_stride<T: Real>(gram: &[T], old: usize, from: usize, to: usize, size: usize) -> Vec<T> {
+    let mut copy = Vec::with_capacity(to * size);
     for row in 0..old {
-        wide.extend_from_slice(&gram[row * from..][..old]);
-        wide.resize((row + 1) * to, T::from_f64(0.0));
+        copy.extend_from_slice(&gram[row * from..][..old]);
+        copy.resize((row + 1) * to, T::from_f64(0.0));
     }
-    wide
+    copy
 }
 
-/// Compacts the matrix in place to the rows and columns in `kept`.
-fn narrow<T: Real>(gram: &mut Vec<T>, stride: usize, kept: &[usize]) {
-    for (to, from) in kept.iter().enumerate() {
-        for (place, column) in kept.iter().enumerate() {
-            gram[to * stride + place] = gram[from * stride + column];
+/// Compacts the matrix in place to the rows and columns in `retained`.
+fn compact<T: Real>(gram: &mut Vec<T>, stride: usize, retained: &[usize]) {
+    for (to, from) in retained.iter().enumerate() {
+        for (position, column) in retained.iter().enumerate() {
+            gram[to * stride + position] = gram[from * stride + column];
         }
-        gram[to * stride + kept.len()..(to + 1) * stride].fill(T::from_f64(0.0));
+        gram[to * stride + retained.len()..(to + 1) * stride].fill(T::from_f64(0.0));
     }
-    gram.truncate(kept.len() * stride);
+    gram.truncate(retained.len() * stride);
 }
 
 /// A working set with its Gram matrix.
@@ -72,7 +72,7 @@ pub(super) struct WorkingSet {
     gram: Gram,
     stride: usize,
     /// The number of leading columns whose products are in the matrix.
-    pub(super) known: usize,
+    pub(super) gram_columns: usize,
 }
 
 impl WorkingSet {
@@ -92,10 +92,10 @@ impl WorkingSet {
 
     /// Returns Σ w² and Σ penalty(w).
     pub(super) fn norms(&self, penalty: Penalty) -> (f64, f64) {
-        self.weights.iter().fold((0.0, 0.0), |(square, cost), w| (square + w * w, cost + penalty.of(*w)))
+        self.weights.iter().fold((0.0, 0.0), |(square, total), w| (square + w * w, total + penalty.value(*w)))
     }
 
-    /// Adds columns with a zero coefficient. Their matrix entries are zero until [`WorkingSet::set`] fills them
+    /// Adds columns with a zero coefficient. Their matrix entries are zero until [`WorkingSet::set_gram`] fills them
     /// in.
     pub(super) fn extend(&mut self, columns: &[u32]) {
         let old = self.len();
@@ -103,43 +103,43 @@ impl WorkingSet {
         let size = self.len();
         self.weights.resize(size, 0.0);
         if size > self.stride {
-            let (from, to) = (self.stride, size.max(2 * self.stride).next_multiple_of(VECTOR));
+            let (from, to) = (self.stride, size.max(2 * self.stride).next_multiple_of(SIMD_WIDTH));
             self.stride = to;
-            with_entries!(&mut self.gram, gram => *gram = widened(gram, old, from, to, size));
+            with_entries!(&mut self.gram, gram => *gram = with_stride(gram, old, from, to, size));
         }
         let stride = self.stride;
         with_entries!(&mut self.gram, gram => gram.resize(size * stride, Real::from_f64(0.0)));
     }
 
     /// Returns whether the matrix is in double precision.
-    pub(super) fn is_exact(&self) -> bool {
+    pub(super) fn is_double_precision(&self) -> bool {
         matches!(self.gram, Gram::Double(_))
     }
 
     /// Switches the matrix to double precision. The caller must set all products again.
-    pub(super) fn make_exact(&mut self) {
-        self.known = 0;
+    pub(super) fn use_double_precision(&mut self) {
+        self.gram_columns = 0;
         self.gram = Gram::Double(vec![0.0; self.len() * self.stride]);
     }
 
     /// Sets x̃_iᵀ x̃_j / n of the columns at i and j.
     #[inline(always)]
-    pub(super) fn set(&mut self, i: usize, j: usize, value: f64) {
+    pub(super) fn set_gram(&mut self, i: usize, j: usize, value: f64) {
         let (above, below) = (i * self.stride + j, j * self.stride + i);
         with_entries!(&mut self.gram, gram => (gram[above], gram[below]) = (Real::from_f64(value), Real::from_f64(value)));
     }
 
     /// Drops the columns with a zero coefficient.
     pub(super) fn shrink(&mut self) {
-        let kept: Vec<usize> = (0..self.len()).filter(|at| self.weights[*at] != 0.0).collect();
-        with_entries!(&mut self.gram, gram => narrow(gram, self.stride, &kept));
-        self.known = kept.iter().filter(|at| **at < self.known).count();
-        self.columns = kept.iter().map(|at| self.columns[*at]).collect();
-        self.weights = kept.iter().map(|at| self.weights[*at]).collect();
+        let retained: Vec<usize> = (0..self.len()).filter(|at| self.weights[*at] != 0.0).collect();
+        with_entries!(&mut self.gram, gram => compact(gram, self.stride, &retained));
+        self.gram_columns = retained.iter().filter(|at| **at < self.gram_columns).count();
+        self.columns = retained.iter().map(|at| self.columns[*at]).collect();
+        self.weights = retained.iter().map(|at| self.weights[*at]).collect();
     }
 
     /// Optimizes the coefficients until no violation exceeds `tolerance`, in units of correlation, or for
-    /// `rounds` iterations of sweeps and a Newton step.
+    /// `max_iterations` iterations of sweeps and a Newton step.
     ///
     /// `correlations` holds x̃ᵀ r / n for the working set and is kept up to date. Returns the approximate
     /// number of multiply-adds.
@@ -148,11 +148,11 @@ impl WorkingSet {
         isa: Isa,
         penalty: Penalty,
         correlations: &mut [f64],
-        (tolerance, rounds): (f64, usize),
+        (tolerance, max_iterations): (f64, usize),
     ) -> f64 {
         let (stride, weights) = (self.stride, &mut self.weights[..]);
         with_entries!(&self.gram, gram => {
-            Solver { isa, gram: &gram[..], stride, weights, penalty }.solve(correlations, (tolerance, rounds))
+            Solver { isa, gram: &gram[..], stride, weights, penalty }.solve(correlations, (tolerance, max_iterations))
         })
     }
 }

@@ -76,7 +76,7 @@ pub(crate) fn eliminate_last(triangle: &mut [f64], size: usize) {
 
 /// Overwrites x with (L Lᵀ)⁻¹ x.
 #[inline(always)]
-pub(crate) fn solve_one(factor: &[f64], x: &mut [f64]) {
+pub(crate) fn solve_vector(factor: &[f64], x: &mut [f64]) {
     for row in 0..x.len() {
         let factors = &factor[row_start(row)..][..=row];
         x[row] = (x[row] - inner(&factors[..row], &x[..row])) / factors[row];
@@ -91,11 +91,11 @@ pub(crate) fn solve_one(factor: &[f64], x: &mut [f64]) {
     }
 }
 
-/// Overwrites X, of shape (rows of A, `stride`), with A⁻¹ X. `is_free` means that the last variable was removed
+/// Overwrites X, of shape (rows of A, `stride`), with A⁻¹ X. `has_free_intercept` means that the last variable was removed
 /// by [`eliminate_last`].
 #[inline(always)]
-pub(crate) fn solve(factor: &[f64], is_free: bool, x: &mut [f64], stride: usize) {
-    if !is_free {
+pub(crate) fn solve(factor: &[f64], has_free_intercept: bool, x: &mut [f64], stride: usize) {
+    if !has_free_intercept {
         return solve_columns(factor, x, stride);
     }
     let (rest, last) = x.split_at_mut(x.len() - stride);
@@ -113,19 +113,19 @@ pub(crate) fn solve(factor: &[f64], is_free: bool, x: &mut [f64], stride: usize)
     }
 }
 
-/// Computes to += scale × by.
+/// Computes y += scale × x.
 #[inline(always)]
-pub(crate) fn axpy(to: &mut [f64], scale: f64, by: &[f64]) {
-    for (to, by) in to.iter_mut().zip(by) {
-        *to = scale.mul_add(*by, *to);
+pub(crate) fn axpy(y: &mut [f64], scale: f64, x: &[f64]) {
+    for (y, x) in y.iter_mut().zip(x) {
+        *y = scale.mul_add(*x, *y);
     }
 }
 
-/// Applies [`solve_one`] to every column of X.
+/// Applies [`solve_vector`] to every column of X.
 #[inline(always)]
 fn solve_columns(factor: &[f64], x: &mut [f64], stride: usize) {
     if stride == 1 {
-        return solve_one(factor, x);
+        return solve_vector(factor, x);
     }
     let size = x.len() / stride;
     for row in 0..size {

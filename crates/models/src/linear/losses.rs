@@ -15,9 +15,9 @@ impl Loss for LogLoss {
         let sign = if class == 1 { 1.0 } else { -1.0 };
         let margin = sign * *score;
         // The exponential is at most 1 for either sign of the margin, so it cannot overflow.
-        let small = exp(-margin.abs());
-        let loss = (-margin).max(0.0) + (1.0 + small).ln();
-        let error_probability = if margin > 0.0 { small } else { 1.0 } / (1.0 + small);
+        let exp_neg_abs = exp(-margin.abs());
+        let loss = (-margin).max(0.0) + (1.0 + exp_neg_abs).ln();
+        let error_probability = if margin > 0.0 { exp_neg_abs } else { 1.0 } / (1.0 + exp_neg_abs);
         *score = -sign * error_probability;
         (loss, error_probability * (1.0 - error_probability))
     }
@@ -35,17 +35,17 @@ impl Loss for CrossEntropy {
     fn evaluate<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
         let own = scores.as_flattened()[class];
         scores.as_flattened_mut()[columns..].fill(f64::NEG_INFINITY);
-        let mut tops = [f64::NEG_INFINITY; W];
+        let mut maxima = [f64::NEG_INFINITY; W];
         for scores in &*scores {
             for k in 0..W {
-                tops[k] = if scores[k] > tops[k] { scores[k] } else { tops[k] };
+                maxima[k] = if scores[k] > maxima[k] { scores[k] } else { maxima[k] };
             }
         }
-        let top = tops.iter().fold(f64::NEG_INFINITY, |top, score| if *score > top { *score } else { top });
+        let max = maxima.iter().fold(f64::NEG_INFINITY, |max, score| if *score > max { *score } else { max });
         let mut totals = [0.0; W];
         for scores in &mut *scores {
             for k in 0..W {
-                scores[k] = exp(scores[k] - top);
+                scores[k] = exp(scores[k] - max);
                 totals[k] += scores[k];
             }
         }
@@ -58,9 +58,9 @@ impl Loss for CrossEntropy {
                 squares[k] = scores[k].mul_add(scores[k], squares[k]);
             }
         }
-        let rate = (1.0 - squares.iter().sum::<f64>()).max(0.0) / (columns - 1) as f64;
+        let curvature = (1.0 - squares.iter().sum::<f64>()).max(0.0) / (columns - 1) as f64;
         scores.as_flattened_mut()[class] -= 1.0;
-        (total.ln() + (top - own), rate)
+        (total.ln() + (max - own), curvature)
     }
 }
 

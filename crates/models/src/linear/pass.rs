@@ -109,12 +109,12 @@ impl<L: Loss> Pass<'_, L> {
         let column_curvature = self.column_curvature();
         let mut total = 0.0;
         for first in (0..count).step_by(ROW_BATCH) {
-            let present = ROW_BATCH.min(count - first);
+            let batch_rows = ROW_BATCH.min(count - first);
             let mut rows = values.chunks_exact_mut(size);
             let rows: [&mut [f64]; ROW_BATCH] = std::array::from_fn(|_| rows.next().unwrap_or_default());
             for (row, values) in rows.into_iter().enumerate() {
                 values.fill(0.0);
-                if row < present {
+                if row < batch_rows {
                     self.rows.spread(first + row, values);
                     values[size - 1] = if self.bias { 1.0 } else { values[size - 1] };
                 }
@@ -127,14 +127,14 @@ impl<L: Loss> Pass<'_, L> {
                     slopes[row * groups + group] = sums;
                 }
             }
-            let mut rates = [0.0; ROW_BATCH];
+            let mut row_curvatures = [0.0; ROW_BATCH];
             let c: [f64; ROW_BATCH] = std::array::from_fn(|row| self.row_scale(first + row));
             for (row, slopes) in slopes.chunks_exact_mut(groups).enumerate() {
                 match self.classes.get(first + row) {
                     None => slopes.fill([0.0; W]),
                     Some(class) => {
-                        let (loss, rate) = self.evaluate(slopes, *class, c[row]);
-                        (total, rates[row]) = (total + loss, rate);
+                        let (loss, row_curvature) = self.evaluate(slopes, *class, c[row]);
+                        (total, row_curvatures[row]) = (total + loss, row_curvature);
                     }
                 }
             }
@@ -147,16 +147,16 @@ impl<L: Loss> Pass<'_, L> {
                 if let Some(second_derivative) = column_curvature {
                     for row in 0..ROW_BATCH {
                         let is_active = slopes[row * groups + column / W][column % W] != 0.0;
-                        rates[row] = if is_active { c[row] * second_derivative } else { 0.0 };
+                        row_curvatures[row] = if is_active { c[row] * second_derivative } else { 0.0 };
                     }
                 }
-                if rates == [0.0; ROW_BATCH] {
+                if row_curvatures == [0.0; ROW_BATCH] {
                     continue;
                 }
                 let (triangle, diagonal) = curvature.split_at_mut(row_start(size));
-                add_diagonal(rows, rates, diagonal);
+                add_diagonal(rows, row_curvatures, diagonal);
                 if is_sampled(first, self.sample_period) {
-                    add_squares(rows, rates, triangle);
+                    add_outer_products(rows, row_curvatures, triangle);
                 }
             }
         }
@@ -183,31 +183,31 @@ impl<L: Loss> Pass<'_, L> {
                 let weights = &self.weights[group * size * W..][..size * W];
                 *sums = [0.0; W];
                 for (column, value) in &entries {
-                    fused(sums, *value, &weights[column * W..]);
+                    add_scaled(sums, *value, &weights[column * W..]);
                 }
             }
-            let (loss, rate) = self.evaluate(&mut slopes, *class, c);
+            let (loss, row_curvature) = self.evaluate(&mut slopes, *class, c);
             total += loss;
             for (group, slopes) in slopes.iter().enumerate() {
                 let gradient = &mut self.gradient[group * size * W..][..size * W];
                 for (column, value) in &entries {
                     let Some(sums) = gradient[column * W..].first_chunk_mut::<W>() else { continue };
-                    fused(sums, *value, slopes);
+                    add_scaled(sums, *value, slopes);
                 }
             }
             let Some(curvature) = self.curvature.as_deref_mut() else { continue };
             for (column, curvature) in curvature.chunks_exact_mut(curvature_size(size)).enumerate() {
-                let rate = match column_curvature {
+                let row_curvature = match column_curvature {
                     Some(_) if slopes[column / W][column % W] == 0.0 => continue,
                     Some(second_derivative) => c * second_derivative,
-                    None => rate,
+                    None => row_curvature,
                 };
                 let (triangle, diagonal) = curvature.split_at_mut(row_start(size));
                 for (column, value) in &entries {
-                    diagonal[*column] = (rate * value).mul_add(*value, diagonal[*column]);
+                    diagonal[*column] = (row_curvature * value).mul_add(*value, diagonal[*column]);
                 }
                 if is_sampled(row, self.sample_period) {
-                    add_square(&entries, rate, triangle);
+                    add_outer_product(&entries, row_curvature, triangle);
                 }
             }
         }
@@ -217,8 +217,8 @@ impl<L: Loss> Pass<'_, L> {
     /// Returns [`Loss::CONSTANT_CURVATURE`] if each column has its own curvature accumulator.
     #[inline(always)]
     fn column_curvature(&self) -> Option<f64> {
-        let has_own = self.curvature.as_ref().is_some_and(|all| all.len() > curvature_size(self.size));
-        L::CONSTANT_CURVATURE.filter(|_| has_own)
+        let is_per_column = self.curvature.as_ref().is_some_and(|all| all.len() > curvature_size(self.size));
+        L::CONSTANT_CURVATURE.filter(|_| is_per_column)
     }
 
     /// Returns C times the weight of a row.
@@ -231,12 +231,12 @@ impl<L: Loss> Pass<'_, L> {
     /// curvature.
     #[inline(always)]
     fn evaluate<const W: usize>(&self, scores: &mut [[f64; W]], class: u32, c: f64) -> (f64, f64) {
-        let (loss, rate) = self.loss.evaluate(scores, self.columns, class as usize);
+        let (loss, row_curvature) = self.loss.evaluate(scores, self.columns, class as usize);
         for slope in scores.as_flattened_mut() {
             *slope *= c;
         }
         scores.as_flattened_mut()[self.columns..].fill(0.0);
-        (c * loss, c * rate)
+        (c * loss, c * row_curvature)
     }
 }
 
@@ -247,9 +247,9 @@ fn is_sampled(row: usize, sample_period: usize) -> bool {
 
 /// Adds rate × x xᵀ of one row to `triangle`. The entries must be sorted by column.
 #[inline(always)]
-pub(super) fn add_square(entries: &[(usize, f64)], rate: f64, triangle: &mut [f64]) {
+pub(super) fn add_outer_product(entries: &[(usize, f64)], row_curvature: f64, triangle: &mut [f64]) {
     for (index, (column, value)) in entries.iter().enumerate() {
-        let (scaled, sums) = (rate * value, &mut triangle[row_start(*column)..][..=*column]);
+        let (scaled, sums) = (row_curvature * value, &mut triangle[row_start(*column)..][..=*column]);
         for (other, value) in &entries[..=index] {
             sums[*other] = scaled.mul_add(*value, sums[*other]);
         }
@@ -258,7 +258,7 @@ pub(super) fn add_square(entries: &[(usize, f64)], rate: f64, triangle: &mut [f6
 
 /// Computes sums += value × row.
 #[inline(always)]
-fn fused<const W: usize>(sums: &mut [f64; W], value: f64, row: &[f64]) {
+fn add_scaled<const W: usize>(sums: &mut [f64; W], value: f64, row: &[f64]) {
     let Some(row) = row.first_chunk::<W>() else { return };
     // Working on a copy shows the compiler that nothing aliases, so that it can vectorize the loop.
     let mut new = *sums;
@@ -306,26 +306,35 @@ fn add_slopes<const W: usize>(
 
 /// Computes diagonal += Σ rate × x² over four rows.
 #[inline(always)]
-fn add_diagonal([a, b, c, d]: [&[f64]; ROW_BATCH], rates: [f64; ROW_BATCH], diagonal: &mut [f64]) {
+fn add_diagonal([a, b, c, d]: [&[f64]; ROW_BATCH], row_curvatures: [f64; ROW_BATCH], diagonal: &mut [f64]) {
     let others = a.iter().zip(b).zip(c.iter().zip(d));
     for (sum, ((a, b), (c, d))) in diagonal.iter_mut().zip(others) {
-        let two = (rates[1] * b).mul_add(*b, (rates[0] * a).mul_add(*a, *sum));
-        *sum = (rates[3] * d).mul_add(*d, (rates[2] * c).mul_add(*c, two));
+        let partial = (row_curvatures[1] * b).mul_add(*b, (row_curvatures[0] * a).mul_add(*a, *sum));
+        *sum = (row_curvatures[3] * d).mul_add(*d, (row_curvatures[2] * c).mul_add(*c, partial));
     }
 }
 
 /// Computes triangle += Σ rate × x xᵀ over four rows.
 #[inline(always)]
-pub(super) fn add_squares([a, b, c, d]: [&[f64]; ROW_BATCH], rates: [f64; ROW_BATCH], triangle: &mut [f64]) {
+pub(super) fn add_outer_products(
+    [a, b, c, d]: [&[f64]; ROW_BATCH],
+    row_curvatures: [f64; ROW_BATCH],
+    triangle: &mut [f64],
+) {
     let mut rest = triangle;
     for row in 0..a.len() {
         let (sums, after) = rest.split_at_mut(row + 1);
         rest = after;
-        let scaled = [rates[0] * a[row], rates[1] * b[row], rates[2] * c[row], rates[3] * d[row]];
+        let scaled = [
+            row_curvatures[0] * a[row],
+            row_curvatures[1] * b[row],
+            row_curvatures[2] * c[row],
+            row_curvatures[3] * d[row],
+        ];
         let others = a.iter().zip(b).zip(c.iter().zip(d));
         for (sum, ((a, b), (c, d))) in sums.iter_mut().zip(others) {
-            let two = scaled[1].mul_add(*b, scaled[0].mul_add(*a, *sum));
-            *sum = scaled[3].mul_add(*d, scaled[2].mul_add(*c, two));
+            let partial = scaled[1].mul_add(*b, scaled[0].mul_add(*a, *sum));
+            *sum = scaled[3].mul_add(*d, scaled[2].mul_add(*c, partial));
         }
     }
 }
@@ -339,7 +348,7 @@ pub(crate) fn exp(x: f64) -> f64 {
     let clamped = x.clamp(-700.0, 700.0);
     let shifted = clamped.mul_add(std::f64::consts::LOG2_E, ROUND);
     let power = shifted - ROUND;
-    let rest = power.mul_add(-LN_2_LOW, power.mul_add(-LN_2_HIGH, clamped));
+    let remainder = power.mul_add(-LN_2_LOW, power.mul_add(-LN_2_HIGH, clamped));
     let mut series = 1.0 / 479_001_600.0;
     for inverse in [
         1.0 / 39_916_800.0,
@@ -355,7 +364,7 @@ pub(crate) fn exp(x: f64) -> f64 {
         1.0,
         1.0,
     ] {
-        series = rest.mul_add(series, inverse);
+        series = remainder.mul_add(series, inverse);
     }
     series * f64::from_bits((shifted.to_bits() << 52).wrapping_add(1023 << 52))
 }

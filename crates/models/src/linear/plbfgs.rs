@@ -43,16 +43,28 @@ const VECTORS: usize = 6;
 /// One row: [`State`].
 const STATE: usize = 7;
 
-/// Descriptions of the tables that no other solver has.
+/// Descriptions of the tables that only this solver has.
 pub(crate) const TABLE_NOTES: [TableNote; 4] = [
-    table("moments", "(features + bias) x 2 outputs", "solver=plbfgs only; working memory, not saved"),
+    table(
+        "moments",
+        "(features + bias) x 2 outputs",
+        "solver=plbfgs: curvature-weighted feature sums; working memory, not saved",
+    ),
     table(
         "dense_block",
         "2 outputs x triangle of up to 512",
-        "solver=plbfgs only; working memory, not saved",
+        "solver=plbfgs: the preconditioner's dense block; working memory, not saved",
     ),
-    table("feature_scales", "(features + bias) x 3", "solver=plbfgs only; working memory, not saved"),
-    table("search_vectors", "up to 25 x weights", "solver=plbfgs only; working memory, not saved"),
+    table(
+        "feature_scales",
+        "(features + bias) x 3",
+        "solver=plbfgs: per-feature scales; working memory, not saved",
+    ),
+    table(
+        "search_vectors",
+        "up to 25 x weights",
+        "solver=plbfgs: the search state and L-BFGS history; working memory, not saved",
+    ),
 ];
 
 /// Maximum number of features in the dense block of the preconditioner.
@@ -120,7 +132,7 @@ struct State {
     /// Number of rows evaluated in this epoch, and their loss.
     rows_seen: f64,
     loss: LossSums,
-    /// Number of accepted points, and its value when the preconditioner is next recomputed.
+    /// Number of accepted points, and the number at which the preconditioner is next recomputed.
     accepted: f64,
     next_refresh: f64,
     /// Number of pairs written to the ring since it was last cleared.
@@ -128,7 +140,7 @@ struct State {
     /// The smooth objective at the accepted point, and its derivative along the direction.
     value: f64,
     slope: f64,
-    /// The step length on trial. With 0, the accepted point is evaluated again.
+    /// The step length of the trial point. If it is 0, the accepted point is evaluated again.
     step: f64,
     /// Step lengths known to be too short and too long, or 0.
     too_short: f64,
@@ -190,7 +202,7 @@ pub(crate) struct Plbfgs {
     objective: Objective,
     /// Number of weights per output; the intercept comes last.
     inputs: usize,
-    /// The same without an unpenalized intercept.
+    /// Number of penalized weights per output: `inputs`, minus one for an unpenalized intercept.
     penalized: usize,
     outputs: usize,
     /// Number of features in the dense block.
@@ -212,12 +224,12 @@ impl Plbfgs {
         let penalized = inputs - usize::from(objective.bias.may_be_free());
         let per_row = shape.entries / shape.rows.max(1) + 1;
         let is_low_rank = !objective.is_l1 && penalized > MAX_BLOCK && per_row > shape.rows;
-        let wanted = match penalized {
+        let preferred_block = match penalized {
             _ if is_low_rank => 0,
             ..=MAX_BLOCK => penalized,
             _ => (4 * per_row).clamp(128, MAX_BLOCK),
         };
-        let block = wanted.min((4 * MAX_BLOCK * MAX_BLOCK / outputs.max(1)).isqrt());
+        let block = preferred_block.min((4 * MAX_BLOCK * MAX_BLOCK / outputs.max(1)).isqrt());
         // Keep the cost of the dense block near that of the gradients, unless it is small in absolute terms.
         let cost_per_row = row_start(per_row.min(block)) as f64;
         let is_cheap = cost_per_row * shape.rows as f64 * outputs as f64 <= 1e8;
@@ -277,8 +289,8 @@ impl Plbfgs {
     }
 
     fn penalty(&self, params: &Params, point: &[f64]) -> f64 {
-        let of = |weight: f64| if self.objective.is_l1 { weight.abs() } else { 0.5 * weight * weight };
-        point.iter().zip(coefficients(params)).map(|(weight, coefficient)| coefficient * of(*weight)).sum()
+        let term = |weight: f64| if self.objective.is_l1 { weight.abs() } else { 0.5 * weight * weight };
+        point.iter().zip(coefficients(params)).map(|(weight, coefficient)| coefficient * term(*weight)).sum()
     }
 
     /// Returns the row and column of a weight in the model's table.
@@ -288,11 +300,11 @@ impl Plbfgs {
 
     /// Builds a vector with the layout of a [`Vector`] from `value(input, output)`.
     fn collect(&self, value: impl Fn(usize, usize) -> f64) -> Vec<f64> {
-        let mut all = Vec::with_capacity(self.inputs * self.outputs);
+        let mut vector = Vec::with_capacity(self.inputs * self.outputs);
         for output in 0..self.outputs {
-            all.extend((0..self.inputs).map(|input| value(input, output)));
+            vector.extend((0..self.inputs).map(|input| value(input, output)));
         }
-        all
+        vector
     }
 
     /// Returns whether the loss is minimized by the augmented Lagrangian method.

@@ -42,7 +42,7 @@ const GRADIENT: usize = 2;
 /// The last accepted point.
 const POINT: usize = 3;
 /// The gradient at the accepted point, including the penalty.
-const SLOPE: usize = 4;
+const POINT_GRADIENT: usize = 4;
 /// The search direction.
 const DIRECTION: usize = 5;
 /// A ring of the last [`HISTORY`] steps between accepted points.
@@ -148,24 +148,24 @@ impl<L: Loss> Problem<L> {
     /// working tables.
     pub(crate) fn tables(&self, weights: TableSpec, rows: usize) -> Vec<TableSpec> {
         let columns = self.columns;
-        let curvatures = if self.refresh(rows) == HessianRefresh::Always { columns } else { 1 };
-        let double = |name: &str, rows, width| {
+        let hessian_count = if self.refresh(rows) == HessianRefresh::Always { columns } else { 1 };
+        let f64_table = |name: &str, rows, width| {
             TableSpec::new(name, rows, width).element(Type::F64).axis(Axis::Whole).working()
         };
-        let curvature = |name: &str| double(name, curvatures, curvature_size(rows));
-        let ring = |name: &str| double(name, rows * HISTORY, columns);
+        let curvature = |name: &str| f64_table(name, hessian_count, curvature_size(rows));
+        let ring = |name: &str| f64_table(name, rows * HISTORY, columns);
         vec![
             weights,
-            double("trial", rows, columns),
-            double("gradient", rows, columns),
-            double("point", rows, columns),
-            double("slope", rows, columns),
-            double("direction", rows, columns),
+            f64_table("trial", rows, columns),
+            f64_table("gradient", rows, columns),
+            f64_table("point", rows, columns),
+            f64_table("slope", rows, columns),
+            f64_table("direction", rows, columns),
             ring("steps"),
             ring("changes"),
             curvature("curvature"),
             curvature("factor"),
-            double("search_state", 1, FIELDS),
+            f64_table("search_state", 1, FIELDS),
         ]
     }
 
@@ -186,11 +186,11 @@ impl<L: Loss> Problem<L> {
         let Some((rows, classes)) = Rows::new(unit.block) else { return Ok(()) };
         let trial = params.table::<f64>(TRIAL);
         let (size, width) = (trial.rows(), group_width(self.columns));
-        let weights = grouped(trial.flat(), trial.stride(), size, width, self.columns);
+        let weights = to_grouped_layout(trial.flat(), trial.stride(), size, width, self.columns);
         let mut sum = vec![0.0; weights.len()];
-        let curvatures = params.table::<f64>(CURVATURE).rows();
-        let is_due = state.is_due(self.refresh(size));
-        let mut curvature = is_due.then(|| vec![0.0; curvatures * curvature_size(size)]);
+        let hessian_count = params.table::<f64>(CURVATURE).rows();
+        let is_hessian_due = state.is_hessian_due(self.refresh(size));
+        let mut curvature = is_hessian_due.then(|| vec![0.0; hessian_count * curvature_size(size)]);
         let pass = Pass {
             rows,
             classes,
@@ -240,24 +240,34 @@ impl<L: Loss> Problem<L> {
             mut trial,
             mut gradient,
             mut point,
-            mut slope,
+            mut point_gradient,
             mut direction,
             mut steps,
             mut changes,
             mut curvature,
             mut factor,
-        ] = params.tables_mut([TRIAL, GRADIENT, POINT, SLOPE, DIRECTION, STEPS, CHANGES, CURVATURE, FACTOR]);
+        ] = params.tables_mut([
+            TRIAL,
+            GRADIENT,
+            POINT,
+            POINT_GRADIENT,
+            DIRECTION,
+            STEPS,
+            CHANGES,
+            CURVATURE,
+            FACTOR,
+        ]);
         let search = Search {
-            curvatures: curvature.rows(),
+            hessian_count: curvature.rows(),
             refresh: self.refresh(trial.rows()),
             correlation_scale: if self.sample_period(trial.rows()) == 1 { 1.0 } else { 0.9 },
-            is_free: self.bias == Bias::Free,
+            has_free_intercept: self.bias == Bias::Free,
             loss: sums.get("loss"),
             stride,
             trial: trial.flat_mut(),
             gradient: gradient.flat_mut(),
             point: point.flat_mut(),
-            slope: slope.flat_mut(),
+            point_gradient: point_gradient.flat_mut(),
             direction: direction.flat_mut(),
             steps: steps.flat_mut(),
             changes: changes.flat_mut(),
@@ -265,7 +275,7 @@ impl<L: Loss> Problem<L> {
             factor: factor.flat_mut(),
             state: &mut state,
         };
-        let finite = run_at(self.isa, search);
+        let is_finite = run_at(self.isa, search);
         params.table_mut::<f64>(STATE).row_mut(0).copy_from_slice(bytemuck::cast_slice(&[state]));
         // The first step has not been evaluated yet, but it classifies better than zero weights.
         let best = if state.accepted > 1.0 { POINT } else { TRIAL };
@@ -277,7 +287,7 @@ impl<L: Loss> Problem<L> {
                 weights.row_mut(row)[column] = *best as f32;
             }
         }
-        if finite { Ok(()) } else { Err(self.diverged("the objective is not finite")) }
+        if is_finite { Ok(()) } else { Err(self.diverged("the objective is not finite")) }
     }
 
     fn diverged(&self, cause: &str) -> Error {
@@ -289,12 +299,12 @@ impl<L: Loss> Problem<L> {
 }
 
 /// Rearranges a (rows, stride) matrix into the layout (groups, rows, width).
-fn grouped(flat: &[f64], stride: usize, rows: usize, width: usize, columns: usize) -> Vec<f64> {
-    let mut all = vec![0.0; columns.div_ceil(width) * rows * width];
+fn to_grouped_layout(flat: &[f64], stride: usize, rows: usize, width: usize, columns: usize) -> Vec<f64> {
+    let mut out = vec![0.0; columns.div_ceil(width) * rows * width];
     for (row, values) in flat.chunks_exact(stride).enumerate() {
         for (group, values) in values[..columns].chunks(width).enumerate() {
-            all[(group * rows + row) * width..][..values.len()].copy_from_slice(values);
+            out[(group * rows + row) * width..][..values.len()].copy_from_slice(values);
         }
     }
-    all
+    out
 }

@@ -58,14 +58,14 @@ impl State {
     }
 
     /// Returns whether H must be computed at the current trial point.
-    pub(super) fn is_due(&self, refresh: HessianRefresh) -> bool {
-        let (next, mut due) = (self.accepted, 1.0);
-        while due < next {
-            due *= 3.0;
+    pub(super) fn is_hessian_due(&self, refresh: HessianRefresh) -> bool {
+        let (next, mut next_due) = (self.accepted, 1.0);
+        while next_due < next {
+            next_due *= 3.0;
         }
         match refresh {
             HessianRefresh::Always => true,
-            HessianRefresh::Rarely => next == 0.0 || next == due,
+            HessianRefresh::Rarely => next == 0.0 || next == next_due,
             HessianRefresh::Once => next == 0.0,
         }
     }
@@ -88,16 +88,16 @@ pub(super) struct Search<'a> {
     pub(super) loss: f64,
     pub(super) stride: usize,
     /// Number of Hessians: 1, or one per column.
-    pub(super) curvatures: usize,
+    pub(super) hessian_count: usize,
     pub(super) refresh: HessianRefresh,
     /// The factor applied to the off-diagonal entries of H; below 1 if they come from a sample.
     pub(super) correlation_scale: f64,
     /// Whether the last row of weights is an unpenalized intercept.
-    pub(super) is_free: bool,
+    pub(super) has_free_intercept: bool,
     pub(super) trial: &'a mut [f64],
     pub(super) gradient: &'a mut [f64],
     pub(super) point: &'a mut [f64],
-    pub(super) slope: &'a mut [f64],
+    pub(super) point_gradient: &'a mut [f64],
     pub(super) direction: &'a mut [f64],
     pub(super) steps: &'a mut [f64],
     pub(super) changes: &'a mut [f64],
@@ -118,10 +118,10 @@ impl Kernel for Search<'_> {
         }
         let value = self.loss + 0.5 * inner(weights, weights);
         let bound = value - self.max_decrease();
-        let first = self.state.evaluations == 0.0;
-        let due = self.state.is_due(self.refresh);
+        let is_first = self.state.evaluations == 0.0;
+        let is_hessian_due = self.state.is_hessian_due(self.refresh);
         self.state.evaluations += 1.0;
-        if first && !bound.is_finite() {
+        if is_first && !bound.is_finite() {
             return false;
         }
         if bound > self.state.bound {
@@ -131,8 +131,8 @@ impl Kernel for Search<'_> {
             // Smaller differences in the objective are rounding error in double precision.
             let rounding = 1e-14 * self.state.value.abs();
             let State { length, slope, .. } = *self.state;
-            if first || value <= self.state.value + SUFFICIENT_DECREASE * length * slope + rounding {
-                self.accept(value, first, due);
+            if is_first || value <= self.state.value + SUFFICIENT_DECREASE * length * slope + rounding {
+                self.accept(value, is_first, is_hessian_due);
             } else {
                 self.backtrack(value);
             }
@@ -146,7 +146,7 @@ impl Kernel for Search<'_> {
             self.trial.copy_from_slice(self.point);
         }
         self.gradient.fill(0.0);
-        if due {
+        if is_hessian_due {
             self.curvature.fill(0.0);
         }
         true
@@ -157,58 +157,59 @@ impl Search<'_> {
     /// Returns the number of penalized entries of a point.
     #[inline(always)]
     fn penalized(&self) -> usize {
-        self.trial.len() - if self.is_free { self.stride } else { 0 }
+        self.trial.len() - if self.has_free_intercept { self.stride } else { 0 }
     }
 
     /// Returns an upper bound on how far the objective can fall from the trial point.
     #[inline(always)]
     fn max_decrease(&self) -> f64 {
-        if !self.is_free {
+        if !self.has_free_intercept {
             return 0.5 * inner(self.gradient, self.gradient);
         }
-        let (slopes, free) = self.gradient.split_at(self.penalized());
+        let (slopes, intercept_slopes) = self.gradient.split_at(self.penalized());
         let rows = slopes.len() / self.stride;
-        let size = self.factor.len() / self.curvatures;
-        let mut gain = 0.0;
+        let size = self.factor.len() / self.hessian_count;
+        let mut decrease = 0.0;
         for column in 0..self.stride {
             // Padding columns have no Hessian of their own, and their gradient is zero.
-            let offset = if column < self.curvatures { column * size } else { 0 };
+            let offset = if column < self.hessian_count { column * size } else { 0 };
             let means = &self.factor[offset + row_start(rows)..][..rows];
             let mut score = self.trial[slopes.len() + column];
             let weights = self.trial.chunks_exact(self.stride);
             for ((slopes, weights), mean) in slopes.chunks_exact(self.stride).zip(weights).zip(means) {
-                let slope = mean.mul_add(-free[column], slopes[column]);
-                gain = (0.5 * slope).mul_add(slope, gain);
+                let slope = mean.mul_add(-intercept_slopes[column], slopes[column]);
+                decrease = (0.5 * slope).mul_add(slope, decrease);
                 score = mean.mul_add(weights[column], score);
             }
-            gain = score.abs().mul_add(2.0, SCORE_RADIUS).mul_add(free[column].abs(), gain);
+            decrease =
+                score.abs().mul_add(2.0, SCORE_RADIUS).mul_add(intercept_slopes[column].abs(), decrease);
         }
-        gain
+        decrease
     }
 
     /// Accepts the trial point and computes a new direction.
     #[inline(always)]
-    fn accept(&mut self, value: f64, first: bool, due: bool) {
+    fn accept(&mut self, value: f64, is_first: bool, is_hessian_due: bool) {
         let length = self.trial.len();
-        if !first {
+        if !is_first {
             let slot = (self.state.accepted as usize - 1) % HISTORY * length;
             let (step, change) = (&mut self.steps[slot..][..length], &mut self.changes[slot..][..length]);
             for index in 0..length {
                 step[index] = self.trial[index] - self.point[index];
-                change[index] = self.gradient[index] - self.slope[index];
+                change[index] = self.gradient[index] - self.point_gradient[index];
             }
         }
         self.state.accepted += 1.0;
         self.state.value = value;
         self.point.copy_from_slice(self.trial);
-        self.slope.copy_from_slice(self.gradient);
-        if due {
+        self.point_gradient.copy_from_slice(self.gradient);
+        if is_hessian_due {
             let (size, penalized) = (length / self.stride, self.penalized() / self.stride);
             self.factor.copy_from_slice(self.curvature);
-            for factor in self.factor.chunks_exact_mut(self.curvature.len() / self.curvatures) {
+            for factor in self.factor.chunks_exact_mut(self.curvature.len() / self.hessian_count) {
                 let (triangle, diagonal) = factor.split_at_mut(row_start(size));
                 rescale_to_diagonal(triangle, &diagonal[..size], self.correlation_scale);
-                if self.is_free {
+                if self.has_free_intercept {
                     eliminate_last(triangle, size);
                 }
                 for row in 0..penalized {
@@ -230,17 +231,32 @@ impl Search<'_> {
             offsets.map(|index| (&self.steps[index..][..length], &self.changes[index..][..length])).collect();
         // Near the limit of double precision, a pair can appear to have negative curvature.
         pairs.retain(|(step, change)| inner(step, change) > f64::MIN_POSITIVE);
-        self.direction.iter_mut().zip(&*self.slope).for_each(|(direction, slope)| *direction = -slope);
+        self.direction
+            .iter_mut()
+            .zip(&*self.point_gradient)
+            .for_each(|(direction, slope)| *direction = -slope);
         let mut alphas = Vec::with_capacity(pairs.len());
         for (step, change) in &pairs {
             let alpha = inner(step, self.direction) / inner(step, change);
             axpy(self.direction, -alpha, change);
             alphas.push(alpha);
         }
-        apply_inverse_hessian(self.factor, self.curvatures, self.is_free, self.direction, self.stride);
+        apply_inverse_hessian(
+            self.factor,
+            self.hessian_count,
+            self.has_free_intercept,
+            self.direction,
+            self.stride,
+        );
         if let Some((step, change)) = pairs.first() {
             let mut solved = change.to_vec();
-            apply_inverse_hessian(self.factor, self.curvatures, self.is_free, &mut solved, self.stride);
+            apply_inverse_hessian(
+                self.factor,
+                self.hessian_count,
+                self.has_free_intercept,
+                &mut solved,
+                self.stride,
+            );
             let scale = inner(step, change) / inner(change, &solved).max(f64::MIN_POSITIVE);
             self.direction.iter_mut().for_each(|value| *value *= scale);
         }
@@ -248,7 +264,7 @@ impl Search<'_> {
             let beta = inner(change, self.direction) / inner(step, change);
             axpy(self.direction, alpha - beta, step);
         }
-        self.state.slope = inner(self.direction, self.slope);
+        self.state.slope = inner(self.direction, self.point_gradient);
         (self.state.length, self.state.trials) = (1.0, 0.0);
         // The slope fails to be negative only when the gradient is rounding error.
         self.state.finished =
@@ -279,25 +295,25 @@ pub(crate) fn parabola_minimizer(values: [f64; 2], slope: f64, length: f64) -> O
     minimizer.is_finite().then_some(minimizer)
 }
 
-/// Multiplies `direction` by H⁻¹. `curvatures` is 1 if all columns share one H, and otherwise the number of
+/// Multiplies `direction` by H⁻¹. `hessian_count` is 1 if all columns share one H, and otherwise the number of
 /// columns.
 #[inline(always)]
 fn apply_inverse_hessian(
     factor: &[f64],
-    curvatures: usize,
-    is_free: bool,
+    hessian_count: usize,
+    has_free_intercept: bool,
     direction: &mut [f64],
     stride: usize,
 ) {
-    if curvatures == 1 {
-        return solve(factor, is_free, direction, stride);
+    if hessian_count == 1 {
+        return solve(factor, has_free_intercept, direction, stride);
     }
     let mut entries = vec![0.0; direction.len() / stride];
-    for (column, triangle) in factor.chunks_exact(factor.len() / curvatures).enumerate() {
+    for (column, triangle) in factor.chunks_exact(factor.len() / hessian_count).enumerate() {
         for (entries, row) in entries.iter_mut().zip(direction.chunks_exact(stride)) {
             *entries = row[column];
         }
-        solve(triangle, is_free, &mut entries, 1);
+        solve(triangle, has_free_intercept, &mut entries, 1);
         for (entries, row) in entries.iter().zip(direction.chunks_exact_mut(stride)) {
             row[column] = *entries;
         }

@@ -13,7 +13,7 @@ const MAX_DUAL_CONDITION: f64 = 6.0;
 const MAX_MULTICLASS_WEIGHTS: usize = 1 << 23;
 /// Above this value of C ‖x‖², solvers without a preconditioner end far from the optimum.
 const MAX_FIRST_ORDER_CONDITION: f64 = 1e4;
-/// Partly filled rows with more nonzeros than this are taken for images.
+/// Sparse rows with more nonzeros than this are assumed to be images rather than tabular data.
 const MAX_TABLE_NONZEROS: usize = 128;
 
 /// Returns the mean of C ‖x‖² over the rows.
@@ -68,7 +68,7 @@ impl<C> Extended<C> {
         if !is_required && (self.is_legacy || !is_solver_auto) {
             return Ok(None);
         }
-        let (place, fix, fallback) = match context.strategy {
+        let (situation, fix, fallback) = match context.strategy {
             StrategyKind::Rotation if context.lanes > 1 => {
                 (format!("on {} lanes", context.lanes), "train `softmax` instead, or use --lanes 1", "dual")
             }
@@ -81,12 +81,12 @@ impl<C> Extended<C> {
             other => (format!("under --strategy {}", other.word()), "use --strategy allreduce", "proximal"),
         };
         if is_required {
-            return fail(format!("solver=plbfgs and standardise=true are not supported {place}; {fix}"));
+            return fail(format!("solver=plbfgs and standardise=true are not supported {situation}; {fix}"));
         }
         let condition = condition(objective.c, context.shape);
         if condition > MAX_FIRST_ORDER_CONDITION {
             return fail(format!(
-                "the features are too large to converge {place}: c times the mean squared row norm is {condition:.1e}, and the limit \
+                "the features are too large to converge {situation}: c times the mean squared row norm is {condition:.1e}, and the limit \
                  is {MAX_FIRST_ORDER_CONDITION}; {fix}, or standardize the features (solver={fallback} skips this check)"
             ));
         }

@@ -1,4 +1,5 @@
-//! The settings that the linear classifiers accept in addition to their public `Config` types, which cannot grow.
+//! The settings that the linear classifiers accept in addition to their public `Config` types. Adding fields
+//! to those types would break the released API.
 
 use crate::details::setting;
 use dunlin::algorithm::Settings;
@@ -7,7 +8,7 @@ use dunlin::data::ReadOptions;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::{Map, Value};
 
-/// Spelled like the released setting of `lasso`.
+/// The `standardise` setting. Its name is spelled like the released setting of `lasso`.
 pub(crate) const STANDARDIZE: Setting = setting(
     "standardise",
     "auto, true or false",
@@ -44,14 +45,14 @@ pub(crate) trait BaseConfig: Settings {
 #[derive(Clone, Debug)]
 pub(crate) struct Extended<C> {
     pub(crate) base: C,
-    /// `c=auto`; `base` has the default.
+    /// Whether `c=auto` is set. `base` then holds the default.
     pub(crate) is_c_auto: bool,
-    /// `solver=plbfgs`; `base` has `auto`.
+    /// Whether `solver=plbfgs` is set. `base` then holds `auto`.
     pub(crate) is_plbfgs: bool,
-    /// `bias=auto` for a boolean `bias`; `base` has the default.
+    /// Whether `bias=auto` is set for a boolean `bias`. `base` then holds the default.
     pub(crate) is_bias_auto: bool,
     pub(crate) standardize: Standardize,
-    /// `auto_rules=1`.
+    /// Whether `auto_rules=1` is set, which keeps the solver selection of earlier releases.
     pub(crate) is_legacy: bool,
 }
 
@@ -92,47 +93,47 @@ impl<C: BaseConfig> Settings for Extended<C> {
 
 impl<C: BaseConfig> Serialize for Extended<C> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut all = serde_json::to_value(&self.base).map_err(ser::Error::custom)?;
+        let mut fields = serde_json::to_value(&self.base).map_err(ser::Error::custom)?;
         let extra = [
             (self.is_c_auto, "c", "auto"),
             (self.is_plbfgs, "solver", "plbfgs"),
             (self.is_bias_auto, "bias", "auto"),
         ];
         for (_, name, value) in extra.into_iter().filter(|(is_set, ..)| *is_set) {
-            all[name] = value.into();
+            fields[name] = value.into();
         }
-        all[STANDARDIZE.name] = match self.standardize {
+        fields[STANDARDIZE.name] = match self.standardize {
             Standardize::Auto => "auto".into(),
             choice => (choice == Standardize::Always).into(),
         };
-        all[AUTO_RULES.name] = if self.is_legacy { 1 } else { 2 }.into();
-        all.serialize(serializer)
+        fields[AUTO_RULES.name] = if self.is_legacy { 1 } else { 2 }.into();
+        fields.serialize(serializer)
     }
 }
 
 impl<'de, C: BaseConfig> Deserialize<'de> for Extended<C> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Extended<C>, D::Error> {
-        let mut all = Map::deserialize(deserializer)?;
+        let mut fields = Map::deserialize(deserializer)?;
         let invalid =
             |setting: Setting, value| de::Error::custom(format!("invalid {}: {value}", setting.name));
-        let standardize = match all.remove(STANDARDIZE.name) {
+        let standardize = match fields.remove(STANDARDIZE.name) {
             Some(Value::Bool(true)) => Standardize::Always,
             Some(Value::Bool(false)) => Standardize::Never,
             Some(value) if value != "auto" => return Err(invalid(STANDARDIZE, value)),
             _ => Standardize::Auto,
         };
-        // A missing version must mean the same here as in a stored run.
-        let is_legacy = match all.remove(AUTO_RULES.name) {
+        // Runs stored before `auto_rules` existed lack it, so a missing value means version 1.
+        let is_legacy = match fields.remove(AUTO_RULES.name) {
             Some(value) if value == 2 => false,
             Some(value) if value != 1 => return Err(invalid(AUTO_RULES, value)),
             _ => true,
         };
         let mut take = |name: &str, value: &str| {
-            all.get(name).is_some_and(|given| given == value) && all.remove(name).is_some()
+            fields.get(name).is_some_and(|given| given == value) && fields.remove(name).is_some()
         };
         let (is_c_auto, is_plbfgs) = (take("c", "auto"), take("solver", "plbfgs"));
         let is_bias_auto = C::HAS_BOOLEAN_BIAS && take("bias", "auto");
-        let base = serde_json::from_value(Value::Object(all)).map_err(de::Error::custom)?;
+        let base = serde_json::from_value(Value::Object(fields)).map_err(de::Error::custom)?;
         Ok(Extended { base, is_c_auto, is_plbfgs, is_bias_auto, standardize, is_legacy })
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct Derivatives<'a, 'b> {
     pub(super) rows: Rows<'a>,
     /// y σ(−y s) and p (1 − p) of each row.
     pub(super) slopes: &'a [f32],
-    pub(super) rates: &'a [f32],
+    pub(super) curvatures: &'a [f32],
     /// For each weight, its index in H plus 1, or 0 if it is not in the working set.
     pub(super) slots: &'a [u16],
     pub(super) sample: Sample,
@@ -49,20 +49,20 @@ impl Kernel for Derivatives<'_, '_> {
         let mut totals = vec![[0.0f64; 2]; self.gradient.rows()];
         let mut entries: Vec<(u32, f32)> = Vec::new();
         let triangle = self.hessian.row_mut(0);
-        for (row, (slope, rate)) in self.slopes.iter().zip(self.rates).enumerate() {
-            let is_negligible = *rate < min_curvature;
-            let (slope, rate) = (-self.c * f64::from(*slope), self.c * f64::from(*rate));
+        for (row, (slope, curvature)) in self.slopes.iter().zip(self.curvatures).enumerate() {
+            let is_negligible = *curvature < min_curvature;
+            let (slope, curvature) = (-self.c * f64::from(*slope), self.c * f64::from(*curvature));
             let (columns, values) = self.rows.row(row);
             if let Some(bias) = self.bias {
                 let sums = &mut totals[bias];
-                *sums = [sums[0] + slope, sums[1] + rate];
+                *sums = [sums[0] + slope, sums[1] + curvature];
             }
             if row == next {
                 (sampled, next) = (sampled + 1, next + period);
                 if !is_negligible {
                     let mut count = add_and_select(
                         (columns, values),
-                        [slope, rate],
+                        [slope, curvature],
                         &mut totals,
                         self.slots,
                         &mut entries,
@@ -72,13 +72,13 @@ impl Kernel for Derivatives<'_, '_> {
                         entries[count] = (slot, 1.0);
                         count += 1;
                     }
-                    add_square(&entries[..count], rate, triangle);
+                    add_outer_product(&entries[..count], curvature, triangle);
                     continue;
                 }
             }
             for (column, value) in columns.iter().zip(values) {
                 let (value, sums) = (f64::from(*value), &mut totals[*column as usize]);
-                *sums = [slope.mul_add(value, sums[0]), (rate * value).mul_add(value, sums[1])];
+                *sums = [slope.mul_add(value, sums[0]), (curvature * value).mul_add(value, sums[1])];
             }
         }
         for (weight, sums) in totals.iter().enumerate().filter(|(_, sums)| **sums != [0.0; 2]) {
@@ -90,17 +90,17 @@ impl Kernel for Derivatives<'_, '_> {
 }
 
 /// Adds a row's derivatives to `totals` and writes the (index in H, value) pairs of its working-set entries
-/// to the front of `to`. Returns the number of pairs. `to` is grown so that it can hold one more.
+/// to the front of `selected`. Returns the number of pairs. `selected` is grown so that it can hold one more.
 #[inline(always)]
 fn add_and_select(
     (columns, values): (&[u32], &[f32]),
-    [slope, rate]: [f64; 2],
+    [slope, curvature]: [f64; 2],
     totals: &mut [[f64; 2]],
     slots: &[u16],
-    to: &mut Vec<(u32, f32)>,
+    selected: &mut Vec<(u32, f32)>,
 ) -> usize {
-    if to.len() <= columns.len() {
-        to.resize(columns.len() + 1, (0, 0.0));
+    if selected.len() <= columns.len() {
+        selected.resize(columns.len() + 1, (0, 0.0));
     }
     let mut count = 0;
     for (column, value) in columns.iter().zip(values) {
@@ -109,16 +109,16 @@ fn add_and_select(
         to[count] = (u32::from(slot).wrapping_sub(1), *value);
         count += usize::from(slot > 0);
         let value = f64::from(*value);
-        *sums = [slope.mul_add(value, sums[0]), (rate * value).mul_add(value, sums[1])];
+        *sums = [slope.mul_add(value, sums[0]), (curvature * value).mul_add(value, sums[1])];
     }
     count
 }
 
 /// Adds rate × x xᵀ to the lower triangle. The entries must be sorted by index.
 #[inline(always)]
-fn add_square(entries: &[(u32, f32)], rate: f64, triangle: &mut [f64]) {
+fn add_outer_product(entries: &[(u32, f32)], curvature: f64, triangle: &mut [f64]) {
     for (index, (slot, value)) in entries.iter().enumerate() {
-        let (slot, scaled) = (*slot as usize, rate * f64::from(*value));
+        let (slot, scaled) = (*slot as usize, curvature * f64::from(*value));
         let sums = &mut triangle[row_start(slot)..][..=slot];
         for (other, value) in &entries[..=index] {
             let sum = &mut sums[*other as usize];

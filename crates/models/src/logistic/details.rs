@@ -36,56 +36,72 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table("weights", "(features + bias) x 1", "weights for the greater label; shared"),
         table(
             "gradient",
-            "(features + bias) x 2",
-            "solver=newton: the gradient and the diagonal of the Hessian; solver=proximal: one column, \
-             the gradient of the loss summed over lanes, along with the tables products (4 columns) and \
-             proximal_state (1 x 2); working memory, not saved",
+            "(features + bias) x 1 or 2",
+            "the gradient of the loss, summed over lanes; solver=newton without an unpenalized intercept \
+             adds the diagonal of the Hessian as a second column; solver=proximal also has the tables \
+             products (4 columns) and proximal_state (1 x 2); working memory, not saved",
         ),
         table("hessian", "1 x k (k + 1) / 2", "the Hessian of k weights; working memory, not saved"),
-        table("search", "(features + bias) x 2", "solver=newton only; working memory, not saved"),
-        table("places", "(features + bias) x 1", "solver=newton only; working memory, not saved"),
-        table("newton_state", "1 x 8", "solver=newton only; working memory, not saved"),
+        table(
+            "search",
+            "(features + bias) x 2",
+            "solver=newton without an unpenalized intercept: the accepted point and search direction; working memory, not saved",
+        ),
+        table(
+            "places",
+            "(features + bias) x 1",
+            "solver=newton without an unpenalized intercept: each weight's index in the Hessian; working memory, not saved",
+        ),
+        table(
+            "newton_state",
+            "1 x 8",
+            "solver=newton without an unpenalized intercept: line search state; working memory, not saved",
+        ),
         table(
             "trial",
             "(features + bias) x 1",
-            "only with an unpenalized intercept; working memory, not saved",
+            "solver=plbfgs or newton with an unpenalized intercept: the point being evaluated; working memory, not saved",
         ),
         table(
             "point",
             "(features + bias) x 1",
-            "only with an unpenalized intercept; working memory, not saved",
+            "solver=newton with an unpenalized intercept: the last accepted point; working memory, not saved",
         ),
         table(
             "slope",
             "(features + bias) x 1",
-            "only with an unpenalized intercept; working memory, not saved",
+            "solver=newton with an unpenalized intercept: the gradient at that point; working memory, not saved",
         ),
         table(
             "direction",
             "(features + bias) x 1",
-            "only with an unpenalized intercept; working memory, not saved",
+            "solver=newton with an unpenalized intercept: the search direction; working memory, not saved",
         ),
         table(
             "steps",
             "10 (features + bias) x 1",
-            "only with an unpenalized intercept; working memory, not saved",
+            "solver=newton with an unpenalized intercept: recent steps; working memory, not saved",
         ),
         table(
             "changes",
             "10 (features + bias) x 1",
-            "only with an unpenalized intercept; working memory, not saved",
+            "solver=newton with an unpenalized intercept: recent gradient changes; working memory, not saved",
         ),
         table(
             "curvature",
             "1 x triangle of (features + bias)",
-            "only with an unpenalized intercept; working memory, not saved",
+            "solver=newton with an unpenalized intercept: the Hessian approximation; working memory, not saved",
         ),
         table(
             "factor",
             "1 x triangle of (features + bias)",
-            "only with an unpenalized intercept; working memory, not saved",
+            "solver=newton with an unpenalized intercept: its Cholesky factor; working memory, not saved",
         ),
-        table("search_state", "1 x fields", "only with an unpenalized intercept; working memory, not saved"),
+        table(
+            "search_state",
+            "1 x fields",
+            "solver=plbfgs or newton with an unpenalized intercept: line search state; working memory, not saved",
+        ),
         TABLE_NOTES[0],
         TABLE_NOTES[1],
         TABLE_NOTES[2],

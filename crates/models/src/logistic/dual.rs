@@ -35,7 +35,7 @@ const ZERO_LOGIT: f32 = -100.0;
 
 impl Duals {
     /// Returns the initial state, p = 0 for every row, which corresponds to zero weights.
-    pub(super) fn start(rows: &mut Rows, count: usize, bias: bool) -> Duals {
+    pub(super) fn new(rows: &mut Rows, count: usize, bias: bool) -> Duals {
         let mut square = |row: usize| {
             let (_, values) = rows.row(row);
             let square = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
@@ -128,15 +128,15 @@ pub(super) fn solve(t: f32, t_minus_a: f32, a: f32, guess: f32) -> f32 {
     let floor = lower.max(0.0);
     let mut u = guess.max(floor);
     for _ in 0..MAX_ITERATIONS {
-        let small = exp(-u);
-        let inverse = 1.0 / (1.0 + small);
-        let value = a.mul_add(-small * inverse, u - lower);
-        let change = value / a.mul_add(small * inverse * inverse, 1.0);
+        let exp_neg_u = exp(-u);
+        let inverse = 1.0 / (1.0 + exp_neg_u);
+        let value = a.mul_add(-exp_neg_u * inverse, u - lower);
+        let change = value / a.mul_add(exp_neg_u * inverse * inverse, 1.0);
         let next = (u - change).max(floor);
-        let moved = (next - u).abs();
+        let step_size = (next - u).abs();
         u = next;
         // The error is of the order of the square of the last change.
-        if moved <= 1e-3 {
+        if step_size <= 1e-3 {
             break;
         }
     }

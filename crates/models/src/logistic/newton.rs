@@ -24,7 +24,7 @@
 
 use super::derivatives::{Derivatives, Sample};
 use super::pass::Losses;
-use super::step::{Curvature, coordinate_descent, factorize};
+use super::step::{Hessian, l1_direction, l2_direction};
 use super::{Logistic, Penalty, WEIGHTS};
 use crate::kernel::Rows;
 use crate::linear::cholesky::row_start;
@@ -35,8 +35,10 @@ use dunlin_math::isa::run_at;
 
 /// The maximum number of weights for which this solver is the default under `l2`, and the maximum size of the
 /// working set under `l1`.
+#[doc(alias = "MAX_WORKING_SET")]
 pub const NARROW: usize = 512;
 /// The maximum number of weights under `l2`, at which H takes 16 MB.
+#[doc(alias = "MAX_L2_WEIGHTS")]
 pub const MOST_L2: usize = 2048;
 /// Initial number of sampled rows per weight in H. `l1` uses fewer, because its first steps only identify the
 /// relevant weights.
@@ -58,7 +60,7 @@ const SLOTS: usize = 4;
 const STATE: usize = 5;
 
 /// Returns the maximum number of weights in H.
-fn size(model: &Logistic) -> usize {
+fn hessian_size(model: &Logistic) -> usize {
     match model.config.penalty {
         Penalty::L2 => model.rows(),
         Penalty::L1 => model.rows().min(NARROW),
@@ -67,15 +69,15 @@ fn size(model: &Logistic) -> usize {
 
 /// Returns the tables of this solver.
 pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
-    let (rows, size) = (model.rows(), size(model));
-    let double = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
+    let (rows, size) = (model.rows(), hessian_size(model));
+    let f64_table = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
     vec![
         TableSpec::new("weights", rows, 1),
-        double("gradient", rows, 2),
-        double("hessian", 1, size * (size + 1) / 2).axis(Axis::Whole),
-        double("search", rows, 2),
+        f64_table("gradient", rows, 2),
+        f64_table("hessian", 1, size * (size + 1) / 2).axis(Axis::Whole),
+        f64_table("search", rows, 2),
         TableSpec::new("places", rows, 1).element(Type::I32).working(),
-        double("newton_state", 1, FIELDS).axis(Axis::Whole),
+        f64_table("newton_state", 1, FIELDS).axis(Axis::Whole),
     ]
 }
 
@@ -109,9 +111,16 @@ impl State {
     }
 
     fn store(&self, params: &mut Params) {
-        let s = self;
-        let fields: [f64; FIELDS] =
-            [s.evaluations, s.value, s.slope, s.length, s.trials, s.bound, s.finished, s.doublings];
+        let fields: [f64; FIELDS] = [
+            self.evaluations,
+            self.value,
+            self.slope,
+            self.length,
+            self.trials,
+            self.bound,
+            self.finished,
+            self.doublings,
+        ];
         params.table_mut(STATE).row_mut(0).copy_from_slice(&fields);
     }
 }
@@ -143,14 +152,15 @@ pub(super) fn evaluate(
     }
     let Some((rows, classes)) = Rows::new(unit.block) else { return Ok(()) };
     let mut slopes = scores;
-    let mut rates = vec![0.0; slopes.len()];
+    let mut curvatures = vec![0.0; slopes.len()];
     let weights = unit.block.weights();
-    let loss = run_at(model.isa, Losses { margins: &mut slopes, classes, weights, rates: &mut rates });
+    let loss =
+        run_at(model.isa, Losses { margins: &mut slopes, classes, weights, curvatures: &mut curvatures });
     if !loss.is_finite() && evaluations == 0.0 {
         return Err(model.diverged(&format!("the loss of block {} is {loss}", unit.block.id)));
     }
     let doublings = doublings as usize;
-    let size = size(model);
+    let size = hessian_size(model);
     let slots: Vec<u16> = match size < model.rows() {
         true => params.table::<i32>(SLOTS).flat().iter().map(|slot| *slot as u16).collect(),
         false => (1..=size as u16).collect(),
@@ -159,45 +169,47 @@ pub(super) fn evaluate(
         Penalty::L2 => (SAMPLES_PER_WEIGHT * size, 0.0),
         Penalty::L1 => {
             let active = slots.iter().filter(|slot| **slot > 0).count();
-            let mean = rates.iter().sum::<f32>() / rates.len().max(1) as f32;
+            let mean = curvatures.iter().sum::<f32>() / curvatures.len().max(1) as f32;
             (
                 SAMPLES_PER_WEIGHT_L1 * active.max(1),
                 MIN_RELATIVE_CURVATURE * mean * 0.25f32.powi(doublings as i32),
             )
         }
     };
-    let period = ((model.examples / sample_size) >> doublings).max(1);
+    let period = ((model.train_rows / sample_size) >> doublings).max(1);
     let offset = (period - (unit.block.first_row + unit.epoch) % period) % period;
     let sample = Sample { period, offset, min_curvature };
-    let sampled = add(model, rows, (&slopes, &rates), (&slots, sample), params);
+    let sampled = add_derivatives(model, rows, (&slopes, &curvatures), (&slots, sample), params);
     sums.add("sampled", sampled as f64);
     sums.add("loss", loss);
     sums.add("rows", classes.len() as f64);
     Ok(())
 }
 
-/// Adds a block's derivatives to the tables, given the first (`slopes`) and second (`rates`) derivatives of
+/// Adds a block's derivatives to the tables, given the first (`slopes`) and second (`curvatures`) derivatives of
 /// each row's loss. Returns the number of sampled rows.
-fn add(
+fn add_derivatives(
     model: &Logistic,
     rows: Rows,
-    (slopes, rates): (&[f32], &[f32]),
+    (slopes, curvatures): (&[f32], &[f32]),
     (slots, sample): (&[u16], Sample),
     params: &mut Params,
 ) -> usize {
     let [gradient, hessian] = params.tables_mut::<f64, 2>([GRADIENT, HESSIAN]);
     let (bias, c) = (model.bias(), model.config.c);
-    run_at(model.isa, Derivatives { rows, slopes, rates, slots, sample, bias, c, gradient, hessian })
+    run_at(model.isa, Derivatives { rows, slopes, curvatures, slots, sample, bias, c, gradient, hessian })
 }
 
 /// If H cannot hold all weights, accumulates the gradient at zero, from which `end_clock` selects the first
 /// working set.
 pub(super) fn begin(model: &Logistic, unit: &Unit, params: &mut Params) {
-    let Some((rows, classes)) = Rows::new(unit.block).filter(|_| size(model) < model.rows()) else { return };
-    let (mut slopes, mut rates) = (vec![0.0; classes.len()], vec![0.0; classes.len()]);
+    let Some((rows, classes)) = Rows::new(unit.block).filter(|_| hessian_size(model) < model.rows()) else {
+        return;
+    };
+    let (mut slopes, mut curvatures) = (vec![0.0; classes.len()], vec![0.0; classes.len()]);
     let weights = unit.block.weights();
-    run_at(model.isa, Losses { margins: &mut slopes, classes, weights, rates: &mut rates });
-    add(model, rows, (&slopes, &rates), (&[], Sample::NONE), params);
+    run_at(model.isa, Losses { margins: &mut slopes, classes, weights, curvatures: &mut curvatures });
+    add_derivatives(model, rows, (&slopes, &curvatures), (&[], Sample::NONE), params);
 }
 
 /// Accepts or rejects the point evaluated in this clock and sets the next trial point.
@@ -210,7 +222,7 @@ pub(super) fn end_clock(model: &Logistic, sums: &Sums, params: &mut Params) -> R
     let mut gradient: Vec<f64> = derivatives.chunks_exact(2).map(|pair| pair[0]).collect();
     if sums.get("rows") == 0.0 {
         // This is the clock that runs `begin`.
-        if size(model) < model.rows() {
+        if hessian_size(model) < model.rows() {
             select_working_set(model, params, &weights, &gradient);
             params.table_mut::<f64>(GRADIENT).flat_mut().fill(0.0);
         }
@@ -220,19 +232,19 @@ pub(super) fn end_clock(model: &Logistic, sums: &Sums, params: &mut Params) -> R
     let mut state = State::load(&params.table(STATE));
     let (value, bound) =
         objective_and_bound(model, model.config.c * sums.get("loss"), &weights, &mut gradient);
-    let first = state.evaluations == 0.0;
-    if first && !(value.is_finite() && bound.is_finite()) {
+    let is_first = state.evaluations == 0.0;
+    if is_first && !(value.is_finite() && bound.is_finite()) {
         return Err(model.diverged("the objective is not finite"));
     }
     state.evaluations += 1.0;
-    if first || bound > state.bound {
+    if is_first || bound > state.bound {
         state.bound = bound;
     }
     if state.finished == 0.0 {
         // Smaller differences in the objective are rounding error of the single-precision weights.
         let rounding = 1e-7 * state.value.abs();
-        if first || value <= state.value + SUFFICIENT_DECREASE * state.length * state.slope + rounding {
-            if !first && state.value - value < SAMPLE_DOUBLING_THRESHOLD * value {
+        if is_first || value <= state.value + SUFFICIENT_DECREASE * state.length * state.slope + rounding {
+            if !is_first && state.value - value < SAMPLE_DOUBLING_THRESHOLD * value {
                 state.doublings = (state.doublings + 1.0).min(32.0);
             }
             state.value = value;
@@ -271,9 +283,9 @@ pub(super) fn objective_and_bound(
             (value, value - 0.5 * inner(gradient, gradient))
         }
         Penalty::L1 => {
-            let steepest = gradient.iter().fold(1.0f64, |limit, slope| limit.max(slope.abs()));
+            let max_slope = gradient.iter().fold(1.0f64, |max, slope| max.max(slope.abs()));
             let value = loss + weights.iter().map(|w| w.abs()).sum::<f64>();
-            (value, (loss - inner(weights, gradient)) / steepest)
+            (value, (loss - inner(weights, gradient)) / max_slope)
         }
     }
 }
@@ -292,10 +304,10 @@ fn update_direction(
     let triangle = params.table::<f64>(HESSIAN).row(0);
     let slopes: Vec<f64> = working_set.iter().map(|weight| gradient[*weight]).collect();
     let current: Vec<f64> = working_set.iter().map(|weight| weights[*weight]).collect();
-    let curvature = Curvature::new(triangle, scale, &diagonal);
+    let curvature = Hessian::new(triangle, scale, &diagonal);
     let (direction, slope) = match model.config.penalty {
-        Penalty::L2 => factorize(model.isa, curvature, &slopes),
-        Penalty::L1 => coordinate_descent(model.isa, &curvature, &slopes, &current),
+        Penalty::L2 => l2_direction(model.isa, curvature, &slopes),
+        Penalty::L1 => l1_direction(model.isa, &curvature, &slopes, &current),
     };
     let mut search = params.table_mut::<f64>(SEARCH);
     for (pair, weight) in search.flat_mut().chunks_exact_mut(2).zip(weights) {
@@ -304,7 +316,8 @@ fn update_direction(
     for (weight, change) in working_set.iter().zip(&direction) {
         search.row_mut(*weight)[1] = *change;
     }
-    let has_set_changed = size(model) < model.rows() && select_working_set(model, params, weights, gradient);
+    let has_set_changed =
+        hessian_size(model) < model.rows() && select_working_set(model, params, weights, gradient);
     (state.slope, state.length, state.trials) = (slope, 1.0, 0.0);
     if slope >= 0.0 {
         state.length = 0.0;
@@ -315,7 +328,7 @@ fn update_direction(
 
 /// Returns the weights in the working set, in their order in H.
 fn working_set(model: &Logistic, params: &Params) -> Vec<usize> {
-    if size(model) == model.rows() {
+    if hessian_size(model) == model.rows() {
         return (0..model.rows()).collect();
     }
     let slots = params.table::<i32>(SLOTS);
@@ -326,7 +339,7 @@ fn working_set(model: &Logistic, params: &Params) -> Vec<usize> {
 /// weights that most violate the optimality conditions. The latter may outnumber the former by at most 32,
 /// because the cost of H is quadratic in its size.
 fn select_working_set(model: &Logistic, params: &mut Params, weights: &[f64], gradient: &[f64]) -> bool {
-    let size = size(model);
+    let size = hessian_size(model);
     let violation = |weight: &usize| match weights[*weight] {
         0.0 => (gradient[*weight].abs() - 1.0).max(0.0),
         value => (gradient[*weight] + value.signum()).abs(),

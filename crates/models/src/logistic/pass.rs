@@ -8,14 +8,14 @@ use dunlin_math::loops::{exp, ln};
 /// Returns 1 / (1 + exp(−x)) to about 1 ulp. The result is exactly 0 below −87.
 #[inline(always)]
 pub(super) fn sigmoid(x: f32) -> f32 {
-    let small = exp(-x.abs());
-    (if x < 0.0 { small } else { 1.0 }) / (1.0 + small)
+    let exp_neg_abs = exp(-x.abs());
+    (if x < 0.0 { exp_neg_abs } else { 1.0 }) / (1.0 + exp_neg_abs)
 }
 
 /// Returns ln(1 + exp(−|x|)), given exp(−|x|).
 #[inline(always)]
-fn log1p(small: f32) -> f32 {
-    if small < 1e-3 { small * small.mul_add(-0.5, 1.0) } else { ln(1.0 + small) }
+fn log1p(exp_neg_abs: f32) -> f32 {
+    if exp_neg_abs < 1e-3 { exp_neg_abs * exp_neg_abs.mul_add(-0.5, 1.0) } else { ln(1.0 + exp_neg_abs) }
 }
 
 /// Returns w·x for one row, using four accumulators. All columns must be valid weight indices.
@@ -23,14 +23,14 @@ fn log1p(small: f32) -> f32 {
 pub(super) fn dot(weights: impl Fn(usize) -> f32, columns: &[u32], values: &[f32]) -> f32 {
     // Use four variables: an array would be kept in memory and stall every multiply-add.
     let (mut a, mut b, mut c, mut d) = (0.0f32, 0.0f32, 0.0f32, 0.0f32);
-    let (mut column_fours, mut value_fours) = (columns.chunks_exact(4), values.chunks_exact(4));
-    for (columns, values) in (&mut column_fours).zip(&mut value_fours) {
+    let (mut column_chunks, mut value_chunks) = (columns.chunks_exact(4), values.chunks_exact(4));
+    for (columns, values) in (&mut column_chunks).zip(&mut value_chunks) {
         a = values[0].mul_add(weights(columns[0] as usize), a);
         b = values[1].mul_add(weights(columns[1] as usize), b);
         c = values[2].mul_add(weights(columns[2] as usize), c);
         d = values[3].mul_add(weights(columns[3] as usize), d);
     }
-    for (column, value) in column_fours.remainder().iter().zip(value_fours.remainder()) {
+    for (column, value) in column_chunks.remainder().iter().zip(value_chunks.remainder()) {
         a = value.mul_add(weights(*column as usize), a);
     }
     (a + c) + (b + d)
@@ -73,7 +73,7 @@ pub(super) struct Losses<'a> {
     /// The weight of each row, or empty.
     pub(super) weights: &'a [f32],
     /// Receives the second derivative σ(s) σ(−s) of each row, unless it is empty.
-    pub(super) rates: &'a mut [f32],
+    pub(super) curvatures: &'a mut [f32],
 }
 
 /// Number of rows processed at a time.
@@ -85,31 +85,31 @@ impl Kernel for Losses<'_> {
     #[inline(always)]
     fn run(self) -> f64 {
         let mut total = 0.0f64;
-        let (mut rates, mut weights) = (self.rates.chunks_mut(CHUNK), self.weights.chunks(CHUNK));
+        let (mut curvatures, mut weights) = (self.curvatures.chunks_mut(CHUNK), self.weights.chunks(CHUNK));
         for (margins, classes) in self.margins.chunks_mut(CHUNK).zip(self.classes.chunks(CHUNK)) {
-            let (mut losses, mut curvatures) = ([0.0f32; CHUNK], [0.0f32; CHUNK]);
-            let numbers = losses.iter_mut().zip(&mut curvatures);
-            for ((margin, class), (loss, curvature)) in margins.iter_mut().zip(classes).zip(numbers) {
+            let (mut losses, mut chunk_curvatures) = ([0.0f32; CHUNK], [0.0f32; CHUNK]);
+            let outputs = losses.iter_mut().zip(&mut chunk_curvatures);
+            for ((margin, class), (loss, curvature)) in margins.iter_mut().zip(classes).zip(outputs) {
                 let sign = if *class == 0 { -1.0f32 } else { 1.0 };
                 let known = if *class == UNKNOWN { 0.0f32 } else { 1.0 };
-                let m = sign * *margin;
-                let small = exp(-m.abs());
-                let inverse = 1.0 / (1.0 + small);
-                *loss = known * (log1p(small) + if m < 0.0 { -m } else { 0.0 });
-                let slope = if m < 0.0 { inverse } else { small * inverse };
-                *curvature = known * (small * inverse * inverse);
+                let signed_margin = sign * *margin;
+                let exp_neg_abs = exp(-signed_margin.abs());
+                let inverse = 1.0 / (1.0 + exp_neg_abs);
+                *loss = known * (log1p(exp_neg_abs) + if signed_margin < 0.0 { -signed_margin } else { 0.0 });
+                let slope = if signed_margin < 0.0 { inverse } else { exp_neg_abs * inverse };
+                *curvature = known * (exp_neg_abs * inverse * inverse);
                 *margin = known * sign * slope;
             }
             if let Some(weights) = weights.next() {
                 for (((margin, loss), curvature), weight) in
-                    margins.iter_mut().zip(&mut losses).zip(&mut curvatures).zip(weights)
+                    margins.iter_mut().zip(&mut losses).zip(&mut chunk_curvatures).zip(weights)
                 {
                     (*margin, *loss, *curvature) = (*margin * weight, *loss * weight, *curvature * weight);
                 }
             }
             total += losses.iter().map(|loss| f64::from(*loss)).sum::<f64>();
-            if let Some(rates) = rates.next() {
-                rates.copy_from_slice(&curvatures[..rates.len()]);
+            if let Some(curvatures) = curvatures.next() {
+                curvatures.copy_from_slice(&chunk_curvatures[..curvatures.len()]);
             }
         }
         total
@@ -131,8 +131,8 @@ impl Kernel for Entropy<'_> {
             for (term, logit) in terms.iter_mut().zip(logits) {
                 // With u = |logit|: ln(1 + e⁻ᵘ) + u σ(−u).
                 let u = logit.abs();
-                let small = exp(-u);
-                *term = log1p(small) + u * (small / (1.0 + small));
+                let exp_neg_abs = exp(-u);
+                *term = log1p(exp_neg_abs) + u * (exp_neg_abs / (1.0 + exp_neg_abs));
             }
             if let Some(weights) = weights.next() {
                 terms.iter_mut().zip(weights).for_each(|(term, weight)| *term *= weight);

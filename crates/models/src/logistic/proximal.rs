@@ -13,7 +13,7 @@
 use super::{Local, Logistic, Penalty, WEIGHTS};
 use crate::kernel;
 use crate::penalty;
-use crate::proximal::{self, NUMBERS, POWER_ITERATIONS, Problem, Tables, VECTORS};
+use crate::proximal::{self, BOUND_SUMS, POWER_ITERATIONS, POWER_VECTORS, Problem, Tables};
 use dunlin::table::Type;
 use dunlin::{Axis, Params, TableSpec, Unit};
 
@@ -21,19 +21,19 @@ use dunlin::{Axis, Params, TableSpec, Unit};
 const FIRST_POWER_CLOCK: usize = 1;
 /// (weights, 1): G.
 const GRADIENT: usize = 1;
-/// (weights, [`VECTORS`]): the vectors of the power iteration.
+/// (weights, [`POWER_VECTORS`]): the vectors of the power iteration.
 const PRODUCTS: usize = 2;
-/// (1, [`NUMBERS`]): Σ H(p) and one unused value.
+/// (1, [`BOUND_SUMS`]): Σ H(p) and one unused value.
 const STATE: usize = 3;
 
 /// Returns the tables of this solver.
 pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
-    let double = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
+    let f64_table = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
     vec![
         TableSpec::new("weights", model.rows(), 1),
-        double("gradient", model.rows(), 1),
-        double("products", model.rows(), VECTORS),
-        double("proximal_state", 1, NUMBERS).axis(Axis::Whole),
+        f64_table("gradient", model.rows(), 1),
+        f64_table("products", model.rows(), POWER_VECTORS),
+        f64_table("proximal_state", 1, BOUND_SUMS).axis(Axis::Whole),
     ]
 }
 
@@ -43,11 +43,11 @@ pub(super) fn rounds() -> usize {
 }
 
 impl Problem for Logistic {
-    fn weights(&self) -> usize {
+    fn weight_count(&self) -> usize {
         self.rows()
     }
 
-    fn share(&self) -> f64 {
+    fn loss_scale(&self) -> f64 {
         self.config.c
     }
 
@@ -63,14 +63,14 @@ impl Problem for Logistic {
     }
 
     fn tables(&self) -> Tables {
-        Tables { gradient: GRADIENT, products: PRODUCTS, numbers: (STATE, 0) }
+        Tables { gradient: GRADIENT, power_vectors: PRODUCTS, bound_sums: (STATE, 0) }
     }
 
     fn weight(&self, params: &Params, index: usize) -> f64 {
         f64::from(params.table::<f32>(WEIGHTS).row(index)[0])
     }
 
-    fn set(&self, params: &mut Params, index: usize, weight: f64) {
+    fn set_weight(&self, params: &mut Params, index: usize, weight: f64) {
         let new = weight as f32;
         if new != params.table::<f32>(WEIGHTS).row(index)[0] {
             params.table_mut::<f32>(WEIGHTS).row_mut(index)[0] = new;
@@ -112,26 +112,26 @@ impl proximal::Rows for Rows<'_> {
     }
 
     /// Replaces each score with y p and returns Σ H(p).
-    fn pulls(&self, scores: &mut [f64]) -> [f64; NUMBERS] {
+    fn negative_derivatives(&self, scores: &mut [f64]) -> [f64; BOUND_SUMS] {
         let mut entropy = 0.0;
         for (row, (score, class)) in scores.iter_mut().zip(self.classes).enumerate() {
             let weight = self.weight(row);
             let sign = if *class == 0 { -1.0 } else { 1.0 };
             let margin = sign * *score;
             let magnitude = margin.abs();
-            let small = (-magnitude).exp();
-            let rest = small / (1.0 + small); // min(p, 1 − p)
-            entropy += weight * (small.ln_1p() + magnitude * rest);
-            *score = sign * weight * if margin < 0.0 { 1.0 - rest } else { rest };
+            let exp_neg_abs = (-magnitude).exp();
+            let min_probability = exp_neg_abs / (1.0 + exp_neg_abs); // min(p, 1 − p)
+            entropy += weight * (exp_neg_abs.ln_1p() + magnitude * min_probability);
+            *score = sign * weight * if margin < 0.0 { 1.0 - min_probability } else { min_probability };
         }
         [entropy, 0.0]
     }
 
-    fn products(&mut self, vector: Vec<f64>, out: &mut [f64]) {
-        for (row, pull) in vector.iter().enumerate() {
+    fn transpose_multiply(&mut self, vector: Vec<f64>, out: &mut [f64]) {
+        for (row, factor) in vector.iter().enumerate() {
             let (columns, values) = self.rows.row(row);
             for (column, value) in columns.iter().zip(values) {
-                out[*column as usize] += pull * f64::from(*value);
+                out[*column as usize] += factor * f64::from(*value);
             }
         }
         if let Some(bias) = self.bias {
@@ -141,16 +141,16 @@ impl proximal::Rows for Rows<'_> {
 }
 
 /// Runs one step of power iteration, in every clock of `begin` after the first.
-pub(super) fn power(model: &Logistic, unit: &Unit, params: &mut Params) {
+pub(super) fn power_iteration(model: &Logistic, unit: &Unit, params: &mut Params) {
     if let Some(mut rows) = Rows::new(model, unit) {
-        proximal::power(model, unit, params, &mut rows, FIRST_POWER_CLOCK);
+        proximal::power_iteration(model, unit, params, &mut rows, FIRST_POWER_CLOCK);
     }
 }
 
 /// Runs one clock of one lane.
-pub(super) fn take(model: &Logistic, unit: &Unit, params: &mut Params, local: &mut Local) {
+pub(super) fn step(model: &Logistic, unit: &Unit, params: &mut Params, local: &mut Local) {
     if let Some(mut rows) = Rows::new(model, unit) {
-        local.published.take(model, unit, params, &mut rows, FIRST_POWER_CLOCK);
+        local.proximal_state.step(model, unit, params, &mut rows, FIRST_POWER_CLOCK);
     }
 }
 
@@ -159,10 +159,10 @@ pub(super) fn lower_bound(model: &Logistic, params: &Params) -> f64 {
     let c = model.config.c;
     let entropy = c * params.table::<f64>(STATE).row(0)[0];
     let gradient = params.table::<f64>(GRADIENT);
-    let pulls = (0..gradient.rows()).map(|index| (c * gradient.row(index)[0]).abs());
+    let magnitudes = (0..gradient.rows()).map(|index| (c * gradient.row(index)[0]).abs());
     match model.config.penalty {
-        Penalty::L2 => entropy - 0.5 * pulls.map(|pull| pull * pull).sum::<f64>(),
-        Penalty::L1 => entropy / pulls.fold(1.0, f64::max),
+        Penalty::L2 => entropy - 0.5 * magnitudes.map(|magnitude| magnitude * magnitude).sum::<f64>(),
+        Penalty::L1 => entropy / magnitudes.fold(1.0, f64::max),
     }
 }
 

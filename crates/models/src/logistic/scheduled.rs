@@ -93,14 +93,14 @@ impl Columns {
 }
 
 fn sigmoid(x: f64) -> f64 {
-    let small = (-x.abs()).exp();
-    (if x < 0.0 { small } else { 1.0 }) / (1.0 + small)
+    let exp_neg_abs = (-x.abs()).exp();
+    (if x < 0.0 { exp_neg_abs } else { 1.0 }) / (1.0 + exp_neg_abs)
 }
 
 /// Returns the maximum second derivative of a row's loss while its score moves by at most `slack`.
 fn max_curvature(score: f64, slack: f64) -> f64 {
-    let small = (slack - score.abs()).min(0.0).exp();
-    small / ((1.0 + small) * (1.0 + small))
+    let exp_neg_abs = (slack - score.abs()).min(0.0).exp();
+    exp_neg_abs / ((1.0 + exp_neg_abs) * (1.0 + exp_neg_abs))
 }
 
 impl Scores {
@@ -124,7 +124,7 @@ impl Scores {
 }
 
 /// Returns the dot product of two columns.
-fn product(columns: &Columns, left: u32, right: u32) -> f64 {
+fn column_dot(columns: &Columns, left: u32, right: u32) -> f64 {
     let (mut others, mut sum) = (columns.column_entries(right).peekable(), 0.0);
     for (row, value) in columns.column_entries(left) {
         while others.next_if(|(other, _)| *other < row).is_some() {}
@@ -141,8 +141,8 @@ fn best_weight(penalty: Penalty, old: f64, slope: f64, curvature: f64) -> f64 {
     match penalty {
         Penalty::L2 => old - (slope + old) / (curvature + 1.0),
         Penalty::L1 if curvature > 0.0 => {
-            let free = old - slope / curvature;
-            (free.abs() - 1.0 / curvature).max(0.0).copysign(free)
+            let unshrunk = old - slope / curvature;
+            (unshrunk.abs() - 1.0 / curvature).max(0.0).copysign(unshrunk)
         }
         Penalty::L1 => 0.0,
     }
@@ -159,7 +159,7 @@ impl Scheduled<Local> for Logistic {
         self.rows()
     }
 
-    /// Each weight needs its first derivative and a bound on the second.
+    /// Returns 2: each weight needs its first derivative and a bound on the second.
     fn partials(&self) -> usize {
         2
     }
@@ -221,11 +221,12 @@ impl Scheduled<Local> for Logistic {
 
     fn products(&self, pairs: &[Pair], _: &Block, _: &Params, local: &Local, out: &mut [f64]) {
         for ((left, right), out) in pairs.iter().zip(out) {
-            *out += product(&local.scores.columns, *left, *right);
+            *out += column_dot(&local.scores.columns, *left, *right);
         }
     }
 
-    /// The survey accumulates the gradient of the loss, for the lower bounds described in [`newton`].
+    /// Returns the length of the loss gradient, which `survey` accumulates for the lower bounds described in
+    /// [`newton`].
     fn survey_numbers(&self) -> usize {
         self.rows()
     }

@@ -1,44 +1,44 @@
 //! Newton directions: minimizers of a quadratic model, with or without the penalty ‖w‖₁.
 
-use crate::linear::cholesky::{self, inner, row_start, solve_one};
+use crate::linear::cholesky::{self, inner, row_start, solve_vector};
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
 /// A symmetric matrix, stored as its packed lower triangle in row-major order.
 #[derive(Debug)]
-pub(super) struct Curvature {
+pub(super) struct Hessian {
     /// Number of rows.
     size: usize,
     /// The size (size + 1) / 2 entries.
     triangle: Vec<f64>,
 }
 
-impl Curvature {
+impl Hessian {
     /// Builds H from `scale` times the triangle of a sample, raising each diagonal entry to at least its
     /// exact value.
-    pub(super) fn new(triangle: &[f64], scale: f64, diagonal: &[f64]) -> Curvature {
+    pub(super) fn new(triangle: &[f64], scale: f64, diagonal: &[f64]) -> Hessian {
         let size = diagonal.len();
         let mut triangle: Vec<f64> = triangle[..row_start(size)].iter().map(|value| scale * value).collect();
         for (row, exact) in diagonal.iter().enumerate() {
             let value = &mut triangle[row_start(row) + row];
             *value = value.max(*exact);
         }
-        Curvature { size, triangle }
+        Hessian { size, triangle }
     }
 }
 
 /// Returns the direction −(H + I)⁻¹ g and its dot product with g.
-pub(super) fn factorize(isa: Isa, curvature: Curvature, slopes: &[f64]) -> (Vec<f64>, f64) {
-    run_at(isa, Factorize(curvature, slopes))
+pub(super) fn l2_direction(isa: Isa, curvature: Hessian, slopes: &[f64]) -> (Vec<f64>, f64) {
+    run_at(isa, L2Direction(curvature, slopes))
 }
 
-struct Factorize<'a>(Curvature, &'a [f64]);
+struct L2Direction<'a>(Hessian, &'a [f64]);
 
-impl Kernel for Factorize<'_> {
+impl Kernel for L2Direction<'_> {
     type Out = (Vec<f64>, f64);
 
     #[inline(always)]
     fn run(self) -> (Vec<f64>, f64) {
-        let Factorize(Curvature { size, mut triangle }, slopes) = self;
+        let L2Direction(Hessian { size, mut triangle }, slopes) = self;
         (0..size).for_each(|row| triangle[row_start(row) + row] += 1.0);
         let direction = solve(&mut triangle, slopes);
         let slope = inner(&direction, slopes);
@@ -51,23 +51,23 @@ impl Kernel for Factorize<'_> {
 fn solve(triangle: &mut [f64], slopes: &[f64]) -> Vec<f64> {
     let mut direction: Vec<f64> = slopes.iter().map(|slope| -slope).collect();
     cholesky::factorize(triangle, slopes.len());
-    solve_one(triangle, &mut direction);
+    solve_vector(triangle, &mut direction);
     direction
 }
 
 /// Returns the direction d that approximately minimizes g·d + ½ dᵀH d + ‖w + d‖₁, and the predicted change
 /// g·d + ‖w + d‖₁ − ‖w‖₁.
-pub(super) fn coordinate_descent(
+pub(super) fn l1_direction(
     isa: Isa,
-    curvature: &Curvature,
+    curvature: &Hessian,
     slopes: &[f64],
     weights: &[f64],
 ) -> (Vec<f64>, f64) {
-    run_at(isa, CoordinateDescent { curvature, slopes, weights })
+    run_at(isa, L1Direction { curvature, slopes, weights })
 }
 
-struct CoordinateDescent<'a> {
-    curvature: &'a Curvature,
+struct L1Direction<'a> {
+    curvature: &'a Hessian,
     slopes: &'a [f64],
     weights: &'a [f64],
 }
@@ -81,17 +81,17 @@ const SWEEP_TOLERANCE: f64 = 1e-3;
 /// converge slowly when columns are nearly collinear.
 const SWEEPS_PER_EXACT_SOLVE: usize = 8;
 
-impl Kernel for CoordinateDescent<'_> {
+impl Kernel for L1Direction<'_> {
     type Out = (Vec<f64>, f64);
 
     #[inline(always)]
     fn run(self) -> (Vec<f64>, f64) {
         let mut model = Quadratic::new(self.curvature, self.slopes, self.weights);
-        let mut first = 0.0;
+        let mut first_gain = 0.0;
         for sweep in 0..MAX_SWEEPS {
-            let gained = model.sweep();
-            first = if sweep == 0 { gained } else { first };
-            if gained <= SWEEP_TOLERANCE * first {
+            let gain = model.sweep();
+            first_gain = if sweep == 0 { gain } else { first_gain };
+            if gain <= SWEEP_TOLERANCE * first_gain {
                 break;
             }
             if sweep % SWEEPS_PER_EXACT_SOLVE == SWEEPS_PER_EXACT_SOLVE - 1 {
@@ -109,7 +109,7 @@ impl Kernel for CoordinateDescent<'_> {
 struct Quadratic {
     /// H as a full (size, size) matrix. The diagonal is slightly increased to avoid dividing by zero for a
     /// column without curvature.
-    square: Vec<f64>,
+    hessian: Vec<f64>,
     /// The gradient of the quadratic at `new`, excluding the penalty.
     slopes: Vec<f64>,
     /// w + d.
@@ -118,26 +118,26 @@ struct Quadratic {
 
 impl Quadratic {
     #[inline(always)]
-    fn new(curvature: &Curvature, slopes: &[f64], weights: &[f64]) -> Quadratic {
+    fn new(curvature: &Hessian, slopes: &[f64], weights: &[f64]) -> Quadratic {
         let size = weights.len();
-        let mut square = vec![0.0; size * size];
+        let mut hessian = vec![0.0; size * size];
         for row in 0..size {
             for column in 0..=row {
                 let value = curvature.triangle[row_start(row) + column];
-                square[row * size + column] = value;
-                square[column * size + row] = value;
+                hessian[row * size + column] = value;
+                hessian[column * size + row] = value;
             }
-            let value = &mut square[row * (size + 1)];
+            let value = &mut hessian[row * (size + 1)];
             *value = value.mul_add(1.0 + 1e-9, 1e-12);
         }
-        Quadratic { square, slopes: slopes.to_vec(), new: weights.to_vec() }
+        Quadratic { hessian, slopes: slopes.to_vec(), new: weights.to_vec() }
     }
 
     /// Updates the gradient after one weight has changed by `change`.
     #[inline(always)]
     fn update_slopes(&mut self, index: usize, change: f64) {
         let size = self.new.len();
-        for (slope, value) in self.slopes.iter_mut().zip(&self.square[index * size..][..size]) {
+        for (slope, value) in self.slopes.iter_mut().zip(&self.hessian[index * size..][..size]) {
             *slope = value.mul_add(change, *slope);
         }
     }
@@ -145,9 +145,9 @@ impl Quadratic {
     /// Minimizes over each weight in turn and returns the total gain.
     #[inline(always)]
     fn sweep(&mut self) -> f64 {
-        let mut gained = 0.0;
+        let mut gain = 0.0;
         for index in 0..self.new.len() {
-            let curvature = self.square[index * (self.new.len() + 1)];
+            let curvature = self.hessian[index * (self.new.len() + 1)];
             let target = self.new[index] - self.slopes[index] / curvature;
             let shrunk = (target.abs() - 1.0 / curvature).max(0.0).copysign(target);
             let change = shrunk - self.new[index];
@@ -155,10 +155,10 @@ impl Quadratic {
                 continue;
             }
             self.new[index] = shrunk;
-            gained += curvature * change * change;
+            gain += curvature * change * change;
             self.update_slopes(index, change);
         }
-        gained
+        gain
     }
 
     /// Moves the nonzero weights toward their joint optimum with their signs fixed, stopping when the first
@@ -169,21 +169,22 @@ impl Quadratic {
         let support: Vec<usize> = (0..size).filter(|index| self.new[*index] != 0.0).collect();
         let mut triangle = Vec::with_capacity(row_start(support.len()));
         for (position, row) in support.iter().enumerate() {
-            triangle.extend(support[..=position].iter().map(|column| self.square[row * size + column]));
+            triangle.extend(support[..=position].iter().map(|column| self.hessian[row * size + column]));
         }
         let slopes: Vec<f64> =
             support.iter().map(|index| self.slopes[*index] + self.new[*index].signum()).collect();
         let direction = solve(&mut triangle, &slopes);
         let mut length = 1.0f64;
-        let mut stopped = None;
+        let mut first_to_zero = None;
         for (index, change) in support.iter().zip(&direction) {
             let to_zero = -self.new[*index] / change;
             if to_zero > 0.0 && to_zero < length {
-                (length, stopped) = (to_zero, Some(*index));
+                (length, first_to_zero) = (to_zero, Some(*index));
             }
         }
         for (index, change) in support.iter().zip(&direction) {
-            let new = if stopped == Some(*index) { 0.0 } else { length.mul_add(*change, self.new[*index]) };
+            let new =
+                if first_to_zero == Some(*index) { 0.0 } else { length.mul_add(*change, self.new[*index]) };
             let change = new - self.new[*index];
             self.new[*index] = new;
             self.update_slopes(*index, change);

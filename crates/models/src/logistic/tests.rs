@@ -84,9 +84,9 @@ fn free_intercept_is_optimal_and_invariant_to_feature_offsets() {
     let (rows, labels) = rows(200, 20, 2);
     let mut objectives = Vec::new();
     for (offset, lanes) in [(0.0, 1), (0.0, 3), (500.0, 2)] {
-        let moved: Vec<Vec<f32>> =
+        let shifted: Vec<Vec<f32>> =
             rows.iter().map(|row| row.iter().map(|value| value + offset).collect()).collect();
-        let mut run = serial(config(Solver::Auto), data(&moved, &labels, 2, 4, true), lanes);
+        let mut run = serial(config(Solver::Auto), data(&shifted, &labels, 2, 4, true), lanes);
         assert_eq!((run.algorithm.bias, run.algorithm.solver), (Bias::Free, Solver::Newton));
         while metric(&run, "relative_gap") > 1e-7 {
             train(&mut run, 1);
@@ -123,10 +123,10 @@ fn l1_penalty_gives_sparse_weights() {
     let mut run = serial(l1.clone(), golden(2, false), 2);
     train(&mut run, 30);
     assert_eq!(metric(&run, "nonzeros"), 9.0); // as in scikit-learn
-    let mut none = serial(Config { c: 1e-4, ..l1 }, golden(2, false), 1);
-    train(&mut none, 5);
-    assert!(weights(&none).iter().all(|w| *w == 0.0));
-    assert!(metric(&none, "relative_gap") < 1e-6, "the bound must prove that zero weights are optimal");
+    let mut all_zero = serial(Config { c: 1e-4, ..l1 }, golden(2, false), 1);
+    train(&mut all_zero, 5);
+    assert!(weights(&all_zero).iter().all(|w| *w == 0.0));
+    assert!(metric(&all_zero, "relative_gap") < 1e-6, "the bound must prove that zero weights are optimal");
 }
 
 /// With more features than H can hold, the working set changes over time and the gap still closes.
@@ -151,10 +151,10 @@ fn the_dual_step_solves_its_equation() {
     let mut rng = stream(seed, "test", &[]);
     for case in 0..2000 {
         let a = 10f64.powf(rng.unit() * 14.0 - 3.0);
-        let share = if case % 3 == 0 { 0.0 } else { rng.unit() };
+        let probability = if case % 3 == 0 { 0.0 } else { rng.unit() };
         let score = rng.normal() * 10f64.powf(rng.unit() * 3.0 - 1.0);
-        let old = if share == 0.0 { -100.0 } else { (share / (1.0 - share)).ln() };
-        let (t, t_minus_a) = (a * share - score, a * (share - 1.0) - score);
+        let old = if probability == 0.0 { -100.0 } else { (probability / (1.0 - probability)).ln() };
+        let (t, t_minus_a) = (a * probability - score, a * (probability - 1.0) - score);
         let u = f64::from(dual::solve(t as f32, t_minus_a as f32, a as f32, old as f32));
         let (mut low, mut high) = (t_minus_a - 1.0, t + 1.0);
         for _ in 0..300 {
@@ -171,7 +171,7 @@ fn the_dual_step_solves_its_equation() {
         let error = (u - low).abs() / low.abs().max(1.0);
         assert!(
             error < 2e-4,
-            "seed {seed} case {case}: a {a} score {score} share {share}: got {u}, expected {low}"
+            "seed {seed} case {case}: a {a} score {score} share {probability}: got {u}, expected {low}"
         );
     }
 }
@@ -182,7 +182,7 @@ fn dual_ascent_on_one_lane_matches_serial_reference() {
     train(&mut run, 3);
     let blocks = golden(3, false).blocks;
     let mut w = vec![0.0f64; 20];
-    let mut shares: Vec<Vec<f64>> = blocks.iter().map(|block| vec![0.0; block.rows()]).collect();
+    let mut probabilities: Vec<Vec<f64>> = blocks.iter().map(|block| vec![0.0; block.rows()]).collect();
     for epoch in 0..3 {
         for at in dunlin::placement::block_order(3, 0, epoch as usize, blocks.len()) {
             let block = &blocks[at];
@@ -196,7 +196,7 @@ fn dual_ascent_on_one_lane_matches_serial_reference() {
                 let sign = if labels[row as usize] == 0 { -1.0 } else { 1.0 };
                 let a: f64 = entries.iter().map(|(_, v)| v * v).sum();
                 let score: f64 = sign * entries.iter().map(|(c, v)| v * w[*c]).sum::<f64>();
-                let old = shares[at][row as usize];
+                let old = probabilities[at][row as usize];
                 let (mut low, mut high) = (-60.0f64, 60.0);
                 for _ in 0..100 {
                     let middle = 0.5 * (low + high);
@@ -204,7 +204,7 @@ fn dual_ascent_on_one_lane_matches_serial_reference() {
                     if value < 0.0 { low = middle } else { high = middle }
                 }
                 let new = 1.0 / (1.0 + (-low).exp());
-                shares[at][row as usize] = new;
+                probabilities[at][row as usize] = new;
                 entries.iter().for_each(|(c, v)| w[*c] += sign * (new - old) * v);
             }
         }
@@ -260,15 +260,15 @@ fn derivatives_agree_with_finite_differences() {
     };
     let (_, first, second) = gradient(&point);
     for at in [0, 3, 19, 20] {
-        let moved = |by: f64| -> Vec<f64> {
-            point.iter().enumerate().map(|(index, p)| if index == at { p + by } else { *p }).collect()
+        let shifted = |delta: f64| -> Vec<f64> {
+            point.iter().enumerate().map(|(index, p)| if index == at { p + delta } else { *p }).collect()
         };
-        let (above, up, _) = gradient(&moved(0.01));
-        let (below, down, _) = gradient(&moved(-0.01));
-        let slope = (above - below) / 0.02;
+        let (loss_above, gradient_above, _) = gradient(&shifted(0.01));
+        let (loss_below, gradient_below, _) = gradient(&shifted(-0.01));
+        let slope = (loss_above - loss_below) / 0.02;
         assert!((slope - first[at]).abs() < 2e-3, "weight {at}: got {}, expected {slope}", first[at]);
         for other in 0..=at {
-            let second_derivative = (up[other] - down[other]) / 0.02;
+            let second_derivative = (gradient_above[other] - gradient_below[other]) / 0.02;
             let got = second[at * (at + 1) / 2 + other];
             assert!(
                 (second_derivative - got).abs() < 5e-3,
@@ -324,20 +324,20 @@ fn invalid_settings_and_data_are_rejected() {
         let error = Logistic::new(&config, &at(shape)).expect_err("must be rejected").to_string();
         assert!(error.contains(fragment), "{error}");
     };
-    let normal = Config::default;
-    assert_rejected(Config { c: 0.0, ..normal() }, &shape, "c = 0;");
-    assert_rejected(Config { c: f64::NAN, ..normal() }, &shape, "c = NaN;");
-    assert_rejected(Config { tolerance: 1.0, ..normal() }, &shape, "tolerance = 1;");
+    let default = Config::default;
+    assert_rejected(Config { c: 0.0, ..default() }, &shape, "c = 0;");
+    assert_rejected(Config { c: f64::NAN, ..default() }, &shape, "c = NaN;");
+    assert_rejected(Config { tolerance: 1.0, ..default() }, &shape, "tolerance = 1;");
     assert_rejected(
-        Config { solver: Solver::Dual, penalty: Penalty::L1, ..normal() },
+        Config { solver: Solver::Dual, penalty: Penalty::L1, ..default() },
         &shape,
         "newton or auto",
     );
-    let with = |classes: Vec<i64>| Shape { classes, ..shape.clone() };
-    assert_rejected(normal(), &with(vec![1, 2, 3]), "softmax");
-    assert_rejected(normal(), &with(vec![4]), "the only label is [4]");
+    let with_classes = |classes: Vec<i64>| Shape { classes, ..shape.clone() };
+    assert_rejected(default(), &with_classes(vec![1, 2, 3]), "softmax");
+    assert_rejected(default(), &with_classes(vec![4]), "the only label is [4]");
     let wide = Shape { columns: 5000, ..shape.clone() };
-    assert_rejected(Config { solver: Solver::Newton, ..normal() }, &wide, "at most 2048, or solver = dual");
+    assert_rejected(Config { solver: Solver::Newton, ..default() }, &wide, "at most 2048, or solver = dual");
     let mut run = Serial::<Logistic>::new(&config(Solver::Newton), golden(4, false), 1, 2, 3).expect("valid");
     let error = run.epoch().expect_err("two clocks per epoch").to_string();
     assert!(error.contains("one clock per epoch"), "{error}");

@@ -23,7 +23,7 @@ const MIN_SCORE_CHANGE: f64 = 1e-5;
 const MAX_ITERATIONS: usize = 60;
 
 /// Maximizes H(p) + z·p − ½ Σ_k a_k (p_k − p_old_k)² on the simplex, by the method of
-/// [`super::dual::solve_with`]. Writes p to `new` and p_old − p to `moves`. The probability of class `label`
+/// [`super::dual::solve_with`]. Writes p to `new` and p_old − p to `changes`. The probability of class `label`
 /// is computed as 1 minus the others.
 ///
 /// Returns whether the update is large enough to apply, or `None` if a score is not finite.
@@ -35,11 +35,11 @@ pub(crate) fn solve(
     a: impl Fn(usize) -> f64,
     label: Option<usize>,
     new: &mut [f32],
-    moves: &mut [f32],
+    changes: &mut [f32],
 ) -> Option<bool> {
     let count = scores.len();
-    let top = scores.iter().fold(f32::NEG_INFINITY, |top, score| top.max(*score));
-    let z: Vec<f64> = scores.iter().map(|score| f64::from(*score) - f64::from(top)).collect();
+    let max = scores.iter().fold(f32::NEG_INFINITY, |max, score| max.max(*score));
+    let z: Vec<f64> = scores.iter().map(|score| f64::from(*score) - f64::from(max)).collect();
     if !z.iter().all(|z| z.is_finite()) || !(0..count).all(|k| a(k).is_finite()) {
         return None;
     }
@@ -49,24 +49,24 @@ pub(crate) fn solve(
     let mut residuals = vec![0.0f64; count];
     for _ in 0..MAX_ITERATIONS {
         // Linearized: (1 + a p) d + μ = r, Σ p d = 1 − Σ p, with r = z + a (p_old − p) − ln p.
-        let (mut shares, mut weighted_residual, mut total) = (0.0, 0.0, 0.0);
+        let (mut denominator, mut weighted_residual, mut total) = (0.0, 0.0, 0.0);
         for k in 0..count {
             residuals[k] = a(k).mul_add(before[k] - p[k], z[k] - logs[k]);
-            let share = p[k] / a(k).mul_add(p[k], 1.0);
-            shares += share;
-            weighted_residual += share * residuals[k];
+            let damped = p[k] / a(k).mul_add(p[k], 1.0);
+            denominator += damped;
+            weighted_residual += damped * residuals[k];
             total += p[k];
         }
-        let mu = (weighted_residual + (total - 1.0)) / shares;
-        let mut greatest = 0.0f64;
+        let mu = (weighted_residual + (total - 1.0)) / denominator;
+        let mut max_change = 0.0f64;
         for k in 0..count {
             let change = ((residuals[k] - mu) / a(k).mul_add(p[k], 1.0)).min(3.0);
             logs[k] += change;
             p[k] = logs[k].exp();
-            greatest = greatest.max(change.abs());
+            max_change = max_change.max(change.abs());
         }
         // The remaining error is of the order of the square of this change.
-        if greatest < 1e-3 {
+        if max_change < 1e-3 {
             break;
         }
     }
@@ -79,27 +79,27 @@ pub(crate) fn solve(
     if let Some(label) = label {
         new[label] = after[label] as f32;
     }
-    Some(write_changes(old, new, label, a, moves) > MIN_SCORE_CHANGE)
+    Some(write_changes(old, new, label, a, changes) > MIN_SCORE_CHANGE)
 }
 
-/// Writes p_old − p to `moves` and returns the largest resulting change in the example's own scores.
+/// Writes p_old − p to `changes` and returns the largest resulting change in the example's own scores.
 fn write_changes(
     old: &[f32],
     new: &[f32],
     label: Option<usize>,
     a: impl Fn(usize) -> f64,
-    moves: &mut [f32],
+    changes: &mut [f32],
 ) -> f64 {
-    let mut score = 0.0f64;
+    let mut max_score_change = 0.0f64;
     for k in 0..old.len() {
-        let by = match label == Some(k) {
+        let change = match label == Some(k) {
             true => sum_of_others(new, k) - sum_of_others(old, k),
             false => f64::from(old[k]) - f64::from(new[k]),
         };
-        moves[k] = by as f32;
-        score = score.max(a(k) * by.abs());
+        changes[k] = change as f32;
+        max_score_change = max_score_change.max(a(k) * change.abs());
     }
-    score
+    max_score_change
 }
 
 /// Returns the sum of the dual variables of all classes except `label`.
@@ -110,15 +110,15 @@ fn sum_of_others(duals: &[f32], label: usize) -> f64 {
 /// Returns the dual variables as a distribution. Class `label` gets 1 minus the others; without a label, all
 /// are normalized.
 fn distribution(duals: &[f32], label: Option<usize>) -> Vec<f64> {
-    let mut wide: Vec<f64> = duals.iter().map(|dual| f64::from(*dual)).collect();
+    let mut probabilities: Vec<f64> = duals.iter().map(|dual| f64::from(*dual)).collect();
     match label {
-        Some(label) => wide[label] = 1.0 - sum_of_others(duals, label),
+        Some(label) => probabilities[label] = 1.0 - sum_of_others(duals, label),
         None => {
-            let inverse = 1.0 / wide.iter().sum::<f64>();
-            wide.iter_mut().for_each(|dual| *dual *= inverse);
+            let inverse = 1.0 / probabilities.iter().sum::<f64>();
+            probabilities.iter_mut().for_each(|dual| *dual *= inverse);
         }
     }
-    wide
+    probabilities
 }
 
 /// Returns the log probabilities to start from: those of softmax(z), or a point above the solution if
@@ -143,10 +143,13 @@ pub(crate) fn label_entropy(duals: &[f32], label: usize) -> f64 {
 
 /// Returns ln Σ_k exp(z_k − max z), which stays accurate when the result is near 0.
 pub(crate) fn log_sum_exp(scores: &[f32]) -> f64 {
-    let top =
+    let argmax =
         scores.iter().enumerate().fold(0, |best, (k, score)| if *score > scores[best] { k } else { best });
-    let high = f64::from(scores[top]);
-    let rest =
-        scores.iter().enumerate().filter(|(k, _)| *k != top).map(|(_, z)| (f64::from(*z) - high).exp());
+    let max_score = f64::from(scores[argmax]);
+    let rest = scores
+        .iter()
+        .enumerate()
+        .filter(|(k, _)| *k != argmax)
+        .map(|(_, z)| (f64::from(*z) - max_score).exp());
     rest.sum::<f64>().ln_1p()
 }

@@ -33,7 +33,7 @@ pub struct Duals {
 
 impl Duals {
     /// Returns the initial state, with all mass on each row's true class, which corresponds to zero weights.
-    pub(super) fn start(rows: &mut Rows, classes: &[u32], stride: usize, bias: bool) -> Duals {
+    pub(super) fn new(rows: &mut Rows, classes: &[u32], stride: usize, bias: bool) -> Duals {
         let mut duals = Duals {
             squares: Vec::with_capacity(classes.len()),
             probabilities: vec![0.0; classes.len() * stride],
@@ -102,13 +102,20 @@ impl WidthKernel for Pass<'_, '_> {
             }
             let curvature = c * self.scale * self.duals.squares[row];
             if curvature > double::CURVATURE_THRESHOLD {
-                let (all, own) = (..self.classes, Some(self.labels[row] as usize));
+                let (class_range, label) = (..self.classes, Some(self.labels[row] as usize));
                 let a = f64::from(curvature);
-                if !double::solve(&scores[all], &old[all], |_| a, own, &mut new[all], &mut step[all])? {
+                if !double::solve(
+                    &scores[class_range],
+                    &old[class_range],
+                    |_| a,
+                    label,
+                    &mut new[class_range],
+                    &mut step[class_range],
+                )? {
                     continue;
                 }
                 step.iter_mut().for_each(|step| *step *= c * self.scale);
-                old[all].copy_from_slice(&new[all]);
+                old[class_range].copy_from_slice(&new[class_range]);
             } else {
                 if !solve(scores, old, curvature, self.classes, new, &mut scratch) {
                     return None;
@@ -146,12 +153,12 @@ pub(super) fn softmax(scores: &mut [f32], classes: usize, new: &mut [f32]) -> f3
     for padding in &mut scores[classes..] {
         *padding = f32::NEG_INFINITY;
     }
-    let top = greatest(scores);
+    let max = greatest(scores);
     for padding in &mut scores[classes..] {
-        *padding = top - 1e4;
+        *padding = max - 1e4;
     }
     for (score, new) in scores.iter_mut().zip(new.iter_mut()) {
-        *score -= top;
+        *score -= max;
         *new = exp(*score);
     }
     let total = sum(new);
@@ -169,15 +176,15 @@ const MAX_ITERATIONS: usize = 40;
 pub(crate) struct Scratch<R> {
     target: R,
     logs: R,
-    share: R,
-    part: R,
+    damping: R,
+    terms: R,
 }
 
 impl<R> Scratch<R> {
     /// Allocates buffers of the given width.
     #[inline(always)]
     pub(crate) fn new<W: Width<Row = R>>(width: W) -> Scratch<R> {
-        Scratch { target: width.zeros(), logs: width.zeros(), share: width.zeros(), part: width.zeros() }
+        Scratch { target: width.zeros(), logs: width.zeros(), damping: width.zeros(), terms: width.zeros() }
     }
 }
 
@@ -224,7 +231,7 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
     let (old, new) = (&old[..width], &mut new[..width]);
     let target = &mut scratch.target.as_mut()[..width];
     let logs = &mut scratch.logs.as_mut()[..width];
-    let (share, part) = (&mut scratch.share.as_mut()[..width], &mut scratch.part.as_mut()[..width]);
+    let (damping, terms) = (&mut scratch.damping.as_mut()[..width], &mut scratch.terms.as_mut()[..width]);
     let total = softmax(scores, classes, new);
     // NaN fails the comparison too.
     if !(total >= 1.0 && total.is_finite() && max_curvature.is_finite()) {
@@ -241,26 +248,26 @@ pub(crate) fn solve_with<R: AsMut<[f32]>>(
     for _ in 0..MAX_ITERATIONS {
         // Linearized: (1 + a p) d + μ = r, Σ p d = 1 − Σ p, with r = target − ln p − a p.
         for k in 0..width {
-            share[k] = 1.0 / a(k).mul_add(new[k], 1.0);
-            part[k] = new[k] * share[k];
+            damping[k] = 1.0 / a(k).mul_add(new[k], 1.0);
+            terms[k] = new[k] * damping[k];
         }
-        let shares = sum(part);
+        let denominator = sum(terms);
         for k in 0..width {
             scores[k] = a(k).mul_add(-new[k], target[k] - logs[k]);
-            part[k] *= scores[k];
+            terms[k] *= scores[k];
         }
-        let mu = (sum(part) + (sum(new) - 1.0)) / shares;
+        let mu = (sum(terms) + (sum(new) - 1.0)) / denominator;
         for k in 0..width {
-            let change = (scores[k] - mu) * share[k];
+            let change = (scores[k] - mu) * damping[k];
             let change = if change < 3.0 { change } else { 3.0 };
             logs[k] += change;
             let before = new[k];
             new[k] = exp(logs[k]) * inverse;
             // The error of a Newton step is of the order of its square. A tiny probability that grew by more
             // than a factor of e may still become arbitrarily large.
-            part[k] = before.max(new[k]).mul_add(change * change, (change - 1.0).max(0.0));
+            terms[k] = before.max(new[k]).mul_add(change * change, (change - 1.0).max(0.0));
         }
-        if sum(part) < 1e-5 {
+        if sum(terms) < 1e-5 {
             break;
         }
     }

@@ -20,7 +20,7 @@ pub(super) struct Evaluation<'a> {
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
     /// An optional callback that receives each row's index and its class probabilities.
-    pub(super) each: Option<Each<'a>>,
+    pub(super) on_row: Option<Each<'a>>,
 }
 
 /// Above this probability p, the single-precision rounding error is about a thousandth of 1 − p or more.
@@ -59,29 +59,29 @@ impl WidthKernel for Evaluation<'_> {
                 add(scores, self.weights.padded(bias));
             }
             let total = softmax(scores, self.classes, predicted);
-            if let Some(each) = &mut self.each {
-                each(row, &predicted[..self.classes]);
+            if let Some(on_row) = &mut self.on_row {
+                on_row(row, &predicted[..self.classes]);
             }
             if let Some(duals) = self.probabilities.get(row * stride..(row + 1) * stride) {
                 for (term, p) in predicted.iter_mut().zip(duals) {
                     *term = p * ln(p.max(1e-30));
                 }
-                let own = *label as usize;
-                if duals.get(own).is_some_and(|p| *p > NEAR_ONE) {
-                    predicted[own] = -double::label_entropy(duals, own) as f32;
+                let true_class = *label as usize;
+                if duals.get(true_class).is_some_and(|p| *p > NEAR_ONE) {
+                    predicted[true_class] = -double::label_entropy(duals, true_class) as f32;
                 }
                 totals.entropy -= weight * f64::from(sum(predicted));
             }
             if *label == UNKNOWN {
                 continue;
             }
-            let own = scores[*label as usize];
+            let true_class = scores[*label as usize];
             totals.known += weight;
             let log_sum_exp = match total * NEAR_ONE < 1.0 {
                 true => double::log_sum_exp(&scores[..self.classes]),
                 false => f64::from(total).ln(),
             };
-            totals.loss += weight * (log_sum_exp - f64::from(own));
+            totals.loss += weight * (log_sum_exp - f64::from(true_class));
             if scores.iter().position(|score| *score == 0.0) == Some(*label as usize) {
                 totals.correct += weight;
             }

@@ -52,12 +52,12 @@ struct State {
     /// Number of pairs written to the ring. The next one goes to this index modulo the ring's size.
     pairs: f64,
     /// Number of most recent pairs in use.
-    used: f64,
+    pairs_in_use: f64,
     /// The best lower bound on F*.
     bound: f64,
     /// 1 once no step can decrease the objective.
     finished: f64,
-    inverses: Vec<f64>,
+    rhos: Vec<f64>,
 }
 
 const FIELDS: usize = 11;
@@ -65,9 +65,20 @@ const FIELDS: usize = 11;
 impl State {
     fn load(table: &Table<f64>) -> State {
         let row = table.row(0);
-        let [evaluations, value, slope, length, too_short, too_long, trials, pairs, used, bound, finished] =
-            std::array::from_fn(|field| row[field]);
-        let inverses = row[FIELDS..].to_vec();
+        let [
+            evaluations,
+            value,
+            slope,
+            length,
+            too_short,
+            too_long,
+            trials,
+            pairs,
+            pairs_in_use,
+            bound,
+            finished,
+        ] = std::array::from_fn(|field| row[field]);
+        let rhos = row[FIELDS..].to_vec();
         State {
             evaluations,
             value,
@@ -77,31 +88,30 @@ impl State {
             too_long,
             trials,
             pairs,
-            used,
+            pairs_in_use,
             bound,
             finished,
-            inverses,
+            rhos,
         }
     }
 
     fn store(&self, table: &mut TableMut<f64>) {
-        let s = self;
         let fields: [f64; FIELDS] = [
-            s.evaluations,
-            s.value,
-            s.slope,
-            s.length,
-            s.too_short,
-            s.too_long,
-            s.trials,
-            s.pairs,
-            s.used,
-            s.bound,
-            s.finished,
+            self.evaluations,
+            self.value,
+            self.slope,
+            self.length,
+            self.too_short,
+            self.too_long,
+            self.trials,
+            self.pairs,
+            self.pairs_in_use,
+            self.bound,
+            self.finished,
         ];
         let row = table.row_mut(0);
         row[..FIELDS].copy_from_slice(&fields);
-        row[FIELDS..].copy_from_slice(&self.inverses);
+        row[FIELDS..].copy_from_slice(&self.rhos);
     }
 }
 
@@ -183,8 +193,8 @@ impl WidthKernel for LossGradient<'_, '_> {
                 add(scores, self.weights.padded(bias));
             }
             let total = softmax(scores, self.classes, predicted);
-            let own = f64::from(scores[*label as usize]);
-            loss += f64::from(weight) * (f64::from(total).ln() - own);
+            let label_score = f64::from(scores[*label as usize]);
+            loss += f64::from(weight) * (f64::from(total).ln() - label_score);
             predicted[*label as usize] -= 1.0;
             predicted.iter_mut().for_each(|step| *step *= self.c * weight);
             width.add(&mut self.gradient, columns, values, predicted);
@@ -247,13 +257,13 @@ impl Search<'_> {
         self.gradient.iter_mut().zip(self.weights.iter()).for_each(|(gradient, weight)| *gradient += weight);
         let value = loss + 0.5 * inner(self.isa, self.weights, self.weights);
         let square = inner(self.isa, self.gradient, self.gradient);
-        let first = state.evaluations == 0.0;
+        let is_first = state.evaluations == 0.0;
         state.evaluations += 1.0;
-        if first && !(value.is_finite() && square.is_finite()) {
+        if is_first && !(value.is_finite() && square.is_finite()) {
             return false;
         }
         let bound = value - 0.5 * square;
-        if first || bound > state.bound {
+        if is_first || bound > state.bound {
             state.bound = bound;
         }
         if state.finished == 0.0 {
@@ -262,8 +272,8 @@ impl Search<'_> {
             let rounding = 1e-7 * state.value.abs();
             let has_decreased =
                 value <= state.value + SUFFICIENT_DECREASE * state.length * state.slope + rounding;
-            if first || (has_decreased && trial_slope >= MAX_REMAINING_SLOPE * state.slope) {
-                self.accept(state, value, first);
+            if is_first || (has_decreased && trial_slope >= MAX_REMAINING_SLOPE * state.slope) {
+                self.accept(state, value, is_first);
             } else {
                 self.adjust_step_length(state, value, has_decreased);
             }
@@ -281,8 +291,8 @@ impl Search<'_> {
     }
 
     /// Accepts the trial point and computes a new direction.
-    fn accept(&mut self, state: &mut State, value: f64, first: bool) {
-        if !first {
+    fn accept(&mut self, state: &mut State, value: f64, is_first: bool) {
+        if !is_first {
             self.push_pair(state);
         }
         self.point.copy_from_slice(self.weights);
@@ -293,7 +303,7 @@ impl Search<'_> {
 
     /// Adds the last step and its gradient change to the history if their dot product is positive.
     fn push_pair(&mut self, state: &mut State) {
-        let slot = state.pairs as usize % state.inverses.len();
+        let slot = state.pairs as usize % state.rhos.len();
         let length = self.weights.len();
         let (step, change) =
             (&mut self.steps[slot * length..][..length], &mut self.changes[slot * length..][..length]);
@@ -303,38 +313,38 @@ impl Search<'_> {
         }
         let product = inner(self.isa, step, change);
         if product > 0.0 {
-            state.inverses[slot] = 1.0 / product;
+            state.rhos[slot] = 1.0 / product;
             state.pairs += 1.0;
-            state.used = (state.used + 1.0).min(state.inverses.len() as f64);
+            state.pairs_in_use = (state.pairs_in_use + 1.0).min(state.rhos.len() as f64);
         }
     }
 
     /// Computes the direction by the two-loop recursion and resets the line search.
     fn update_direction(&mut self, state: &mut State) {
-        let (length, size) = (self.weights.len(), state.inverses.len());
-        let (isa, used, pairs) = (self.isa, state.used as usize, state.pairs as usize);
-        let slots: Vec<usize> = (1..=used).map(|back| (pairs + size * used - back) % size).collect();
+        let (length, size) = (self.weights.len(), state.rhos.len());
+        let (isa, pairs_in_use, pairs) = (self.isa, state.pairs_in_use as usize, state.pairs as usize);
+        let slots: Vec<usize> =
+            (1..=pairs_in_use).map(|back| (pairs + size * pairs_in_use - back) % size).collect();
         let direction = &mut *self.direction;
         direction.copy_from_slice(self.point_gradient);
-        let mut alphas = vec![0.0; used];
+        let mut alphas = vec![0.0; pairs_in_use];
         for (alpha, slot) in alphas.iter_mut().zip(&slots) {
-            *alpha = state.inverses[*slot] * inner(isa, &self.steps[slot * length..][..length], direction);
+            *alpha = state.rhos[*slot] * inner(isa, &self.steps[slot * length..][..length], direction);
             axpy(direction, -*alpha, &self.changes[slot * length..][..length]);
         }
         if let Some(slot) = slots.first() {
             let change = &self.changes[slot * length..][..length];
-            let scale = 1.0 / (state.inverses[*slot] * inner(isa, change, change));
+            let scale = 1.0 / (state.rhos[*slot] * inner(isa, change, change));
             direction.iter_mut().for_each(|value| *value *= scale as f32);
         }
         for (alpha, slot) in alphas.iter().zip(&slots).rev() {
-            let beta =
-                state.inverses[*slot] * inner(isa, &self.changes[slot * length..][..length], direction);
+            let beta = state.rhos[*slot] * inner(isa, &self.changes[slot * length..][..length], direction);
             axpy(direction, alpha - beta, &self.steps[slot * length..][..length]);
         }
         direction.iter_mut().for_each(|value| *value = -*value);
         state.slope = inner(isa, self.direction, self.point_gradient);
         state.length = 1.0;
-        if used == 0 || state.slope >= 0.0 {
+        if pairs_in_use == 0 || state.slope >= 0.0 {
             self.restart_steepest_descent(state);
         }
         (state.too_short, state.too_long, state.trials) = (0.0, 0.0, 0.0);
@@ -345,7 +355,7 @@ impl Search<'_> {
         for (direction, gradient) in self.direction.iter_mut().zip(&*self.point_gradient) {
             *direction = -gradient;
         }
-        state.used = 0.0;
+        state.pairs_in_use = 0.0;
         state.slope = -inner(self.isa, self.point_gradient, self.point_gradient);
         state.length = if state.slope == 0.0 { 0.0 } else { (1.0 / (-state.slope).sqrt()).min(1.0) };
         (state.too_short, state.too_long, state.trials) = (0.0, 0.0, 0.0);
@@ -358,7 +368,7 @@ impl Search<'_> {
     fn adjust_step_length(&mut self, state: &mut State, value: f64, has_decreased: bool) {
         state.trials += 1.0;
         if state.trials > MAX_TRIALS {
-            if state.used == 0.0 {
+            if state.pairs_in_use == 0.0 {
                 state.finished = 1.0;
             } else {
                 self.restart_steepest_descent(state);
@@ -382,10 +392,10 @@ impl Search<'_> {
     }
 }
 
-/// Computes to += scale × by.
-fn axpy(to: &mut [f32], scale: f64, by: &[f32]) {
+/// Computes y += scale × x.
+fn axpy(y: &mut [f32], scale: f64, x: &[f32]) {
     let scale = scale as f32;
-    to.iter_mut().zip(by).for_each(|(to, by)| *to += scale * by);
+    y.iter_mut().zip(x).for_each(|(y, x)| *y += scale * x);
 }
 
 /// Returns a dot product in double precision, using eight accumulators.

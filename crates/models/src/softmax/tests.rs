@@ -18,8 +18,8 @@ use dunlin::rng::stream;
 /// ```text
 /// s = (s * 1103515245 + 12345) % 2**31; return (s >> 16) / 16384 - 1
 /// ```
-struct Draws(u64);
-impl Draws {
+struct Lcg(u64);
+impl Lcg {
     fn draw(&mut self) -> f32 {
         self.0 = (self.0 * 1_103_515_245 + 12345) % (1 << 31);
         (self.0 >> 16) as f32 / 16384.0 - 1.0
@@ -29,13 +29,14 @@ impl Draws {
 /// Returns random rows with values in [−1, 1), and labels that depend on them. Values of magnitude below 1/2
 /// are set to 0.
 pub(crate) fn rows(count: usize, width: usize, classes: usize) -> (Vec<Vec<f32>>, Vec<u32>) {
-    let mut draws = Draws(7);
-    let mut rows: Vec<Vec<f32>> = (0..count).map(|_| (0..width).map(|_| draws.draw()).collect()).collect();
+    let mut rng = Lcg(7);
+    let mut rows: Vec<Vec<f32>> = (0..count).map(|_| (0..width).map(|_| rng.draw()).collect()).collect();
     rows.iter_mut().flatten().filter(|x| x.abs() < 0.5).for_each(|x| *x = 0.0);
-    let share = width / classes;
+    let columns_per_class = width / classes;
     let label = |row: &Vec<f32>| {
-        let scores: Vec<f32> =
-            (0..classes).map(|k| row[k * share..][..share].iter().sum::<f32>() + draws.draw()).collect();
+        let scores: Vec<f32> = (0..classes)
+            .map(|k| row[k * columns_per_class..][..columns_per_class].iter().sum::<f32>() + rng.draw())
+            .collect();
         (0..classes).fold(0, |best, k| if scores[k] > scores[best] { k } else { best }) as u32
     };
     let labels = rows.iter().map(label).collect();
@@ -103,7 +104,7 @@ fn weights(run: &Serial<Softmax>) -> Vec<f32> {
 }
 
 /// Returns Σ_i C (e_{y_i} − p_i) x_iᵀ over all blocks, in double precision and with shape (features, stride).
-fn combination(run: &Serial<Softmax>) -> Vec<f64> {
+fn weights_from_duals(run: &Serial<Softmax>) -> Vec<f64> {
     let stride = run.params.table::<f32>(WEIGHTS).stride();
     let features = run.params.table::<f32>(WEIGHTS).rows();
     let mut sums = vec![0.0f64; features * stride];
@@ -112,9 +113,9 @@ fn combination(run: &Serial<Softmax>) -> Vec<f64> {
         for (row, label) in labels.iter().enumerate() {
             let (columns, values) = rows.row(row);
             for k in 0..run.algorithm.classes {
-                let own = f64::from(u8::from(k == *label as usize));
+                let is_label = f64::from(u8::from(k == *label as usize));
                 let coefficient =
-                    run.algorithm.config.c * (own - f64::from(duals.probabilities[row * stride + k]));
+                    run.algorithm.config.c * (is_label - f64::from(duals.probabilities[row * stride + k]));
                 for (column, value) in columns.iter().zip(values) {
                     sums[*column as usize * stride + k] += coefficient * f64::from(*value);
                 }
@@ -174,12 +175,12 @@ fn weights_are_the_combination_of_the_duals_and_the_gap_closes_on_any_number_of_
         let mut last = -1e-3;
         for epoch in 0..200 {
             train(&mut run, 1);
-            let exact = combination(&run);
-            let far = weights(&run)
+            let exact = weights_from_duals(&run);
+            let max_error = weights(&run)
                 .iter()
                 .zip(&exact)
-                .fold(0.0f64, |far, (w, e)| far.max((f64::from(*w) - e).abs()));
-            assert!(far < 2e-5, "{lanes} lanes, epoch {epoch}: off by {far}");
+                .fold(0.0f64, |max_error, (w, e)| max_error.max((f64::from(*w) - e).abs()));
+            assert!(max_error < 2e-5, "{lanes} lanes, epoch {epoch}: off by {max_error}");
             let dual = metric(&run, "dual_objective");
             assert!(dual >= last - 1e-4, "{lanes} lanes, epoch {epoch}: dual fell from {last} to {dual}");
             last = dual;
@@ -272,7 +273,7 @@ fn degenerate_rows_give_finite_weights() {
             let config = Config { c, solver, ..Config::default() };
             let mut run = serial(config, data(&rows, &labels, 5, 6, false), 1);
             train(&mut run, 20);
-            assert!(weights(&run).iter().all(|w| w.is_finite()), "{solver:?} C {c}");
+            assert!(weights(&run).iter().probabilities(|w| w.is_finite()), "{solver:?} C {c}");
             let stride = run.params.table::<f32>(WEIGHTS).stride();
             assert_eq!(
                 weights(&run)[..stride],
@@ -306,12 +307,14 @@ fn invalid_settings_and_data_are_rejected() {
     assert_rejected(Config { tolerance: 1.0, ..Config::default() }, "tolerance = 1;");
     assert_rejected(Config { history: 101, ..Config::default() }, "history = 101;");
     assert!(Softmax::new(&Config { c: 1e9, history: 100, ..Config::default() }, &at(&shape)).is_ok());
-    let one = Shape { classes: vec![4], ..shape };
-    assert!(Softmax::new(&Config::default(), &at(&one)).expect_err("one class").to_string().contains("[4]"));
-    let mut wrong = golden(1, false);
-    wrong.shape.columns = 19;
+    let one_class = Shape { classes: vec![4], ..shape };
+    assert!(
+        Softmax::new(&Config::default(), &at(&one_class)).expect_err("one class").to_string().contains("[4]")
+    );
+    let mut invalid = golden(1, false);
+    invalid.shape.columns = 19;
     let error =
-        Serial::<Softmax>::new(&Config::default(), wrong, 1, 1, 1).expect_err("a column is out of range");
+        Serial::<Softmax>::new(&Config::default(), invalid, 1, 1, 1).expect_err("a column is out of range");
     assert!(error.to_string().contains("column 19 of 19"), "{error}");
 }
 
@@ -359,14 +362,14 @@ fn free_intercept_is_invariant_to_feature_offsets() {
         train(&mut run, 60);
         let mut predicted = [0.0f64; 5];
         for block in run.blocks() {
-            let mut add = |_: usize, all: &[f32]| {
-                predicted.iter_mut().zip(all).for_each(|(sum, value)| *sum += f64::from(*value));
+            let mut add = |_: usize, probabilities: &[f32]| {
+                predicted.iter_mut().zip(probabilities).for_each(|(sum, value)| *sum += f64::from(*value));
             };
             run.algorithm.predict(block, &run.params, &mut add).expect("rows");
         }
         (metric(&run, "train_objective"), predicted)
     };
-    let (near, predicted) = solve(&rows);
+    let (unshifted, predicted) = solve(&rows);
     for (class, predicted) in predicted.into_iter().enumerate() {
         let class_count = labels.iter().filter(|label| **label as usize == class).count() as f64;
         assert!(
@@ -375,8 +378,8 @@ fn free_intercept_is_invariant_to_feature_offsets() {
         );
     }
     rows.iter_mut().flatten().for_each(|value| *value += 512.0);
-    let (far, _) = solve(&rows);
-    assert!((far / near - 1.0).abs() < 1e-4, "got {far}, expected {near}");
+    let (shifted, _) = solve(&rows);
+    assert!((shifted / unshifted - 1.0).abs() < 1e-4, "got {shifted}, expected {unshifted}");
 }
 
 /// The shapes imitate digit images with pixels in [0, 1] and ‖x‖² = 100, and sparse text.

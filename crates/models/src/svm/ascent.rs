@@ -32,15 +32,17 @@ pub struct Duals {
     pub alphas: Vec<f32>,
     /// For each row, the number of consecutive visits in which its dual variables stayed at their bounds, up
     /// to 255.
+    #[doc(alias = "idle_visits")]
     pub quiet: Vec<u8>,
 }
 
 /// Maximum number of epochs between visits to a row whose dual variables stay at their bounds.
+#[doc(alias = "MAX_VISIT_PERIOD")]
 pub const SLEEP: usize = 8;
 
 impl Duals {
     /// Returns the initial state, α = 0 for every row, which corresponds to zero weights.
-    pub(super) fn start(rows: &mut Rows, count: usize, stride: usize, bias: bool) -> Duals {
+    pub(super) fn new(rows: &mut Rows, count: usize, stride: usize, bias: bool) -> Duals {
         let mut square = |row: usize| {
             let (_, values) = rows.row(row);
             let square = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
@@ -55,17 +57,24 @@ impl Duals {
 
     /// Returns the rows to visit in `epoch`, in random order.
     pub(super) fn active_rows(&self, epoch: usize, rng: &mut Stream) -> Vec<u32> {
-        let due = |row: &u32| {
+        let is_due = |row: &u32| {
             let period = usize::from(self.quiet[*row as usize]).clamp(1, SLEEP);
             (*row as usize + epoch).is_multiple_of(period)
         };
-        let mut order: Vec<u32> = (0..self.quiet.len() as u32).filter(due).collect();
+        let mut order: Vec<u32> = (0..self.quiet.len() as u32).filter(is_due).collect();
         rng.shuffle(&mut order);
         order
     }
 
-    /// Returns Σ α − ½ D α² over all rows of the block and their first `columns` dual variables.
-    pub(super) fn value(&self, columns: usize, stride: usize, curvature: f64, weights: &[f32]) -> f64 {
+    /// Returns Σ α − ½ D α², the dual objective without the penalty, over all rows of the block and their
+    /// first `columns` dual variables.
+    pub(super) fn objective_term(
+        &self,
+        columns: usize,
+        stride: usize,
+        curvature: f64,
+        weights: &[f32],
+    ) -> f64 {
         let mut sum = 0.0;
         for (row, alphas) in self.alphas.chunks_exact(stride).enumerate() {
             let curvature = weights.get(row).map_or(curvature, |weight| curvature / f64::from(*weight));
@@ -133,24 +142,24 @@ impl WidthKernel for Pass<'_, '_> {
             };
             let denominator = self.scale.mul_add(self.duals.squares[row], curvature);
             let alphas = &mut self.duals.alphas[row * stride..][..stride];
-            let (mut moved, mut inside, mut finite) = (false, false, denominator.is_finite());
+            let (mut moved, mut is_interior, mut is_finite) = (false, false, denominator.is_finite());
             for k in 0..self.columns {
                 let sign = if k == positive { 1.0f32 } else { -1.0 };
                 let slope = curvature.mul_add(alphas[k], sign * scores[k] - 1.0);
-                finite &= slope.is_finite();
+                is_finite &= slope.is_finite();
                 // Under the hinge, an all-zero row has no curvature and slope −1, so its variable goes to the
                 // upper bound.
                 let new = (alphas[k] - slope / denominator).clamp(0.0, max_dual);
                 step[k] = sign * self.scale * (new - alphas[k]);
                 moved |= new != alphas[k];
-                inside |= new > 0.0 && new < max_dual;
+                is_interior |= new > 0.0 && new < max_dual;
                 alphas[k] = new;
             }
-            if !finite {
+            if !is_finite {
                 return false;
             }
-            let quiet = &mut self.duals.quiet[row];
-            *quiet = if moved || inside { 0 } else { quiet.saturating_add(1) };
+            let idle_visits = &mut self.duals.quiet[row];
+            *idle_visits = if moved || is_interior { 0 } else { idle_visits.saturating_add(1) };
             if !moved {
                 continue;
             }
@@ -175,7 +184,7 @@ pub(super) struct Evaluation<'a> {
     /// The row of the bias, if there is one.
     pub(super) bias: Option<usize>,
     /// An optional callback that receives each row's index and its `columns` margins.
-    pub(super) each: Option<Each<'a>>,
+    pub(super) on_row: Option<Each<'a>>,
 }
 
 /// The sums that [`Evaluation`] returns, weighted by the row weights.
@@ -207,8 +216,8 @@ impl WidthKernel for Evaluation<'_> {
                 add(scores, self.weights.padded(bias));
             }
             let scores = &scores[..self.columns];
-            if let Some(each) = &mut self.each {
-                each(row, scores);
+            if let Some(on_row) = &mut self.on_row {
+                on_row(row, scores);
             }
             let weight = f64::from(self.rows.weight(row));
             totals.rows += weight;

@@ -95,12 +95,12 @@ fn multiclass_columns_match_one_vs_rest_models() {
     train(&mut run, 300);
     let mut total = 0.0;
     for class in 0..5 {
-        let own: Vec<u32> = labels.iter().map(|label| u32::from(*label == class)).collect();
-        let mut two = serial(settings(), data(&rows, &own, 2, 2, false), 1);
-        train(&mut two, 300);
-        total += metric(&two, "train_objective");
+        let binary_labels: Vec<u32> = labels.iter().map(|label| u32::from(*label == class)).collect();
+        let mut binary_run = serial(settings(), data(&rows, &binary_labels, 2, 2, false), 1);
+        train(&mut binary_run, 300);
+        total += metric(&binary_run, "train_objective");
         let table = run.params.table::<f32>(WEIGHTS);
-        for (row, weight) in weights(&two).iter().enumerate() {
+        for (row, weight) in weights(&binary_run).iter().enumerate() {
             assert!((table.row(row)[class as usize] - weight).abs() < 1e-3, "class {class} row {row}");
         }
     }
@@ -158,11 +158,11 @@ fn one_lane_matches_serial_reference() {
                 let entries = || columns.iter().zip(values).map(|(c, v)| (*c as usize, f64::from(*v)));
                 let score: f64 = entries().map(|(c, v)| v * w[c]).sum();
                 let square: f64 = entries().map(|(_, v)| v * v).sum();
-                let (alpha, quiet) = &mut state[at][row as usize];
+                let (alpha, idle_visits) = &mut state[at][row as usize];
                 let max_dual = f64::from(0.3f32);
                 let new = (*alpha - (sign * score - 1.0) / square).clamp(0.0, max_dual);
                 let stays_at_bound = new == *alpha && (new == 0.0 || new == max_dual);
-                *quiet = if stays_at_bound { *quiet + 1 } else { 0 };
+                *idle_visits = if stays_at_bound { *idle_visits + 1 } else { 0 };
                 entries().for_each(|(c, v)| w[c] += sign * (new - *alpha) * v);
                 *alpha = new;
             }

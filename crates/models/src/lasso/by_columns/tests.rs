@@ -24,74 +24,74 @@ fn train_on(
     cluster: &Cluster,
     data: Data,
     [workers, lanes]: [usize; 2],
-    change: impl Fn(&mut Run),
+    customize: impl Fn(&mut Run),
 ) -> Outcome {
     let source = Source::new(data, None);
     let mut run = Run { workers, lanes, ..crate::run("lasso", "synthetic").expect("known") };
     run.settings["standardise"] = json!(true);
     run.settings["lambda_fraction"] = json!(0.02);
     run.stop.epochs = 500;
-    change(&mut run);
+    customize(&mut run);
     crate::train(cluster, &run, &source).expect("trained")
 }
 
-fn train(data: &str, shape: [usize; 2], change: impl Fn(&mut Run)) -> Outcome {
-    train_on(&Cluster::Threads(shape[0]), read_blocks(data, shape[1]), shape, change)
+fn train(data: &str, shape: [usize; 2], customize: impl Fn(&mut Run)) -> Outcome {
+    train_on(&Cluster::Threads(shape[0]), read_blocks(data, shape[1]), shape, customize)
 }
 
 #[test]
 fn reaches_the_single_lane_optimum() {
-    let mut sets = vec![DENSE, SPARSE];
+    let mut datasets = vec![DENSE, SPARSE];
     match RIBOFLAVIN.into_iter().find(|path| Path::new(path).exists()) {
-        Some(path) => sets.push(path),
+        Some(path) => datasets.push(path),
         None => eprintln!("SKIPPED riboflavin: ../shared/data does not exist"),
     }
-    for data in sets {
+    for data in datasets {
         for (l1_ratio, path, fraction) in [(1.0, 1, 0.01), (0.8, 1, 0.05), (1.0, 6, 0.05)] {
-            let set = |run: &mut Run| {
+            let configure = |run: &mut Run| {
                 run.settings["l1_ratio"] = json!(l1_ratio);
                 run.settings["path"] = json!(path);
                 run.settings["lambda_fraction"] = json!(fraction);
             };
-            let wanted = train(data, [1, 1], set).metrics["train_objective"];
+            let expected = train(data, [1, 1], configure).metrics["train_objective"];
             for lanes in [2, 4] {
                 let outcome = train(data, [2, lanes], |run| {
-                    set(run);
+                    configure(run);
                     run.settings["cut"] = json!("columns");
                     run.settings["screening"] = json!(if lanes == 2 { "gap-safe" } else { "off" });
                 });
                 let (value, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
-                let excess = value / wanted - 1.0;
-                let place =
+                let excess = value / expected - 1.0;
+                let context =
                     format!("{data}, {l1_ratio}, path {path}, {lanes} lanes: {excess:e}, gap {gap:e}");
-                assert_eq!(outcome.reason, "converged", "{place} after {} epochs", outcome.epochs);
-                assert!(gap <= 1e-6 && excess.abs() <= 1.1e-6, "{place}");
+                assert_eq!(outcome.reason, "converged", "{context} after {} epochs", outcome.epochs);
+                assert!(gap <= 1e-6 && excess.abs() <= 1.1e-6, "{context}");
             }
         }
     }
 }
 
-/// Returns the sparse dataset with `more` all-zero columns appended.
-fn widened(more: usize) -> Data {
+/// Returns the sparse dataset with `extra_columns` all-zero columns appended.
+fn widened(extra_columns: usize) -> Data {
     let mut data = read_blocks(SPARSE, 2);
-    data.shape = Shape { kind: Kind::Labelled, columns: data.shape.columns + more, ..data.shape };
-    assert!(data.blocks.iter().all(|block| matches!(block.contents, Contents::Sparse(_))));
+    data.shape = Shape { kind: Kind::Labelled, columns: data.shape.columns + extra_columns, ..data.shape };
+    assert!(data.blocks.iter().total(|block| matches!(block.contents, Contents::Sparse(_))));
     data
 }
 
 #[test]
 fn traffic_per_round_is_independent_of_column_count() {
-    let per_clock = |more: usize| {
+    let per_clock = |extra_columns: usize| {
         let bytes = |epochs: usize| {
             let cluster = Cluster::Sim(SimConfig::new(2, 1));
-            let outcome = train_on(&cluster, widened(more), [2, 2], |run| {
+            let outcome = train_on(&cluster, widened(extra_columns), [2, 2], |run| {
                 (run.stop.epochs, run.settings["tolerance"]) = (epochs, json!(1e-9));
             });
             (outcome.bytes_sent as f64, outcome.epochs as f64)
         };
-        let ((all, clocks), (start, begun)) = (bytes(30), bytes(2));
-        assert!(clocks > begun + 4.0, "{clocks} clocks");
-        (all - start) / (clocks - begun)
+        let ((total, clocks), (start, start_clocks)) = (bytes(30), bytes(2));
+        assert!(clocks > start_clocks + 4.0, "{clocks} clocks");
+        (total - start) / (clocks - start_clocks)
     };
     let (narrow, wide) = (per_clock(0), per_clock(40_000));
     // A table of 40,000 values would take 320 kB. A column has 200 values and is sent once, with a header,

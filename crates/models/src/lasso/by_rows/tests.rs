@@ -32,15 +32,15 @@ fn the_gap_closes_at_small_penalties() {
     .take(cases(2, 4))
     {
         for (fraction, l1_ratio) in [(1e-3, 1.0), (3e-4, 1.0), (1e-3, 0.9)] {
-            let alone = train(data, fraction, l1_ratio, 1).metrics["train_objective"];
+            let single_lane = train(data, fraction, l1_ratio, 1).metrics["train_objective"];
             for lanes in [2, 3] {
                 let outcome = train(data, fraction, l1_ratio, lanes);
                 let (value, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
-                let (excess, epochs) = (value / alone - 1.0, outcome.epochs);
-                let place = format!("{data}, {fraction}, {l1_ratio}, {lanes} lanes, {epochs} epochs");
-                let found = format!("{place}: gap {gap:e}, {excess:e} above one lane");
-                assert_eq!(outcome.reason, "converged", "{found}");
-                assert!(gap <= 1e-6 && excess.abs() <= 1.1e-6, "{found}");
+                let (excess, epochs) = (value / single_lane - 1.0, outcome.epochs);
+                let context = format!("{data}, {fraction}, {l1_ratio}, {lanes} lanes, {epochs} epochs");
+                let message = format!("{context}: gap {gap:e}, {excess:e} above one lane");
+                assert_eq!(outcome.reason, "converged", "{message}");
+                assert!(gap <= 1e-6 && excess.abs() <= 1.1e-6, "{message}");
             }
         }
     }

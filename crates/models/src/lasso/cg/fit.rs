@@ -43,7 +43,7 @@ pub(super) struct Objective<'a> {
 
 impl Objective<'_> {
     pub(super) fn penalty_of(&self, weights: &[f64]) -> f64 {
-        weights.iter().zip(&self.scales).map(|(weight, scale)| self.penalty.of(weight * scale)).sum()
+        weights.iter().zip(&self.scales).map(|(weight, scale)| self.penalty.value(weight * scale)).sum()
     }
 
     /// Returns the subgradient of least magnitude for one coefficient, given the gradient of the loss.
@@ -309,15 +309,15 @@ impl Fit {
             self.phase = if self.products == 0 { Phase::Idle } else { Phase::Evaluate };
             return;
         }
-        let releases = zero_norm > nonzero_norm;
+        let releases_zeros = zero_norm > nonzero_norm;
         let momentum =
-            if releases || self.previous_norm == 0.0 { 0.0 } else { nonzero_norm / self.previous_norm };
+            if releases_zeros || self.previous_norm == 0.0 { 0.0 } else { nonzero_norm / self.previous_norm };
         for (at, direction) in self.direction.iter_mut().enumerate() {
-            let is_free = releases || self.weights[at] != 0.0 || !objective.stops_at_zero();
+            let is_free = releases_zeros || self.weights[at] != 0.0 || !objective.stops_at_zero();
             *direction =
                 if is_free { momentum * *direction - slopes[at] / objective.preconditioner[at] } else { 0.0 };
         }
-        self.previous_norm = nonzero_norm + if releases { zero_norm } else { 0.0 };
+        self.previous_norm = nonzero_norm + if releases_zeros { zero_norm } else { 0.0 };
         self.phase = Phase::Step;
     }
 

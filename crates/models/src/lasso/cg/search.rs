@@ -203,7 +203,7 @@ impl Search {
             }
         }
         if self.has_penalty() {
-            self.keep(self.best.held_out_error);
+            self.save_best(self.best.held_out_error);
         }
     }
 
@@ -238,7 +238,7 @@ impl Search {
             self.fits[1..].iter().map(|fit| fit.held_out_squares).sum::<f64>() / self.fits[0].total_weight;
         let is_first = self.scaling == 0 && self.min_error == f64::MAX;
         if is_first || error < self.best.held_out_error {
-            self.keep(error);
+            self.save_best(error);
         }
         self.since_min = if error < self.min_error { 0 } else { self.since_min + 1 };
         self.min_error = self.min_error.min(error);
@@ -271,7 +271,7 @@ impl Search {
     }
 
     /// Makes the current fit on all rows the best model.
-    fn keep(&mut self, held_out_error: f64) {
+    fn save_best(&mut self, held_out_error: f64) {
         let (weights, train_error) = (self.fits[0].weights.clone(), self.fits[0].train_error);
         self.best =
             Candidate { weights, scaling: self.scaling, lambda: self.lambda, train_error, held_out_error };

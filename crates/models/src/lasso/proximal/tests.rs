@@ -35,37 +35,37 @@ fn proximal(
     cluster: &Cluster,
     data: &str,
     strategy: &str,
-    cut: [usize; 2],
-    change: impl Fn(&mut Run),
+    shape: [usize; 2],
+    customize: impl Fn(&mut Run),
 ) -> Outcome {
-    let (mut run, source) = run(data, cut);
+    let (mut run, source) = run(data, shape);
     run.strategy = strategy.parse().expect("a strategy");
     if strategy == "allreduce" {
         run.settings["solver"] = json!("proximal"); // It is the default under the other strategies.
     }
-    change(&mut run);
+    customize(&mut run);
     crate::train(cluster, &run, &source).expect("trained")
 }
 
 /// Checks that the run converged on the duality gap and that its objective is within 1e-4 of the optimum.
-fn check(outcome: &Outcome, optimum: f64, tolerance: f64, place: &str) {
+fn assert_converged(outcome: &Outcome, optimum: f64, tolerance: f64, context: &str) {
     let excess = outcome.metrics["train_objective"] / optimum - 1.0;
     let gap = outcome.metrics["relative_gap"];
-    let place = format!("{place}: {excess:e}, gap {gap:e} after {} epochs", outcome.epochs);
-    assert_eq!(outcome.reason, "converged", "{place}");
-    assert!(gap <= tolerance && excess <= 1e-4 && excess > -1e-7, "{place}");
+    let context = format!("{context}: {excess:e}, gap {gap:e} after {} epochs", outcome.epochs);
+    assert_eq!(outcome.reason, "converged", "{context}");
+    assert!(gap <= tolerance && excess <= 1e-4 && excess > -1e-7, "{context}");
 }
 
 #[test]
 fn synchronous_runs_reach_the_working_set_optimum() {
     for (data, l1_ratio) in [(SPARSE, 1.0), (DENSE, 0.7)] {
-        let wanted = optimum(data, l1_ratio);
+        let expected = optimum(data, l1_ratio);
         for (strategy, lanes) in [("bsp", 1), ("bsp", 3), ("allreduce", 3)] {
             let outcome = proximal(&Cluster::Threads(1), data, strategy, [1, lanes], |run| {
                 run.settings["l1_ratio"] = json!(l1_ratio);
                 run.settings["tolerance"] = json!(1e-3);
             });
-            check(&outcome, wanted, 1e-3, &format!("{data}, {strategy}, {lanes} lanes"));
+            assert_converged(&outcome, expected, 1e-3, &format!("{data}, {strategy}, {lanes} lanes"));
         }
     }
 }
@@ -73,7 +73,7 @@ fn synchronous_runs_reach_the_working_set_optimum() {
 /// One of three simulated workers is five times slower, so that reads reach the staleness bound.
 #[test]
 fn stale_reads_reach_the_optimum() {
-    let wanted = optimum(DENSE, 1.0);
+    let expected = optimum(DENSE, 1.0);
     for (strategy, seed) in [("ssp:2", 1), ("essp:2", 2), ("asp", 3)] {
         let cluster = Cluster::Sim(SimConfig::new(3, seed));
         let outcome = proximal(&cluster, DENSE, strategy, [3, 3], |run| {
@@ -82,16 +82,21 @@ fn stale_reads_reach_the_optimum() {
             run.compute_ns = 20_000.0;
             run.slow = vec!["0:5".parse::<Slow>().expect("a slow worker")];
         });
-        check(&outcome, wanted, 1e-4, &format!("{strategy}, seed {seed}"));
+        assert_converged(&outcome, expected, 1e-4, &format!("{strategy}, seed {seed}"));
         if strategy == "ssp:2" {
-            let seen = outcome.report.staleness.values().flat_map(|table| table.keys()).max();
-            assert_eq!(seen, Some(&2), "reads reach the staleness bound: {:?}", outcome.report.staleness);
+            let max_staleness = outcome.report.staleness.values().flat_map(|table| table.keys()).max();
+            assert_eq!(
+                max_staleness,
+                Some(&2),
+                "reads reach the staleness bound: {:?}",
+                outcome.report.staleness
+            );
         }
     }
 }
 
 /// Returns the uncentered columns, the targets and the largest eigenvalue of the Gram matrix divided by n.
-fn plain(data: &str) -> (Vec<Vec<f64>>, Vec<f64>, f64) {
+fn reference_problem(data: &str) -> (Vec<Vec<f64>>, Vec<f64>, f64) {
     let (_, source) = run(data, [1, 1]);
     let options = ReadOptions { targets: true, blocks: 1, ..ReadOptions::default() };
     let read = read(data, &options, None).expect("synthetic data");
@@ -104,8 +109,8 @@ fn plain(data: &str) -> (Vec<Vec<f64>>, Vec<f64>, f64) {
     let (mut vector, mut value) = (vec![1.0; columns.len()], 0.0);
     for _ in 0..2000 {
         let fit = |row: usize| columns.iter().zip(&vector).map(|(x, v)| x[row] * v).sum::<f64>();
-        let image: Vec<f64> = (0..targets.len()).map(fit).collect();
-        let inner = |x: &Vec<f64>| x.iter().zip(&image).map(|(a, b)| a * b).sum::<f64>();
+        let scores: Vec<f64> = (0..targets.len()).map(fit).collect();
+        let inner = |x: &Vec<f64>| x.iter().zip(&scores).map(|(a, b)| a * b).sum::<f64>();
         vector = columns.iter().map(|x| inner(x) / targets.len() as f64).collect();
         value = vector.iter().map(|v| v * v).sum::<f64>().sqrt();
         vector.iter_mut().for_each(|v| *v /= value);
@@ -116,7 +121,7 @@ fn plain(data: &str) -> (Vec<Vec<f64>>, Vec<f64>, f64) {
 /// One lane takes textbook steps of size 1 / L, where L is a tight upper bound on the largest eigenvalue.
 #[test]
 fn one_lane_matches_a_reference_loop() {
-    let (columns, targets, eigenvalue) = plain(DENSE);
+    let (columns, targets, eigenvalue) = reference_problem(DENSE);
     let rows = targets.len();
     let (run, source) = run(DENSE, [1, 1]);
     let config = crate::lasso::Config {
@@ -130,29 +135,32 @@ fn one_lane_matches_a_reference_loop() {
     let mut serial =
         dunlin::algorithm::serial::Serial::<crate::lasso::Lasso>::new(&config, data, 1, 1, run.seed)
             .expect("valid settings");
-    let greatest =
-        crate::proximal::greatest(&serial.params, crate::lasso::PRODUCTS, super::FIRST) / rows as f64;
+    let estimate =
+        crate::proximal::largest_eigenvalue(&serial.params, crate::lasso::PRODUCTS, super::FIRST_POWER_CLOCK)
+            / rows as f64;
     assert!(
-        greatest > eigenvalue * (1.0 - 1e-6) && greatest < 1.3 * eigenvalue,
-        "{greatest} for {eigenvalue}"
+        estimate > eigenvalue * (1.0 - 1e-6) && estimate < 1.3 * eigenvalue,
+        "got {estimate}, expected {eigenvalue}"
     );
-    let pull = |x: &Vec<f64>, r: &[f64]| x.iter().zip(r).map(|(x, r)| x * r).sum::<f64>() / rows as f64;
-    let max_lambda = columns.iter().map(|x| pull(x, &targets).abs()).fold(0.0, f64::max);
+    let correlation =
+        |x: &Vec<f64>, r: &[f64]| x.iter().zip(r).map(|(x, r)| x * r).sum::<f64>() / rows as f64;
+    let max_lambda = columns.iter().map(|x| correlation(x, &targets).abs()).fold(0.0, f64::max);
     let lambda = lambdas(max_lambda, 0.1 * max_lambda, 1)[0];
     let mut weights = vec![0.0; columns.len()];
     for _ in 0..30 {
         serial.epoch().expect("no divergence");
         let fit = |row: usize| columns.iter().zip(&weights).map(|(x, w)| x[row] * w).sum::<f64>();
         let residual: Vec<f64> = targets.iter().enumerate().map(|(row, target)| target - fit(row)).collect();
-        let step =
-            |(x, w): (&Vec<f64>, &f64)| soft_threshold(w + pull(x, &residual) / greatest, lambda / greatest);
+        let step = |(x, w): (&Vec<f64>, &f64)| {
+            soft_threshold(w + correlation(x, &residual) / estimate, lambda / estimate)
+        };
         weights = columns.iter().zip(&weights).map(step).collect();
     }
     assert!(weights.iter().any(|weight| *weight != 0.0) && source.shape().rows == rows);
     let found = serial.params.table::<f64>(crate::lasso::COEFFICIENTS);
     for (column, weight) in weights.iter().enumerate() {
-        let own = found.row(column)[0];
-        assert!((own - weight).abs() < 1e-5, "column {column}: {own} for {weight}");
+        let actual = found.row(column)[0];
+        assert!((actual - weight).abs() < 1e-5, "column {column}: got {actual}, expected {weight}");
     }
 }
 

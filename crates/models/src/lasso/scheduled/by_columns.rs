@@ -12,11 +12,11 @@
 //! ```
 //! A vector is sent as row indices and values, or densely if that is shorter.
 
-use super::{View, updated};
+use super::{ResidualView, coordinate_update};
 use crate::lasso::columns::Column;
 use crate::lasso::input::PreparedBlock;
 use crate::lasso::kernel::dot_f64;
-use crate::lasso::{Lasso, RESIDUALS, SQUARES};
+use crate::lasso::{COLUMN_SUMS, Lasso, RESIDUAL_TABLE};
 use dunlin::schedule::{Exchange, Pair, Round};
 use dunlin::{Block, Params};
 use dunlin_math::isa::{Kernel, run_at};
@@ -27,7 +27,8 @@ const STORED: usize = 3;
 /// The number of statistics per column: the usual three and the count of stored values.
 pub(in crate::lasso) const COLUMN_STATS: usize = 4;
 
-/// The wire format of a vector of `rows` values that combines columns with `stored` values in total.
+/// The wire format of a vector of `rows` values that is a linear combination of columns with `stored` values
+/// in total.
 #[derive(Clone, Copy)]
 struct Packing {
     rows: usize,
@@ -39,46 +40,46 @@ impl Packing {
         self.rows <= 2 * self.stored
     }
 
-    fn numbers(self) -> usize {
+    fn packed_len(self) -> usize {
         if self.is_dense() { self.rows } else { 2 * self.stored }
     }
 
-    /// Adds `factor` times the stored values of `column` to `out`. `before` is the number of stored values in
+    /// Adds `factor` times the stored values of `column` to `out`. `offset` is the number of stored values in
     /// the preceding columns.
-    fn add(self, column: &Column, factor: f64, before: usize, out: &mut [f64]) {
+    fn add(self, column: &Column, factor: f64, offset: usize, out: &mut [f64]) {
         match column {
             Column::Dense(values) => {
                 out.iter_mut().zip(*values).for_each(|(out, value)| *out += factor * f64::from(*value));
             }
-            Column::Sparse { places, values, .. } if self.is_dense() => {
-                for (row, value) in places.iter().zip(*values) {
+            Column::Sparse { row_indices, values, .. } if self.is_dense() => {
+                for (row, value) in row_indices.iter().zip(*values) {
                     out[*row as usize] += factor * f64::from(*value);
                 }
             }
-            Column::Sparse { places, values, .. } => {
+            Column::Sparse { row_indices, values, .. } => {
                 let (rows, out) = out.split_at_mut(self.stored);
-                let entries = rows.iter_mut().zip(out).skip(before);
-                for ((row, out), (place, value)) in entries.zip(places.iter().zip(*values)) {
-                    (*row, *out) = (f64::from(*place), factor * f64::from(*value));
+                let entries = rows.iter_mut().zip(out).skip(offset);
+                for ((row, out), (row_index, value)) in entries.zip(row_indices.iter().zip(*values)) {
+                    (*row, *out) = (f64::from(*row_index), factor * f64::from(*value));
                 }
             }
         }
     }
 
-    /// Calls `each(row, value)` for the entries of a received vector.
-    fn each(self, numbers: &[f64], mut each: impl FnMut(usize, f64)) {
+    /// Calls `visit(row, value)` for the entries of a received vector.
+    fn for_each_entry(self, packed: &[f64], mut visit: impl FnMut(usize, f64)) {
         if self.is_dense() {
-            numbers.iter().enumerate().for_each(|(row, value)| each(row, *value));
+            packed.iter().enumerate().for_each(|(row, value)| visit(row, *value));
             return;
         }
-        let (rows, values) = numbers.split_at(self.stored.min(numbers.len()));
-        rows.iter().zip(values).for_each(|(row, value)| each(*row as usize, *value));
+        let (rows, values) = packed.split_at(self.stored.min(packed.len()));
+        rows.iter().zip(values).for_each(|(row, value)| visit(*row as usize, *value));
     }
 }
 
 /// Returns the variables whose columns must be sent: those paired with a different variable, sorted and
 /// deduplicated.
-fn in_pairs(pairs: &[Pair]) -> Vec<u32> {
+fn paired_variables(pairs: &[Pair]) -> Vec<u32> {
     let distinct_pairs = pairs.iter().filter(|(left, right)| left != right);
     let mut variables: Vec<u32> = distinct_pairs.flat_map(|(left, right)| [*left, *right]).collect();
     variables.sort_unstable();
@@ -87,7 +88,7 @@ fn in_pairs(pairs: &[Pair]) -> Vec<u32> {
 }
 
 /// Returns the number of stored values in each of the `width` columns of a block.
-fn stored(block: &Block, width: usize) -> Vec<f64> {
+fn stored_counts(block: &Block, width: usize) -> Vec<f64> {
     let dunlin::data::Contents::Sparse(rows) = &block.contents else {
         return vec![block.rows() as f64; width];
     };
@@ -97,22 +98,22 @@ fn stored(block: &Block, width: usize) -> Vec<f64> {
 }
 
 /// Returns a view of the residual table for data with `rows` rows.
-pub(in crate::lasso) fn residual(params: &Params, rows: usize) -> View<'_> {
-    let (stored, ends) = params.table::<f64>(RESIDUALS).flat().split_at(rows);
-    View { stored, shift: ends[0], sum: ends[1] }
+pub(in crate::lasso) fn residual(params: &Params, rows: usize) -> ResidualView<'_> {
+    let (stored, scalars) = params.table::<f64>(RESIDUAL_TABLE).flat().split_at(rows);
+    ResidualView { stored, shift: scalars[0], sum: scalars[1] }
 }
 
 /// Counts the stored values of a lane's columns, which start at `first`, in the first round of `begin`.
-pub(in crate::lasso) fn count(block: &Block, first: usize, width: usize, params: &mut Params) {
-    let mut squares = params.table_mut::<f64>(SQUARES);
-    for (column, stored) in (first..).zip(stored(block, width)) {
+pub(in crate::lasso) fn count_stored_values(block: &Block, first: usize, width: usize, params: &mut Params) {
+    let mut squares = params.table_mut::<f64>(COLUMN_SUMS);
+    for (column, stored) in (first..).zip(stored_counts(block, width)) {
         squares.row_mut(column)[STORED] += stored;
     }
 }
 
 /// Initializes the residual for zero coefficients. One lane calls this in the second round of `begin`.
-pub(in crate::lasso) fn start(target: &[f64], params: &mut Params) {
-    let mut table = params.table_mut::<f64>(RESIDUALS);
+pub(in crate::lasso) fn init_residual(target: &[f64], params: &mut Params) {
+    let mut table = params.table_mut::<f64>(RESIDUAL_TABLE);
     let flat = table.flat_mut();
     flat.iter_mut().zip(target).for_each(|(residual, target)| *residual += target);
     flat[target.len() + 1] += target.iter().sum::<f64>();
@@ -120,7 +121,7 @@ pub(in crate::lasso) fn start(target: &[f64], params: &mut Params) {
 
 impl Lasso {
     fn packing(&self, variables: &[u32], params: &Params) -> Packing {
-        let squares = params.table::<f64>(SQUARES);
+        let squares = params.table::<f64>(COLUMN_SUMS);
         let stored = |variable: &u32| (squares.row(*variable as usize)[STORED] as usize).min(self.rows);
         Packing { rows: self.rows, stored: variables.iter().map(stored).sum() }
     }
@@ -134,24 +135,24 @@ impl Lasso {
         prepared: &PreparedBlock,
         out: &mut [f64],
     ) {
-        let (own, rule) = (self.own(block.id as usize), self.rule(params));
+        let (range, penalty) = (self.column_range(block.id as usize), self.current_penalty(params));
         let residual = residual(params, self.rows);
         let (products, change) = out.split_at_mut(variables.len().min(out.len()));
         let [shift, sum, vector @ ..] = change else { return };
-        let (packing, mut before) = (self.packing(variables, params), 0);
+        let (packing, mut offset) = (self.packing(variables, params), 0);
         for (variable, product) in variables.iter().zip(products) {
-            let place = *variable as usize;
-            if own.contains(&place) {
-                let column = prepared.columns.column((place - own.start) as u32);
+            let index = *variable as usize;
+            if range.contains(&index) {
+                let column = prepared.columns.column((index - range.start) as u32);
                 *product += residual.product(&column);
-                let [old, new] = updated(self, rule, params, place, *product);
+                let [old, new] = coordinate_update(self, penalty, params, index, *product);
                 if new != old {
-                    packing.add(&column, old - new, before, vector);
+                    packing.add(&column, old - new, offset, vector);
                     *shift += (new - old) * column.shift();
                     *sum -= (new - old) * column.total(self.rows);
                 }
             }
-            before += self.packing(&[*variable], params).stored;
+            offset += self.packing(&[*variable], params).stored;
         }
     }
 
@@ -164,13 +165,13 @@ impl Lasso {
         prepared: &PreparedBlock,
         mut out: &mut [f64],
     ) {
-        let own = self.own(block.id as usize);
-        for variable in in_pairs(pairs) {
+        let range = self.column_range(block.id as usize);
+        for variable in paired_variables(pairs) {
             let packing = self.packing(&[variable], params);
-            let (record, rest) = out.split_at_mut((1 + packing.numbers()).min(out.len()));
+            let (record, rest) = out.split_at_mut((1 + packing.packed_len()).min(out.len()));
             out = rest;
-            if let (true, [shift, vector @ ..]) = (own.contains(&(variable as usize)), record) {
-                let column = prepared.columns.column((variable as usize - own.start) as u32);
+            if let (true, [shift, vector @ ..]) = (range.contains(&(variable as usize)), record) {
+                let column = prepared.columns.column((variable as usize - range.start) as u32);
                 *shift += column.shift();
                 packing.add(&column, 1.0, 0, vector);
             }
@@ -192,43 +193,43 @@ pub(super) struct ColumnExchange(pub(super) Lasso);
 
 impl ColumnExchange {
     /// Applies the change to the residual, summed over all lanes.
-    fn change(&self, picks: &[u32], change: &[f64], params: &mut Params) {
+    fn apply_change(&self, picks: &[u32], change: &[f64], params: &mut Params) {
         let [shift, sum, vector @ ..] = change else { return };
         let packing = self.0.packing(picks, params);
-        let mut table = params.table_mut::<f64>(RESIDUALS);
-        let (stored, ends) = table.flat_mut().split_at_mut(self.0.rows);
-        packing.each(vector, |row, value| {
+        let mut table = params.table_mut::<f64>(RESIDUAL_TABLE);
+        let (stored, scalars) = table.flat_mut().split_at_mut(self.0.rows);
+        packing.for_each_entry(vector, |row, value| {
             if let Some(residual) = stored.get_mut(row) {
                 *residual += value;
             }
         });
-        (ends[0], ends[1]) = (ends[0] + shift, ends[1] + sum);
+        (scalars[0], scalars[1]) = (scalars[0] + shift, scalars[1] + sum);
     }
 
     /// Returns the dot products of `pairs`, computed from the received columns.
-    fn products(&self, pairs: &[Pair], mut numbers: &[f64], params: &Params) -> Vec<f64> {
-        let variables = in_pairs(pairs);
+    fn products(&self, pairs: &[Pair], mut buffer: &[f64], params: &Params) -> Vec<f64> {
+        let variables = paired_variables(pairs);
         let mut columns = Vec::with_capacity(variables.len());
         for variable in &variables {
             let packing = self.0.packing(&[*variable], params);
-            let (record, rest) = numbers.split_at((1 + packing.numbers()).min(numbers.len()));
-            numbers = rest;
+            let (record, rest) = buffer.split_at((1 + packing.packed_len()).min(buffer.len()));
+            buffer = rest;
             let (shift, vector) = record.split_first().unwrap_or((&0.0, &[]));
             let mut sum = 0.0;
-            packing.each(vector, |_, value| sum += value);
-            columns.push(ReceivedColumn { packing, numbers: vector, shift: *shift, sum });
+            packing.for_each_entry(vector, |_, value| sum += value);
+            columns.push(ReceivedColumn { packing, buffer: vector, shift: *shift, sum });
         }
         let mut out = vec![0.0; pairs.len()];
-        let place = |variable| variables.partition_point(|other| *other < variable);
+        let position = |variable| variables.partition_point(|other| *other < variable);
         let square = |variable: u32| {
             let factor = self.0.scale(params, variable as usize).factor;
-            params.table::<f64>(SQUARES).row(variable as usize)[1] * factor * factor
+            params.table::<f64>(COLUMN_SUMS).row(variable as usize)[1] * factor * factor
         };
         let mut distinct_pairs = Vec::with_capacity(pairs.len());
         for (at, (left, right)) in pairs.iter().enumerate() {
             match left == right {
                 true => out[at] = square(*left),
-                false => distinct_pairs.push((place(*left), place(*right), at)),
+                false => distinct_pairs.push((position(*left), position(*right), at)),
             }
         }
         run_at(
@@ -243,17 +244,17 @@ impl Exchange for ColumnExchange {
     fn numbers(&self, round: &Round, params: &Params) -> [usize; 2] {
         let picks = match round.picks.len() {
             0 => 0,
-            count => count + 2 + self.0.packing(&round.picks, params).numbers(),
+            count => count + 2 + self.0.packing(&round.picks, params).packed_len(),
         };
-        let record = |variable: u32| 1 + self.0.packing(&[variable], params).numbers();
-        [picks, in_pairs(&round.pairs).into_iter().map(record).sum()]
+        let record = |variable: u32| 1 + self.0.packing(&[variable], params).packed_len();
+        [picks, paired_variables(&round.pairs).into_iter().map(record).sum()]
     }
 
     fn receive(&self, round: &Round, sums: &[f64], params: &mut Params) -> Vec<f64> {
         let [picked, _] = self.numbers(round, params);
         let (picked, columns) = sums.split_at(picked.min(sums.len()));
         let (products, change) = picked.split_at(round.picks.len().min(picked.len()));
-        self.change(&round.picks, change, params);
+        self.apply_change(&round.picks, change, params);
         let mut out = products.to_vec();
         out.extend(self.products(&round.pairs, columns, params));
         out
@@ -274,31 +275,31 @@ impl Kernel for Products<'_> {
 
     #[inline(always)]
     fn run(self) {
-        let mut spread = vec![0.0; self.rows];
+        let mut dense_left = vec![0.0; self.rows];
         for pairs in self.pairs.chunk_by(|(one, ..), (other, ..)| one == other) {
             let left = &self.columns[pairs[0].0];
-            left.packing.each(left.numbers, |row, value| {
-                if let Some(spread) = spread.get_mut(row) {
-                    *spread += value;
+            left.packing.for_each_entry(left.numbers, |row, value| {
+                if let Some(dense_left) = dense_left.get_mut(row) {
+                    *dense_left += value;
                 }
             });
             for (_, right, at) in pairs {
                 let right = &self.columns[*right];
-                let plain = match right.packing.is_dense() {
-                    true => dot_f64(&spread, right.numbers),
+                let uncentered = match right.packing.is_dense() {
+                    true => dot_f64(&dense_left, right.numbers),
                     false => {
                         let mut sum = 0.0;
-                        let spread = &spread;
-                        right.packing.each(right.numbers, |row, value| {
-                            sum += value * spread.get(row).copied().unwrap_or(0.0);
+                        let dense_left = &dense_left;
+                        right.packing.for_each_entry(right.numbers, |row, value| {
+                            sum += value * dense_left.get(row).copied().unwrap_or(0.0);
                         });
                         sum
                     }
                 };
                 let (a, b) = (left.shift, right.shift);
-                self.out[*at] = plain - a * right.sum - b * left.sum + self.rows as f64 * a * b;
+                self.out[*at] = uncentered - a * right.sum - b * left.sum + self.rows as f64 * a * b;
             }
-            spread.fill(0.0);
+            dense_left.fill(0.0);
         }
     }
 }

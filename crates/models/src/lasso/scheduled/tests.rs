@@ -11,7 +11,7 @@ use serde_json::json;
 const SPARSE: &str = "synth:correlated?n=300&columns=400&nonzeros=12&support=15";
 const DENSE: &str = "synth:lasso?n=150&columns=60&correlation=0.8&support=6";
 
-fn train(data: &str, strategy: &str, [workers, lanes]: [usize; 2], change: impl Fn(&mut Run)) -> Outcome {
+fn train(data: &str, strategy: &str, [workers, lanes]: [usize; 2], customize: impl Fn(&mut Run)) -> Outcome {
     let options = ReadOptions { targets: true, blocks: lanes, ..ReadOptions::default() };
     let source = Source::new(read(data, &options, None).expect("synthetic data"), None);
     let mut run = Run { workers, lanes, ..crate::run("lasso", data).expect("known") };
@@ -20,7 +20,7 @@ fn train(data: &str, strategy: &str, [workers, lanes]: [usize; 2], change: impl 
     run.settings["tolerance"] = json!(1e-10);
     run.settings["lambda_fraction"] = json!(0.05);
     run.settings["cut"] = json!("rows");
-    change(&mut run);
+    customize(&mut run);
     crate::train(&Cluster::Threads(workers), &run, &source).expect("trained")
 }
 
@@ -28,11 +28,11 @@ fn train(data: &str, strategy: &str, [workers, lanes]: [usize; 2], change: impl 
 fn reaches_the_working_set_optimum() {
     for data in [DENSE, SPARSE].into_iter().take(cases(1, 2)) {
         for l1_ratio in [1.0, 0.7].into_iter().take(cases(1, 2)) {
-            let set = |run: &mut Run| {
+            let configure = |run: &mut Run| {
                 run.settings["l1_ratio"] = json!(l1_ratio);
                 run.stop.epochs = 200;
             };
-            let wanted = train(data, "allreduce", [1, 1], set).metrics["train_objective"];
+            let expected = train(data, "allreduce", [1, 1], configure).metrics["train_objective"];
             for (strategy, lanes) in [
                 ("scheduled", 1),
                 ("scheduled", 3),
@@ -41,19 +41,19 @@ fn reaches_the_working_set_optimum() {
                 ("scheduled:priority,want=1,shards=2", 2),
             ] {
                 let outcome = train(data, strategy, [1, lanes], |run| {
-                    set(run);
+                    configure(run);
                     run.eval_every = 20;
                     run.stop.epochs = 20_000;
-                    let near = Until {
+                    let near_optimum = Until {
                         metric: "train_objective".into(),
                         at_most: true,
-                        value: wanted * (1.0 + 1e-8),
+                        value: expected * (1.0 + 1e-8),
                     };
-                    run.stop.until = Some(near);
+                    run.stop.until = Some(near_optimum);
                 });
-                let found = outcome.metrics["train_objective"] / wanted - 1.0;
-                let place = format!("{data}, {l1_ratio}, {strategy}, {lanes} lanes");
-                assert!(found < 2e-8 && found > -1e-8, "{place}: {found:e} above the optimum");
+                let excess = outcome.metrics["train_objective"] / expected - 1.0;
+                let context = format!("{data}, {l1_ratio}, {strategy}, {lanes} lanes");
+                assert!(excess < 2e-8 && excess > -1e-8, "{context}: {excess:e} above the optimum");
             }
         }
     }
@@ -65,22 +65,23 @@ fn a_run_ends_on_the_duality_gap() {
     for (data, l1_ratio, [workers, lanes]) in
         [(SPARSE, 1.0, [2, 3]), (DENSE, 0.7, [1, 2]), (DENSE, 1.0, [1, 1])]
     {
-        let set = |tolerance: f64| {
+        let configure = |tolerance: f64| {
             move |run: &mut Run| {
                 run.settings["l1_ratio"] = json!(l1_ratio);
                 run.settings["tolerance"] = json!(tolerance);
                 run.stop.epochs = 2_000;
             }
         };
-        let wanted = train(data, "allreduce", [1, 1], set(1e-10)).metrics["train_objective"];
+        let expected = train(data, "allreduce", [1, 1], configure(1e-10)).metrics["train_objective"];
         for tolerance in [1e-2, 1e-6, 1e-9].into_iter().take(cases(2, 3)) {
-            let outcome = train(data, "scheduled:dependency,want=16", [workers, lanes], set(tolerance));
-            let excess = outcome.metrics["train_objective"] / wanted - 1.0;
+            let outcome = train(data, "scheduled:dependency,want=16", [workers, lanes], configure(tolerance));
+            let excess = outcome.metrics["train_objective"] / expected - 1.0;
             let gap = outcome.metrics["relative_gap"];
-            let place = format!("{data}, {l1_ratio}, {lanes} lanes, {tolerance:e}: {excess:e}, gap {gap:e}");
-            assert_eq!(outcome.reason, "converged", "{place}");
+            let context =
+                format!("{data}, {l1_ratio}, {lanes} lanes, {tolerance:e}: {excess:e}, gap {gap:e}");
+            assert_eq!(outcome.reason, "converged", "{context}");
             // The slack allows for columns being scaled in single precision.
-            assert!(gap <= tolerance && gap > 0.0 && excess <= gap + 2e-8 && excess > -2e-8, "{place}");
+            assert!(gap <= tolerance && gap > 0.0 && excess <= gap + 2e-8 && excess > -2e-8, "{context}");
         }
     }
 }
@@ -106,6 +107,6 @@ fn on_correlated_columns_unchecked_updates_diverge_where_checked_ones_descend() 
     let error = crate::train(&Cluster::Threads(1), &run, &source).expect_err("diverges").to_string();
     assert!(error.contains("diverged"), "{error}");
     let checked = train(data, "scheduled:dependency,want=200", [1, 2], |run| run.stop.epochs = 60);
-    let more = train(data, "scheduled:dependency,want=200", [1, 2], |run| run.stop.epochs = 61);
-    assert!(more.metrics["train_objective"] <= checked.metrics["train_objective"]);
+    let one_more_epoch = train(data, "scheduled:dependency,want=200", [1, 2], |run| run.stop.epochs = 61);
+    assert!(one_more_epoch.metrics["train_objective"] <= checked.metrics["train_objective"]);
 }

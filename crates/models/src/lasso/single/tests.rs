@@ -13,8 +13,8 @@ fn prepared(seed: u64, rows: usize, width: usize) -> (Block, PreparedBlock, Vec<
     let mut table = vec![vec![0.0f32; width]; rows];
     for row in &mut table {
         for at in 1..width {
-            let before = if at == 1 { 0.0 } else { row[at - 1] };
-            row[at] = 0.7 * before + rng.normal() as f32;
+            let previous = if at == 1 { 0.0 } else { row[at - 1] };
+            row[at] = 0.7 * previous + rng.normal() as f32;
         }
         (row[0], row[width / 2], row[width - 1]) = (3.0, row[3], -row[4]);
     }
@@ -43,19 +43,25 @@ fn prepared(seed: u64, rows: usize, width: usize) -> (Block, PreparedBlock, Vec<
     let columns = Columns::lazy(&block, &scales, Vec::new(), isa::level()).expect("rows of features");
     let target: Vec<f64> = target.iter().map(|target| target - mean).collect();
     let product = |column: &Vec<f64>| column.iter().zip(&target).map(|(x, y)| x * y).sum();
-    let start = exact.iter().map(product).collect();
-    let lengths = exact_lengths(&exact);
-    let prepared =
-        PreparedBlock { columns, target, all: (0..width as u32).collect(), scales, lengths, start };
+    let target_products = exact.iter().map(product).collect();
+    let column_norms = exact_norms(&exact);
+    let prepared = PreparedBlock {
+        columns,
+        target,
+        all_columns: (0..width as u32).collect(),
+        scales,
+        column_norms,
+        target_products,
+    };
     (block, prepared, exact)
 }
 
 /// Returns ‖x̃‖ / √n for each column.
-fn exact_lengths(columns: &[Vec<f64>]) -> Vec<f64> {
-    let length = |column: &Vec<f64>| {
+fn exact_norms(columns: &[Vec<f64>]) -> Vec<f64> {
+    let norm = |column: &Vec<f64>| {
         (column.iter().map(|value| value * value).sum::<f64>() / column.len() as f64).sqrt()
     };
-    columns.iter().map(length).collect()
+    columns.iter().map(norm).collect()
 }
 
 /// Returns (P − D) / P and the largest violation in units of l1, computed in double precision.
@@ -73,12 +79,13 @@ fn reference_gap(
         residual.iter_mut().zip(&columns[column as usize]).for_each(|(r, x)| *r -= weight * x);
     }
     let correlations: Vec<f64> = columns.iter().map(|column| inner(column, &residual) / rows).collect();
-    let pulls = correlations.iter().zip(&weights).map(|(c, w)| (c - penalty.l2 * w).abs());
-    let scale = penalty.l1 / pulls.fold(penalty.l1, f64::max);
+    let magnitudes = correlations.iter().zip(&weights).map(|(c, w)| (c - penalty.l2 * w).abs());
+    let scale = penalty.l1 / magnitudes.fold(penalty.l1, f64::max);
     let square = inner(&residual, &residual);
-    let primal = square / (2.0 * rows) + weights.iter().map(|w| penalty.of(*w)).sum::<f64>();
-    let long = square + rows * penalty.l2 * inner(&weights, &weights);
-    let dual = (2.0 * scale * inner(&prepared.target, &residual) - scale * scale * long) / (2.0 * rows);
+    let primal = square / (2.0 * rows) + weights.iter().map(|w| penalty.value(*w)).sum::<f64>();
+    let augmented_square = square + rows * penalty.l2 * inner(&weights, &weights);
+    let dual =
+        (2.0 * scale * inner(&prepared.target, &residual) - scale * scale * augmented_square) / (2.0 * rows);
     let violations = correlations.iter().zip(&weights).map(|(c, w)| violation(*c, *w, penalty));
     (relative_gap(primal, dual), violations.fold(0.0, f64::max) / penalty.l1)
 }
@@ -97,30 +104,30 @@ fn reported_gap_matches_double_precision() {
             let (block, mut prepared, columns) = prepared(seed, rows, width);
             let config =
                 Config { lambda_fraction: fraction, l1_ratio, path, standardise: true, ..Config::default() };
-            let (mut progress, mut last, mut units) = (Progress::default(), None, 0);
+            let (mut progress, mut last, mut clocks) = (Progress::default(), None, 0);
             while !progress.is_done() {
-                let keep = |_: usize, solved: Solved| last = Some(solved);
-                advance(&config, isa::level(), &block, &mut prepared, &mut progress, keep).expect("solved");
-                units += 1;
-                assert!(units < 50);
+                let record = |_: usize, solved: LambdaStatus| last = Some(solved);
+                advance(&config, isa::level(), &block, &mut prepared, &mut progress, record).expect("solved");
+                clocks += 1;
+                assert!(clocks < 50);
             }
             let last = last.expect("a solution");
             let penalty = Penalty::new(last.lambda, l1_ratio);
             let (gap, violation) = reference_gap(&prepared, &columns, &progress.working_set, penalty);
-            let what = format!("{rows} x {width}, {fraction}, {l1_ratio}, {path}, seed {seed}");
-            assert!(last.gap <= 1e-6, "{what}: gap {:e}", last.gap);
-            assert!((gap - last.gap).abs() <= 1e-10, "{what}: reported {:e}, expected {gap:e}", last.gap);
-            assert!(violation < 0.02, "{what}: violation {violation:e}");
+            let context = format!("{rows} x {width}, {fraction}, {l1_ratio}, {path}, seed {seed}");
+            assert!(last.gap <= 1e-6, "{context}: gap {:e}", last.gap);
+            assert!((gap - last.gap).abs() <= 1e-10, "{context}: reported {:e}, expected {gap:e}", last.gap);
+            assert!(violation < 0.02, "{context}: violation {violation:e}");
         }
     }
 }
 
 /// Solves the whole path and returns the status of its last λ.
-fn solved(config: &Config, block: &Block, prepared: &mut PreparedBlock) -> (Progress, Solved) {
+fn solved(config: &Config, block: &Block, prepared: &mut PreparedBlock) -> (Progress, LambdaStatus) {
     let (mut progress, mut last) = (Progress::default(), None);
     while !progress.is_done() {
-        let keep = |_: usize, solved: Solved| last = Some(solved);
-        advance(config, isa::level(), block, prepared, &mut progress, keep).expect("solved");
+        let record = |_: usize, solved: LambdaStatus| last = Some(solved);
+        advance(config, isa::level(), block, prepared, &mut progress, record).expect("solved");
     }
     (progress, last.expect("a solution"))
 }
@@ -137,18 +144,18 @@ fn screening_keeps_every_active_column() {
             let screening = Screening::GapSafe;
             let base = Config { lambda_fraction: fraction, l1_ratio, path, screening, ..Config::default() };
             let off = Config { screening: Screening::Off, tolerance: 1e-10, ..base.clone() };
-            let (wanted, best) = solved(&off, &block, &mut prepared);
+            let (expected, best) = solved(&off, &block, &mut prepared);
             let (found, last) = solved(&base, &block, &mut prepared);
-            let what = format!("{rows} x {width}, {path}, seed {seed}");
-            let unscreened = found.unscreened.unwrap_or_else(|| prepared.all.clone());
-            assert!(wanted.unscreened.is_none(), "{what}");
+            let context = format!("{rows} x {width}, {path}, seed {seed}");
+            let unscreened = found.unscreened.unwrap_or_else(|| prepared.all_columns.clone());
+            assert!(expected.unscreened.is_none(), "{context}");
             screened_out += width - unscreened.len();
-            for (column, weight) in wanted.working_set.iter() {
+            for (column, weight) in expected.working_set.iter() {
                 let is_kept = unscreened.binary_search(&column).is_ok();
-                assert!(is_kept || weight.abs() < 1e-9, "{what}: column {column} has {weight}");
+                assert!(is_kept || weight.abs() < 1e-9, "{context}: column {column} has {weight}");
             }
             let excess = last.point.primal() / best.point.primal() - 1.0;
-            assert!((-1e-9..=1e-6).contains(&excess), "{what}: {excess:e}");
+            assert!((-1e-9..=1e-6).contains(&excess), "{context}: {excess:e}");
         }
     }
     assert!(screened_out > 300, "{screened_out} columns");
@@ -166,8 +173,12 @@ fn the_gap_closes_at_small_penalties() {
             let (progress, last) = solved(&config, &block, &mut prepared);
             let penalty = Penalty::new(last.lambda, l1_ratio);
             let (gap, _) = reference_gap(&prepared, &columns, &progress.working_set, penalty);
-            let what = format!("{rows} x {width}, {fraction}, {l1_ratio}, seed {seed}");
-            assert!(last.gap <= 1e-6 && gap <= 1.1e-6, "{what}: reported {:e}, expected {gap:e}", last.gap);
+            let context = format!("{rows} x {width}, {fraction}, {l1_ratio}, seed {seed}");
+            assert!(
+                last.gap <= 1e-6 && gap <= 1.1e-6,
+                "{context}: reported {:e}, expected {gap:e}",
+                last.gap
+            );
         }
     }
 }

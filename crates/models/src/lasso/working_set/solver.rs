@@ -55,31 +55,35 @@ pub(super) struct Solver<'a, T> {
 }
 
 impl<T: Real> Solver<'_, T> {
-    pub(super) fn solve(&mut self, correlations: &mut [f64], (tolerance, rounds): (f64, usize)) -> f64 {
+    pub(super) fn solve(
+        &mut self,
+        correlations: &mut [f64],
+        (tolerance, max_iterations): (f64, usize),
+    ) -> f64 {
         let mut work = 0.0;
-        for _ in 0..rounds {
+        for _ in 0..max_iterations {
             let (gram, stride, penalty) = (self.gram, self.stride, self.penalty);
             let sweeps =
                 Sweeps { gram, stride, weights: &mut *self.weights, correlations, penalty, tolerance };
-            let (moves, done) = run_at(self.isa, sweeps);
-            work += (moves * self.weights.len()) as f64;
-            if done {
+            let (updates, has_converged) = run_at(self.isa, sweeps);
+            work += (updates * self.weights.len()) as f64;
+            if has_converged {
                 break;
             }
-            work += self.newton(correlations, tolerance);
+            work += self.newton_step(correlations, tolerance);
         }
         work
     }
 
     /// Takes a Newton step on the nonzero coefficients, assuming fixed signs, with a line search. Returns the
     /// work done.
-    fn newton(&mut self, correlations: &mut [f64], tolerance: f64) -> f64 {
+    fn newton_step(&mut self, correlations: &mut [f64], tolerance: f64) -> f64 {
         let penalty = self.penalty;
         let active: Vec<usize> = (0..self.weights.len()).filter(|at| self.weights[*at] != 0.0).collect();
         let count = active.len();
         let solve = T::factor(self.isa, count, |i, row| {
-            let from = &self.gram[active[i] * self.stride..][..self.stride];
-            active[..=i].iter().zip(row.iter_mut()).for_each(|(column, value)| *value = from[*column]);
+            let gram_row = &self.gram[active[i] * self.stride..][..self.stride];
+            active[..=i].iter().zip(row.iter_mut()).for_each(|(column, value)| *value = gram_row[*column]);
             row[i] = T::from_f64(row[i].into() + penalty.l2);
         });
         let mut work = (count * count * count) as f64 / 6.0;
@@ -95,7 +99,7 @@ impl<T: Real> Solver<'_, T> {
             let mut direction = slopes.clone();
             solve(&mut direction);
             work += (count * (count + self.weights.len())) as f64;
-            if !self.search(correlations, &active, &slopes, &direction) {
+            if !self.line_search(correlations, &active, &slopes, &direction) {
                 break;
             }
         }
@@ -104,109 +108,118 @@ impl<T: Real> Solver<'_, T> {
 
     /// Minimizes the objective along `direction`, clamping coefficients that reach zero. Returns whether none
     /// did.
-    fn search(
+    fn line_search(
         &mut self,
         correlations: &mut [f64],
         active: &[usize],
         slopes: &[f64],
         direction: &[f64],
     ) -> bool {
-        let mut image = self.image(active, direction);
-        let stop = |(at, step): (&usize, &f64)| -self.weights[*at] / step;
-        let lengths = active.iter().zip(direction).map(stop).enumerate();
-        let mut stops: Vec<(f64, usize)> =
-            lengths.filter(|(_, length)| *length > 0.0).map(|(place, length)| (length, place)).collect();
-        stops.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
-        let search = Search {
+        let mut gram_product = self.multiply_gram(active, direction);
+        let breakpoint = |(at, step): (&usize, &f64)| -self.weights[*at] / step;
+        let column_norms = active.iter().zip(direction).map(breakpoint).enumerate();
+        let mut breakpoints: Vec<(f64, usize)> = column_norms
+            .filter(|(_, length)| *length > 0.0)
+            .map(|(position, length)| (length, position))
+            .collect();
+        breakpoints.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+        let search = LineSearch {
             gram: self.gram,
             stride: self.stride,
             l2: self.penalty.l2,
             active,
-            stops: &stops,
+            breakpoints: &breakpoints,
             slopes: slopes.to_vec(),
             direction: direction.to_vec(),
-            image: &mut image,
+            gram_product: &mut gram_product,
         };
-        let (length, stopped) = run_at(self.isa, search);
+        let (length, passed) = run_at(self.isa, search);
         let mut steps: Vec<f64> = direction.iter().map(|step| length * step).collect();
-        stops[..stopped].iter().for_each(|(_, place)| steps[*place] = -self.weights[active[*place]]);
-        if stopped == 0 {
-            image.iter_mut().for_each(|moved| *moved *= length);
+        breakpoints[..passed]
+            .iter()
+            .for_each(|(_, position)| steps[*position] = -self.weights[active[*position]]);
+        if passed == 0 {
+            gram_product.iter_mut().for_each(|change| *change *= length);
         } else {
-            image = self.image(active, &steps);
+            gram_product = self.multiply_gram(active, &steps);
         }
-        self.apply(correlations, active, &steps, &image);
-        stopped == 0
+        self.apply(correlations, active, &steps, &gram_product);
+        passed == 0
     }
 
-    fn apply(&mut self, correlations: &mut [f64], active: &[usize], steps: &[f64], moved: &[f64]) {
+    fn apply(&mut self, correlations: &mut [f64], active: &[usize], steps: &[f64], change: &[f64]) {
         for (at, step) in active.iter().zip(steps) {
             self.weights[*at] += step;
         }
-        correlations.iter_mut().zip(moved).for_each(|(correlation, moved)| *correlation -= moved);
+        correlations.iter_mut().zip(change).for_each(|(correlation, change)| *correlation -= change);
     }
 
     /// Returns G x, where x has the values `steps` at the positions `active`.
-    fn image(&self, active: &[usize], steps: &[f64]) -> Vec<f64> {
+    fn multiply_gram(&self, active: &[usize], steps: &[f64]) -> Vec<f64> {
         let mut out = vec![0.0; self.weights.len()];
-        run_at(self.isa, Image { gram: self.gram, stride: self.stride, active, steps, out: &mut out });
+        run_at(self.isa, GramProduct { gram: self.gram, stride: self.stride, active, steps, out: &mut out });
         out
     }
 }
 
 /// A line search along a direction in which coordinates that reach zero stay there. It returns the optimal
-/// step length and the number of `stops` passed.
-struct Search<'a, T> {
+/// step length and the number of `breakpoints` passed.
+struct LineSearch<'a, T> {
     gram: &'a [T],
     stride: usize,
     l2: f64,
     active: &'a [usize],
     /// The breakpoints, nearest first: the step length at which a coefficient reaches zero, and its position
     /// in `active`.
-    stops: &'a [(f64, usize)],
+    breakpoints: &'a [(f64, usize)],
     /// The negative gradient at the current point.
     slopes: Vec<f64>,
     direction: Vec<f64>,
     /// G · direction.
-    image: &'a mut [f64],
+    gram_product: &'a mut [f64],
 }
 
-impl<T: Real> Kernel for Search<'_, T> {
+impl<T: Real> Kernel for LineSearch<'_, T> {
     type Out = (f64, usize);
 
     #[inline(always)]
     fn run(self) -> (f64, usize) {
-        let Search { gram, stride, l2, active, stops, mut slopes, mut direction, image } = self;
-        let (mut length, mut stopped) = (0.0, 0);
-        let mut gram_direction: Vec<f64> = active.iter().map(|at| image[*at]).collect();
+        let LineSearch { gram, stride, l2, active, breakpoints, mut slopes, mut direction, gram_product } =
+            self;
+        let (mut length, mut passed) = (0.0, 0);
+        let mut gram_direction: Vec<f64> = active.iter().map(|at| gram_product[*at]).collect();
         loop {
-            let (mut gain, mut curvature) = (0.0, 0.0);
-            for ((slope, step), own) in slopes.iter().zip(&direction).zip(&gram_direction) {
-                gain += slope * step;
-                curvature += step * (own + l2 * step);
+            let (mut descent, mut curvature) = (0.0, 0.0);
+            for ((slope, step), product) in slopes.iter().zip(&direction).zip(&gram_direction) {
+                descent += slope * step;
+                curvature += step * (product + l2 * step);
             }
-            let best = if curvature > 0.0 { length + gain / curvature } else { f64::INFINITY };
-            let next = stops.get(stopped).map_or(f64::INFINITY, |stop| stop.0);
-            let to = best.min(next);
-            if gain <= 0.0 || to == f64::INFINITY {
-                return (length, stopped);
+            let best = if curvature > 0.0 { length + descent / curvature } else { f64::INFINITY };
+            let next = breakpoints.get(passed).map_or(f64::INFINITY, |breakpoint| breakpoint.0);
+            let next_length = best.min(next);
+            if descent <= 0.0 || next_length == f64::INFINITY {
+                return (length, passed);
             }
             if best <= next {
-                return (best, stopped);
+                return (best, passed);
             }
-            for ((slope, step), own) in slopes.iter_mut().zip(&direction).zip(&gram_direction) {
-                *slope -= (to - length) * (own + l2 * step);
+            for ((slope, step), product) in slopes.iter_mut().zip(&direction).zip(&gram_direction) {
+                *slope -= (next_length - length) * (product + l2 * step);
             }
-            let place = stops[stopped].1;
-            axpy(image, -direction[place], &gram[active[place] * stride..][..image.len()]);
-            gram_direction.iter_mut().zip(active).for_each(|(curvature, at)| *curvature = image[*at]);
-            direction[place] = 0.0;
-            (length, stopped) = (to, stopped + 1);
+            let position = breakpoints[passed].1;
+            axpy(
+                gram_product,
+                -direction[position],
+                &gram[active[position] * stride..][..gram_product.len()],
+            );
+            gram_direction.iter_mut().zip(active).for_each(|(entry, at)| *entry = gram_product[*at]);
+            direction[position] = 0.0;
+            (length, passed) = (next_length, passed + 1);
         }
     }
 }
 
-struct Image<'a, T> {
+struct GramProduct<'a, T> {
     gram: &'a [T],
     stride: usize,
     active: &'a [usize],
@@ -214,7 +227,7 @@ struct Image<'a, T> {
     out: &'a mut [f64],
 }
 
-impl<T: Real> Kernel for Image<'_, T> {
+impl<T: Real> Kernel for GramProduct<'_, T> {
     type Out = ();
 
     #[inline(always)]
@@ -241,27 +254,27 @@ impl<T: Real> Kernel for Sweeps<'_, T> {
 
     #[inline(always)]
     fn run(self) -> (usize, bool) {
-        let (size, mut moves) = (self.weights.len(), 0);
+        let (size, mut updates) = (self.weights.len(), 0);
         for _ in 0..SWEEPS {
-            let mut worst = 0.0f64;
+            let mut max_change = 0.0f64;
             for at in 0..size {
                 let row = &self.gram[at * self.stride..][..size];
                 let (old, square) = (self.weights[at], row[at].into());
                 if old == 0.0 && self.correlations[at].abs() <= self.penalty.l1 {
                     continue;
                 }
-                let new = self.penalty.best(self.correlations[at] + square * old, square);
+                let new = self.penalty.minimizer(self.correlations[at] + square * old, square);
                 if new != old {
-                    worst = worst.max((square + self.penalty.l2) * (new - old).abs());
+                    max_change = max_change.max((square + self.penalty.l2) * (new - old).abs());
                     axpy(self.correlations, old - new, row);
                     self.weights[at] = new;
-                    moves += 1;
+                    updates += 1;
                 }
             }
-            if worst <= self.tolerance {
-                return (moves, true);
+            if max_change <= self.tolerance {
+                return (updates, true);
             }
         }
-        (moves, false)
+        (updates, false)
     }
 }

@@ -17,7 +17,7 @@ impl Plbfgs {
     pub(super) fn max_decrease(&self, params: &Params, loss: f64) -> f64 {
         let slopes = self.centered_subgradient(params);
         let features = params.table::<f64>(FEATURES);
-        let (mut of_weights, mut of_intercepts) = (0.0, 0.0);
+        let (mut weight_decrease, mut intercept_decrease) = (0.0, 0.0);
         for (output, slopes) in slopes.chunks_exact(self.inputs).enumerate() {
             let [point, means, scatter] = [Vector::Point, Vector::Means, Vector::Scatter]
                 .map(|vector| &vector.get(params)[output * self.inputs..][..self.inputs]);
@@ -30,17 +30,17 @@ impl Plbfgs {
                 // One outlier inflates the standard deviation, which would hide what the other rows can still gain.
                 let spread = (scatter[input] / total).sqrt().min(features.row(input)[2]);
                 let in_box = slope * (point[input].abs() + MAX_SCORE_CHANGE / spread);
-                of_weights +=
+                weight_decrease +=
                     if self.objective.is_l1 { in_box } else { in_box.min(0.5 * slope * slope / coefficient) };
             }
             if let Some(intercept) = self.free_intercept() {
-                of_intercepts += slopes[intercept].abs() * (dot(means, point).abs() + MAX_SCORE_CHANGE);
+                intercept_decrease += slopes[intercept].abs() * (dot(means, point).abs() + MAX_SCORE_CHANGE);
             }
         }
         if self.objective.is_l1 {
-            of_weights = of_weights.min(self.l1_duality_gap(params, loss));
+            weight_decrease = weight_decrease.min(self.l1_duality_gap(params, loss));
         }
-        of_weights + of_intercepts
+        weight_decrease + intercept_decrease
     }
 
     /// Returns the gap to the dual point that results from shrinking the gradient until it is feasible.

@@ -119,9 +119,9 @@ impl Kernel for TwoLoop<'_> {
             }
             let curvature = inner(&step, change);
             if curvature > f64::MIN_POSITIVE {
-                let share = inner(&step, &direction) / curvature;
-                axpy(&mut direction, -share, change);
-                pairs.push((step, change, curvature, share));
+                let alpha = inner(&step, &direction) / curvature;
+                axpy(&mut direction, -alpha, change);
+                pairs.push((step, change, curvature, alpha));
             }
         }
         let preconditioner = Preconditioner::new(solver, params, frozen, state.damping);
@@ -132,8 +132,8 @@ impl Kernel for TwoLoop<'_> {
             let scale = curvature / inner(change, &solved);
             direction.iter_mut().for_each(|value| *value *= scale);
         }
-        for (step, change, curvature, share) in pairs.iter().rev() {
-            let correction = share - inner(change, &direction) / curvature;
+        for (step, change, curvature, alpha) in pairs.iter().rev() {
+            let correction = alpha - inner(change, &direction) / curvature;
             axpy(&mut direction, correction, step);
         }
         direction

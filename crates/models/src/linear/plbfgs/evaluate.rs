@@ -14,7 +14,7 @@ use super::{DENSE_BLOCK, FEATURES, GRADIENT, Loss, LossSums, MOMENTS, Plbfgs, St
 use crate::kernel::Rows;
 use crate::linear::cholesky::{axpy, row_start};
 use crate::linear::losses::{CrossEntropy, LogLoss, positive_column};
-use crate::linear::pass::{Loss as _, ROW_BATCH, add_square, add_squares};
+use crate::linear::pass::{Loss as _, ROW_BATCH, add_outer_product, add_outer_products};
 use dunlin::{Block, Params, Sums, TableMut};
 use dunlin_math::isa::{Kernel, run_at};
 
@@ -63,7 +63,7 @@ impl RowLosses<'_> {
                 Loss::Logistic => LogLoss.evaluate(groups, outputs, class as usize),
                 _ => CrossEntropy.evaluate(groups, outputs, class as usize),
             };
-            self.count(c, [loss; 3]);
+            self.accumulate(c, [loss; 3]);
             for (slope, curvature) in scores.iter_mut().zip(curvatures) {
                 *curvature = c * (slope.abs() * (1.0 - slope.abs())).max(MIN_CURVATURE);
                 *slope *= c;
@@ -72,8 +72,8 @@ impl RowLosses<'_> {
         }
         for (output, (score, curvature)) in scores.iter_mut().zip(curvatures).enumerate() {
             let sign = if output == positive_column(class, outputs) { 1.0 } else { -1.0 };
-            let (slope, second) = self.add_margin(row * outputs + output, c, 1.0 - sign * *score);
-            (*score, *curvature) = (-c * sign * slope, c * second.max(MIN_CURVATURE));
+            let (slope, second_derivative) = self.add_margin(row * outputs + output, c, 1.0 - sign * *score);
+            (*score, *curvature) = (-c * sign * slope, c * second_derivative.max(MIN_CURVATURE));
         }
     }
 
@@ -83,9 +83,9 @@ impl RowLosses<'_> {
     fn add_margin(&mut self, index: usize, c: f64, deficit: f64) -> (f64, f64) {
         let hinge = deficit.max(0.0);
         if self.multipliers.is_empty() {
-            self.count(c, [hinge * hinge; 3]);
-            let outside = 10.0 * (deficit - hinge);
-            return (2.0 * hinge, 2.0 / (1.0 + outside * outside));
+            self.accumulate(c, [hinge * hinge; 3]);
+            let overshoot = 10.0 * (deficit - hinge);
+            return (2.0 * hinge, 2.0 / (1.0 + overshoot * overshoot));
         }
         let State { smoothing, update_smoothing, .. } = self.state;
         let (exact, quadratic, limit) = match self.loss {
@@ -100,14 +100,14 @@ impl RowLosses<'_> {
         }
         let unclamped = maximizer(*multiplier, smoothing);
         let slope = unclamped.clamp(0.0, limit);
-        let (change, outside) = (slope - f64::from(*multiplier), 5.0 * (unclamped - slope));
+        let (change, overshoot) = (slope - f64::from(*multiplier), 5.0 * (unclamped - slope));
         let minorant = slope * (deficit - 0.5 * quadratic * slope);
-        self.count(c, [exact, minorant - 0.5 * smoothing * change * change, minorant]);
-        (slope, 1.0 / ((smoothing + quadratic) * (1.0 + outside * outside)))
+        self.accumulate(c, [exact, minorant - 0.5 * smoothing * change * change, minorant]);
+        (slope, 1.0 / ((smoothing + quadratic) * (1.0 + overshoot * overshoot)))
     }
 
     #[inline(always)]
-    fn count(&mut self, c: f64, [exact, smooth, minorant]: [f64; 3]) {
+    fn accumulate(&mut self, c: f64, [exact, smooth, minorant]: [f64; 3]) {
         self.total.exact += c * exact;
         self.total.smooth += c * smooth;
         self.total.minorant += c * minorant;
@@ -129,15 +129,15 @@ impl Kernel for Pass<'_> {
     fn run(self) -> LossSums {
         match self.solver.outputs {
             // A constant length removes the inner loops.
-            1 => self.over_rows(&mut [0.0], &mut [0.0]),
-            outputs => self.over_rows(&mut vec![0.0; outputs], &mut vec![0.0; outputs]),
+            1 => self.run_with_buffers(&mut [0.0], &mut [0.0]),
+            outputs => self.run_with_buffers(&mut vec![0.0; outputs], &mut vec![0.0; outputs]),
         }
     }
 }
 
 impl Pass<'_> {
     #[inline(always)]
-    fn over_rows(mut self, scores: &mut [f64], curvatures: &mut [f64]) -> LossSums {
+    fn run_with_buffers(mut self, scores: &mut [f64], curvatures: &mut [f64]) -> LossSums {
         let (solver, outputs) = (self.solver, scores.len());
         let [trial, features, mut gradient, mut moments, table] =
             self.params.tables_mut::<f64, 5>([TRIAL, FEATURES, GRADIENT, MOMENTS, DENSE_BLOCK]);
@@ -200,7 +200,7 @@ impl<'a> OuterProducts<'a> {
             let sums = self.table.row_mut(output);
             sums[row_start(self.size)] += curvature;
             if is_sparse {
-                add_square(entries, *curvature, sums);
+                add_outer_product(entries, *curvature, sums);
             } else {
                 self.curvatures[output][self.pending] = *curvature;
             }
@@ -224,7 +224,7 @@ impl<'a> OuterProducts<'a> {
         }
         let rows = std::array::from_fn(|row| &self.values[row * self.size..][..self.size]);
         for (output, curvatures) in self.curvatures.iter().enumerate() {
-            add_squares(rows, *curvatures, self.table.row_mut(output));
+            add_outer_products(rows, *curvatures, self.table.row_mut(output));
         }
         self.values.fill(0.0);
         self.pending = 0;

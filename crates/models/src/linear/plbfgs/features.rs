@@ -4,7 +4,8 @@ use super::{FEATURES, MOMENTS, Plbfgs, Standardize, State};
 use crate::kernel::Rows;
 use dunlin::{Block, Params};
 
-/// Data with more numeric features, mostly zero, is taken for text or images, whose features share one unit.
+/// Data with more numeric features than this, mostly zero, is assumed to be text or images, whose features
+/// share one unit.
 const MAX_SPARSE_NUMERIC_FEATURES: usize = 256;
 /// A variance below this fraction of the mean square is rounding error.
 const MIN_RELATIVE_VARIANCE: f64 = 1e-13;
@@ -17,7 +18,7 @@ struct Statistics {
     is_numeric: bool,
 }
 
-/// Returns whether the features look like the columns of a table that is not standardized yet.
+/// Returns whether the features look like tabular data that has not been standardized.
 fn needs_standardizing(features: &[Statistics]) -> bool {
     let numeric = || features.iter().filter(|feature| feature.is_numeric);
     let count = numeric().count();
@@ -73,8 +74,8 @@ impl Plbfgs {
             let square = if standardizes && feature.is_numeric { feature.variance } else { 1.0 };
             let coefficient = if self.objective.is_l1 { square.sqrt() } else { square };
             let row = table.row_mut(input);
-            let typical = (row[2] / row[0].max(f64::MIN_POSITIVE)).exp();
-            row.copy_from_slice(&[coefficient, 0.0, typical]);
+            let geometric_mean = (row[2] / row[0].max(f64::MIN_POSITIVE)).exp();
+            row.copy_from_slice(&[coefficient, 0.0, geometric_mean]);
             ranking.push((feature.variance / square, input));
         }
         let total_variance = ranking.iter().map(|(variance, _)| variance).sum();

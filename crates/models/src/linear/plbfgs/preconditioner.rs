@@ -9,7 +9,7 @@
 //! is inverted by the Sherman-Morrison formula.
 
 use super::{DENSE_BLOCK, FEATURES, Loss, MOMENTS, Plbfgs, State, Vector, coefficients};
-use crate::linear::cholesky::{axpy, factorize, inner, row_start, solve_one};
+use crate::linear::cholesky::{axpy, factorize, inner, row_start, solve_vector};
 use dunlin::Params;
 
 /// The fraction of Σ h x² added to the diagonal. It exceeds the rounding error of centering, which keeps S positive definite.
@@ -67,7 +67,7 @@ impl Factor<'_> {
     #[inline(always)]
     fn solve(&self, members: &[(usize, usize)], vector: &mut [f64]) {
         let mut dense: Vec<f64> = members.iter().map(|(_, input)| vector[*input]).collect();
-        solve_one(&self.triangle, &mut dense);
+        solve_vector(&self.triangle, &mut dense);
         vector.iter_mut().zip(&self.inverse).for_each(|(value, inverse)| *value *= inverse);
         members.iter().zip(dense).for_each(|((_, input), value)| vector[*input] = value);
     }

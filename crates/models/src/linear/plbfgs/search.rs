@@ -23,10 +23,8 @@ const MIN_DAMPING: f64 = 1e-10;
 const MIN_SMOOTHING: f64 = 1e-6;
 
 impl Plbfgs {
-    /// Takes the sums of a clock. Once they cover all rows, decides on the trial point and sets the next one.
-    ///
-    /// # Errors
-    /// Returns [`Error::Diverged`] if the objective or its gradient is not finite at zero weights.
+    /// Accumulates the sums of a clock. Once they cover all rows, accepts or rejects the trial point and sets
+    /// the next one.
     pub(crate) fn end_clock(&self, sums: &Sums, params: &mut Params) -> Result<()> {
         let mut state = State::load(params);
         if state.is_initialized == 0.0 {
@@ -44,7 +42,7 @@ impl Plbfgs {
         if state.rows_seen >= state.rows {
             let had_curvature = state.needs_curvature();
             state.update_smoothing = 0.0;
-            self.decide(&mut state, params)?;
+            self.process_trial(&mut state, params)?;
             self.set_trial(&state, params);
             self.clear_sums(had_curvature, params);
             (state.rows_seen, state.loss) = (0.0, LossSums::default());
@@ -53,7 +51,7 @@ impl Plbfgs {
         Ok(())
     }
 
-    fn decide(&self, state: &mut State, params: &mut Params) -> Result<()> {
+    fn process_trial(&self, state: &mut State, params: &mut Params) -> Result<()> {
         let [trial, mut gradient] = [TRIAL, GRADIENT].map(|table| {
             let table = params.table::<f64>(table);
             self.collect(|input, output| table.row(input)[output])
@@ -76,16 +74,16 @@ impl Plbfgs {
             state.best = exact;
             self.publish(&trial, params);
         }
-        let allowed =
+        let armijo_bound =
             state.value + SUFFICIENT_DECREASE * state.step * state.slope + ROUNDING * state.value.abs();
         let may_extend = !self.objective.is_l1 && state.rejected < MAX_WOLFE_TRIALS;
         let is_short = may_extend && slope < MAX_REMAINING_SLOPE * state.slope;
-        if state.step == 0.0 || (value <= allowed && !is_short) {
+        if state.step == 0.0 || (value <= armijo_bound && !is_short) {
             state.value = value;
             self.accept(&trial, &gradient, state, params);
             self.start_line_search(penalty, state, params);
         } else {
-            state.reject(value, value <= allowed);
+            state.reject(value, value <= armijo_bound);
         }
         Ok(())
     }
@@ -131,7 +129,7 @@ impl Plbfgs {
         let [point, direction, means] =
             [Vector::Point, Vector::Direction, Vector::Means].map(|row| row.get(params));
         let mut trial: Vec<f64> =
-            point.iter().zip(direction).map(|(from, by)| from + state.step * by).collect();
+            point.iter().zip(direction).map(|(weight, change)| weight + state.step * change).collect();
         if self.objective.is_l1 {
             for (input, weight) in point[..self.penalized].iter().enumerate() {
                 if trial[input] * weight < 0.0 {
@@ -149,7 +147,7 @@ impl Plbfgs {
         }
     }
 
-    /// Makes `point` the model.
+    /// Writes `point` to the model's weight table.
     fn publish(&self, point: &[f64], params: &mut Params) {
         let mut table = params.table_mut::<f32>(WEIGHTS);
         for (output, weights) in point.chunks_exact(self.inputs).enumerate() {

@@ -19,16 +19,16 @@ fn train(
     cluster: &Cluster,
     strategy: &str,
     [workers, lanes]: [usize; 2],
-    set: &Config,
-    change: impl Fn(&mut Run),
+    config: &Config,
+    customize: impl Fn(&mut Run),
 ) -> Outcome {
     let options = ReadOptions { blocks: lanes, ..ReadOptions::default() };
     let source = Source::new(read(DATA, &options, None).expect("synthetic data"), None);
     let mut run = Run { workers, lanes, eval_every: 20, ..crate::run("logistic", DATA).expect("known") };
     run.strategy = strategy.parse().expect("a strategy");
-    run.settings = serde_json::to_value(set).expect("a value");
+    run.settings = serde_json::to_value(config).expect("a value");
     run.stop.epochs = 20_000;
-    change(&mut run);
+    customize(&mut run);
     crate::train(cluster, &run, &source).expect("trained")
 }
 
@@ -39,7 +39,7 @@ fn optimum(config: &Config) -> f64 {
 }
 
 /// Checks that the run converged and that its gap bounds the distance from the optimum.
-fn check(outcome: &Outcome, expected: f64, tolerance: f64, context: &str) {
+fn assert_converged(outcome: &Outcome, expected: f64, tolerance: f64, context: &str) {
     let excess = outcome.metrics["train_objective"] / expected - 1.0;
     let gap = outcome.metrics["relative_gap"];
     let context = format!("{context}: {excess:e}, gap {gap:e} after {} epochs", outcome.epochs);
@@ -56,7 +56,12 @@ fn synchronous_strategies_match_newton_optimum() {
         let expected = optimum(&config);
         for (strategy, lanes) in [("bsp", 1), ("bsp", 3), ("allreduce", 3)] {
             let outcome = train(&Cluster::Threads(1), strategy, [1, lanes], &config, |_| ());
-            check(&outcome, expected, 1e-4, &format!("{penalty:?}, C {c}, {strategy}, {lanes} lanes"));
+            assert_converged(
+                &outcome,
+                expected,
+                1e-4,
+                &format!("{penalty:?}, C {c}, {strategy}, {lanes} lanes"),
+            );
         }
     }
 }
@@ -75,11 +80,11 @@ fn converges_with_stale_reads() {
             (run.seed, run.compute_ns) = (seed, 20_000.0);
             run.slow = vec!["0:5".parse::<Slow>().expect("a slow worker")];
         });
-        check(&outcome, optimum(&config), 1e-4, &format!("{penalty:?}, {strategy}, seed {seed}"));
+        assert_converged(&outcome, optimum(&config), 1e-4, &format!("{penalty:?}, {strategy}, seed {seed}"));
         if strategy == "ssp:2" {
-            let seen = outcome.report.staleness.values().flat_map(|table| table.keys()).max();
+            let max_staleness = outcome.report.staleness.values().flat_map(|table| table.keys()).max();
             assert_eq!(
-                seen,
+                max_staleness,
                 Some(&2),
                 "reads must reach the staleness bound: {:?}",
                 outcome.report.staleness
@@ -96,23 +101,23 @@ fn one_lane_matches_serial_reference() {
         let config = Config { penalty, c, solver: Solver::Proximal, ..Config::default() };
         let mut run = Serial::<Logistic>::new(&config, data(&points, &labels, 2, 1, false), 1, 1, 3)
             .expect("valid settings");
-        let lipschitz = 0.25 * c * proximal::greatest(&run.params, PRODUCTS, FIRST_POWER_CLOCK);
+        let lipschitz = 0.25 * c * proximal::largest_eigenvalue(&run.params, PRODUCTS, FIRST_POWER_CLOCK);
         let mut weights = [0.0f64; 12];
         for _ in 0..25 {
             run.epoch().expect("no divergence");
-            let mut pulls = [0.0f64; 12];
+            let mut negative_gradient = [0.0f64; 12];
             for (row, label) in points.iter().zip(&labels) {
                 let sign = if *label == 0 { -1.0 } else { 1.0 };
                 let margin: f64 =
                     sign * row.iter().zip(&weights).map(|(x, w)| f64::from(*x) * w).sum::<f64>();
-                let share = c * sign / (1.0 + margin.exp());
-                pulls.iter_mut().zip(row).for_each(|(pull, x)| *pull += share * f64::from(*x));
+                let factor = c * sign / (1.0 + margin.exp());
+                negative_gradient.iter_mut().zip(row).for_each(|(entry, x)| *entry += factor * f64::from(*x));
             }
-            for (weight, pull) in weights.iter_mut().zip(pulls) {
-                let free = *weight + pull / lipschitz;
+            for (weight, entry) in weights.iter_mut().zip(negative_gradient) {
+                let unshrunk = *weight + entry / lipschitz;
                 *weight = match penalty {
-                    Penalty::L1 => soft_threshold(free, 1.0 / lipschitz),
-                    Penalty::L2 => free / (1.0 + 1.0 / lipschitz),
+                    Penalty::L1 => soft_threshold(unshrunk, 1.0 / lipschitz),
+                    Penalty::L2 => unshrunk / (1.0 + 1.0 / lipschitz),
                 };
             }
         }

@@ -11,14 +11,19 @@ use serde_json::json;
 
 const DATA: &str = "synth:softmax?classes=2&n=400&columns=30";
 
-fn train(strategy: &str, [workers, lanes]: [usize; 2], set: &Config, change: impl Fn(&mut Run)) -> Outcome {
+fn train(
+    strategy: &str,
+    [workers, lanes]: [usize; 2],
+    config: &Config,
+    customize: impl Fn(&mut Run),
+) -> Outcome {
     let options = ReadOptions { blocks: lanes, ..ReadOptions::default() };
     let source = Source::new(read(DATA, &options, None).expect("synthetic data"), None);
     let mut run = Run { workers, lanes, ..crate::run("logistic", DATA).expect("known") };
     run.strategy = strategy.parse().expect("a strategy");
-    run.settings = serde_json::to_value(set).expect("a value");
+    run.settings = serde_json::to_value(config).expect("a value");
     run.stop.epochs = 1_000;
-    change(&mut run);
+    customize(&mut run);
     crate::train(&Cluster::Threads(workers), &run, &source).expect("trained")
 }
 

@@ -33,19 +33,19 @@ fn steps_are_exact_at_any_curvature() {
             [-4.0, 20.0, 9.0, 0.0, 1.0],
             [0.0, 0.0, 30.0, 1.0, 2.0],
         ] {
-            let (mut new, mut moves) = (vec![0.0f32; 5], vec![0.0f32; 5]);
-            let is_significant = solve(&z, &old, |_| a, Some(2), &mut new, &mut moves).expect("finite");
-            let off = max_residual(&z, &old, &new, a, 2);
-            assert!(off < 1e-3, "a = {a:e}, z = {z:?}: off by {off}");
+            let (mut new, mut changes) = (vec![0.0f32; 5], vec![0.0f32; 5]);
+            let is_significant = solve(&z, &old, |_| a, Some(2), &mut new, &mut changes).expect("finite");
+            let residual = max_residual(&z, &old, &new, a, 2);
+            assert!(residual < 1e-3, "a = {a:e}, z = {z:?}: residual {residual}");
             assert!(is_significant, "a = {a:e}, z = {z:?}");
-            let rest: f32 = moves.iter().sum();
-            assert!(rest.abs() <= 1e-6 * moves[2].abs(), "moves add up to {rest}: {moves:?}");
+            let total: f32 = changes.iter().sum();
+            assert!(total.abs() <= 1e-6 * changes[2].abs(), "the changes sum to {total}: {changes:?}");
             old.copy_from_slice(&new);
         }
     }
-    let (mut new, mut moves) = ([0.0; 2], [0.0; 2]);
+    let (mut new, mut changes) = ([0.0; 2], [0.0; 2]);
     for scores in [[f32::NAN, 0.0], [f32::INFINITY, 0.0]] {
-        assert_eq!(solve(&scores, &[1.0, 0.0], |_| 1e6, Some(0), &mut new, &mut moves), None);
+        assert_eq!(solve(&scores, &[1.0, 0.0], |_| 1e6, Some(0), &mut new, &mut changes), None);
     }
 }
 
@@ -75,20 +75,23 @@ fn converged_objective<A: Algorithm>(mut run: Serial<A>, model: &str) -> f64 {
 fn dual_ascent_converges_with_large_c() {
     for c in [1e3, 1e5, 1e9] {
         let config = softmax::Config { c, solver: softmax::Solver::Dual, ..Default::default() };
-        let soft_threshold = converged_objective(
+        let softmax_objective = converged_objective(
             Serial::<Softmax>::new(&config, pixels(1), 1, 1, 3).expect("valid"),
             "softmax",
         );
         let config = ds_softmax::Config { c, solver: ds_softmax::Solver::Dual, ..Default::default() };
-        let split = converged_objective(
+        let ds_objective = converged_objective(
             Serial::<DsSoftmax>::new(&config, pixels(1), 1, 1, 3).expect("valid"),
             "ds-softmax",
         );
         // Both primal values are at most 1.02 times the optimum.
-        assert!((soft_threshold / split - 1.0).abs() < 0.02, "c = {c:e}: {soft_threshold} and {split}");
         assert!(
-            split < 120.0 * c * 4f64.ln() / 100.0,
-            "c = {c:e}: objective {split} is too close to that of zero weights"
+            (softmax_objective / ds_objective - 1.0).abs() < 0.02,
+            "c = {c:e}: {softmax_objective} and {ds_objective}"
+        );
+        assert!(
+            ds_objective < 120.0 * c * 4f64.ln() / 100.0,
+            "c = {c:e}: objective {ds_objective} is too close to that of zero weights"
         );
     }
 }

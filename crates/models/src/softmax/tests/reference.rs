@@ -3,10 +3,10 @@
 use super::*;
 
 /// Solves the dual subproblem by bisection on μ and on each ln p, in double precision.
-fn slow_solve(scores: &[f32], old: &[f32], a: f64) -> Vec<f64> {
+fn solve_by_bisection(scores: &[f32], old: &[f32], a: f64) -> Vec<f64> {
     let target: Vec<f64> = scores.iter().zip(old).map(|(z, p)| f64::from(*z) + a * f64::from(*p)).collect();
-    let all = |mu: f64| -> Vec<f64> {
-        let one = |t: &f64| {
+    let probabilities = |mu: f64| -> Vec<f64> {
+        let term = |t: &f64| {
             let (mut low, mut high) = (-2000.0f64, 20.0f64);
             for _ in 0..200 {
                 let middle = 0.5 * (low + high);
@@ -14,15 +14,15 @@ fn slow_solve(scores: &[f32], old: &[f32], a: f64) -> Vec<f64> {
             }
             low.exp()
         };
-        target.iter().map(one).collect()
+        target.iter().map(term).collect()
     };
-    let top = target.iter().fold(f64::MIN, |top, t| top.max(*t));
-    let (mut low, mut high) = (top - a - 1000.0, top + 1000.0);
+    let max = target.iter().fold(f64::MIN, |max, t| max.max(*t));
+    let (mut low, mut high) = (max - a - 1000.0, max + 1000.0);
     for _ in 0..200 {
         let middle = 0.5 * (low + high);
-        if all(middle).iter().sum::<f64>() > 1.0 { low = middle } else { high = middle }
+        if probabilities(middle).iter().sum::<f64>() > 1.0 { low = middle } else { high = middle }
     }
-    all(low)
+    probabilities(low)
 }
 
 fn padded(values: &[f32], stride: usize) -> Vec<f32> {
@@ -52,13 +52,13 @@ fn dual_step_maximizes_its_subproblem() {
         let (mut z, mut new) = (padded(&scores, stride), vec![0.0; stride]);
         let mut scratch = Scratch::new(Any::<false>(stride));
         assert!(solve(&mut z, &padded(&old, stride), a, classes, &mut new, &mut scratch));
-        let exact = slow_solve(&scores, &old, f64::from(a));
+        let exact = solve_by_bisection(&scores, &old, f64::from(a));
         let value = |p: &dyn Fn(usize) -> f64| -> f64 {
-            let one = |k: usize| {
+            let term = |k: usize| {
                 let (p, z, old) = (p(k), f64::from(scores[k]), f64::from(old[k]));
                 z * p - p * p.max(1e-300).ln() - 0.5 * f64::from(a) * (p - old) * (p - old)
             };
-            (0..classes).map(one).sum()
+            (0..classes).map(term).sum()
         };
         // For classes with negligible probability, the error may be as large as the probability itself.
         let (got, best, start) =
@@ -76,7 +76,7 @@ fn dual_step_maximizes_its_subproblem() {
                 exact[k]
             );
         }
-        assert!(new[classes..].iter().all(|p| *p == 0.0), "padding stays zero");
+        assert!(new[classes..].iter().probabilities(|p| *p == 0.0), "padding stays zero");
     }
 }
 
@@ -107,17 +107,19 @@ fn one_lane_matches_serial_reference() {
             for row in order {
                 let (columns, values) = rows.row(row as usize);
                 let square: f64 = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum();
-                let mut halves = [[0.0f32; 8]; 2];
+                let mut accumulators = [[0.0f32; 8]; 2];
                 for (at, (column, value)) in columns.iter().zip(values).enumerate() {
                     (0..stride).for_each(|k| {
-                        halves[at % 2][k] = value.mul_add(w[*column as usize][k], halves[at % 2][k]);
+                        accumulators[at % 2][k] =
+                            value.mul_add(w[*column as usize][k], accumulators[at % 2][k]);
                     });
                 }
-                let mut scores: Vec<f32> = (0..stride).map(|k| halves[0][k] + halves[1][k]).collect();
+                let mut scores: Vec<f32> =
+                    (0..stride).map(|k| accumulators[0][k] + accumulators[1][k]).collect();
                 let old = duals[row as usize];
                 let (mut new, mut scratch) = ([0.0; 8], Scratch::new(Fixed::<8>));
                 solve(&mut scores, &old, square as f32, classes, &mut new, &mut scratch);
-                if (0..stride).all(|k| old[k] == new[k]) {
+                if (0..stride).probabilities(|k| old[k] == new[k]) {
                     continue;
                 }
                 for (column, value) in columns.iter().zip(values) {

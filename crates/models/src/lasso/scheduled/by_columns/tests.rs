@@ -1,6 +1,6 @@
 //! Tests of scheduled coordinate descent on data partitioned by columns.
 
-use super::{Packing, in_pairs};
+use super::{Packing, paired_variables};
 use crate::lasso::columns::Column;
 use crate::lasso::{Config, Cut, Lasso};
 use dunlin::algorithm::{Algorithm, StrategyKind, TrainingContext};
@@ -20,18 +20,18 @@ fn source(data: &str, lanes: usize) -> Source {
     Source::new(read(data, &options, None).expect("synthetic data"), None)
 }
 
-fn run(data: &str, strategy: &str, [workers, lanes]: [usize; 2], change: impl Fn(&mut Run)) -> Run {
+fn run(data: &str, strategy: &str, [workers, lanes]: [usize; 2], customize: impl Fn(&mut Run)) -> Run {
     let mut run = Run { workers, lanes, ..crate::run("lasso", data).expect("known") };
     run.strategy = strategy.parse().expect("a strategy");
     run.settings["standardise"] = json!(true);
     run.settings["lambda_fraction"] = json!(0.1);
     run.settings["cut"] = json!("columns");
-    change(&mut run);
+    customize(&mut run);
     run
 }
 
-fn train(data: &str, strategy: &str, shape: [usize; 2], change: impl Fn(&mut Run)) -> Outcome {
-    let run = run(data, strategy, shape, change);
+fn train(data: &str, strategy: &str, shape: [usize; 2], customize: impl Fn(&mut Run)) -> Outcome {
+    let run = run(data, strategy, shape, customize);
     crate::train(&Cluster::Threads(shape[0]), &run, &source(data, shape[1])).expect("trained")
 }
 
@@ -40,16 +40,16 @@ fn every_policy_converges_to_the_optimum() {
     for (data, l1_ratio, standardise) in
         [(DENSE, 1.0, true), (SPARSE, 0.7, false), (SPARSE, 1.0, true)].into_iter().take(cases(1, 3))
     {
-        let set = |run: &mut Run| {
+        let configure = |run: &mut Run| {
             run.settings["l1_ratio"] = json!(l1_ratio);
             run.settings["standardise"] = json!(standardise);
             (run.stop.epochs, run.eval_every) = (3_000, 5);
         };
-        let fine = |run: &mut Run| {
-            set(run);
+        let tight_tolerance = |run: &mut Run| {
+            configure(run);
             run.settings["tolerance"] = json!(1e-10);
         };
-        let wanted = train(data, "allreduce", [1, 1], fine).metrics["train_objective"];
+        let expected = train(data, "allreduce", [1, 1], tight_tolerance).metrics["train_objective"];
         for (strategy, lanes) in [
             ("scheduled", 2),
             ("scheduled", 3),
@@ -59,13 +59,13 @@ fn every_policy_converges_to_the_optimum() {
             ("scheduled:roundrobin,want=1", 2),
             ("scheduled:random,want=2", 3),
         ] {
-            let outcome = train(data, strategy, [1, lanes], set);
+            let outcome = train(data, strategy, [1, lanes], configure);
             let (value, gap) = (outcome.metrics["train_objective"], outcome.metrics["relative_gap"]);
-            let excess = value / wanted - 1.0;
-            let place = format!("{data}, {l1_ratio}, {strategy}, {lanes} lanes: {excess:e}, gap {gap:e}");
-            assert_eq!(outcome.reason, "converged", "{place} after {}", outcome.epochs);
+            let excess = value / expected - 1.0;
+            let context = format!("{data}, {l1_ratio}, {strategy}, {lanes} lanes: {excess:e}, gap {gap:e}");
+            assert_eq!(outcome.reason, "converged", "{context} after {}", outcome.epochs);
             // The slack allows for columns being scaled in single precision.
-            assert!(gap <= 1e-6 && excess <= gap + 5e-8 && excess > -5e-8, "{place}");
+            assert!(gap <= 1e-6 && excess <= gap + 5e-8 && excess > -5e-8, "{context}");
         }
     }
 }
@@ -78,8 +78,8 @@ fn training_error_matches_predictions() {
         let mut run = run(data, "scheduled", shape, |run| run.stop.epochs = 40);
         run.test = Some(data.into());
         let options = ReadOptions { targets: true, blocks: 2, ..ReadOptions::default() };
-        let [own, again] = [(); 2].map(|()| read(data, &options, None).expect("synthetic data"));
-        let outcome = crate::train(&Cluster::Threads(2), &run, &Source::new(own, Some(again)));
+        let [train_data, test_data] = [(); 2].map(|()| read(data, &options, None).expect("synthetic data"));
+        let outcome = crate::train(&Cluster::Threads(2), &run, &Source::new(train_data, Some(test_data)));
         let metrics = outcome.expect("trained").metrics;
         let (train, test) = (metrics["train_rmse"], metrics["test_rmse"]);
         assert!((train - test).abs() < 1e-6 * train && metrics["nonzeros"] > 0.0, "{data}: {train}, {test}");
@@ -93,16 +93,16 @@ fn partitions_by_columns_only_on_request() {
     let narrow = "synth:lasso?n=90&columns=40&correlation=0.6&support=7";
     for data in [DENSE, narrow] {
         let metrics = |cut: &str| {
-            let set = |run: &mut Run| (run.stop.epochs, run.settings["cut"]) = (3, json!(cut));
-            train(data, "scheduled", [1, 3], set).metrics
+            let configure = |run: &mut Run| (run.stop.epochs, run.settings["cut"]) = (3, json!(cut));
+            train(data, "scheduled", [1, 3], configure).metrics
         };
         assert_eq!(metrics("auto"), metrics("rows"), "{data}");
         assert_ne!(metrics("columns"), metrics("rows"), "{data}");
-        let alone = |cut: &str| {
-            let set = |run: &mut Run| (run.stop.epochs, run.settings["cut"]) = (3, json!(cut));
-            train(data, "scheduled", [1, 1], set).metrics
+        let single_lane = |cut: &str| {
+            let configure = |run: &mut Run| (run.stop.epochs, run.settings["cut"]) = (3, json!(cut));
+            train(data, "scheduled", [1, 1], configure).metrics
         };
-        assert_eq!(alone("columns"), alone("rows"), "a single lane holds all the data");
+        assert_eq!(single_lane("columns"), single_lane("rows"), "a single lane holds all the data");
     }
 }
 
@@ -116,8 +116,8 @@ fn round_sends_only_the_residual_change() {
     ] {
         let bytes = |epochs: usize| {
             let shape = [2, 2];
-            let set = |run: &mut Run| (run.stop.epochs, run.eval_every) = (epochs, 100);
-            let run = run(data, "scheduled:random,want=8", shape, set);
+            let configure = |run: &mut Run| (run.stop.epochs, run.eval_every) = (epochs, 100);
+            let run = run(data, "scheduled:random,want=8", shape, configure);
             let cluster = Cluster::Sim(SimConfig::new(2, 1));
             let outcome = crate::train(&cluster, &run, &source(data, 2)).expect("trained");
             outcome.bytes_sent as f64
@@ -134,9 +134,11 @@ fn round_sends_only_the_residual_change() {
 
 #[test]
 fn unsupported_column_partitioning_is_rejected() {
-    let few = "synth:lasso?n=90&columns=3&correlation=0.6&support=2";
-    let run = run(few, "scheduled", [1, 4], |_| {});
-    let error = crate::train(&Cluster::Threads(1), &run, &source(few, 4)).expect_err("rejected").to_string();
+    let three_columns = "synth:lasso?n=90&columns=3&correlation=0.6&support=2";
+    let run = run(three_columns, "scheduled", [1, 4], |_| {});
+    let error = crate::train(&Cluster::Threads(1), &run, &source(three_columns, 4))
+        .expect_err("rejected")
+        .to_string();
     assert!(error.contains("cut = columns: 3 columns for 4 lanes; use fewer --lanes"), "{error}");
     let config = Config { cut: Cut::Columns, ..Config::default() };
     let source = source(DENSE, 2);
@@ -148,20 +150,20 @@ fn unsupported_column_partitioning_is_rejected() {
 
 #[test]
 fn packed_vectors_round_trip() {
-    let (places, values) = ([1, 4, 7], [0.5f32, -2.0, 3.0]);
-    let sparse = Column::Sparse { places: &places, values: &values, shift: 0.25, sum: 1.5 };
-    for (rows, numbers) in [(8, 8), (20, 10)] {
+    let (row_indices, values) = ([1, 4, 7], [0.5f32, -2.0, 3.0]);
+    let sparse = Column::Sparse { row_indices: &row_indices, values: &values, shift: 0.25, sum: 1.5 };
+    for (rows, packed_len) in [(8, 8), (20, 10)] {
         let packing = Packing { rows, stored: 5 };
-        assert_eq!(packing.numbers(), numbers);
-        let mut packed = vec![0.0; numbers];
+        assert_eq!(packing.packed_len(), packed_len);
+        let mut packed = vec![0.0; packed_len];
         packing.add(&sparse, 2.0, 2, &mut packed);
-        let mut found = vec![0.0; rows];
-        packing.each(&packed, |row, value| found[row] += value);
-        let mut wanted = vec![0.0; rows];
-        (wanted[1], wanted[4], wanted[7]) = (1.0, -4.0, 6.0);
-        assert_eq!(found, wanted);
+        let mut actual = vec![0.0; rows];
+        packing.for_each_entry(&packed, |row, value| actual[row] += value);
+        let mut expected = vec![0.0; rows];
+        (expected[1], expected[4], expected[7]) = (1.0, -4.0, 6.0);
+        assert_eq!(actual, expected);
     }
     let dense = Column::Dense(&values);
     assert_eq!((dense.shift(), dense.total(3), sparse.total(8)), (0.0, 1.5, 1.5 - 2.0));
-    assert_eq!(in_pairs(&[(3, 3), (2, 5), (1, 5)]), [1, 2, 5]);
+    assert_eq!(paired_variables(&[(3, 3), (2, 5), (1, 5)]), [1, 2, 5]);
 }
