@@ -11,7 +11,7 @@
 //!
 //! # Solvers
 //!
-//! - `newton` (`linear/primal.rs`): a quasi-Newton method that uses the curvature of the data, so features
+//! - `newton` (`linear/quasi_newton.rs`): a quasi-Newton method that uses the curvature of the data, so features
 //!   can have any scale. It needs all classes and rows together, and therefore a single lane.
 //! - `dual` (`ds_softmax/dual.rs`): dual ascent on one (row, class block) pair at a time. The duality gap
 //!   bounds the distance from the optimum. On one lane the dual objective never decreases.
@@ -49,7 +49,7 @@ use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::selection::is_normalized_text;
 use crate::linear::settings::{BaseConfig, Extended};
-use crate::linear::{Bias, check, check_rows, is_within_tolerance, mean_metric, primal, test_metrics};
+use crate::linear::{Bias, check, check_rows, is_within_tolerance, mean_metric, quasi_newton, test_metrics};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
@@ -127,10 +127,10 @@ impl DsSoftmax {
     }
 
     /// Returns the problem that `newton` solves.
-    fn problem(&self) -> primal::Problem<CrossEntropy> {
+    fn problem(&self) -> quasi_newton::Problem<CrossEntropy> {
         let (c, columns, isa) = (self.config.c, self.classes, self.isa);
         let (bias, rows) = (self.bias, self.rows);
-        primal::Problem {
+        quasi_newton::Problem {
             model: "ds-softmax",
             c,
             loss: CrossEntropy,
@@ -244,14 +244,15 @@ impl Build<DsSoftmax> for Extended<Config> {
         let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?.map(Plbfgs::transposed);
         let has_newton_tables = match config.solver {
             Solver::Auto if plbfgs.is_some() || (context.lanes > 1 && !self.is_legacy) => false,
-            Solver::Auto => primal::is_suitable(width, classes, config.c, shape),
+            Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
             solver => solver == Solver::Newton,
         };
         if config.solver == Solver::Newton {
-            primal::check("ds-softmax", width, classes)?;
+            quasi_newton::check("ds-softmax", width, classes)?;
         }
         let bias = match bias {
-            // A column of ones would dominate such rows and stall the reserve. Its weights stay in the table, at zero.
+            // A column of ones would dominate such rows and stall the reserve. Its weights stay in the table,
+            // at zero.
             Bias::Auto if context.lanes > 1 && is_normalized_text(shape) => Bias::None,
             _ => bias.resolve("ds-softmax", has_newton_tables || plbfgs.is_some())?,
         };
@@ -399,8 +400,8 @@ impl Algorithm for DsSoftmax {
                 (penalty, Some(bound))
             }
             None => {
-                let has_bound = self.has_newton_tables && primal::has_started(params);
-                (0.5 * train.get("square_norm"), has_bound.then(|| primal::lower_bound(params)))
+                let has_bound = self.has_newton_tables && quasi_newton::has_started(params);
+                (0.5 * train.get("square_norm"), has_bound.then(|| quasi_newton::lower_bound(params)))
             }
         };
         let primal = self.config.c * train.get("loss") + penalty;
@@ -458,7 +459,8 @@ impl Algorithm for DsSoftmax {
         let mut text = String::from("class\tfeature\tweight\n");
         for class in 0..self.classes {
             let row = weights.row(class);
-            // The intercept is reported for the values in the file, also where features were read relative to an origin.
+            // The intercept is reported for the values in the file, also where features were read relative to
+            // an origin.
             let offset: f64 =
                 names.origins.iter().zip(row).map(|(origin, weight)| origin * f64::from(*weight)).sum();
             for column in crate::linear::extreme_indices(row, 20) {

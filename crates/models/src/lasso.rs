@@ -15,7 +15,7 @@
 //! a growing set of columns, using only their Gram matrix (`lasso/working_set.rs`). It stops on the duality
 //! gap over all columns. It has three variants:
 //!
-//! - A single lane holds all the data (`lasso/single.rs`).
+//! - A single lane holds all the data (`lasso/outer_loop.rs`).
 //! - Lanes partition the rows, and sum the correlations and new Gram matrix entries (`lasso/by_rows.rs`).
 //! - Lanes partition the columns, and exchange those that enter the working set (`lasso/by_columns.rs`). This
 //!   suits data with more columns than rows.
@@ -31,27 +31,24 @@ mod by_rows;
 mod cg;
 mod cholesky;
 mod columns;
-mod config;
 mod details;
-mod init;
 mod input;
 mod kernel;
 mod moments;
-mod outcome;
+mod outer_loop;
 pub mod problem;
 mod protocol;
 mod proximal;
 mod scheduled;
 mod settings;
-mod single;
 #[cfg(test)]
 mod tests;
 mod working_set;
 
 use crate::linear::{is_within_tolerance, per_row};
+use crate::penalty::Penalty;
 use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState, delay};
 use columns::Columns;
-pub use config::{Config, Cut, Screening, Solver};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{self, LaneBlocks, Measured, Plan, Settings, StrategyKind, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, ReadOptions};
@@ -59,12 +56,13 @@ use dunlin::placement::share;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
-use input::{PreparedBlock, targets};
-use outcome::LambdaStatus;
+use input::{PreparedBlock, for_each_value, targets};
+use outer_loop::Progress;
+use problem::{Point, Scale};
 use protocol::{Clock, RoundState};
 use serde::{Deserialize, Serialize};
 use settings::LassoSettings;
-use single::Progress;
+pub use settings::{Config, Cut, Screening, Solver};
 use std::ops::Range;
 use std::sync::OnceLock;
 
@@ -344,7 +342,7 @@ impl Algorithm for Lasso {
             return if self.by_columns.is_some() { columns.step(clock) } else { rows.step(clock) };
         }
         let mut statuses = Vec::new();
-        single::advance(
+        outer_loop::advance(
             &self.resolved_config(),
             self.isa,
             unit.block,
@@ -419,5 +417,323 @@ impl Algorithm for Lasso {
         if self.config.path > 1 {
             out("path.tsv", self.path_tsv(params));
         }
+    }
+}
+
+impl Lasso {
+    /// Returns a block's sample weights, normalized to a mean of 1 over the dataset. The result is empty if
+    /// the rows are unweighted.
+    fn sample_weights(&self, block: &Block) -> Vec<f64> {
+        block.weights().iter().map(|weight| f64::from(*weight) / self.mean_weight).collect()
+    }
+
+    /// Adds the block's column sums and target sum, in the first round of `begin`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if the block is invalid.
+    fn add_sums(&self, unit: &Unit, params: &mut Params) -> Result<()> {
+        let range = self.column_range(unit.lane);
+        input::check(unit.block, range.len())?;
+        let mut squares = params.table_mut::<f64>(COLUMN_SUMS);
+        let weights = self.sample_weights(unit.block);
+        let sums = moments::sums(unit.block, &weights, range.len(), self.isa);
+        if sums.iter().any(|sum| !sum.is_finite()) {
+            input::check_values(unit.block, range.len())?;
+        }
+        range.clone().zip(&sums).for_each(|(column, sum)| squares.row_mut(column)[0] += sum);
+        if self.schedules_columns() {
+            scheduled::by_columns::count_stored_values(unit.block, range.start, range.len(), params);
+        }
+        let mut state = params.table_mut::<f64>(STATE);
+        let targets = targets(unit.block).unwrap_or_default().iter().enumerate();
+        let sum: f64 =
+            targets.map(|(row, target)| weights.get(row).unwrap_or(&1.0) * f64::from(*target)).sum();
+        state.row_mut(0)[TARGET_SUM] += if self.sums_targets(unit.lane) { sum } else { 0.0 };
+        state.row_mut(0)[BLOCKS] += 1.0;
+        Ok(())
+    }
+
+    /// Adds the block's centered sums of squares and products with the targets, in the second round of
+    /// `begin`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the number of blocks differs from the number of lanes.
+    fn add_squares(&self, unit: &Unit, params: &mut Params) -> Result<()> {
+        let blocks = params.table::<f64>(STATE).row(0)[BLOCKS];
+        if blocks != unit.lanes as f64 {
+            return Err(Error::Usage(format!(
+                "lasso: {blocks} blocks for {} lanes; each lane needs exactly one block, so remove \
+                 --blocks",
+                unit.lanes
+            )));
+        }
+        let range = self.column_range(unit.lane);
+        let centers: Vec<f64> = range.clone().map(|column| self.scale(params, column).centre).collect();
+        let targets = targets(unit.block).unwrap_or_default();
+        let mut centered = self.centered_targets(targets, params);
+        let weights = self.sample_weights(unit.block);
+        centered.iter_mut().zip(&weights).for_each(|(centered, weight)| *centered *= weight);
+        let [sums, products] = moments::squares(unit.block, &weights, &centers, &centered, self.isa);
+        let mut squares = params.table_mut::<f64>(COLUMN_SUMS);
+        for ((column, sum), product) in range.zip(&sums).zip(&products) {
+            let row = squares.row_mut(column);
+            (row[1], row[2]) = (row[1] + sum, row[2] + product);
+        }
+        if self.schedules_columns() && unit.lane == 0 {
+            scheduled::by_columns::init_residual(&self.centered_targets(targets, params), params);
+        }
+        Ok(())
+    }
+
+    /// Returns the center and scale factor of a column. Requires the sums of all lanes.
+    fn scale(&self, params: &Params, column: usize) -> Scale {
+        let Config { intercept, standardise, .. } = self.config;
+        let row = params.table::<f64>(COLUMN_SUMS).row(column);
+        Scale::new(self.rows, row[0], row[1], intercept, standardise)
+    }
+
+    /// Returns the centers and scale factors of all columns.
+    fn scales(&self, params: &Params) -> Vec<Scale> {
+        let Config { intercept, standardise, .. } = self.config;
+        let squares = params.table::<f64>(COLUMN_SUMS);
+        let scale = |column: usize| {
+            let row = squares.row(column);
+            Scale::new(self.rows, row[0], row[1], intercept, standardise)
+        };
+        (0..self.width).map(scale).collect()
+    }
+
+    /// Returns the offset that is subtracted from every target.
+    fn target_center(&self, params: &Params) -> f64 {
+        if !self.config.intercept {
+            return 0.0;
+        }
+        params.table::<f64>(STATE).row(0)[TARGET_SUM] / self.rows.max(1) as f64
+    }
+
+    /// Returns the centered targets. A target within rounding error of the mean becomes 0, so that constant
+    /// targets leave no residual.
+    fn centered_targets(&self, targets: &[f32], params: &Params) -> Vec<f64> {
+        let center = self.target_center(params);
+        let residual =
+            |target: f64| if (target - center).abs() <= 1e-13 * center.abs() { 0.0 } else { target - center };
+        targets.iter().map(|target| residual(f64::from(*target))).collect()
+    }
+
+    /// Prepares a block for the solver, building its columns with `columns`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if the block has no rows with targets.
+    fn prepare_block(
+        &self,
+        block: &Block,
+        params: &Params,
+        range: Range<usize>,
+        columns: impl FnOnce(&Block, &[Scale], Vec<f64>, Isa) -> Option<Columns>,
+    ) -> Result<PreparedBlock> {
+        let scales: Vec<Scale> = range.clone().map(|column| self.scale(params, column)).collect();
+        let root_weights: Vec<f64> = self.sample_weights(block).iter().map(|weight| weight.sqrt()).collect();
+        let columns = columns(block, &scales, root_weights, self.isa);
+        let (Some(columns), Some(targets)) = (columns, targets(block)) else {
+            return Err(Error::Data(format!("lasso: block {} has no rows with targets", block.id)));
+        };
+        let mut target = self.centered_targets(targets, params);
+        target.iter_mut().zip(&columns.root_weights).for_each(|(target, root)| *target *= root);
+        let squares = params.table::<f64>(COLUMN_SUMS);
+        let norm = |(column, scale): (usize, &Scale)| {
+            (squares.row(range.start + column)[1] / self.rows.max(1) as f64).sqrt() * scale.factor
+        };
+        let column_norms = scales.iter().enumerate().map(norm).collect();
+        let product = |(column, scale): (usize, &Scale)| squares.row(range.start + column)[2] * scale.factor;
+        let target_products = scales.iter().enumerate().map(product).collect();
+        Ok(PreparedBlock {
+            columns,
+            target,
+            all_columns: (0..range.len() as u32).collect(),
+            scales,
+            column_norms,
+            target_products,
+        })
+    }
+}
+
+/// The status of one λ at the current coefficients.
+#[derive(Clone, Copy, Debug)]
+struct LambdaStatus {
+    lambda: f64,
+    nonzeros: usize,
+    point: Point,
+    gap: f64,
+}
+
+impl Lasso {
+    /// Writes the coefficients, converted to the unscaled columns, with the intercept and the path.
+    fn publish(&self, params: &mut Params, progress: &Progress, statuses: &[(usize, LambdaStatus)]) {
+        let active = progress.working_set.iter().filter(|(_, weight)| *weight != 0.0);
+        let active: Vec<(u32, f64, Scale)> =
+            active.map(|(column, weight)| (column, weight, self.scale(params, column as usize))).collect();
+        let mut intercept = self.target_center(params);
+        let mut table = params.table_mut::<f64>(COEFFICIENTS);
+        let flat = table.flat_mut();
+        flat.fill(0.0);
+        for (column, weight, Scale { centre, factor }) in active {
+            flat[column as usize] = weight * factor;
+            intercept -= centre * weight * factor;
+        }
+        params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = intercept;
+        let mut path = params.table_mut::<f64>(PATH);
+        for (index, status) in statuses {
+            path.row_mut(*index).copy_from_slice(&[
+                status.lambda,
+                status.nonzeros as f64,
+                status.point.primal(),
+                status.gap,
+            ]);
+        }
+        let mut state = params.table_mut::<f64>(STATE);
+        if let Some((_, last)) = statuses.last() {
+            state.row_mut(0)[LAMBDA] = last.lambda;
+            state.row_mut(0)[HAS_GAP] = 1.0;
+        }
+        state.row_mut(0)[SOLVED] = progress.solved as f64;
+    }
+
+    /// Returns ‖r‖² over `rows` for data partitioned by columns, where no lane has a complete row.
+    fn squares_by_columns(&self, rows: Range<usize>, targets: &[f32], params: &Params, local: &Local) -> f64 {
+        if self.schedules_columns() {
+            let residual = scheduled::by_columns::residual(params, self.rows);
+            return residual.stored[rows].iter().map(|r| (r + residual.shift).powi(2)).sum();
+        }
+        let intercept = params.table::<f64>(INTERCEPT).row(0)[0];
+        match local.columns.partitioning.published_residual() {
+            Some(residual) => residual[rows].iter().map(|r| r * r).sum(),
+            None => targets[rows].iter().map(|target| (f64::from(*target) - intercept).powi(2)).sum(),
+        }
+    }
+
+    /// Returns the λ that cross-validation chose and its RMSE, unless the penalty is explicit.
+    fn selection(&self, params: &Params) -> Option<[f64; 2]> {
+        let state = params.table::<f64>(STATE).row(0);
+        match &self.cg {
+            Some(settings) => settings.selects_penalty().then(|| [state[LAMBDA], state[cg::CV_RMSE]]),
+            None => self.selected.get().copied(),
+        }
+    }
+
+    /// Returns the total penalty of the coefficients.
+    fn total_penalty(&self, params: &Params) -> f64 {
+        if self.cg.is_some() {
+            return params.table::<f64>(STATE).row(0)[cg::PENALTY];
+        }
+        let penalty = Penalty::new(params.table::<f64>(STATE).row(0)[LAMBDA], self.config.l1_ratio);
+        let (coefficients, scales) = (params.table::<f64>(COEFFICIENTS), self.scales(params));
+        let scaled = |(column, scale): (usize, &Scale)| {
+            let weight = coefficients.row(column)[0];
+            if weight == 0.0 || scale.factor == 0.0 { 0.0 } else { penalty.value(weight / scale.factor) }
+        };
+        scales.iter().enumerate().map(scaled).sum()
+    }
+
+    /// Returns the terms of the duality gap at the current coefficients, given ‖r‖², yᵀ r and x̃ᵀ r for every
+    /// column. The lower bound is valid for any r.
+    fn gap_terms(
+        &self,
+        penalty: Penalty,
+        [square, with_target]: [f64; 2],
+        products: &[f64],
+        params: &Params,
+    ) -> Point {
+        let (rows, coefficients) = (self.rows.max(1) as f64, params.table::<f64>(COEFFICIENTS));
+        let mut point = Point { rows, square, with_target, ..Point::default() };
+        for (column, (product, scale)) in products.iter().zip(self.scales(params)).enumerate() {
+            let stored = coefficients.row(column)[0];
+            let weight = if scale.factor > 0.0 { stored / scale.factor } else { 0.0 };
+            point.weights_square += weight * weight;
+            point.penalty += penalty.value(weight);
+            point.greatest = point.greatest.max((product / rows - penalty.l2 * weight).abs());
+        }
+        point
+    }
+
+    /// Returns the largest gap along the path, or 1 until the whole path is solved.
+    fn path_gap(&self, params: &Params) -> f64 {
+        let state = params.table::<f64>(STATE).row(0);
+        let is_known = if self.config.path == 1 {
+            state[HAS_GAP] > 0.0
+        } else {
+            state[SOLVED] >= self.config.path as f64
+        };
+        let path = params.table::<f64>(PATH);
+        let gaps = (0..path.rows()).map(|row| path.row(row)[3]);
+        if is_known { gaps.fold(0.0, f64::max) } else { 1.0 }
+    }
+
+    /// Returns the predictions for a block's rows.
+    fn predictions(&self, block: &Block, params: &Params) -> Vec<f64> {
+        let coefficients = params.table::<f64>(COEFFICIENTS).flat();
+        let mut out = vec![params.table::<f64>(INTERCEPT).row(0)[0]; block.rows()];
+        if let Contents::Dense(rows) = &block.contents {
+            let active: Vec<usize> =
+                (0..self.width.min(rows.width)).filter(|column| coefficients[*column] != 0.0).collect();
+            for (out, values) in out.iter_mut().zip(rows.values.chunks_exact(rows.width.max(1))) {
+                *out += active
+                    .iter()
+                    .map(|column| coefficients[*column] * f64::from(values[*column]))
+                    .sum::<f64>();
+            }
+            return out;
+        }
+        for_each_value(block, |row, column, value| {
+            if let (Some(out), Some(coefficient)) = (out.get_mut(row), coefficients.get(column)) {
+                *out += coefficient * value;
+            }
+        });
+        out
+    }
+
+    /// Returns the relative duality gap: from `train` if scheduled updates reported one, and otherwise from
+    /// the tables.
+    fn relative_gap(&self, objective: f64, train: &Sums, params: &Params) -> f64 {
+        let state = params.table::<f64>(STATE).row(0);
+        match self.solver {
+            _ if train.get("gaps") > 0.0 => train.get("gap"),
+            Solver::Proximal if self.cg.is_none() && state[HAS_GAP] > 0.0 => {
+                let penalty = Penalty::new(state[LAMBDA], self.config.l1_ratio);
+                let squares = [state[RESIDUAL_SUMS], state[RESIDUAL_SUMS + 1]];
+                let products = params.table::<f64>(CORRELATIONS).flat();
+                problem::relative_gap(
+                    objective,
+                    self.gap_terms(penalty, squares, products, params).dual(penalty),
+                )
+            }
+            _ => self.path_gap(params),
+        }
+    }
+
+    /// Formats the intercept and the nonzero coefficients as TSV.
+    fn coefficients_tsv(&self, shape: &Shape, names: &Names, params: &Params) -> String {
+        let coefficients = params.table::<f64>(COEFFICIENTS);
+        // Express the intercept in the file's coordinates, even if columns were read relative to an origin.
+        let offset: f64 =
+            names.origins.iter().zip(coefficients.flat()).map(|(origin, weight)| origin * weight).sum();
+        let intercept = params.table::<f64>(INTERCEPT).row(0)[0] + names.target_origin(shape) - offset;
+        let mut text = format!("feature\tcoefficient\n(intercept)\t{intercept}\n");
+        for (column, weight) in coefficients.flat().iter().enumerate() {
+            if *weight != 0.0 {
+                text += &format!("{}\t{weight}\n", names.column(column));
+            }
+        }
+        text
+    }
+
+    /// Formats the path as TSV, with one line per λ.
+    fn path_tsv(&self, params: &Params) -> String {
+        let path = params.table::<f64>(PATH);
+        let mut text = String::from("lambda\tnonzeros\tobjective\trelative_gap\n");
+        for row in 0..path.rows() {
+            let [lambda, nonzeros, objective, gap] = std::array::from_fn(|at| path.row(row)[at]);
+            text += &format!("{lambda}\t{nonzeros}\t{objective}\t{gap:e}\n");
+        }
+        text
     }
 }

@@ -5,10 +5,11 @@ pub(crate) mod cholesky;
 pub(crate) mod losses;
 pub(crate) mod pass;
 pub(crate) mod plbfgs;
-pub(crate) mod primal;
-pub(crate) mod search;
+pub(crate) mod quasi_newton;
 pub(crate) mod selection;
 pub(crate) mod settings;
+#[cfg(test)]
+pub(crate) mod testing;
 
 use crate::details::setting;
 use crate::kernel::Rows;
@@ -280,4 +281,30 @@ pub(crate) fn extreme_indices(values: &[f32], n: usize) -> Vec<usize> {
     }
     indices.sort_unstable_by(descending);
     indices
+}
+
+/// Returns the minimizer of the parabola that has value `values[0]` and derivative `slope` at 0 and value
+/// `values[1]` at `length`, or `None` if it is not finite.
+#[inline(always)]
+pub(crate) fn parabola_minimizer(values: [f64; 2], slope: f64, length: f64) -> Option<f64> {
+    let quadratic = values[1] - values[0] - slope * length;
+    let minimizer = -0.5 * slope * length * length / quadratic;
+    minimizer.is_finite().then_some(minimizer)
+}
+
+/// Returns the dot product, summed in order and without fused multiply-adds, which are function calls outside
+/// a kernel.
+#[inline]
+pub(crate) fn dot(left: &[f64], right: &[f64]) -> f64 {
+    left.iter().zip(right).map(|(left, right)| left * right).sum()
+}
+
+/// Returns ‖x‖² of each of the first `count` rows, including a constant column of ones if `bias` is set.
+pub(crate) fn squared_norms(rows: &mut Rows, count: usize, bias: bool) -> Vec<f32> {
+    let squared_norm = |row: usize| {
+        let (_, values) = rows.row(row);
+        let square = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
+        (square + f64::from(u8::from(bias))) as f32
+    };
+    (0..count).map(squared_norm).collect()
 }

@@ -10,8 +10,8 @@
 //!
 //! # Solvers
 //!
-//! With an unpenalized intercept, `solver=newton` uses the quasi-Newton method of `linear/primal.rs`. It
-//! supports `l2` under `allreduce` and `bsp`, works in double precision and accepts features of any scale.
+//! With an unpenalized intercept, `solver=newton` uses the quasi-Newton method of `linear/quasi_newton.rs`.
+//! It supports `l2` under `allreduce` and `bsp`, works in double precision and accepts features of any scale.
 //! The default, `bias=auto`, fits such an intercept if that method suits the data, and no intercept
 //! otherwise.
 //!
@@ -37,15 +37,13 @@
 //! The above describes [`Config`]. The entry in [`crate::MODELS`] also offers preconditioned L-BFGS
 //! (`linear/plbfgs.rs`), which its `auto` prefers (`linear/selection.rs`), and has an intercept by default.
 
-mod derivatives;
 mod details;
 pub mod dual;
+mod kernel;
 pub mod newton;
-mod pass;
 pub mod proximal;
 pub mod scheduled;
 mod settings;
-mod step;
 #[cfg(test)]
 mod tests;
 
@@ -56,7 +54,8 @@ use crate::linear::losses::LogLoss;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
 use crate::linear::{
-    add_accuracy_counts, check, check_rows, is_within_tolerance, per_row, primal, test_metrics, weights_text,
+    add_accuracy_counts, check, check_rows, is_within_tolerance, per_row, quasi_newton, test_metrics,
+    weights_text,
 };
 use crate::proximal::{ProximalState, delay};
 use dual::{Duals, Pass};
@@ -65,7 +64,7 @@ use dunlin::algorithm::{Build, Measured, Plan, StrategyKind, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
 use dunlin::{Algorithm, Block, Error, Merge, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa, run_at, run_wide};
-use pass::{Entropy, Losses, Margins};
+use kernel::{Entropy, Losses, Margins};
 use serde::{Deserialize, Serialize};
 pub use settings::{Config, Penalty, Solver};
 
@@ -136,10 +135,10 @@ impl Logistic {
     }
 
     /// Returns the problem for the quasi-Newton solver if the intercept is unpenalized.
-    fn problem(&self) -> Option<primal::Problem<LogLoss>> {
+    fn problem(&self) -> Option<quasi_newton::Problem<LogLoss>> {
         let (c, bias, rows, isa) = (self.config.c, self.bias, self.train_rows, self.isa);
         let (model, loss) = (Logistic::ABOUT.name, LogLoss);
-        (bias == Bias::Free).then_some(primal::Problem {
+        (bias == Bias::Free).then_some(quasi_newton::Problem {
             model,
             c,
             loss,
@@ -195,7 +194,7 @@ impl Logistic {
     /// Returns [`Error::Usage`] if an unpenalized intercept is requested but not supported.
     fn resolve_bias(config: &Config, context: &TrainingContext) -> Result<Bias> {
         let name = Logistic::ABOUT.name;
-        let fits = || primal::check(name, context.shape.columns + 1, 1);
+        let fits = || quasi_newton::check(name, context.shape.columns + 1, 1);
         let is_smooth =
             config.penalty == Penalty::L2 && matches!(config.solver, Solver::Auto | Solver::Newton);
         let is_synchronous = matches!(context.strategy, StrategyKind::AllReduce | StrategyKind::Bsp);
@@ -207,7 +206,9 @@ impl Logistic {
             (Bias::Free, _) if is_smooth => fits().map(|()| Bias::Free),
             (Bias::Auto, _) if !is_smooth || !is_synchronous => Ok(Bias::None),
             (Bias::Auto, Solver::Newton) => Ok(fits().map_or(Bias::None, |()| Bias::Free)),
-            (Bias::Auto, _) if primal::is_suitable(context.shape.columns + 1, 1, config.c, context.shape) => {
+            (Bias::Auto, _)
+                if quasi_newton::is_suitable(context.shape.columns + 1, 1, config.c, context.shape) =>
+            {
                 Ok(Bias::Free)
             }
             (Bias::Auto, _) => Ok(Bias::None),
@@ -414,7 +415,7 @@ impl Algorithm for Logistic {
         };
         let (penalty, dual) = match (&self.plbfgs, self.solver) {
             (Some(solver), _) => solver.penalty_and_bound(params),
-            _ if self.bias == Bias::Free => (penalty, primal::lower_bound(params)),
+            _ if self.bias == Bias::Free => (penalty, quasi_newton::lower_bound(params)),
             (_, Solver::Dual) => (penalty, self.config.c * train.get("entropy") - square),
             (_, Solver::Coordinate) => (penalty, train.get("bound")),
             (_, Solver::Proximal) => (penalty, proximal::lower_bound(self, params)),
@@ -437,7 +438,7 @@ impl Algorithm for Logistic {
             return Err(Error::Data(format!("logistic: block {} contains no labeled rows", block.id)));
         }
         for (row, margin) in self.margins(block, params).into_iter().enumerate() {
-            out(row, &[pass::sigmoid(-margin), pass::sigmoid(margin)]);
+            out(row, &[kernel::sigmoid(-margin), kernel::sigmoid(margin)]);
         }
         Ok(())
     }

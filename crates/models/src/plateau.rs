@@ -73,7 +73,7 @@ mod tests {
             plateau.is_reached()
         };
         for value in 0..9 {
-            history.push(f64::deserializer(value));
+            history.push(f64::from(value));
             assert!(!update(&history), "{value}: the history is too short");
         }
         history.push(9.0);

@@ -30,6 +30,7 @@
 //! **Duality gap.** Any dual point gives a lower bound. Using the duals of the lanes' latest gradients,
 //! whose sum is already in the table, makes the gap free to compute. It closes as the lanes converge.
 
+use crate::linear::dot;
 use crate::penalty::Penalty;
 use dunlin::placement::share;
 use dunlin::rng::stream;
@@ -82,10 +83,10 @@ pub(crate) trait Problem {
     /// Returns the indices of the solver's tables.
     fn tables(&self) -> Tables;
 
-    /// Returns the weight at index `index`.
+    /// Returns the weight at `index`.
     fn weight(&self, params: &Params, index: usize) -> f64;
 
-    /// Sets the weight at index `index`, skipping the write if it is unchanged.
+    /// Sets the weight at `index`, skipping the write if it is unchanged.
     fn set_weight(&self, params: &mut Params, index: usize, weight: f64);
 }
 
@@ -184,13 +185,9 @@ impl ProximalState {
 
 /// Returns v / ‖v‖, or zeros if the norm is 0.
 fn unit_vector(mut vector: Vec<f64>) -> Vec<f64> {
-    let norm = inner(&vector, &vector).sqrt();
+    let norm = dot(&vector, &vector).sqrt();
     vector.iter_mut().for_each(|value| *value = if norm > 0.0 { *value / norm } else { 0.0 });
     vector
-}
-
-fn inner(a: &[f64], b: &[f64]) -> f64 {
-    a.iter().zip(b).map(|(a, b)| a * b).sum()
 }
 
 /// Returns the power method's iterate `iteration`.
@@ -200,7 +197,8 @@ fn power_vector(params: &Params, table: usize, iteration: usize) -> Vec<f64> {
 }
 
 /// Runs one lane's part of a power iteration. The next vector is the sum over lanes of Xᵀ X v, with rows
-/// weighted by their sample weights. The [`POWER_ITERATIONS`] iterations start in clock `first_clock` of `begin`.
+/// weighted by their sample weights. The [`POWER_ITERATIONS`] iterations start in clock `first_clock` of
+/// `begin`.
 pub(crate) fn power_iteration(
     problem: &impl Problem,
     unit: &Unit,
@@ -215,10 +213,10 @@ pub(crate) fn power_iteration(
     } else {
         power_vector(params, table, clock)
     };
-    let mut product = rows.scores(&unit_vector(old));
-    product.iter_mut().enumerate().for_each(|(row, value)| *value *= rows.weight(row));
+    let mut scores = rows.scores(&unit_vector(old));
+    scores.iter_mut().enumerate().for_each(|(row, value)| *value *= rows.weight(row));
     let mut products = vec![0.0; problem.weight_count()];
-    rows.transpose_multiply(product, &mut products);
+    rows.transpose_multiply(scores, &mut products);
     let mut table = params.table_mut::<f64>(table);
     for (index, product) in products.iter().enumerate() {
         let row = table.row_mut(index);
@@ -237,7 +235,7 @@ pub(crate) fn largest_eigenvalue(params: &Params, table: usize, first_clock: usi
     let last = first_clock + POWER_ITERATIONS;
     let (vector, product) =
         (unit_vector(power_vector(params, table, last - 1)), power_vector(params, table, last));
-    let rayleigh_quotient = inner(&vector, &product);
+    let rayleigh_quotient = dot(&vector, &product);
     let residual_norm =
         vector.iter().zip(&product).map(|(v, u)| (u - rayleigh_quotient * v).powi(2)).sum::<f64>().sqrt();
     rayleigh_quotient + residual_norm

@@ -13,7 +13,7 @@
 //!
 //! # Solvers
 //!
-//! - `newton` (`linear/primal.rs`): a quasi-Newton method that uses the curvature of the data, so features
+//! - `newton` (`linear/quasi_newton.rs`): a quasi-Newton method that uses the curvature of the data, so features
 //!   can have any scales and correlations. It evaluates one point per clock and needs one clock per epoch.
 //! - `dual` ([`dual`]): stochastic dual coordinate ascent. Each example has a distribution over the classes,
 //!   and the duality gap bounds the distance from the optimum. On several lanes it is CoCoA+.
@@ -33,19 +33,21 @@
 //! (`linear/plbfgs.rs`), which its `auto` prefers (`linear/selection.rs`), and has an intercept by default.
 
 mod details;
-pub(crate) mod double;
+pub(crate) mod double_precision;
 pub mod dual;
 mod evaluate;
 pub mod lbfgs;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use crate::kernel::{Rows, dispatch_width};
 pub use crate::linear::Bias;
 use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
-use crate::linear::{check, check_rows, is_within_tolerance, per_row, primal, test_metrics, weights_text};
+use crate::linear::{
+    check, check_rows, is_within_tolerance, per_row, quasi_newton, test_metrics, weights_text,
+};
 use dual::{Duals, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
@@ -166,10 +168,10 @@ impl Softmax {
     }
 
     /// Returns the problem that `newton` solves.
-    fn problem(&self) -> primal::Problem<CrossEntropy> {
+    fn problem(&self) -> quasi_newton::Problem<CrossEntropy> {
         let Config { c, bias, .. } = self.config;
         let (columns, rows, isa) = (self.classes, self.train_rows, self.isa);
-        primal::Problem {
+        quasi_newton::Problem {
             model: "softmax",
             c,
             loss: CrossEntropy,
@@ -250,13 +252,13 @@ impl Build<Softmax> for Extended<Config> {
         let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?;
         let solver = match config.solver {
             _ if plbfgs.is_some() => Solver::Auto,
-            Solver::Auto if primal::is_suitable(rows, classes, config.c, shape) => Solver::Newton,
+            Solver::Auto if quasi_newton::is_suitable(rows, classes, config.c, shape) => Solver::Newton,
             Solver::Auto if is_ill_conditioned && rows * classes <= MAX_LBFGS_WEIGHTS => Solver::Lbfgs,
             Solver::Auto => Solver::Dual,
             solver => solver,
         };
         if solver == Solver::Newton {
-            primal::check("softmax", rows, classes)?;
+            quasi_newton::check("softmax", rows, classes)?;
         }
         let bias = config.bias.resolve("softmax", plbfgs.is_some() || solver == Solver::Newton)?;
         let config = Config { solver, bias, ..config.clone() };
@@ -325,7 +327,7 @@ impl Algorithm for Softmax {
         };
         let totals = dispatch_width(self.isa, weights.stride(), evaluation);
         sums.add("rows", totals.rows);
-        sums.add("known", totals.class_count);
+        sums.add("known", totals.known);
         sums.add("correct", totals.correct);
         sums.add("loss", totals.loss);
         sums.add("entropy", totals.entropy);
@@ -337,7 +339,7 @@ impl Algorithm for Softmax {
         let flat = &weights.flat()[..penalized * weights.stride()];
         let penalty = 0.5 * lbfgs::inner(self.isa, flat, flat);
         let dual = match self.config.solver {
-            Solver::Newton => primal::lower_bound(params),
+            Solver::Newton => quasi_newton::lower_bound(params),
             Solver::Auto | Solver::Dual => self.config.c * train.get("entropy") - penalty,
             Solver::Lbfgs => lbfgs::lower_bound(params).max(0.0),
         };

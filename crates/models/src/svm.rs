@@ -11,7 +11,7 @@
 //!
 //! # Solvers
 //!
-//! - `newton` (`linear/primal.rs`), for the squared hinge: a quasi-Newton method that uses the curvature of
+//! - `newton` (`linear/quasi_newton.rs`), for the squared hinge: a quasi-Newton method that uses the curvature of
 //!   the data, so features can have any scale. It evaluates one point per clock and needs one clock per
 //!   epoch.
 //! - `dual` ([`ascent`]): dual coordinate ascent (Hsieh et al. 2008), which visits rows in random order and
@@ -34,7 +34,9 @@ pub use crate::linear::Bias;
 use crate::linear::losses::SquaredHinge;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
-use crate::linear::{check, check_rows, is_within_tolerance, per_row, primal, test_metrics, weights_text};
+use crate::linear::{
+    check, check_rows, is_within_tolerance, per_row, quasi_newton, test_metrics, weights_text,
+};
 use ascent::{Duals, Evaluation, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
@@ -151,10 +153,10 @@ impl Svm {
     }
 
     /// Returns the problem that `newton` solves.
-    fn problem(&self) -> primal::Problem<SquaredHinge> {
+    fn problem(&self) -> quasi_newton::Problem<SquaredHinge> {
         let Config { c, bias, .. } = self.config;
         let (columns, rows, isa) = (self.columns(), self.train_rows, self.isa);
-        primal::Problem {
+        quasi_newton::Problem {
             model: "svm",
             c,
             loss: SquaredHinge,
@@ -211,7 +213,7 @@ impl Build<Svm> for Extended<Config> {
         let (rows, columns) = (model.rows(), model.columns());
         match config.solver {
             _ if plbfgs.is_some() => {}
-            Solver::Auto if is_smooth && primal::is_suitable(rows, columns, config.c, shape) => {
+            Solver::Auto if is_smooth && quasi_newton::is_suitable(rows, columns, config.c, shape) => {
                 model.config.solver = Solver::Newton
             }
             Solver::Auto => model.config.solver = Solver::Dual,
@@ -220,7 +222,7 @@ impl Build<Svm> for Extended<Config> {
                  solver = plbfgs or dual, or loss = squared_hinge";
                 return Err(Error::Usage(text.into()));
             }
-            Solver::Newton => primal::check("svm", rows, columns)?,
+            Solver::Newton => quasi_newton::check("svm", rows, columns)?,
             Solver::Dual => {}
         }
         model.config.bias =
@@ -328,7 +330,7 @@ impl Algorithm for Svm {
         let flat = &weights.flat()[..penalized * weights.stride()];
         let penalty = 0.5 * flat.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
         let dual = match self.config.solver {
-            Solver::Newton => primal::lower_bound(params),
+            Solver::Newton => quasi_newton::lower_bound(params),
             _ => train.get("duals") - penalty,
         };
         let (penalty, dual) = self.plbfgs.map_or((penalty, dual), |solver| solver.penalty_and_bound(params));

@@ -25,7 +25,7 @@
 use super::reserve::Reserve;
 use super::tile::Tile;
 use crate::kernel::{Any, Rows};
-use crate::softmax::double;
+use crate::softmax::double_precision;
 use crate::softmax::dual::{Scratch, solve, solve_with};
 use dunlin_math::isa::Kernel;
 use dunlin_math::loops::{distance, greatest, sum};
@@ -85,11 +85,11 @@ impl Kernel for Pass<'_> {
             self.tile.prefetch(next);
             let curvature = self.c * mass * self.squares[row];
             let solved = match &self.reserve {
-                None if curvature > double::CURVATURE_THRESHOLD => {
+                None if curvature > double_precision::CURVATURE_THRESHOLD => {
                     let (class_range, a, label) =
                         (..classes, f64::from(curvature), self.labels[row] as usize);
                     let (new, step) = (&mut new[class_range], &mut buffer[class_range]);
-                    if !double::solve(
+                    if !double_precision::solve(
                         &margins[class_range],
                         &old[class_range],
                         |_| a,
@@ -128,7 +128,7 @@ impl Kernel for Pass<'_> {
             if !drop_small_changes(
                 &old,
                 &mut new,
-                self.min_change.min(double::MAX_SKIPPED_SCORE_CHANGE / curvature),
+                self.min_change.min(double_precision::MAX_SKIPPED_SCORE_CHANGE / curvature),
             ) {
                 continue;
             }
@@ -179,11 +179,11 @@ fn solve_with_reserve<R: AsMut<[f32]>>(
 ) -> bool {
     let (max_curvature, class_range) = (curvature * gamma.max(1.0), ..=classes);
     let curvature = |k: usize| if k == classes { gamma * curvature } else { curvature };
-    if max_curvature <= double::CURVATURE_THRESHOLD {
+    if max_curvature <= double_precision::CURVATURE_THRESHOLD {
         return solve_with(margins, old, (curvature, max_curvature), classes + 1, new, scratch);
     }
-    let (a, has_changes) = (|k: usize| f64::from(curvature(k)), &mut vec![0.0; classes + 1]);
-    double::solve(&margins[class_range], &old[class_range], a, None, &mut new[class_range], has_changes)
+    let (a, changes) = (|k: usize| f64::from(curvature(k)), &mut vec![0.0; classes + 1]);
+    double_precision::solve(&margins[class_range], &old[class_range], a, None, &mut new[class_range], changes)
         .is_some()
 }
 

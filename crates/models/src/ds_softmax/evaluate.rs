@@ -5,7 +5,7 @@ use super::reserve::Reserve;
 use super::tile::Tile;
 use super::{DsSoftmax, Part};
 use crate::kernel::Rows;
-use crate::softmax::double;
+use crate::softmax::double_precision;
 use dunlin::data::UNKNOWN;
 use dunlin::{Block, Params, Sums};
 use dunlin_math::isa::{Kernel, run_at};
@@ -91,7 +91,7 @@ impl Kernel for Visit<'_> {
                 }
                 let label = (self.labels[row] as usize).wrapping_sub(self.first);
                 if excess.is_none() && duals.get(label).is_some_and(|p| *p > NEAR_ONE) {
-                    terms[label] = double::label_entropy(row_duals, *start + label) as f32;
+                    terms[label] = double_precision::label_entropy(row_duals, *start + label) as f32;
                 }
                 statistics[ENTROPY] += sum(&terms[..self.classes]);
                 if let Some((_, tile)) = excess {
@@ -112,10 +112,10 @@ impl Kernel for Visit<'_> {
             }
             margins[self.classes..].fill(f32::NEG_INFINITY);
             let max = greatest(&margins);
-            if let Some(label) =
+            if let Some(margin) =
                 margins[..self.classes].get((self.labels[row] as usize).wrapping_sub(self.first))
             {
-                statistics[LABEL_MARGIN] = *label;
+                statistics[LABEL_MARGIN] = *margin;
             }
             accumulate_margins(statistics, max, self.first, &margins, &mut terms);
             terms[self.classes..].fill(0.0);

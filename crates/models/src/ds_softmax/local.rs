@@ -2,6 +2,7 @@
 
 use super::reserve::Reserve;
 use crate::kernel::Rows;
+use crate::linear::squared_norms;
 use dunlin_math::isa::Kernel;
 use dunlin_math::loops::{exp, ln};
 use serde::{Deserialize, Serialize};
@@ -55,12 +56,7 @@ impl Part {
 impl Local {
     /// Returns a state in which only the squared row norms are filled in.
     pub(super) fn new(rows: &mut Rows, count: usize, bias: bool) -> Local {
-        let square = |row: usize| {
-            let (_, values) = rows.row(row);
-            let square = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
-            (square + f64::from(u8::from(bias))) as f32
-        };
-        Local { squares: (0..count).map(square).collect(), ..Local::default() }
+        Local { squares: squared_norms(rows, count, bias), ..Local::default() }
     }
 }
 

@@ -18,8 +18,8 @@
 //!
 //! The reserve then behaves like any other class, with margin ln ε + τ_i + v·x_i, weights v = γ C Σ_b Δ_i x_i
 //! and γ times the curvature. Every visit increases L, on any number of lanes. After each epoch, the
-//! multipliers move toward the values that would give the same margin for the reserve at r_i = ε: τ_i += s (v·x_i −
-//! ln(r_i / ε)).
+//! multipliers move toward the values that would give the same margin for the reserve at r_i = ε: τ_i += s
+//! (v·x_i − ln(r_i / ε)).
 //!
 //! # Safeguard
 //!

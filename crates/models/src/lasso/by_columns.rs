@@ -17,9 +17,9 @@
 use super::columns::Residual;
 use super::input::gather;
 use super::kernel::{Matrix, SIMD_WIDTH, axpy, dot_f64, pairs, pairs_f64};
+use super::outer_loop::{Progress, Round, max_outside_set};
 use super::problem::Scale;
 use super::protocol::{Clock, Partitioning};
-use super::single::{Progress, Round, max_outside_set};
 use super::{CORRELATIONS, PRODUCTS};
 use crate::penalty::Penalty;
 use dunlin::placement::share;

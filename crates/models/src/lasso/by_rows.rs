@@ -6,9 +6,9 @@
 //! results, and only lane 0 writes the solution. Each lane keeps the full Gram matrix; the table holds only
 //! its new rows.
 
+use super::outer_loop::Round;
 use super::problem::Point;
 use super::protocol::{Clock, Partitioning};
-use super::single::Round;
 use super::{CORRELATIONS, PRODUCTS, RESIDUAL_SUMS, STATE};
 use crate::penalty::Penalty;
 use dunlin::Result;

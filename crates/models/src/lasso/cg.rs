@@ -1,8 +1,9 @@
 //! `solver=cg`: conjugate gradients for any penalty, with cross-validation if none is given.
 //!
-//! The solver needs only products ZᵀZ v, where a row of Z is (features, 1, target). With few columns, the lanes sum ZᵀZ once and
-//! every worker continues without communication. With many, each clock is one pass over the data that multiplies one vector for each
-//! fold. All state is in tables and is updated in `end_clock`, so checkpoints and lane migration need nothing else.
+//! The solver needs only products ZᵀZ v, where a row of Z is (features, 1, target). With few columns, the
+//! lanes sum ZᵀZ once and every worker continues without communication. With many, each clock is one pass
+//! over the data that multiplies one vector for each fold. All state is in tables and is updated in
+//! `end_clock`, so checkpoints and lane migration need nothing else.
 //!
 //! `products` makes the passes over the data, `fit` solves one problem, and `search` chooses the penalty.
 

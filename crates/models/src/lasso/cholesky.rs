@@ -1,6 +1,7 @@
 //! Cholesky factorizations for Newton steps. The caller refines the single-precision solutions iteratively.
 
 use super::kernel::{SIMD_WIDTH, Vector, axpy, dot_f64};
+use crate::linear::dot;
 use dunlin_math::isa::{Isa, Kernel, run_at};
 
 /// A pivot below this fraction of its diagonal entry marks a column as linearly dependent on the previous
@@ -79,7 +80,8 @@ impl Factor<'_> {
         }
     }
 
-    /// Factors the diagonal block at `panel_start` and returns the inverse of its factor, in column-major order.
+    /// Factors the diagonal block at `panel_start` and returns the inverse of its factor, in column-major
+    /// order.
     #[allow(clippy::needless_range_loop, reason = "several arrays are indexed by row and column")]
     #[inline(always)]
     fn factor_diagonal_block(&mut self, panel_start: usize, diagonal: &[f32]) -> [Vector; SIMD_WIDTH] {
@@ -197,15 +199,14 @@ impl DoubleCholesky {
     pub(super) fn new(size: usize, mut row: impl FnMut(usize, &mut [f64])) -> DoubleCholesky {
         let mut values = vec![0.0; size * size];
         values.chunks_exact_mut(size.max(1)).enumerate().for_each(|(at, values)| row(at, values));
-        let inner = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
         for at in 0..size {
             let (above, current) = values.split_at_mut(at * size);
             let current = &mut current[..=at];
             for column in 0..at {
                 let other = &above[column * size..][..=column];
-                current[column] = (current[column] - inner(&current[..column], other)) / other[column];
+                current[column] = (current[column] - dot(&current[..column], other)) / other[column];
             }
-            let (partial_sum, diagonal) = (inner(&current[..at], &current[..at]), current[at]);
+            let (partial_sum, diagonal) = (dot(&current[..at], &current[..at]), current[at]);
             let ridge = (RIDGE * diagonal).max(f64::MIN_POSITIVE);
             current[at] = (diagonal + ridge - partial_sum).max(0.1 * ridge).sqrt();
         }

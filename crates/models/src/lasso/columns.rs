@@ -233,8 +233,8 @@ impl Columns {
         Residual::new(residual)
     }
 
-    /// Calls `out(i, j, x̃_iᵀ x̃_j)` for all positions i ≤ j in `indices` with j ≥ `first`. With `exact`, sums
-    /// are in double precision.
+    /// Calls `out(i, j, x̃_iᵀ x̃_j)` for all positions i ≤ j in `indices` with j ≥ `first`. With `exact`,
+    /// sums are in double precision.
     pub(super) fn pairs(
         &self,
         indices: &[u32],
@@ -359,7 +359,7 @@ fn scaled_tile<'a>(rows: impl Iterator<Item = &'a [f32]>, scales: &[Scale]) -> [
     for (row, out) in rows.zip(&mut tile) {
         let values = row.first_chunk().copied().unwrap_or_else(|| {
             let mut values = [0.0f32; SIMD_WIDTH];
-            values.iter_mut().zip(row).for_each(|(values, value)| *values = *value);
+            values.iter_mut().zip(row).for_each(|(padded, value)| *padded = *value);
             values
         });
         for lane in 0..SIMD_WIDTH {

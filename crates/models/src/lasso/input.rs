@@ -4,6 +4,7 @@ use super::columns::{Columns, Residual};
 use super::moments;
 use super::problem::{Point, Scale};
 use super::working_set::WorkingSet;
+use crate::linear::dot;
 use dunlin::data::{Block, Contents};
 use dunlin::{Error, Result};
 
@@ -28,8 +29,9 @@ pub(super) struct PreparedBlock {
 }
 
 impl PreparedBlock {
-    /// Returns x̃ᵀ r for the columns `indices`, and the sums of the residual r, at the coefficients of `working_set`.
-    /// Other columns with a zero coefficient get 0. `block` must be the block that `self` was built from.
+    /// Returns x̃ᵀ r for the columns `indices`, and the sums of the residual r, at the coefficients of
+    /// `working_set`. Other columns with a zero coefficient get 0. `block` must be the block that `self` was
+    /// built from.
     ///
     /// The duality gap depends on the residual, the correlations of active columns and the largest
     /// correlations. These are computed in double precision from the raw values, because the stored columns
@@ -52,8 +54,7 @@ impl PreparedBlock {
 
     /// Returns ‖r‖² and yᵀ r for a residual r.
     pub(super) fn gap_terms(&self, residual: &[f64]) -> Point {
-        let inner = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
-        let (square, with_target) = (inner(residual, residual), inner(&self.target, residual));
+        let (square, with_target) = (dot(residual, residual), dot(&self.target, residual));
         Point { rows: self.target.len() as f64, square, with_target, ..Point::default() }
     }
 
@@ -88,8 +89,8 @@ impl PreparedBlock {
         correlations
     }
 
-    /// Returns x̃ᵀ r for the columns `indices` and 0 for the others, computed in double precision from the raw
-    /// values.
+    /// Returns x̃ᵀ r for the columns `indices` and 0 for the others, computed in double precision from the
+    /// raw values.
     fn correlations_by_rows(&self, block: &Block, residual: &[f64], indices: &[u32]) -> Vec<f64> {
         if indices.len() < self.all_columns.len() {
             let mut correlations = vec![0.0; self.all_columns.len()];

@@ -183,7 +183,7 @@ impl Kernel for Tiles<'_> {
     }
 }
 
-/// Computes `to += factor · by` at the given instruction level.
+/// Computes `y += factor · x` at the given instruction level.
 pub(super) fn add(isa: Isa, y: &mut [f64], factor: f64, x: &[f32]) {
     struct Add<'a>(&'a mut [f64], f64, &'a [f32]);
     impl Kernel for Add<'_> {
@@ -196,7 +196,7 @@ pub(super) fn add(isa: Isa, y: &mut [f64], factor: f64, x: &[f32]) {
     run_at(isa, Add(y, factor, x));
 }
 
-/// Computes `to += factor · by` inside a kernel.
+/// Computes `y += factor · x` inside a kernel.
 #[inline(always)]
 pub(super) fn axpy<T: Copy + Into<f64>>(y: &mut [f64], factor: f64, x: &[T]) {
     y.iter_mut().zip(x).for_each(|(y, x)| *y = factor.mul_add((*x).into(), *y));
@@ -262,11 +262,11 @@ mod tests {
                 matrix.column(indices[i]).iter().zip(other).map(|(a, b)| f64::from(*a) * b).sum()
             };
             let is_close = |actual: f64, expected: f64| (actual - expected).abs() < 1e-6 * rows as f64;
-            let mut all_columns: Vec<Vec<f64>> = Vec::new();
+            let mut results: Vec<Vec<f64>> = Vec::new();
             for isa in Isa::available() {
                 let mut dots = vec![0.0; count];
                 products(isa, matrix, &indices, &vector_f32, &mut dots);
-                assert!((0..count).results(|at| is_close(dots[at], product(at, &vector))));
+                assert!((0..count).all(|at| is_close(dots[at], product(at, &vector))));
                 let first = count / 3;
                 let mut actual = vec![f64::NAN; count * count];
                 pairs(isa, matrix, &indices, first, |i, j, product| actual[i * count + j] = product);
@@ -281,8 +281,8 @@ mod tests {
                 results.push([dots, actual].concat());
             }
             assert!(
-                results.iter().results(|actual| *actual == results[0]),
-                "levels differ at {count} x {rows}"
+                results.iter().all(|actual| *actual == results[0]),
+                "instruction levels differ at {count} x {rows}"
             );
         }
     }

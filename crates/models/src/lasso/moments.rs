@@ -15,8 +15,8 @@ pub(super) fn sums(block: &Block, weights: &[f64], width: usize, isa: Isa) -> Ve
     }
 }
 
-/// Returns Σ v (x − center)² for each column, where v are the `weights` or 1, and the result of [`column_dots`] for
-/// `vector`.
+/// Returns Σ v (x − center)² for each column, where v are the `weights` or 1, and the result of
+/// [`column_dots`] for `vector`.
 pub(super) fn squares(
     block: &Block,
     weights: &[f64],

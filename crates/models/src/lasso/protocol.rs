@@ -1,11 +1,11 @@
 //! The two-clock round of the working-set solver on several lanes.
 //!
 //! In the first clock, lanes solve the subproblem and publish the inputs of the duality gap. In the second,
-//! every lane computes the same gap and requests the columns that are needed next. The [`Partitioning`] determines
-//! what is exchanged through the tables.
+//! every lane computes the same gap and requests the columns that are needed next. The [`Partitioning`]
+//! determines what is exchanged through the tables.
 
 use super::input::PreparedBlock;
-use super::single::{Progress, Round};
+use super::outer_loop::{Progress, Round};
 use super::{LambdaStatus, Lasso, Screening};
 use dunlin::{Params, Result, Sums, Unit};
 use serde::{Deserialize, Serialize};

@@ -177,7 +177,7 @@ impl Scheduled<Local> for Lasso {
         }
     }
 
-    fn correlation(&self, variables: &[u32], sums: &[f64], params: &mut Params, changes: &mut Vec<Change>) {
+    fn pull(&self, variables: &[u32], sums: &[f64], params: &mut Params, changes: &mut Vec<Change>) {
         if params.table::<f64>(STATE).row(0)[LAMBDA] == 0.0 {
             let lambda = self.lambda(params);
             params.table_mut::<f64>(STATE).row_mut(0)[LAMBDA] = lambda;

@@ -1,7 +1,7 @@
 //! Tests against double-precision coordinate descent and known optima, for several partitionings.
 
 use super::*;
-use crate::penalty::Penalty;
+use crate::linear::testing::metric;
 use crate::testing::at;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
@@ -12,8 +12,8 @@ use std::path::Path;
 
 const SEED: u64 = 11;
 
-/// Returns `count` rows of `width` columns with nonzero means, and their targets. `density` is the fraction of
-/// nonzero values.
+/// Returns `count` rows of `width` columns with nonzero means, and their targets. `density` is the fraction
+/// of nonzero values.
 fn rows(count: usize, width: usize, density: f64) -> (Vec<Vec<f32>>, Vec<f32>) {
     let mut rng = stream(SEED, "lasso test", &[count as u64, width as u64]);
     let mut table = vec![vec![0.0f32; width]; count];
@@ -80,10 +80,6 @@ fn trained(config: &Config, data: Data, lanes: usize, epochs: usize) -> Serial<L
         run.epoch().expect("solved");
     }
     run
-}
-
-fn metric(run: &Serial<Lasso>, name: &str) -> f64 {
-    run.metrics(None).into_iter().find(|(found, _)| *found == name).expect("a known metric").1
 }
 
 fn coefficients(run: &Serial<Lasso>) -> Vec<f64> {

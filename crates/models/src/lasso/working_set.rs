@@ -9,13 +9,11 @@
 //! eigenvalues below its rounding error, and steps along those directions stop converging. The caller then
 //! switches to double precision ([`WorkingSet::use_double_precision`]) and supplies all products again.
 
-mod solver;
-
-use super::kernel::SIMD_WIDTH;
+use super::cholesky::{Cholesky, DoubleCholesky};
+use super::kernel::{SIMD_WIDTH, axpy};
 use crate::penalty::Penalty;
-use dunlin_math::isa::Isa;
+use dunlin_math::isa::{Isa, Kernel, run_at};
 use serde::{Deserialize, Serialize};
-use solver::{Real, Solver};
 
 /// The matrix x̃_iᵀ x̃_j / n, with rows `stride` apart.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -95,8 +93,8 @@ impl WorkingSet {
         self.weights.iter().fold((0.0, 0.0), |(square, total), w| (square + w * w, total + penalty.value(*w)))
     }
 
-    /// Adds columns with a zero coefficient. Their matrix entries are zero until [`WorkingSet::set_gram`] fills them
-    /// in.
+    /// Adds columns with a zero coefficient. Their matrix entries are zero until [`WorkingSet::set_gram`]
+    /// fills them in.
     pub(super) fn extend(&mut self, columns: &[u32]) {
         let old = self.len();
         self.columns.extend_from_slice(columns);
@@ -154,5 +152,275 @@ impl WorkingSet {
         with_entries!(&self.gram, gram => {
             Solver { isa, gram: &gram[..], stride, weights, penalty }.solve(correlations, (tolerance, max_iterations))
         })
+    }
+}
+
+/// Sweeps of coordinate descent before a Newton step.
+const SWEEPS: usize = 4;
+/// The maximum number of iterative refinement steps per factorization.
+const REFINEMENTS: usize = 4;
+
+/// A function that solves a factored system in place.
+type Solve = Box<dyn Fn(&mut [f64])>;
+
+/// The element type of the Gram matrix.
+trait Real: Copy + Into<f64> {
+    /// Factors the symmetric matrix whose lower triangle `row(i, values)` fills in, and returns a solver for
+    /// it.
+    fn factor(isa: Isa, size: usize, row: impl FnMut(usize, &mut [Self])) -> Solve;
+
+    /// Rounds `value` to this type.
+    fn from_f64(value: f64) -> Self;
+}
+
+impl Real for f32 {
+    fn factor(isa: Isa, size: usize, row: impl FnMut(usize, &mut [f32])) -> Solve {
+        let factor = Cholesky::new(isa, size, row);
+        Box::new(move |vector| factor.solve(vector))
+    }
+
+    fn from_f64(value: f64) -> f32 {
+        value as f32
+    }
+}
+
+impl Real for f64 {
+    fn factor(_: Isa, size: usize, row: impl FnMut(usize, &mut [f64])) -> Solve {
+        let factor = DoubleCholesky::new(size, row);
+        Box::new(move |vector| factor.solve(vector))
+    }
+
+    fn from_f64(value: f64) -> f64 {
+        value
+    }
+}
+
+/// The subproblem being solved.
+struct Solver<'a, T> {
+    isa: Isa,
+    gram: &'a [T],
+    stride: usize,
+    weights: &'a mut [f64],
+    penalty: Penalty,
+}
+
+impl<T: Real> Solver<'_, T> {
+    fn solve(&mut self, correlations: &mut [f64], (tolerance, max_iterations): (f64, usize)) -> f64 {
+        let mut work = 0.0;
+        for _ in 0..max_iterations {
+            let (gram, stride, penalty) = (self.gram, self.stride, self.penalty);
+            let sweeps =
+                Sweeps { gram, stride, weights: &mut *self.weights, correlations, penalty, tolerance };
+            let (updates, has_converged) = run_at(self.isa, sweeps);
+            work += (updates * self.weights.len()) as f64;
+            if has_converged {
+                break;
+            }
+            work += self.newton_step(correlations, tolerance);
+        }
+        work
+    }
+
+    /// Takes a Newton step on the nonzero coefficients, assuming fixed signs, with a line search. Returns the
+    /// work done.
+    fn newton_step(&mut self, correlations: &mut [f64], tolerance: f64) -> f64 {
+        let penalty = self.penalty;
+        let active: Vec<usize> = (0..self.weights.len()).filter(|at| self.weights[*at] != 0.0).collect();
+        let count = active.len();
+        let solve = T::factor(self.isa, count, |i, row| {
+            let gram_row = &self.gram[active[i] * self.stride..][..self.stride];
+            active[..=i].iter().zip(row.iter_mut()).for_each(|(column, value)| *value = gram_row[*column]);
+            row[i] = T::from_f64(row[i].into() + penalty.l2);
+        });
+        let mut work = (count * count * count) as f64 / 6.0;
+        for _ in 0..REFINEMENTS {
+            let slope = |at: &usize| {
+                let weight = self.weights[*at];
+                correlations[*at] - penalty.l1 * weight.signum() - penalty.l2 * weight
+            };
+            let slopes: Vec<f64> = active.iter().map(slope).collect();
+            if slopes.iter().all(|slope| slope.abs() <= 0.1 * tolerance) {
+                break;
+            }
+            let mut direction = slopes.clone();
+            solve(&mut direction);
+            work += (count * (count + self.weights.len())) as f64;
+            if !self.line_search(correlations, &active, &slopes, &direction) {
+                break;
+            }
+        }
+        work
+    }
+
+    /// Minimizes the objective along `direction`, clamping coefficients that reach zero. Returns whether none
+    /// did.
+    fn line_search(
+        &mut self,
+        correlations: &mut [f64],
+        active: &[usize],
+        slopes: &[f64],
+        direction: &[f64],
+    ) -> bool {
+        let mut gram_product = self.multiply_gram(active, direction);
+        let breakpoint = |(at, step): (&usize, &f64)| -self.weights[*at] / step;
+        let lengths = active.iter().zip(direction).map(breakpoint).enumerate();
+        let mut breakpoints: Vec<(f64, usize)> = lengths
+            .filter(|(_, length)| *length > 0.0)
+            .map(|(position, length)| (length, position))
+            .collect();
+        breakpoints.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+        let search = LineSearch {
+            gram: self.gram,
+            stride: self.stride,
+            l2: self.penalty.l2,
+            active,
+            breakpoints: &breakpoints,
+            slopes: slopes.to_vec(),
+            direction: direction.to_vec(),
+            gram_product: &mut gram_product,
+        };
+        let (length, passed) = run_at(self.isa, search);
+        let mut steps: Vec<f64> = direction.iter().map(|step| length * step).collect();
+        breakpoints[..passed]
+            .iter()
+            .for_each(|(_, position)| steps[*position] = -self.weights[active[*position]]);
+        if passed == 0 {
+            gram_product.iter_mut().for_each(|change| *change *= length);
+        } else {
+            gram_product = self.multiply_gram(active, &steps);
+        }
+        self.apply(correlations, active, &steps, &gram_product);
+        passed == 0
+    }
+
+    fn apply(&mut self, correlations: &mut [f64], active: &[usize], steps: &[f64], change: &[f64]) {
+        for (at, step) in active.iter().zip(steps) {
+            self.weights[*at] += step;
+        }
+        correlations.iter_mut().zip(change).for_each(|(correlation, change)| *correlation -= change);
+    }
+
+    /// Returns G x, where x has the values `steps` at the positions `active`.
+    fn multiply_gram(&self, active: &[usize], steps: &[f64]) -> Vec<f64> {
+        let mut out = vec![0.0; self.weights.len()];
+        run_at(self.isa, GramProduct { gram: self.gram, stride: self.stride, active, steps, out: &mut out });
+        out
+    }
+}
+
+/// A line search along a direction in which coordinates that reach zero stay there. It returns the optimal
+/// step length and the number of `breakpoints` passed.
+struct LineSearch<'a, T> {
+    gram: &'a [T],
+    stride: usize,
+    l2: f64,
+    active: &'a [usize],
+    /// The breakpoints, nearest first: the step length at which a coefficient reaches zero, and its position
+    /// in `active`.
+    breakpoints: &'a [(f64, usize)],
+    /// The negative gradient at the current point.
+    slopes: Vec<f64>,
+    direction: Vec<f64>,
+    /// G · direction.
+    gram_product: &'a mut [f64],
+}
+
+impl<T: Real> Kernel for LineSearch<'_, T> {
+    type Out = (f64, usize);
+
+    #[inline(always)]
+    fn run(self) -> (f64, usize) {
+        let LineSearch { gram, stride, l2, active, breakpoints, mut slopes, mut direction, gram_product } =
+            self;
+        let (mut length, mut passed) = (0.0, 0);
+        let mut gram_direction: Vec<f64> = active.iter().map(|at| gram_product[*at]).collect();
+        loop {
+            let (mut descent, mut curvature) = (0.0, 0.0);
+            for ((slope, step), product) in slopes.iter().zip(&direction).zip(&gram_direction) {
+                descent += slope * step;
+                curvature += step * (product + l2 * step);
+            }
+            let best = if curvature > 0.0 { length + descent / curvature } else { f64::INFINITY };
+            let next = breakpoints.get(passed).map_or(f64::INFINITY, |breakpoint| breakpoint.0);
+            let next_length = best.min(next);
+            if descent <= 0.0 || next_length == f64::INFINITY {
+                return (length, passed);
+            }
+            if best <= next {
+                return (best, passed);
+            }
+            for ((slope, step), product) in slopes.iter_mut().zip(&direction).zip(&gram_direction) {
+                *slope -= (next_length - length) * (product + l2 * step);
+            }
+            let position = breakpoints[passed].1;
+            axpy(
+                gram_product,
+                -direction[position],
+                &gram[active[position] * stride..][..gram_product.len()],
+            );
+            gram_direction.iter_mut().zip(active).for_each(|(entry, at)| *entry = gram_product[*at]);
+            direction[position] = 0.0;
+            (length, passed) = (next_length, passed + 1);
+        }
+    }
+}
+
+struct GramProduct<'a, T> {
+    gram: &'a [T],
+    stride: usize,
+    active: &'a [usize],
+    steps: &'a [f64],
+    out: &'a mut [f64],
+}
+
+impl<T: Real> Kernel for GramProduct<'_, T> {
+    type Out = ();
+
+    #[inline(always)]
+    fn run(self) {
+        for (at, step) in self.active.iter().zip(self.steps) {
+            axpy(self.out, *step, &self.gram[at * self.stride..][..self.out.len()]);
+        }
+    }
+}
+
+/// A kernel that runs a few sweeps over all coordinates. It returns the number of updates and whether the
+/// last sweep met the tolerance.
+struct Sweeps<'a, T> {
+    gram: &'a [T],
+    stride: usize,
+    weights: &'a mut [f64],
+    correlations: &'a mut [f64],
+    penalty: Penalty,
+    tolerance: f64,
+}
+
+impl<T: Real> Kernel for Sweeps<'_, T> {
+    type Out = (usize, bool);
+
+    #[inline(always)]
+    fn run(self) -> (usize, bool) {
+        let (size, mut updates) = (self.weights.len(), 0);
+        for _ in 0..SWEEPS {
+            let mut max_change = 0.0f64;
+            for at in 0..size {
+                let row = &self.gram[at * self.stride..][..size];
+                let (old, square) = (self.weights[at], row[at].into());
+                if old == 0.0 && self.correlations[at].abs() <= self.penalty.l1 {
+                    continue;
+                }
+                let new = self.penalty.minimizer(self.correlations[at] + square * old, square);
+                if new != old {
+                    max_change = max_change.max((square + self.penalty.l2) * (new - old).abs());
+                    axpy(self.correlations, old - new, row);
+                    self.weights[at] = new;
+                    updates += 1;
+                }
+            }
+            if max_change <= self.tolerance {
+                return (updates, true);
+            }
+        }
+        (updates, false)
     }
 }

@@ -91,8 +91,8 @@ pub(crate) fn solve_vector(factor: &[f64], x: &mut [f64]) {
     }
 }
 
-/// Overwrites X, of shape (rows of A, `stride`), with A⁻¹ X. `has_free_intercept` means that the last variable was removed
-/// by [`eliminate_last`].
+/// Overwrites X, of shape (rows of A, `stride`), with A⁻¹ X. `has_free_intercept` means that the last
+/// variable was removed by [`eliminate_last`].
 #[inline(always)]
 pub(crate) fn solve(factor: &[f64], has_free_intercept: bool, x: &mut [f64], stride: usize) {
     if !has_free_intercept {

@@ -33,7 +33,7 @@ impl Loss for CrossEntropy {
     /// correct trace otherwise.
     #[inline(always)]
     fn evaluate<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
-        let own = scores.as_flattened()[class];
+        let label_score = scores.as_flattened()[class];
         scores.as_flattened_mut()[columns..].fill(f64::NEG_INFINITY);
         let mut maxima = [f64::NEG_INFINITY; W];
         for scores in &*scores {
@@ -60,7 +60,7 @@ impl Loss for CrossEntropy {
         }
         let curvature = (1.0 - squares.iter().sum::<f64>()).max(0.0) / (columns - 1) as f64;
         scores.as_flattened_mut()[class] -= 1.0;
-        (total.ln() + (max - own), curvature)
+        (total.ln() + (max - label_score), curvature)
     }
 }
 
@@ -73,10 +73,10 @@ impl Loss for SquaredHinge {
 
     #[inline(always)]
     fn evaluate<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
-        let own = positive_column(class as u32, columns);
+        let positive = positive_column(class as u32, columns);
         let (mut loss, mut curvature) = (0.0, 0.0);
         for (k, score) in scores.as_flattened_mut()[..columns].iter_mut().enumerate() {
-            let sign = if k == own { 1.0f64 } else { -1.0 };
+            let sign = if k == positive { 1.0f64 } else { -1.0 };
             let deficit = sign.mul_add(-*score, 1.0).max(0.0);
             loss += deficit * deficit;
             *score = -2.0 * sign * deficit;

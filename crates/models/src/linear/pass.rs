@@ -245,7 +245,7 @@ fn is_sampled(row: usize, sample_period: usize) -> bool {
     (row / ROW_BATCH).is_multiple_of(sample_period)
 }
 
-/// Adds rate × x xᵀ of one row to `triangle`. The entries must be sorted by column.
+/// Adds curvature × x xᵀ of one row to `triangle`. The entries must be sorted by column.
 #[inline(always)]
 pub(super) fn add_outer_product(entries: &[(usize, f64)], row_curvature: f64, triangle: &mut [f64]) {
     for (index, (column, value)) in entries.iter().enumerate() {
@@ -304,7 +304,7 @@ fn add_slopes<const W: usize>(
     }
 }
 
-/// Computes diagonal += Σ rate × x² over four rows.
+/// Computes diagonal += Σ curvature × x² over four rows.
 #[inline(always)]
 fn add_diagonal([a, b, c, d]: [&[f64]; ROW_BATCH], row_curvatures: [f64; ROW_BATCH], diagonal: &mut [f64]) {
     let others = a.iter().zip(b).zip(c.iter().zip(d));
@@ -314,7 +314,7 @@ fn add_diagonal([a, b, c, d]: [&[f64]; ROW_BATCH], row_curvatures: [f64; ROW_BAT
     }
 }
 
-/// Computes triangle += Σ rate × x xᵀ over four rows.
+/// Computes triangle += Σ curvature × x xᵀ over four rows.
 #[inline(always)]
 pub(super) fn add_outer_products(
     [a, b, c, d]: [&[f64]; ROW_BATCH],

@@ -4,10 +4,12 @@
 //! F(W, b) = C Σ_i v_i loss_i(x_i·W + b) + ½ Σ_j s_j² ‖W_j‖²        or  + Σ_j s_j |W_j|  with the L1 penalty
 //! ```
 //!
-//! The scale s_j is the standard deviation of a standardized feature and otherwise 1, so weights stay in the units of the data.
+//! The scale s_j is the standard deviation of a standardized feature and otherwise 1, so weights stay in the
+//! units of the data.
 //!
-//! Each epoch evaluates one trial point. Lanes only add up sums over their rows (`evaluate`), so their number affects nothing but
-//! rounding. Every rank then makes the same decision (`search`). All state is kept in tables and is therefore checkpointed.
+//! Each epoch evaluates one trial point. Lanes only add up sums over their rows (`evaluate`), so their number
+//! affects nothing but rounding. Every rank then makes the same decision (`search`). All state is kept in
+//! tables and is therefore checkpointed.
 
 mod bound;
 mod direction;
@@ -33,10 +35,11 @@ const TRIAL: usize = 1;
 const GRADIENT: usize = 2;
 /// (inputs, 2 outputs): accumulates Σ h x and Σ h x², where h is the curvature of a row's loss.
 const MOMENTS: usize = 3;
-/// (2 outputs, triangle + 1): accumulators of Σ h x xᵀ over the dense block and Σ h, then their last centered values.
+/// (2 outputs, triangle + 1): accumulators of Σ h x xᵀ over the dense block and Σ h, then their last centered
+/// values.
 const DENSE_BLOCK: usize = 4;
-/// (inputs, 3): the penalty's coefficient; the position in the dense block counted from 1, or 0; and the geometric mean of the
-/// nonzero magnitudes.
+/// (inputs, 3): the penalty's coefficient; the position in the dense block counted from 1, or 0; and the
+/// geometric mean of the nonzero magnitudes.
 const FEATURES: usize = 5;
 /// One row for each [`Vector`], then a ring of (step, gradient change) pairs.
 const VECTORS: usize = 6;

@@ -1,13 +1,15 @@
-//! Solver selection. `auto` uses `plbfgs` except where another solver reaches the optimum faster or with much less memory.
+//! Solver selection. `auto` uses `plbfgs` except where another solver reaches the optimum faster or with much
+//! less memory.
 
 use super::plbfgs::{Loss, Objective, Plbfgs};
 use super::settings::{Extended, Standardize};
-use super::{Bias, primal};
+use super::{Bias, quasi_newton};
 use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{ReadOptions, Units};
 use dunlin::{Error, Result, Shape};
 
-/// Dual ascent needs passes in proportion to lanes × curvature of the loss × C ‖x‖². Up to this value it needs few.
+/// Dual ascent needs passes in proportion to lanes × curvature of the loss × C ‖x‖². Up to this value it
+/// needs few.
 const MAX_DUAL_CONDITION: f64 = 6.0;
 /// Above this number of weights, the working memory of `plbfgs` for many classes exceeds 1.4 GB.
 const MAX_MULTICLASS_WEIGHTS: usize = 1 << 23;
@@ -27,7 +29,8 @@ pub(crate) fn is_normalized_text(shape: &Shape) -> bool {
 }
 
 impl<C> Extended<C> {
-    /// Returns the objective with an L2 penalty. An explicit `c` or `bias` turns automatic standardization off.
+    /// Returns the objective with an L2 penalty. An explicit `c` or `bias` turns automatic standardization
+    /// off.
     pub(crate) fn objective(&self, model: &'static str, loss: Loss, c: f64, bias: Bias) -> Objective {
         Objective { model, loss, c, is_l1: false, bias, standardize: self.standardize_with(bias) }
     }
@@ -103,15 +106,16 @@ fn has_better_solver(objective: &Objective, context: &TrainingContext) -> bool {
     if loss == Loss::Logistic && !bias.may_be_free() {
         // Newton's method without a free intercept handles a limited number of nonzero weights.
         let is_narrow = match objective.is_l1 {
-            true => inputs.min(shape.rows) <= primal::MAX_NARROW_ROWS,
-            false => inputs <= primal::MAX_NARROW_ROWS.min(shape.rows),
+            true => inputs.min(shape.rows) <= quasi_newton::MAX_NARROW_ROWS,
+            false => inputs <= quasi_newton::MAX_NARROW_ROWS.min(shape.rows),
         };
         if is_narrow && context.strategy == StrategyKind::AllReduce {
             return true;
         }
-    } else if loss != Loss::Hinge && !objective.is_l1 && primal::is_suitable(inputs, outputs, c, shape) {
+    } else if loss != Loss::Hinge && !objective.is_l1 && quasi_newton::is_suitable(inputs, outputs, c, shape)
+    {
         let is_image =
-            per_row > MAX_TABLE_NONZEROS && 2 * per_row < inputs && inputs > primal::MAX_NARROW_ROWS;
+            per_row > MAX_TABLE_NONZEROS && 2 * per_row < inputs && inputs > quasi_newton::MAX_NARROW_ROWS;
         return !may_standardize || is_image;
     }
     // Dual ascent supports neither the L1 penalty nor an unpenalized intercept.

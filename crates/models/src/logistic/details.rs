@@ -45,12 +45,14 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "search",
             "(features + bias) x 2",
-            "solver=newton without an unpenalized intercept: the accepted point and search direction; working memory, not saved",
+            "solver=newton without an unpenalized intercept: the accepted point and search direction; \
+             working memory, not saved",
         ),
         table(
             "places",
             "(features + bias) x 1",
-            "solver=newton without an unpenalized intercept: each weight's index in the Hessian; working memory, not saved",
+            "solver=newton without an unpenalized intercept: each weight's index in the Hessian; working \
+             memory, not saved",
         ),
         table(
             "newton_state",
@@ -60,7 +62,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "trial",
             "(features + bias) x 1",
-            "solver=plbfgs or newton with an unpenalized intercept: the point being evaluated; working memory, not saved",
+            "solver=plbfgs, or newton with an unpenalized intercept: the point being evaluated; working \
+             memory, not saved",
         ),
         table(
             "point",
@@ -70,7 +73,8 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "slope",
             "(features + bias) x 1",
-            "solver=newton with an unpenalized intercept: the gradient at that point; working memory, not saved",
+            "solver=newton with an unpenalized intercept: the gradient at the accepted point; working \
+             memory, not saved",
         ),
         table(
             "direction",
@@ -90,17 +94,20 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "curvature",
             "1 x triangle of (features + bias)",
-            "solver=newton with an unpenalized intercept: the Hessian approximation; working memory, not saved",
+            "solver=newton with an unpenalized intercept: the Hessian approximation; working memory, not \
+             saved",
         ),
         table(
             "factor",
             "1 x triangle of (features + bias)",
-            "solver=newton with an unpenalized intercept: its Cholesky factor; working memory, not saved",
+            "solver=newton with an unpenalized intercept: the Cholesky factor of the Hessian; working \
+             memory, not saved",
         ),
         table(
             "search_state",
             "1 x fields",
-            "solver=plbfgs or newton with an unpenalized intercept: line search state; working memory, not saved",
+            "solver=plbfgs, or newton with an unpenalized intercept: line search state; working memory, \
+             not saved",
         ),
         TABLE_NOTES[0],
         TABLE_NOTES[1],

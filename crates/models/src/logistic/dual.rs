@@ -13,8 +13,9 @@
 //! CoCoA+, as in [`softmax::dual`](crate::softmax::dual): σ' = V, and the mean of the lanes' copies equals
 //! the weights implied by all dual variables.
 
-use super::pass::{dot, sigmoid};
+use super::kernel::{dot, sigmoid};
 use crate::kernel::Rows;
+use crate::linear::squared_norms;
 use dunlin::TableMut;
 use dunlin::table::prefetch;
 use dunlin_math::isa::Kernel;
@@ -36,12 +37,7 @@ const ZERO_LOGIT: f32 = -100.0;
 impl Duals {
     /// Returns the initial state, p = 0 for every row, which corresponds to zero weights.
     pub(super) fn new(rows: &mut Rows, count: usize, bias: bool) -> Duals {
-        let mut square = |row: usize| {
-            let (_, values) = rows.row(row);
-            let square = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
-            (square + f64::from(u8::from(bias))) as f32
-        };
-        Duals { squares: (0..count).map(&mut square).collect(), logits: vec![ZERO_LOGIT; count] }
+        Duals { squares: squared_norms(rows, count, bias), logits: vec![ZERO_LOGIT; count] }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests of logistic regression against independent reference implementations.
 
 use super::*;
-use crate::softmax::tests::{data, rows};
+use crate::linear::testing::{data, metric, rows, train, weights};
 use crate::testing::at;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
@@ -19,18 +19,6 @@ fn config(solver: Solver) -> Config {
 
 fn serial(config: Config, data: Data, lanes: usize) -> Serial<Logistic> {
     Serial::new(&config, data, lanes, 1, 3).expect("valid settings")
-}
-
-fn metric(run: &Serial<Logistic>, name: &str) -> f64 {
-    run.metrics(None).into_iter().find(|(found, _)| *found == name).expect("a known metric").1
-}
-
-fn train(run: &mut Serial<Logistic>, epochs: usize) {
-    (0..epochs).for_each(|_| run.epoch().expect("no divergence"));
-}
-
-fn weights(run: &Serial<Logistic>) -> Vec<f32> {
-    run.params.table::<f32>(WEIGHTS).flat().to_vec()
 }
 
 /// Optimal objectives on the two-class version of the softmax tests' golden dataset, with or without a column
@@ -171,7 +159,7 @@ fn the_dual_step_solves_its_equation() {
         let error = (u - low).abs() / low.abs().max(1.0);
         assert!(
             error < 2e-4,
-            "seed {seed} case {case}: a {a} score {score} share {probability}: got {u}, expected {low}"
+            "seed {seed} case {case}: a {a} score {score} probability {probability}: got {u}, expected {low}"
         );
     }
 }

@@ -42,7 +42,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "point_gradient",
             "(features + bias) x classes",
-            "solver=lbfgs: the gradient at that point; working memory, not saved",
+            "solver=lbfgs: the gradient at the accepted point; working memory, not saved",
         ),
         table(
             "direction",
@@ -72,7 +72,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "slope",
             "(features + bias) x classes",
-            "solver=newton: the gradient at that point; working memory, not saved",
+            "solver=newton: the gradient at the accepted point; working memory, not saved",
         ),
         table(
             "curvature",
@@ -82,7 +82,7 @@ pub(super) const ABOUT: ModelInfo = ModelInfo {
         table(
             "factor",
             "1 x triangle of (features + bias)",
-            "solver=newton: its Cholesky factor; working memory, not saved",
+            "solver=newton: the Cholesky factor of the Hessian; working memory, not saved",
         ),
         table(
             "search_state",

@@ -15,8 +15,9 @@
 //! V (CoCoA+, Ma et al. 2015, with γ = 1). The mean of the copies then equals the weights implied by all dual
 //! variables. The combined step never decreases the dual objective, because ‖Σ_v u_v‖² ≤ V Σ ‖u_v‖².
 
-use super::double;
+use super::double_precision;
 use crate::kernel::{Rows, Width, WidthKernel};
+use crate::linear::squared_norms;
 use dunlin::TableMut;
 use dunlin::table::prefetch;
 use dunlin_math::loops::{distance, exp, greatest, ln, sum};
@@ -35,13 +36,10 @@ impl Duals {
     /// Returns the initial state, with all mass on each row's true class, which corresponds to zero weights.
     pub(super) fn new(rows: &mut Rows, classes: &[u32], stride: usize, bias: bool) -> Duals {
         let mut duals = Duals {
-            squares: Vec::with_capacity(classes.len()),
+            squares: squared_norms(rows, classes.len(), bias),
             probabilities: vec![0.0; classes.len() * stride],
         };
         for (row, class) in classes.iter().enumerate() {
-            let (_, values) = rows.row(row);
-            let square = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
-            duals.squares.push((square + f64::from(u8::from(bias))) as f32);
             duals.probabilities[row * stride + *class as usize] = 1.0;
         }
         duals
@@ -101,10 +99,10 @@ impl WidthKernel for Pass<'_, '_> {
                 add(scores, self.weights.padded(bias));
             }
             let curvature = c * self.scale * self.duals.squares[row];
-            if curvature > double::CURVATURE_THRESHOLD {
+            if curvature > double_precision::CURVATURE_THRESHOLD {
                 let (class_range, label) = (..self.classes, Some(self.labels[row] as usize));
                 let a = f64::from(curvature);
-                if !double::solve(
+                if !double_precision::solve(
                     &scores[class_range],
                     &old[class_range],
                     |_| a,

@@ -1,6 +1,6 @@
 //! The evaluation kernel: loss, accuracy, entropy of the dual variables, and class probabilities.
 
-use super::double;
+use super::double_precision;
 use super::dual::{add, softmax};
 use crate::kernel::{Each, Rows, Width, WidthKernel};
 use dunlin::{Table, data::UNKNOWN};
@@ -68,20 +68,20 @@ impl WidthKernel for Evaluation<'_> {
                 }
                 let true_class = *label as usize;
                 if duals.get(true_class).is_some_and(|p| *p > NEAR_ONE) {
-                    predicted[true_class] = -double::label_entropy(duals, true_class) as f32;
+                    predicted[true_class] = -double_precision::label_entropy(duals, true_class) as f32;
                 }
                 totals.entropy -= weight * f64::from(sum(predicted));
             }
             if *label == UNKNOWN {
                 continue;
             }
-            let true_class = scores[*label as usize];
+            let label_score = scores[*label as usize];
             totals.known += weight;
             let log_sum_exp = match total * NEAR_ONE < 1.0 {
-                true => double::log_sum_exp(&scores[..self.classes]),
+                true => double_precision::log_sum_exp(&scores[..self.classes]),
                 false => f64::from(total).ln(),
             };
-            totals.loss += weight * (log_sum_exp - f64::from(true_class));
+            totals.loss += weight * (log_sum_exp - f64::from(label_score));
             if scores.iter().position(|score| *score == 0.0) == Some(*label as usize) {
                 totals.correct += weight;
             }

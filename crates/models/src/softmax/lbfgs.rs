@@ -12,7 +12,7 @@
 use super::dual::{add, softmax};
 use super::{Softmax, WEIGHTS};
 use crate::kernel::{Rows, Width, WidthKernel, dispatch_width};
-use crate::linear::search::parabola_minimizer;
+use crate::linear::parabola_minimizer;
 use dunlin::table::Type;
 use dunlin::{Axis, Error, Params, Result, Sums, Table, TableMut, TableSpec, Unit};
 use dunlin_math::isa::{Isa, Kernel, run_at};

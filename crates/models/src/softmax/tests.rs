@@ -1,86 +1,14 @@
 //! Tests of softmax regression against independent reference implementations.
 
-mod reference;
-
 use super::dual::{Scratch, solve};
 use super::*;
 use crate::kernel::{Any, Fixed};
+use crate::linear::testing::{data, metric, rows, train, weights};
 use crate::testing::at;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
-use dunlin::data::Kind;
-use dunlin::data::{Contents, DenseRows, SparseRows};
-use dunlin::placement::share;
+use dunlin::data::Contents;
 use dunlin::rng::stream;
-
-/// A linear congruential generator that is easy to reproduce in Python:
-///
-/// ```text
-/// s = (s * 1103515245 + 12345) % 2**31; return (s >> 16) / 16384 - 1
-/// ```
-struct Lcg(u64);
-impl Lcg {
-    fn draw(&mut self) -> f32 {
-        self.0 = (self.0 * 1_103_515_245 + 12345) % (1 << 31);
-        (self.0 >> 16) as f32 / 16384.0 - 1.0
-    }
-}
-
-/// Returns random rows with values in [−1, 1), and labels that depend on them. Values of magnitude below 1/2
-/// are set to 0.
-pub(crate) fn rows(count: usize, width: usize, classes: usize) -> (Vec<Vec<f32>>, Vec<u32>) {
-    let mut rng = Lcg(7);
-    let mut rows: Vec<Vec<f32>> = (0..count).map(|_| (0..width).map(|_| rng.draw()).collect()).collect();
-    rows.iter_mut().flatten().filter(|x| x.abs() < 0.5).for_each(|x| *x = 0.0);
-    let columns_per_class = width / classes;
-    let label = |row: &Vec<f32>| {
-        let scores: Vec<f32> = (0..classes)
-            .map(|k| row[k * columns_per_class..][..columns_per_class].iter().sum::<f32>() + rng.draw())
-            .collect();
-        (0..classes).fold(0, |best, k| if scores[k] > scores[best] { k } else { best }) as u32
-    };
-    let labels = rows.iter().map(label).collect();
-    (rows, labels)
-}
-
-fn contents(rows: &[Vec<f32>], labels: &[u32], dense: bool) -> Contents {
-    if dense {
-        let width = rows[0].len();
-        let (values, classes) = (rows.concat(), labels.to_vec());
-        return Contents::Dense(DenseRows { width, values, classes, ..DenseRows::default() });
-    }
-    let mut sparse = SparseRows { offsets: vec![0], classes: labels.to_vec(), ..SparseRows::default() };
-    for row in rows {
-        for (column, value) in row.iter().enumerate().filter(|(_, value)| **value != 0.0) {
-            sparse.columns.push(column as u32);
-            sparse.values.push(*value);
-        }
-        sparse.offsets.push(sparse.columns.len() as u32);
-    }
-    Contents::Sparse(sparse)
-}
-
-pub(crate) fn data(rows: &[Vec<f32>], labels: &[u32], classes: usize, blocks: usize, dense: bool) -> Data {
-    let blocks = (0..blocks).map(|id| {
-        let range = share(labels.len(), blocks, id);
-        let contents = contents(&rows[range.clone()], &labels[range.clone()], dense);
-        Block { id: id as u32, first_row: range.start, end_row: range.end, contents }
-    });
-    let shape = Shape {
-        kind: Kind::Labelled,
-        rows: labels.len(),
-        columns: rows[0].len(),
-        entries: rows.concat().len(),
-        samples: labels.len(),
-        classes: (0..classes as i64).collect(),
-        mean_target: 0.0,
-        min_target: 0.0,
-        max_target: 0.0,
-        mean_square: 0.0,
-        total_weight: 0.0,
-    };
-    Data { shape, names: Default::default(), blocks: blocks.collect() }
-}
 
 fn golden(blocks: usize, dense: bool) -> Data {
     let (rows, labels) = rows(200, 20, 5);
@@ -89,18 +17,6 @@ fn golden(blocks: usize, dense: bool) -> Data {
 
 fn serial(config: Config, data: Data, lanes: usize) -> Serial<Softmax> {
     Serial::new(&config, data, lanes, 1, 3).expect("valid settings")
-}
-
-fn metric(run: &Serial<Softmax>, name: &str) -> f64 {
-    run.metrics(None).into_iter().find(|(found, _)| *found == name).expect("a known metric").1
-}
-
-fn train(run: &mut Serial<Softmax>, epochs: usize) {
-    (0..epochs).for_each(|_| run.epoch().expect("no divergence"));
-}
-
-fn weights(run: &Serial<Softmax>) -> Vec<f32> {
-    run.params.table::<f32>(WEIGHTS).flat().to_vec()
 }
 
 /// Returns Σ_i C (e_{y_i} − p_i) x_iᵀ over all blocks, in double precision and with shape (features, stride).
@@ -132,7 +48,7 @@ fn weights_from_duals(run: &Serial<Softmax>) -> Vec<f64> {
 /// unpenalized intercept (`fit_intercept=True`), from
 ///
 /// ```text
-/// X = array of 200 x 20 draws (see Draws, s = 7), |x| < .5 set to 0; y = argmax_k(x[4k:4k+4].sum() + draw())
+/// X = array of 200 x 20 draws (see Lcg, s = 7), |x| < .5 set to 0; y = argmax_k(x[4k:4k+4].sum() + draw())
 /// LogisticRegression(C=C, fit_intercept=False, max_iter=10000, tol=1e-10).fit(X, y)   # scikit-learn 1.9.1
 /// ```
 const OPTIMA: [(f64, Bias, f64); 6] = [
@@ -273,7 +189,7 @@ fn degenerate_rows_give_finite_weights() {
             let config = Config { c, solver, ..Config::default() };
             let mut run = serial(config, data(&rows, &labels, 5, 6, false), 1);
             train(&mut run, 20);
-            assert!(weights(&run).iter().probabilities(|w| w.is_finite()), "{solver:?} C {c}");
+            assert!(weights(&run).iter().all(|w| w.is_finite()), "{solver:?} C {c}");
             let stride = run.params.table::<f32>(WEIGHTS).stride();
             assert_eq!(
                 weights(&run)[..stride],
@@ -396,4 +312,159 @@ fn auto_solver_depends_on_row_norms_and_density() {
     assert_eq!(solver(0.01, 64, 64, 1.0), Solver::Newton);
     assert_eq!(solver(1.0, 5000, 5000, 1e6), Solver::Lbfgs);
     assert_eq!(solver(1.0, 5000, 5000, 100.0), Solver::Dual);
+}
+
+/// Solves the dual subproblem by bisection on μ and on each ln p, in double precision.
+fn solve_by_bisection(scores: &[f32], old: &[f32], a: f64) -> Vec<f64> {
+    let target: Vec<f64> = scores.iter().zip(old).map(|(z, p)| f64::from(*z) + a * f64::from(*p)).collect();
+    let probabilities = |mu: f64| -> Vec<f64> {
+        let term = |t: &f64| {
+            let (mut low, mut high) = (-2000.0f64, 20.0f64);
+            for _ in 0..200 {
+                let middle = 0.5 * (low + high);
+                if middle + a * middle.exp() < t - mu { low = middle } else { high = middle }
+            }
+            low.exp()
+        };
+        target.iter().map(term).collect()
+    };
+    let max = target.iter().fold(f64::MIN, |max, t| max.max(*t));
+    let (mut low, mut high) = (max - a - 1000.0, max + 1000.0);
+    for _ in 0..200 {
+        let middle = 0.5 * (low + high);
+        if probabilities(middle).iter().sum::<f64>() > 1.0 { low = middle } else { high = middle }
+    }
+    probabilities(low)
+}
+
+fn padded(values: &[f32], stride: usize) -> Vec<f32> {
+    let mut padded = values.to_vec();
+    padded.resize(stride, 0.0);
+    padded
+}
+
+#[test]
+fn dual_step_maximizes_its_subproblem() {
+    let seed = 11;
+    let mut rng = stream(seed, "test", &[]);
+    for case in 0..300 {
+        let classes = 2 + rng.below(12);
+        let a = 10f64.powf(rng.unit() * 10.0 - 4.0) as f32;
+        let spread = 10f64.powf(rng.unit() * 3.0 - 1.0);
+        let scores: Vec<f32> = (0..classes).map(|_| (spread * rng.normal()) as f32).collect();
+        let peak = 1.0 + 8.0 * rng.unit() * f64::from(case % 2);
+        let mut old: Vec<f32> = (0..classes).map(|_| (1e-6 + rng.unit().powf(peak * peak)) as f32).collect();
+        if case % 3 == 0 {
+            old.fill(0.0);
+            old[rng.below(classes)] = 1.0;
+        }
+        let total: f32 = old.iter().sum();
+        old.iter_mut().for_each(|p| *p /= total);
+        let stride = classes.next_multiple_of(8);
+        let (mut z, mut new) = (padded(&scores, stride), vec![0.0; stride]);
+        let mut scratch = Scratch::new(Any::<false>(stride));
+        assert!(solve(&mut z, &padded(&old, stride), a, classes, &mut new, &mut scratch));
+        let exact = solve_by_bisection(&scores, &old, f64::from(a));
+        let value = |p: &dyn Fn(usize) -> f64| -> f64 {
+            let term = |k: usize| {
+                let (p, z, old) = (p(k), f64::from(scores[k]), f64::from(old[k]));
+                z * p - p * p.max(1e-300).ln() - 0.5 * f64::from(a) * (p - old) * (p - old)
+            };
+            (0..classes).map(term).sum()
+        };
+        // For classes with negligible probability, the error may be as large as the probability itself.
+        let (got, best, start) =
+            (value(&|k| f64::from(new[k])), value(&|k| exact[k]), value(&|k| f64::from(old[k])));
+        assert!(
+            best - got < 1e-4 + 1e-4 * (best - start),
+            "seed {seed} case {case} a {a}: got {got}, expected {best}"
+        );
+        for k in 0..classes {
+            let error = (f64::from(new[k]) - exact[k]).abs();
+            assert!(
+                error < 1e-4,
+                "seed {seed} case {case} a {a} class {k}: got {}, expected {}",
+                new[k],
+                exact[k]
+            );
+        }
+        assert!(new[classes..].iter().all(|p| *p == 0.0), "padding stays zero");
+    }
+}
+
+#[test]
+fn one_lane_matches_serial_reference() {
+    let config = Config { solver: Solver::Dual, bias: Bias::None, ..Config::default() };
+    let mut run = serial(config, golden(3, false), 1);
+    train(&mut run, 3);
+    let (features, classes, stride) = (20, 5, 8);
+    let mut w = vec![[0.0f32; 8]; features];
+    let blocks = golden(3, false).blocks;
+    let mut duals: Vec<Vec<[f32; 8]>> = blocks
+        .iter()
+        .map(|block| {
+            let (_, labels) = Rows::new(block).expect("labeled rows");
+            labels
+                .iter()
+                .map(|label| std::array::from_fn(|k| f32::from(u8::from(k == *label as usize))))
+                .collect()
+        })
+        .collect();
+    for epoch in 0..3 {
+        for at in dunlin::placement::block_order(3, 0, epoch as usize, blocks.len()) {
+            let (block, duals) = (&blocks[at], &mut duals[at]);
+            let mut order: Vec<u32> = (0..duals.len() as u32).collect();
+            stream(3, "softmax order", &[u64::from(block.id), epoch]).shuffle(&mut order);
+            let (mut rows, _) = Rows::new(block).expect("labeled rows");
+            for row in order {
+                let (columns, values) = rows.row(row as usize);
+                let square: f64 = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum();
+                let mut accumulators = [[0.0f32; 8]; 2];
+                for (at, (column, value)) in columns.iter().zip(values).enumerate() {
+                    (0..stride).for_each(|k| {
+                        accumulators[at % 2][k] =
+                            value.mul_add(w[*column as usize][k], accumulators[at % 2][k]);
+                    });
+                }
+                let mut scores: Vec<f32> =
+                    (0..stride).map(|k| accumulators[0][k] + accumulators[1][k]).collect();
+                let old = duals[row as usize];
+                let (mut new, mut scratch) = ([0.0; 8], Scratch::new(Fixed::<8>));
+                solve(&mut scores, &old, square as f32, classes, &mut new, &mut scratch);
+                if (0..stride).all(|k| old[k] == new[k]) {
+                    continue;
+                }
+                for (column, value) in columns.iter().zip(values) {
+                    let w = &mut w[*column as usize];
+                    (0..stride).for_each(|k| w[k] = value.mul_add(old[k] - new[k], w[k]));
+                }
+                duals[row as usize] = new;
+            }
+        }
+    }
+    assert_eq!(w.concat(), weights(&run));
+}
+
+#[test]
+fn results_are_bitwise_identical_across_isas_and_layouts() {
+    use Solver::{Dual, Lbfgs, Newton};
+    let newton = [2, 3, 5, 10, 20].map(|classes| (classes, Newton));
+    for (classes, solver) in
+        [(2, Dual), (5, Dual), (5, Lbfgs), (20, Dual), (40, Dual)].into_iter().chain(newton)
+    {
+        let (rows, labels) = rows(120, 40, classes);
+        let result = |isa: Isa, dense: bool| {
+            let config = Config { solver, bias: Bias::Costly, ..Config::default() };
+            let mut run = serial(config, data(&rows, &labels, classes, 2, dense), 2);
+            run.algorithm.isa = isa;
+            train(&mut run, 4);
+            (weights(&run), metric(&run, "train_objective"))
+        };
+        let first = result(Isa::Portable, false);
+        assert!(first.1.is_finite() && first.0.iter().any(|w| *w != 0.0));
+        for isa in [Isa::Avx2, Isa::Avx512] {
+            assert_eq!(first, result(isa, false), "{isa:?}, {classes} classes, {solver:?}");
+            assert_eq!(first, result(isa, true), "{isa:?}, {classes} classes, {solver:?}, dense");
+        }
+    }
 }

@@ -16,6 +16,7 @@
 
 use crate::kernel::{Each, Rows, Width, WidthKernel};
 use crate::linear::losses::positive_column;
+use crate::linear::squared_norms;
 use crate::softmax::dual::add;
 use dunlin::data::UNKNOWN;
 use dunlin::rng::Stream;
@@ -43,13 +44,8 @@ pub const SLEEP: usize = 8;
 impl Duals {
     /// Returns the initial state, α = 0 for every row, which corresponds to zero weights.
     pub(super) fn new(rows: &mut Rows, count: usize, stride: usize, bias: bool) -> Duals {
-        let mut square = |row: usize| {
-            let (_, values) = rows.row(row);
-            let square = values.iter().map(|v| f64::from(*v) * f64::from(*v)).sum::<f64>();
-            (square + f64::from(u8::from(bias))) as f32
-        };
         Duals {
-            squares: (0..count).map(&mut square).collect(),
+            squares: squared_norms(rows, count, bias),
             alphas: vec![0.0; count * stride],
             quiet: vec![0; count],
         }

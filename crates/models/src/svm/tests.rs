@@ -1,7 +1,7 @@
 //! Tests of support vector machines against independent reference implementations.
 
 use super::*;
-use crate::softmax::tests::{data, rows};
+use crate::linear::testing::{data, metric, rows, train, weights};
 use crate::testing::at;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
@@ -19,18 +19,6 @@ fn config(loss: Loss) -> Config {
 
 fn serial(config: Config, data: Data, lanes: usize) -> Serial<Svm> {
     Serial::new(&config, data, lanes, 1, 3).expect("valid settings")
-}
-
-fn metric(run: &Serial<Svm>, name: &str) -> f64 {
-    run.metrics(None).into_iter().find(|(found, _)| *found == name).expect("a known metric").1
-}
-
-fn train(run: &mut Serial<Svm>, epochs: usize) {
-    (0..epochs).for_each(|_| run.epoch().expect("no divergence"));
-}
-
-fn weights(run: &Serial<Svm>) -> Vec<f32> {
-    run.params.table::<f32>(WEIGHTS).flat().to_vec()
 }
 
 /// Optimal objectives on the two-class version of the softmax tests' golden dataset, from

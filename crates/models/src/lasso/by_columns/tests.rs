@@ -75,7 +75,7 @@ fn reaches_the_single_lane_optimum() {
 fn widened(extra_columns: usize) -> Data {
     let mut data = read_blocks(SPARSE, 2);
     data.shape = Shape { kind: Kind::Labelled, columns: data.shape.columns + extra_columns, ..data.shape };
-    assert!(data.blocks.iter().total(|block| matches!(block.contents, Contents::Sparse(_))));
+    assert!(data.blocks.iter().all(|block| matches!(block.contents, Contents::Sparse(_))));
     data
 }
 

@@ -1,17 +1,20 @@
 //! One penalized least-squares problem, solved by a state machine that requests one matrix product at a time.
 //!
-//! While no coefficient changes sign the objective is quadratic, and preconditioned conjugate gradients minimize it over the nonzero
-//! coefficients. A step that would change a sign stops at zero; a projected step then tries to zero several coefficients at once.
-//! Zero coefficients are released when they account for most of the gradient. Every step decreases the objective.
+//! While no coefficient changes sign the objective is quadratic, and preconditioned conjugate gradients
+//! minimize it over the nonzero coefficients. A step that would change a sign stops at zero; a projected step
+//! then tries to zero several coefficients at once. Zero coefficients are released when they account for most
+//! of the gradient. Every step decreases the objective.
 
 use crate::lasso::problem::Point;
+use crate::linear::dot;
 use crate::penalty::{Penalty, soft_threshold};
 
 /// Projected steps that are tried, each a quarter as long as the previous one.
 const MAX_PROJECTIONS: usize = 3;
 /// Products per λ during cross-validation.
 const MAX_COARSE_PRODUCTS: usize = 300;
-/// Cross-validation stops at this gradient relative to that of the penalty, or at this correlation with the residual.
+/// Cross-validation stops at this gradient relative to that of the penalty, or at this correlation with the
+/// residual.
 const COARSE_GRADIENT: f64 = 0.01;
 const COARSE_CORRELATION: f64 = 1e-5;
 /// Standardized gradients and curvatures below this value are rounding errors.
@@ -107,10 +110,6 @@ pub(super) struct Fit {
     pub(super) relative_gap: f64,
 }
 
-fn dot(left: &[f64], right: &[f64]) -> f64 {
-    left.iter().zip(right).map(|(left, right)| left * right).sum()
-}
-
 impl Fit {
     pub(super) fn new(width: usize) -> Fit {
         let zeros = || vec![0.0; width];
@@ -123,7 +122,8 @@ impl Fit {
         }
     }
 
-    /// Passes the whole state to `visit`, which may read or overwrite it. The order is part of the checkpoint format.
+    /// Passes the whole state to `visit`, which may read or overwrite it. The order is part of the checkpoint
+    /// format.
     pub(super) fn visit(&mut self, visit: &mut dyn FnMut(&mut [f64])) {
         let mut counters = [self.phase as usize, self.products, self.projections].map(|count| count as f64);
         visit(&mut counters);
@@ -238,7 +238,8 @@ impl Fit {
             .map(|(step, column)| (step * column.deviation).powi(2));
         let min_curvature = ROUNDING * standardized.sum::<f64>();
         if curvature <= min_curvature && limit.is_infinite() {
-            // The columns are collinear along this direction, so following it would only fit their rounding errors.
+            // The columns are collinear along this direction, so following it would only fit their rounding
+            // errors.
             self.relative_gap = 0.0;
             self.phase = Phase::Evaluate;
             return;
@@ -321,7 +322,8 @@ impl Fit {
         self.phase = Phase::Step;
     }
 
-    /// Returns the largest slope as a correlation with the residual, each divided by the `unit` of its column.
+    /// Returns the largest slope as a correlation with the residual, each divided by the `unit` of its
+    /// column.
     fn max_correlation(&self, objective: &Objective, slopes: &[f64], unit: impl Fn(&Column) -> f64) -> f64 {
         let residual = self.train_error.sqrt();
         let pairs = slopes.iter().zip(objective.columns);
@@ -331,8 +333,8 @@ impl Fit {
             .fold(0.0, f64::max)
     }
 
-    /// Returns the largest gradient of the smooth part of the objective with respect to a scaled coefficient. At zero coefficients
-    /// this is the smallest L1 penalty that keeps them zero.
+    /// Returns the largest gradient of the smooth part of the objective with respect to a scaled coefficient.
+    /// At zero coefficients this is the smallest L1 penalty that keeps them zero.
     pub(super) fn max_gradient(&self, objective: &Objective) -> f64 {
         let magnitude = |at: usize| {
             let scale = objective.scales[at];

@@ -21,7 +21,8 @@ impl Design<'_> {
         run_at(isa, Gram(self, fold))
     }
 
-    /// Returns, for each fit with a request v, ZᵀZ v over its training rows, followed by ‖Z v‖² over its held-out rows.
+    /// Returns, for each fit with a request v, ZᵀZ v over its training rows, followed by ‖Z v‖² over its
+    /// held-out rows.
     pub(super) fn multiply(&self, isa: Isa, requests: &[Option<Request>]) -> Vec<Vec<f64>> {
         run_at(isa, Multiply(self, requests))
     }

@@ -1,7 +1,7 @@
 //! Selection of the penalty by cross-validation, followed by the final fit on all rows.
 //!
-//! For each candidate scaling, all folds follow a decreasing sequence of λs together, each starting from its previous solution. A fit
-//! on all rows accompanies them, so the best model so far is always available.
+//! For each candidate scaling, all folds follow a decreasing sequence of λs together, each starting from its
+//! previous solution. A fit on all rows accompanies them, so the best model so far is always available.
 
 use super::MAX_GRAM_COLUMNS;
 use super::fit::{Column, Fit, Objective, Request};
@@ -17,12 +17,13 @@ const RIDGE_RATIO: f64 = 0.6;
 const RIDGE_START: f64 = 100.0;
 /// A standardized penalty below this value has no effect on single-precision data.
 const MIN_PENALTY: f64 = 1e-10;
-/// If each iteration is a pass over the data, a sequence ends this many λs after the minimum held-out error, once the error
-/// exceeds the minimum by this factor or the lasso has selected most columns. Otherwise it continues, because outliers and rare
-/// categories can give the error several local minima.
+/// If each iteration is a pass over the data, a sequence ends this many λs after the minimum held-out error,
+/// once the error exceeds the minimum by this factor or the lasso has selected most columns. Otherwise it
+/// continues, because outliers and rare categories can give the error several local minima.
 const OVERFIT_FACTOR: f64 = 1.25;
 const PATIENCE: usize = 5;
-/// It also ends when the training error is this fraction of the held-out error: the model already interpolates.
+/// It also ends when the training error is this fraction of the held-out error: the model already
+/// interpolates.
 const INTERPOLATION: f64 = 1e-3;
 
 /// The settings and statistics that stay fixed during a run.
@@ -53,7 +54,8 @@ impl Problem<'_> {
             let is_scaled = scaling == Scaling::All || (scaling == Scaling::Numeric && !column.is_indicator);
             if is_scaled && column.deviation > 0.0 { column.deviation } else { 1.0 }
         };
-        // Least squares has many solutions with one-hot columns or too few rows. Equal entries select the one of minimum norm.
+        // Least squares has many solutions with one-hot columns or too few rows. Equal entries select the one
+        // of minimum norm.
         let diagonal = |column: &Column| {
             let is_underdetermined =
                 lambda == 0.0 && (column.is_indicator || self.columns.len() >= self.rows);
@@ -119,7 +121,8 @@ impl Search {
         Search { fits: vec![Fit::new(width); fits], best, ..Search::default() }
     }
 
-    /// Passes the whole state to `visit`, which may read or overwrite it. The order is part of the checkpoint format.
+    /// Passes the whole state to `visit`, which may read or overwrite it. The order is part of the checkpoint
+    /// format.
     fn visit(&mut self, visit: &mut dyn FnMut(&mut [f64])) {
         let mut stage = self.stage as usize;
         let Candidate { weights, scaling, lambda, train_error, held_out_error } = &mut self.best;

@@ -182,7 +182,7 @@ impl Lasso {
 /// A column received from another lane.
 struct ReceivedColumn<'a> {
     packing: Packing,
-    numbers: &'a [f64],
+    packed: &'a [f64],
     shift: f64,
     /// The sum of its stored values.
     sum: f64,
@@ -217,7 +217,7 @@ impl ColumnExchange {
             let (shift, vector) = record.split_first().unwrap_or((&0.0, &[]));
             let mut sum = 0.0;
             packing.for_each_entry(vector, |_, value| sum += value);
-            columns.push(ReceivedColumn { packing, buffer: vector, shift: *shift, sum });
+            columns.push(ReceivedColumn { packing, packed: vector, shift: *shift, sum });
         }
         let mut out = vec![0.0; pairs.len()];
         let position = |variable| variables.partition_point(|other| *other < variable);
@@ -278,7 +278,7 @@ impl Kernel for Products<'_> {
         let mut dense_left = vec![0.0; self.rows];
         for pairs in self.pairs.chunk_by(|(one, ..), (other, ..)| one == other) {
             let left = &self.columns[pairs[0].0];
-            left.packing.for_each_entry(left.numbers, |row, value| {
+            left.packing.for_each_entry(left.packed, |row, value| {
                 if let Some(dense_left) = dense_left.get_mut(row) {
                     *dense_left += value;
                 }
@@ -286,11 +286,11 @@ impl Kernel for Products<'_> {
             for (_, right, at) in pairs {
                 let right = &self.columns[*right];
                 let uncentered = match right.packing.is_dense() {
-                    true => dot_f64(&dense_left, right.numbers),
+                    true => dot_f64(&dense_left, right.packed),
                     false => {
                         let mut sum = 0.0;
                         let dense_left = &dense_left;
-                        right.packing.for_each_entry(right.numbers, |row, value| {
+                        right.packing.for_each_entry(right.packed, |row, value| {
                             sum += value * dense_left.get(row).copied().unwrap_or(0.0);
                         });
                         sum

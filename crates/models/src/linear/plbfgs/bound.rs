@@ -1,19 +1,21 @@
 //! The convergence test: how far the objective can still fall.
 //!
-//! The loss is convex, so it lies above its tangent plane. Minimizing that plane plus the penalty gives the duality gap, Σ g_j² / 2 s_j²
-//! for the L2 penalty. That gap is infinite for an unpenalized intercept and never closes for a feature in huge units, so the
-//! minimum is taken over a box: each weight may change by its own magnitude plus [`MAX_SCORE_CHANGE`] per standard deviation of its
-//! feature. By convexity, an optimum k times as far away makes the result too small by at most the factor k.
+//! The loss is convex, so it lies above its tangent plane. Minimizing that plane plus the penalty gives the
+//! duality gap, Σ g_j² / 2 s_j² for the L2 penalty. That gap is infinite for an unpenalized intercept and
+//! never closes for a feature in huge units, so the minimum is taken over a box: each weight may change by
+//! its own magnitude plus [`MAX_SCORE_CHANGE`] per standard deviation of its feature. By convexity, an
+//! optimum k times as far away makes the result too small by at most the factor k.
 
-use super::direction::dot;
 use super::{FEATURES, Plbfgs, Vector, coefficients};
+use crate::linear::dot;
 use dunlin::Params;
 
 /// A change of this size in a score multiplies the odds by 22,000.
 const MAX_SCORE_CHANGE: f64 = 10.0;
 
 impl Plbfgs {
-    /// Returns the largest possible decrease of the objective from the accepted point, whose summed loss is `loss`.
+    /// Returns the largest possible decrease of the objective from the accepted point, whose summed loss is
+    /// `loss`.
     pub(super) fn max_decrease(&self, params: &Params, loss: f64) -> f64 {
         let slopes = self.centered_subgradient(params);
         let features = params.table::<f64>(FEATURES);
@@ -27,7 +29,8 @@ impl Plbfgs {
                 if slope == 0.0 {
                     continue;
                 }
-                // One outlier inflates the standard deviation, which would hide what the other rows can still gain.
+                // One outlier inflates the standard deviation, which would hide what the other rows can still
+                // gain.
                 let spread = (scatter[input] / total).sqrt().min(features.row(input)[2]);
                 let in_box = slope * (point[input].abs() + MAX_SCORE_CHANGE / spread);
                 weight_decrease +=

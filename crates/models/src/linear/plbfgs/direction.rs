@@ -1,11 +1,13 @@
-//! The search direction: the L-BFGS two-loop recursion (Nocedal and Wright, Numerical Optimization, algorithm 7.4).
+//! The search direction: the L-BFGS two-loop recursion (Nocedal and Wright, Numerical Optimization, algorithm
+//! 7.4).
 //!
-//! With the L1 penalty, which supports one output, a step stays in one orthant, where the penalty is linear. Weights at or next to
-//! zero that would leave the orthant are frozen, and the recursion runs on the others.
+//! With the L1 penalty, which supports one output, a step stays in one orthant, where the penalty is linear.
+//! Weights at or next to zero that would leave the orthant are frozen, and the recursion runs on the others.
 
 use super::preconditioner::Preconditioner;
 use super::{HISTORY, Plbfgs, State, VECTORS, Vector, coefficients};
 use crate::linear::cholesky::{axpy, inner};
+use crate::linear::dot;
 use crate::penalty::soft_threshold;
 use dunlin::Params;
 use dunlin_math::isa::{Kernel, run_at};
@@ -15,7 +17,8 @@ use std::borrow::Cow;
 const MAX_ACTIVE_SET_ROUNDS: usize = 3;
 
 impl Plbfgs {
-    /// Returns the smallest subgradient of F at the accepted point, for centered features if the intercept is unpenalized.
+    /// Returns the smallest subgradient of F at the accepted point, for centered features if the intercept is
+    /// unpenalized.
     pub(super) fn centered_subgradient(&self, params: &Params) -> Vec<f64> {
         let mut slopes = self.centered_gradient(params);
         if self.objective.is_l1 {
@@ -41,7 +44,8 @@ impl Plbfgs {
         })
     }
 
-    /// Sets one weight of a single-output `vector` and adjusts the intercept so that the mean score stays the same.
+    /// Sets one weight of a single-output `vector` and adjusts the intercept so that the mean score stays the
+    /// same.
     pub(super) fn set_centered(&self, vector: &mut [f64], means: &[f64], input: usize, value: f64) {
         if let Some(intercept) = self.free_intercept() {
             vector[intercept] += means[input] * (vector[input] - value);
@@ -87,11 +91,6 @@ impl Plbfgs {
         let slope = dot(&direction, &gradient);
         (direction, slope)
     }
-}
-
-/// Computes a dot product outside a kernel, where a fused multiply-add would be a function call.
-pub(super) fn dot(left: &[f64], right: &[f64]) -> f64 {
-    left.iter().zip(right).map(|(left, right)| left * right).sum()
 }
 
 struct TwoLoop<'a> {

@@ -6,9 +6,9 @@
 //! max over 0 ≤ a ≤ 1 of  a u − ½ γ (a − α)²
 //! ```
 //!
-//! which is differentiable. Replacing each multiplier α with its maximizer a between minimizations leads to the optimum of the
-//! exact hinge without γ having to approach 0. The squared hinge, max over a ≥ 0 of a u − a² / 4, is treated the same way
-//! where it is nearly a hard margin.
+//! which is differentiable. Replacing each multiplier α with its maximizer a between minimizations leads to
+//! the optimum of the exact hinge without γ having to approach 0. The squared hinge, max over a ≥ 0 of a u −
+//! a² / 4, is treated the same way where it is nearly a hard margin.
 
 use super::{DENSE_BLOCK, FEATURES, GRADIENT, Loss, LossSums, MOMENTS, Plbfgs, State, TRIAL};
 use crate::kernel::Rows;
@@ -22,7 +22,8 @@ use dunlin_math::isa::{Kernel, run_at};
 const MIN_CURVATURE: f64 = 1e-20;
 
 impl Plbfgs {
-    /// Adds a block's share of this epoch's sums. `multipliers` is block-local state that only hinge losses use; it starts empty.
+    /// Adds a block's share of this epoch's sums. `multipliers` is block-local state that only hinge losses
+    /// use; it starts empty.
     pub(crate) fn evaluate(
         &self,
         block: &Block,
@@ -53,7 +54,8 @@ struct RowLosses<'a> {
 }
 
 impl RowLosses<'_> {
-    /// Adds `c` times the loss of a row, replaces its `scores` with derivatives, and writes second derivatives to `curvatures`.
+    /// Adds `c` times the loss of a row, replaces its `scores` with derivatives, and writes second
+    /// derivatives to `curvatures`.
     #[inline(always)]
     fn add(&mut self, row: usize, class: u32, c: f64, scores: &mut [f64], curvatures: &mut [f64]) {
         let outputs = scores.len();
@@ -77,8 +79,9 @@ impl RowLosses<'_> {
         }
     }
 
-    /// Adds `c` times the loss of a margin deficit and returns its first two derivatives. The second fades out instead of
-    /// dropping to 0, so that steps account for rows that are about to enter the quadratic zone.
+    /// Adds `c` times the loss of a margin deficit and returns its first two derivatives. The second fades
+    /// out instead of dropping to 0, so that steps account for rows that are about to enter the quadratic
+    /// zone.
     #[inline(always)]
     fn add_margin(&mut self, index: usize, c: f64, deficit: f64) -> (f64, f64) {
         let hinge = deficit.max(0.0);
@@ -178,7 +181,8 @@ impl Pass<'_> {
     }
 }
 
-/// An accumulator of Σ h x xᵀ and Σ h for each output. It batches rows with many nonzeros for the vectorized kernel.
+/// An accumulator of Σ h x xᵀ and Σ h for each output. It batches rows with many nonzeros for the vectorized
+/// kernel.
 struct OuterProducts<'a> {
     table: TableMut<'a, f64>,
     size: usize,

@@ -1,4 +1,5 @@
-//! The pass before training: feature statistics determine the penalty's scales and the members of the dense block.
+//! The pass before training: feature statistics determine the penalty's scales and the members of the dense
+//! block.
 
 use super::{FEATURES, MOMENTS, Plbfgs, Standardize, State};
 use crate::kernel::Rows;
@@ -53,8 +54,8 @@ impl Plbfgs {
         state.store(params);
     }
 
-    /// Replaces the sums of [`Plbfgs::begin`] with the final contents of [`FEATURES`]. Returns the total variance of the
-    /// scaled features.
+    /// Replaces the sums of [`Plbfgs::begin`] with the final contents of [`FEATURES`]. Returns the total
+    /// variance of the scaled features.
     pub(super) fn initialize_features(&self, total_weight: f64, params: &mut Params) -> f64 {
         let [mut moments, mut table] = params.tables_mut::<f64, 2>([MOMENTS, FEATURES]);
         let statistics = |input: usize| {

@@ -1,18 +1,20 @@
-//! The approximate Hessian that L-BFGS starts from. For each output, with row curvatures h and h-weighted feature means μ:
+//! The approximate Hessian that L-BFGS starts from. For each output, with row curvatures h and h-weighted
+//! feature means μ:
 //!
 //! ```text
 //! M = penalty + S + (Σ h) μ μᵀ        S ≈ Σ h (x − μ)(x − μ)ᵀ
 //! ```
 //!
-//! S is exact within a dense block of the highest-variance features and diagonal elsewhere. Units and offsets of all features, and
-//! correlations within the block, therefore cost no steps. An unpenalized intercept absorbs the last term; without one, that term
-//! is inverted by the Sherman-Morrison formula.
+//! S is exact within a dense block of the highest-variance features and diagonal elsewhere. Units and offsets
+//! of all features, and correlations within the block, therefore cost no steps. An unpenalized intercept
+//! absorbs the last term; without one, that term is inverted by the Sherman-Morrison formula.
 
 use super::{DENSE_BLOCK, FEATURES, Loss, MOMENTS, Plbfgs, State, Vector, coefficients};
 use crate::linear::cholesky::{axpy, factorize, inner, row_start, solve_vector};
 use dunlin::Params;
 
-/// The fraction of Σ h x² added to the diagonal. It exceeds the rounding error of centering, which keeps S positive definite.
+/// The fraction of Σ h x² added to the diagonal. It exceeds the rounding error of centering, which keeps S
+/// positive definite.
 const RIDGE: f64 = 1e-12;
 
 impl Plbfgs {
@@ -100,8 +102,8 @@ impl<'a> Preconditioner<'a> {
                 });
             let mut diagonal: Vec<f64> = diagonal.collect();
             if solver.is_low_rank {
-                // A multiple of the penalty keeps all steps in the low-dimensional span of the rows, where the optimum lies.
-                // The factor is the mean eigenvalue there.
+                // A multiple of the penalty keeps all steps in the low-dimensional span of the rows, where
+                // the optimum lies. The factor is the mean eigenvalue there.
                 let ratios =
                     diagonal.iter().zip(coefficients(params)).map(|(value, coefficient)| value / coefficient);
                 let scale = 1.0 + (ratios.sum::<f64>() - diagonal.len() as f64) / State::load(params).rows;
@@ -146,7 +148,8 @@ impl<'a> Preconditioner<'a> {
             }
         }
         if objective.loss == Loss::Softmax {
-            // Adding one vector to all classes changes only the penalty, which is lowest when they sum to zero.
+            // Adding one vector to all classes changes only the penalty, which is lowest when they sum to
+            // zero.
             let mut sum = vec![0.0; inputs];
             for part in vector.chunks_exact(inputs) {
                 axpy(&mut sum, 1.0, part);

@@ -1,11 +1,11 @@
-//! The line search, as a state machine that accepts or rejects one trial point per epoch by the weak Wolfe conditions.
+//! The line search, as a state machine that accepts or rejects one trial point per epoch by the weak Wolfe
+//! conditions.
 
-use super::direction::dot;
 use super::{
     DENSE_BLOCK, GRADIENT, HISTORY, LossSums, MOMENTS, Plbfgs, State, TRIAL, VECTORS, Vector, WEIGHTS,
     coefficients,
 };
-use crate::linear::search::parabola_minimizer;
+use crate::linear::{dot, parabola_minimizer};
 use dunlin::{Error, Params, Result, Sums};
 
 /// A step must achieve this fraction of the decrease that the initial slope predicts.
@@ -111,7 +111,8 @@ impl Plbfgs {
 
     fn start_line_search(&self, penalty: f64, state: &mut State, params: &mut Params) {
         let (direction, slope) = self.direction(state, params);
-        // The predicted decrease covers nearly collinear features, whose optimum can lie far outside the box of the bound.
+        // The predicted decrease covers nearly collinear features, whose optimum can lie far outside the box
+        // of the bound.
         let decrease = self.max_decrease(params, state.loss.minorant).max(-0.5 * slope);
         state.bound = (state.loss.minorant + penalty - decrease).max(0.0);
         *state = State { slope, step: 1.0, too_short: 0.0, too_long: 0.0, rejected: 0.0, ..*state };
@@ -192,7 +193,8 @@ impl State {
         (self.step, self.pairs, self.next_refresh) = (0.0, 0.0, 0.0);
     }
 
-    /// Moves to the next smooth problem of the hinge, with less smoothing unless the last update halved the slack.
+    /// Moves to the next smooth problem of the hinge, with less smoothing unless the last update halved the
+    /// slack.
     fn update_multipliers(&mut self, slack: f64) {
         (self.step, self.update_smoothing) = (0.0, self.smoothing);
         if slack > 0.5 * self.last_slack {

@@ -2,9 +2,9 @@
 //! reads.
 
 use super::*;
+use crate::linear::testing::{data, rows};
 use crate::logistic::{Config, Solver};
 use crate::penalty::soft_threshold;
-use crate::softmax::tests::{data, rows};
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::{Cluster, SimConfig};
 use dunlin::data::{ReadOptions, read};

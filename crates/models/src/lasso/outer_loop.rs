@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 
 /// The approximate number of multiply-adds per clock.
 const WORK_PER_CLOCK: f64 = 1.5e9;
-/// A round may add `MIN_NEW_COLUMNS` columns, or `NEW_COLUMN_FRACTION` times the number of nonzero coefficients if that is
-/// more. With too many at once, most become nonzero only temporarily, which wastes Gram matrix entries and
-/// sweeps.
+/// A round may add `MIN_NEW_COLUMNS` columns, or `NEW_COLUMN_FRACTION` times the number of nonzero
+/// coefficients if that is more. With too many at once, most become nonzero only temporarily, which wastes
+/// Gram matrix entries and sweeps.
 const MIN_NEW_COLUMNS: usize = 20;
 const NEW_COLUMN_FRACTION: f64 = 0.7;
 /// The smallest subproblem tolerance, relative to the configured tolerance.
@@ -199,7 +199,7 @@ impl Progress {
     /// Records the gap, and switches the Gram matrix to double precision if an accurate solve barely reduced
     /// it.
     fn check_precision(&mut self, config: &Config, gap: f64) {
-        let is_slow = self.previous_gap.is_some_and(|before| gap > STALL_RATIO * before);
+        let is_slow = self.previous_gap.is_some_and(|previous| gap > STALL_RATIO * previous);
         if is_slow && gap > config.tolerance && !self.working_set.is_double_precision() {
             self.working_set.use_double_precision();
             self.inner_tolerance = 0.5 * config.tolerance;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::ds_softmax::{self, DsSoftmax};
-use crate::softmax::tests::{data, rows};
+use crate::linear::testing::{data, metric, rows};
 use crate::softmax::{self, Softmax};
 use dunlin::algorithm::serial::Serial;
 use dunlin::{Algorithm, Data};
@@ -54,10 +54,6 @@ fn pixels(blocks: usize) -> Data {
     let (mut values, labels) = rows(120, 30, 4);
     values.iter_mut().flatten().for_each(|value| *value *= 16.0);
     data(&values, &labels, 4, blocks, false)
-}
-
-fn metric<A: Algorithm>(run: &Serial<A>, name: &str) -> f64 {
-    run.metrics(None).into_iter().find(|(key, _)| *key == name).expect("a known metric").1
 }
 
 /// Trains for at most 3,000 epochs, until the gap is at most 10⁻², and returns the objective.

@@ -23,8 +23,8 @@ const MIN_SCORE_CHANGE: f64 = 1e-5;
 const MAX_ITERATIONS: usize = 60;
 
 /// Maximizes H(p) + z·p − ½ Σ_k a_k (p_k − p_old_k)² on the simplex, by the method of
-/// [`super::dual::solve_with`]. Writes p to `new` and p_old − p to `changes`. The probability of class `label`
-/// is computed as 1 minus the others.
+/// [`super::dual::solve_with`]. Writes p to `new` and p_old − p to `changes`. The probability of class
+/// `label` is computed as 1 minus the others.
 ///
 /// Returns whether the update is large enough to apply, or `None` if a score is not finite.
 #[cold]
