@@ -11,7 +11,7 @@
 //!
 //! # Solvers
 //!
-//! - `newton` (`linear/primal.rs`): a quasi-Newton method that uses the curvature of the data, so features
+//! - `newton` (`linear/quasi_newton.rs`): a quasi-Newton method that uses the curvature of the data, so features
 //!   can have any scale. It needs all classes and rows together, and therefore a single lane.
 //! - `dual` (`ds_softmax/dual.rs`): dual ascent on one (row, class block) pair at a time. The duality gap
 //!   bounds the distance from the optimum. On one lane the dual objective never decreases.
@@ -49,7 +49,7 @@ use crate::linear::losses::CrossEntropy;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::selection::is_normalized_text;
 use crate::linear::settings::{BaseConfig, Extended};
-use crate::linear::{Bias, check, check_rows, is_within_tolerance, mean_metric, primal, test_metrics};
+use crate::linear::{Bias, check, check_rows, is_within_tolerance, mean_metric, quasi_newton, test_metrics};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, TrainingContext};
 use dunlin::data::{Names, ReadOptions};
@@ -75,7 +75,7 @@ pub struct DsSoftmax {
     features: usize,
     classes: usize,
     isa: Isa,
-    /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
+    /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
 }
 
@@ -127,10 +127,10 @@ impl DsSoftmax {
     }
 
     /// Returns the problem that `newton` solves.
-    fn problem(&self) -> primal::Problem<CrossEntropy> {
+    fn problem(&self) -> quasi_newton::Problem<CrossEntropy> {
         let (c, columns, isa) = (self.config.c, self.classes, self.isa);
         let (bias, rows) = (self.bias, self.rows);
-        primal::Problem {
+        quasi_newton::Problem {
             model: "ds-softmax",
             c,
             loss: CrossEntropy,
@@ -244,14 +244,15 @@ impl Build<DsSoftmax> for Extended<Config> {
         let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?.map(Plbfgs::transposed);
         let has_newton_tables = match config.solver {
             Solver::Auto if plbfgs.is_some() || (context.lanes > 1 && !self.is_legacy) => false,
-            Solver::Auto => primal::is_suitable(width, classes, config.c, shape),
+            Solver::Auto => quasi_newton::is_suitable(width, classes, config.c, shape),
             solver => solver == Solver::Newton,
         };
         if config.solver == Solver::Newton {
-            primal::check("ds-softmax", width, classes)?;
+            quasi_newton::check("ds-softmax", width, classes)?;
         }
         let bias = match bias {
-            // A column of ones would dominate such rows and stall the reserve. Its weights stay in the table, at zero.
+            // A column of ones would dominate such rows and stall the reserve. Its weights stay in the table,
+            // at zero.
             Bias::Auto if context.lanes > 1 && is_normalized_text(shape) => Bias::None,
             _ => bias.resolve("ds-softmax", has_newton_tables || plbfgs.is_some())?,
         };
@@ -295,7 +296,7 @@ impl Algorithm for DsSoftmax {
                 check_rows("ds-softmax", unit.block, self.features, self.classes)?;
                 let count = labeled_rows.as_ref().map_or(0, |(_, labels)| labels.len());
                 labeled_rows.map_or_else(Local::default, |(mut rows, _)| {
-                    Local::start(&mut rows, count, self.bias.is_enabled())
+                    Local::new(&mut rows, count, self.bias.is_enabled())
                 })
             }
         };
@@ -321,9 +322,9 @@ impl Algorithm for DsSoftmax {
         if has_duals && unit.visits > 1 && local.reserve.is_none() {
             reserve::check(&local.squares, self.config.c)?;
             let blocks = self.rows as f64 / labels.len().max(1) as f64;
-            local.reserve = Some(Reserve::start(labels.len(), self.width(), blocks, self.classes));
+            local.reserve = Some(Reserve::new(labels.len(), self.width(), blocks, self.classes));
         }
-        local.parts[unit.row_block] = Part::start(range.start, range.len(), labels, has_duals);
+        local.parts[unit.row_block] = Part::new(range.start, range.len(), labels, has_duals);
         Ok(local)
     }
 
@@ -399,8 +400,8 @@ impl Algorithm for DsSoftmax {
                 (penalty, Some(bound))
             }
             None => {
-                let has_bound = self.has_newton_tables && primal::has_started(params);
-                (0.5 * train.get("square_norm"), has_bound.then(|| primal::lower_bound(params)))
+                let has_bound = self.has_newton_tables && quasi_newton::has_started(params);
+                (0.5 * train.get("square_norm"), has_bound.then(|| quasi_newton::lower_bound(params)))
             }
         };
         let primal = self.config.c * train.get("loss") + penalty;
@@ -412,9 +413,9 @@ impl Algorithm for DsSoftmax {
             metrics.push(("dual_objective", dual));
             metrics.push(("relative_gap", (primal - dual).max(0.0) / primal.abs().max(f64::MIN_POSITIVE)));
         }
-        let at_zero = self.config.c * train.get("rows") * (self.classes as f64).ln();
-        if self.config.solver == Solver::Stochastic && primal > at_zero {
-            metrics.push(("objective_of_zero_weights", at_zero));
+        let objective_at_zero = self.config.c * train.get("rows") * (self.classes as f64).ln();
+        if self.config.solver == Solver::Stochastic && primal > objective_at_zero {
+            metrics.push(("objective_of_zero_weights", objective_at_zero));
         }
         metrics.push(("train_accuracy", train.get("correct") / train.get("rows").max(1.0)));
         if let Some(test) = test {
@@ -438,8 +439,8 @@ impl Algorithm for DsSoftmax {
             let (columns, values) = rows.row(row);
             tile.dot(columns, values, self.bias(), &mut margins);
             let predicted = &mut margins[..self.classes];
-            let top = predicted.iter().fold(f32::NEG_INFINITY, |top, margin| top.max(*margin));
-            predicted.iter_mut().for_each(|margin| *margin = (*margin - top).exp());
+            let max = predicted.iter().fold(f32::NEG_INFINITY, |max, margin| max.max(*margin));
+            predicted.iter_mut().for_each(|margin| *margin = (*margin - max).exp());
             let inverse = 1.0 / predicted.iter().sum::<f32>();
             predicted.iter_mut().for_each(|p| *p *= inverse);
             out(row, predicted);
@@ -458,7 +459,8 @@ impl Algorithm for DsSoftmax {
         let mut text = String::from("class\tfeature\tweight\n");
         for class in 0..self.classes {
             let row = weights.row(class);
-            // The intercept is reported for the values in the file, also where features were read relative to an origin.
+            // The intercept is reported for the values in the file, also where features were read relative to
+            // an origin.
             let offset: f64 =
                 names.origins.iter().zip(row).map(|(origin, weight)| origin * f64::from(*weight)).sum();
             for column in crate::linear::extreme_indices(row, 20) {

@@ -15,7 +15,7 @@
 //! a growing set of columns, using only their Gram matrix (`lasso/working_set.rs`). It stops on the duality
 //! gap over all columns. It has three variants:
 //!
-//! - A single lane holds all the data (`lasso/single.rs`).
+//! - A single lane holds all the data (`lasso/outer_loop.rs`).
 //! - Lanes partition the rows, and sum the correlations and new Gram matrix entries (`lasso/by_rows.rs`).
 //! - Lanes partition the columns, and exchange those that enter the working set (`lasso/by_columns.rs`). This
 //!   suits data with more columns than rows.
@@ -31,27 +31,24 @@ mod by_rows;
 mod cg;
 mod cholesky;
 mod columns;
-mod config;
 mod details;
-mod init;
 mod input;
 mod kernel;
 mod moments;
-mod outcome;
+mod outer_loop;
 pub mod problem;
 mod protocol;
 mod proximal;
 mod scheduled;
 mod settings;
-mod single;
 #[cfg(test)]
 mod tests;
 mod working_set;
 
 use crate::linear::{is_within_tolerance, per_row};
-use crate::proximal::{POWER_ITERATIONS, Published, VECTORS, delay};
+use crate::penalty::Penalty;
+use crate::proximal::{POWER_ITERATIONS, POWER_VECTORS, ProximalState, delay};
 use columns::Columns;
-pub use config::{Config, Cut, Screening, Solver};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{self, LaneBlocks, Measured, Plan, Settings, StrategyKind, TrainingContext};
 use dunlin::data::{Contents, Kind, Names, ReadOptions};
@@ -59,12 +56,13 @@ use dunlin::placement::share;
 use dunlin::table::Type;
 use dunlin::{Algorithm, Axis, Block, Error, Params, Result, Shape, Sums, TableSpec, Unit};
 use dunlin_math::isa::{self, Isa};
-use input::{PreparedBlock, targets};
-use outcome::Solved;
+use input::{PreparedBlock, for_each_value, targets};
+use outer_loop::Progress;
+use problem::{Point, Scale};
 use protocol::{Clock, RoundState};
 use serde::{Deserialize, Serialize};
 use settings::LassoSettings;
-use single::Progress;
+pub use settings::{Config, Cut, Screening, Solver};
 use std::ops::Range;
 use std::sync::OnceLock;
 
@@ -78,9 +76,9 @@ pub const INTERCEPT: usize = 1;
 /// The index of the path table. It has one row per λ: λ, the number of nonzeros, the objective and the
 /// relative gap.
 pub const PATH: usize = 2;
-/// Σ x, Σ (x − center)² and Σ x (y − mean y) of each column.
-const SQUARES: usize = 3;
-/// Scalar state, indexed by [`TARGET_SUM`] through [`RESIDUAL`].
+/// The index of the table with Σ x, Σ (x − center)² and Σ x (y − mean y) of each column.
+const COLUMN_SUMS: usize = 3;
+/// The index of the table of scalar state, whose fields are [`TARGET_SUM`] through [`RESIDUAL_SUMS`].
 const STATE: usize = 4;
 /// x̃ᵀ r of each column, summed over lanes.
 const CORRELATIONS: usize = 5;
@@ -88,17 +86,20 @@ const CORRELATIONS: usize = 5;
 const PRODUCTS: usize = 6;
 /// For scheduled updates partitioned by columns: the unshifted residual, its shift and its sum. Otherwise a
 /// single zero.
-const RESIDUALS: usize = 7;
+const RESIDUAL_TABLE: usize = 7;
 
+/// The weighted sum of the targets.
 const TARGET_SUM: usize = 0;
+/// The number of data blocks.
 const BLOCKS: usize = 1;
+/// The current λ.
 const LAMBDA: usize = 2;
 /// The number of λs solved so far.
 const SOLVED: usize = 3;
 /// 1 once the duality gap has been computed.
 const HAS_GAP: usize = 4;
 /// ‖r‖², followed by yᵀr, both summed over lanes.
-const RESIDUAL: usize = 5;
+const RESIDUAL_SUMS: usize = 5;
 const FIELDS: usize = 7;
 
 /// Lasso and elastic net.
@@ -132,15 +133,15 @@ pub struct Local {
     rows: RoundState<by_rows::ByRows>,
     columns: RoundState<by_columns::ByColumns>,
     residual: scheduled::Residual,
-    published: Published,
+    proximal_state: ProximalState,
     /// Rebuilt after restoring a checkpoint.
     #[serde(skip)]
     prepared: Option<PreparedBlock>,
 }
 
 impl Lasso {
-    fn from_config(config: &Config, at: &TrainingContext) -> Result<Lasso> {
-        let &TrainingContext { shape, strategy, staleness, .. } = at;
+    fn from_config(config: &Config, context: &TrainingContext) -> Result<Lasso> {
+        let &TrainingContext { shape, strategy, staleness, .. } = context;
         let reject = |text: &str| Err(Error::Usage(format!("lasso: {text}")));
         if shape.kind != Kind::Labelled {
             let kind = shape.kind;
@@ -179,7 +180,7 @@ impl Lasso {
             isa: isa::level(),
             delay: delay(staleness),
             strategy,
-            by_columns: column_lanes(config, solver, at)?,
+            by_columns: column_lanes(config, solver, context)?,
             cg: None,
             selector: None,
             selected: OnceLock::new(),
@@ -198,12 +199,12 @@ impl Lasso {
 
     fn plan(&self) -> Plan {
         let table = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64);
-        let (new, max_columns) = match (self.solver, self.by_columns) {
-            (Solver::Proximal, _) => (self.width, VECTORS),
+        let (product_rows, product_width) = match (self.solver, self.by_columns) {
+            (Solver::Proximal, _) => (self.width, POWER_VECTORS),
             (_, Some(lanes)) => (by_columns::slots(lanes), self.rows),
             _ => by_rows::sizes(self.width),
         };
-        let correlations = self.by_columns.map_or(self.width, |lanes| new + lanes);
+        let correlations = self.by_columns.map_or(self.width, |lanes| product_rows + lanes);
         let element = if self.by_columns.is_some() { Type::F32 } else { Type::F64 };
         let mut tables = vec![
             table("coefficients", self.width, 1),
@@ -212,31 +213,32 @@ impl Lasso {
             table("squares", self.width, 3).working(),
             table("lasso_state", 1, FIELDS).axis(Axis::Whole).working(),
             table("correlations", correlations, 1).working(),
-            table("products", new, max_columns).axis(Axis::Whole).working().element(element),
+            table("products", product_rows, product_width).axis(Axis::Whole).working().element(element),
             table("residual", 1, 1).axis(Axis::Whole).working(),
         ];
         if let Some(cg) = self.cg() {
             return cg.plan(tables);
         }
         if self.schedules_columns() {
-            tables[SQUARES] = table("squares", self.width, scheduled::by_columns::COLUMN_STATS).working();
+            tables[COLUMN_SUMS] = table("squares", self.width, scheduled::by_columns::COLUMN_STATS).working();
             tables[CORRELATIONS] = table("correlations", 1, 1).working();
             tables[PRODUCTS] = table("products", 1, 1).axis(Axis::Whole).working();
-            tables[RESIDUALS] = table("residual", self.rows + 2, 1).axis(Axis::Whole).working();
+            tables[RESIDUAL_TABLE] = table("residual", self.rows + 2, 1).axis(Axis::Whole).working();
         }
         let cut = if self.by_columns.is_some() { algorithm::Cut::Columns } else { algorithm::Cut::Rows };
-        let rounds = if self.solver == Solver::Proximal { proximal::FIRST + POWER_ITERATIONS } else { 2 };
+        let rounds =
+            if self.solver == Solver::Proximal { proximal::FIRST_POWER_CLOCK + POWER_ITERATIONS } else { 2 };
         Plan { cut, rounds, ..Plan::new(tables) }
     }
 
     /// Returns the range of columns that `lane` holds.
-    fn own(&self, lane: usize) -> Range<usize> {
+    fn column_range(&self, lane: usize) -> Range<usize> {
         self.by_columns.map_or(0..self.width, |lanes| share(self.width, lanes, lane))
     }
 
     /// Returns whether `lane` contributes to sums over the targets. If every lane has all rows, only lane 0
     /// does.
-    fn counts(&self, lane: usize) -> bool {
+    fn sums_targets(&self, lane: usize) -> bool {
         lane == 0 || self.by_columns.is_none()
     }
 
@@ -250,14 +252,14 @@ impl Lasso {
 ///
 /// # Errors
 /// Returns [`Error::Usage`] if `cut = columns` is requested but not supported for this run.
-fn column_lanes(config: &Config, solver: Solver, at: &TrainingContext) -> Result<Option<usize>> {
+fn column_lanes(config: &Config, solver: Solver, context: &TrainingContext) -> Result<Option<usize>> {
     let &TrainingContext {
         shape: Shape { rows, columns, total_weight, .. }, strategy, lanes, at_hand, ..
-    } = at;
+    } = context;
     let is_supported =
         solver == Solver::WorkingSet && matches!(strategy, StrategyKind::AllReduce | StrategyKind::Scheduled);
     let reject = |text: &str| Err(Error::Usage(format!("lasso: cut = columns: {text}")));
-    let is_wide = match config.cut {
+    let uses_columns = match config.cut {
         Cut::Rows => false,
         Cut::Columns if !is_supported => {
             return reject("needs --strategy allreduce or scheduled, and solver = workingset or auto");
@@ -275,7 +277,7 @@ fn column_lanes(config: &Config, solver: Solver, at: &TrainingContext) -> Result
         }
         Cut::Auto => false,
     };
-    Ok((is_wide && lanes > 1 && lanes <= *columns).then_some(lanes))
+    Ok((uses_columns && lanes > 1 && lanes <= *columns).then_some(lanes))
 }
 
 impl Settings for Config {
@@ -290,8 +292,8 @@ impl Algorithm for Lasso {
     type Config = Config;
     type Local = Local;
 
-    fn new(config: &Config, at: &TrainingContext) -> Result<(Lasso, Plan)> {
-        let model = Lasso::from_config(config, at)?;
+    fn new(config: &Config, context: &TrainingContext) -> Result<(Lasso, Plan)> {
+        let model = Lasso::from_config(config, context)?;
         let plan = model.plan();
         Ok((model, plan))
     }
@@ -325,9 +327,10 @@ impl Algorithm for Lasso {
         if local.prepared.is_none() {
             // A single lane computes correlations row by row, so it only needs to transpose the columns of
             // its working set.
-            let is_alone = unit.lanes == 1 && self.solver == Solver::WorkingSet;
-            let columns = if is_alone { Columns::lazy } else { Columns::new };
-            local.prepared = Some(self.prepare_block(unit.block, params, self.own(unit.lane), columns)?);
+            let is_single_lane = unit.lanes == 1 && self.solver == Solver::WorkingSet;
+            let columns = if is_single_lane { Columns::lazy } else { Columns::new };
+            local.prepared =
+                Some(self.prepare_block(unit.block, params, self.column_range(unit.lane), columns)?);
         }
         if self.solver == Solver::Proximal {
             proximal::step(self, unit, params, local);
@@ -338,11 +341,16 @@ impl Algorithm for Lasso {
             let clock = Clock { model: self, unit, params, progress, prepared, sums };
             return if self.by_columns.is_some() { columns.step(clock) } else { rows.step(clock) };
         }
-        let mut found = Vec::new();
-        single::advance(&self.resolved_config(), self.isa, unit.block, prepared, progress, |at, solved| {
-            found.push((at, solved))
-        })?;
-        self.write(params, progress, &found);
+        let mut statuses = Vec::new();
+        outer_loop::advance(
+            &self.resolved_config(),
+            self.isa,
+            unit.block,
+            prepared,
+            progress,
+            |index, status| statuses.push((index, status)),
+        )?;
+        self.publish(params, progress, &statuses);
         Ok(())
     }
 
@@ -378,7 +386,7 @@ impl Algorithm for Lasso {
         let mean = |sums: &Sums| per_row(sums, "squares");
         let nonzeros =
             params.table::<f64>(COEFFICIENTS).flat().iter().filter(|weight| **weight != 0.0).count();
-        let objective = 0.5 * mean(train) + self.penalty(params);
+        let objective = 0.5 * mean(train) + self.total_penalty(params);
         let mut metrics = vec![
             ("train_objective", objective),
             ("relative_gap", self.relative_gap(objective, train, params)),
@@ -409,5 +417,323 @@ impl Algorithm for Lasso {
         if self.config.path > 1 {
             out("path.tsv", self.path_tsv(params));
         }
+    }
+}
+
+impl Lasso {
+    /// Returns a block's sample weights, normalized to a mean of 1 over the dataset. The result is empty if
+    /// the rows are unweighted.
+    fn sample_weights(&self, block: &Block) -> Vec<f64> {
+        block.weights().iter().map(|weight| f64::from(*weight) / self.mean_weight).collect()
+    }
+
+    /// Adds the block's column sums and target sum, in the first round of `begin`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if the block is invalid.
+    fn add_sums(&self, unit: &Unit, params: &mut Params) -> Result<()> {
+        let range = self.column_range(unit.lane);
+        input::check(unit.block, range.len())?;
+        let mut squares = params.table_mut::<f64>(COLUMN_SUMS);
+        let weights = self.sample_weights(unit.block);
+        let sums = moments::sums(unit.block, &weights, range.len(), self.isa);
+        if sums.iter().any(|sum| !sum.is_finite()) {
+            input::check_values(unit.block, range.len())?;
+        }
+        range.clone().zip(&sums).for_each(|(column, sum)| squares.row_mut(column)[0] += sum);
+        if self.schedules_columns() {
+            scheduled::by_columns::count_stored_values(unit.block, range.start, range.len(), params);
+        }
+        let mut state = params.table_mut::<f64>(STATE);
+        let targets = targets(unit.block).unwrap_or_default().iter().enumerate();
+        let sum: f64 =
+            targets.map(|(row, target)| weights.get(row).unwrap_or(&1.0) * f64::from(*target)).sum();
+        state.row_mut(0)[TARGET_SUM] += if self.sums_targets(unit.lane) { sum } else { 0.0 };
+        state.row_mut(0)[BLOCKS] += 1.0;
+        Ok(())
+    }
+
+    /// Adds the block's centered sums of squares and products with the targets, in the second round of
+    /// `begin`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Usage`] if the number of blocks differs from the number of lanes.
+    fn add_squares(&self, unit: &Unit, params: &mut Params) -> Result<()> {
+        let blocks = params.table::<f64>(STATE).row(0)[BLOCKS];
+        if blocks != unit.lanes as f64 {
+            return Err(Error::Usage(format!(
+                "lasso: {blocks} blocks for {} lanes; each lane needs exactly one block, so remove \
+                 --blocks",
+                unit.lanes
+            )));
+        }
+        let range = self.column_range(unit.lane);
+        let centers: Vec<f64> = range.clone().map(|column| self.scale(params, column).centre).collect();
+        let targets = targets(unit.block).unwrap_or_default();
+        let mut centered = self.centered_targets(targets, params);
+        let weights = self.sample_weights(unit.block);
+        centered.iter_mut().zip(&weights).for_each(|(centered, weight)| *centered *= weight);
+        let [sums, products] = moments::squares(unit.block, &weights, &centers, &centered, self.isa);
+        let mut squares = params.table_mut::<f64>(COLUMN_SUMS);
+        for ((column, sum), product) in range.zip(&sums).zip(&products) {
+            let row = squares.row_mut(column);
+            (row[1], row[2]) = (row[1] + sum, row[2] + product);
+        }
+        if self.schedules_columns() && unit.lane == 0 {
+            scheduled::by_columns::init_residual(&self.centered_targets(targets, params), params);
+        }
+        Ok(())
+    }
+
+    /// Returns the center and scale factor of a column. Requires the sums of all lanes.
+    fn scale(&self, params: &Params, column: usize) -> Scale {
+        let Config { intercept, standardise, .. } = self.config;
+        let row = params.table::<f64>(COLUMN_SUMS).row(column);
+        Scale::new(self.rows, row[0], row[1], intercept, standardise)
+    }
+
+    /// Returns the centers and scale factors of all columns.
+    fn scales(&self, params: &Params) -> Vec<Scale> {
+        let Config { intercept, standardise, .. } = self.config;
+        let squares = params.table::<f64>(COLUMN_SUMS);
+        let scale = |column: usize| {
+            let row = squares.row(column);
+            Scale::new(self.rows, row[0], row[1], intercept, standardise)
+        };
+        (0..self.width).map(scale).collect()
+    }
+
+    /// Returns the offset that is subtracted from every target.
+    fn target_center(&self, params: &Params) -> f64 {
+        if !self.config.intercept {
+            return 0.0;
+        }
+        params.table::<f64>(STATE).row(0)[TARGET_SUM] / self.rows.max(1) as f64
+    }
+
+    /// Returns the centered targets. A target within rounding error of the mean becomes 0, so that constant
+    /// targets leave no residual.
+    fn centered_targets(&self, targets: &[f32], params: &Params) -> Vec<f64> {
+        let center = self.target_center(params);
+        let residual =
+            |target: f64| if (target - center).abs() <= 1e-13 * center.abs() { 0.0 } else { target - center };
+        targets.iter().map(|target| residual(f64::from(*target))).collect()
+    }
+
+    /// Prepares a block for the solver, building its columns with `columns`.
+    ///
+    /// # Errors
+    /// Returns [`Error::Data`] if the block has no rows with targets.
+    fn prepare_block(
+        &self,
+        block: &Block,
+        params: &Params,
+        range: Range<usize>,
+        columns: impl FnOnce(&Block, &[Scale], Vec<f64>, Isa) -> Option<Columns>,
+    ) -> Result<PreparedBlock> {
+        let scales: Vec<Scale> = range.clone().map(|column| self.scale(params, column)).collect();
+        let root_weights: Vec<f64> = self.sample_weights(block).iter().map(|weight| weight.sqrt()).collect();
+        let columns = columns(block, &scales, root_weights, self.isa);
+        let (Some(columns), Some(targets)) = (columns, targets(block)) else {
+            return Err(Error::Data(format!("lasso: block {} has no rows with targets", block.id)));
+        };
+        let mut target = self.centered_targets(targets, params);
+        target.iter_mut().zip(&columns.root_weights).for_each(|(target, root)| *target *= root);
+        let squares = params.table::<f64>(COLUMN_SUMS);
+        let norm = |(column, scale): (usize, &Scale)| {
+            (squares.row(range.start + column)[1] / self.rows.max(1) as f64).sqrt() * scale.factor
+        };
+        let column_norms = scales.iter().enumerate().map(norm).collect();
+        let product = |(column, scale): (usize, &Scale)| squares.row(range.start + column)[2] * scale.factor;
+        let target_products = scales.iter().enumerate().map(product).collect();
+        Ok(PreparedBlock {
+            columns,
+            target,
+            all_columns: (0..range.len() as u32).collect(),
+            scales,
+            column_norms,
+            target_products,
+        })
+    }
+}
+
+/// The status of one λ at the current coefficients.
+#[derive(Clone, Copy, Debug)]
+struct LambdaStatus {
+    lambda: f64,
+    nonzeros: usize,
+    point: Point,
+    gap: f64,
+}
+
+impl Lasso {
+    /// Writes the coefficients, converted to the unscaled columns, with the intercept and the path.
+    fn publish(&self, params: &mut Params, progress: &Progress, statuses: &[(usize, LambdaStatus)]) {
+        let active = progress.working_set.iter().filter(|(_, weight)| *weight != 0.0);
+        let active: Vec<(u32, f64, Scale)> =
+            active.map(|(column, weight)| (column, weight, self.scale(params, column as usize))).collect();
+        let mut intercept = self.target_center(params);
+        let mut table = params.table_mut::<f64>(COEFFICIENTS);
+        let flat = table.flat_mut();
+        flat.fill(0.0);
+        for (column, weight, Scale { centre, factor }) in active {
+            flat[column as usize] = weight * factor;
+            intercept -= centre * weight * factor;
+        }
+        params.table_mut::<f64>(INTERCEPT).row_mut(0)[0] = intercept;
+        let mut path = params.table_mut::<f64>(PATH);
+        for (index, status) in statuses {
+            path.row_mut(*index).copy_from_slice(&[
+                status.lambda,
+                status.nonzeros as f64,
+                status.point.primal(),
+                status.gap,
+            ]);
+        }
+        let mut state = params.table_mut::<f64>(STATE);
+        if let Some((_, last)) = statuses.last() {
+            state.row_mut(0)[LAMBDA] = last.lambda;
+            state.row_mut(0)[HAS_GAP] = 1.0;
+        }
+        state.row_mut(0)[SOLVED] = progress.solved as f64;
+    }
+
+    /// Returns ‖r‖² over `rows` for data partitioned by columns, where no lane has a complete row.
+    fn squares_by_columns(&self, rows: Range<usize>, targets: &[f32], params: &Params, local: &Local) -> f64 {
+        if self.schedules_columns() {
+            let residual = scheduled::by_columns::residual(params, self.rows);
+            return residual.stored[rows].iter().map(|r| (r + residual.shift).powi(2)).sum();
+        }
+        let intercept = params.table::<f64>(INTERCEPT).row(0)[0];
+        match local.columns.partitioning.published_residual() {
+            Some(residual) => residual[rows].iter().map(|r| r * r).sum(),
+            None => targets[rows].iter().map(|target| (f64::from(*target) - intercept).powi(2)).sum(),
+        }
+    }
+
+    /// Returns the λ that cross-validation chose and its RMSE, unless the penalty is explicit.
+    fn selection(&self, params: &Params) -> Option<[f64; 2]> {
+        let state = params.table::<f64>(STATE).row(0);
+        match &self.cg {
+            Some(settings) => settings.selects_penalty().then(|| [state[LAMBDA], state[cg::CV_RMSE]]),
+            None => self.selected.get().copied(),
+        }
+    }
+
+    /// Returns the total penalty of the coefficients.
+    fn total_penalty(&self, params: &Params) -> f64 {
+        if self.cg.is_some() {
+            return params.table::<f64>(STATE).row(0)[cg::PENALTY];
+        }
+        let penalty = Penalty::new(params.table::<f64>(STATE).row(0)[LAMBDA], self.config.l1_ratio);
+        let (coefficients, scales) = (params.table::<f64>(COEFFICIENTS), self.scales(params));
+        let scaled = |(column, scale): (usize, &Scale)| {
+            let weight = coefficients.row(column)[0];
+            if weight == 0.0 || scale.factor == 0.0 { 0.0 } else { penalty.value(weight / scale.factor) }
+        };
+        scales.iter().enumerate().map(scaled).sum()
+    }
+
+    /// Returns the terms of the duality gap at the current coefficients, given ‖r‖², yᵀ r and x̃ᵀ r for every
+    /// column. The lower bound is valid for any r.
+    fn gap_terms(
+        &self,
+        penalty: Penalty,
+        [square, with_target]: [f64; 2],
+        products: &[f64],
+        params: &Params,
+    ) -> Point {
+        let (rows, coefficients) = (self.rows.max(1) as f64, params.table::<f64>(COEFFICIENTS));
+        let mut point = Point { rows, square, with_target, ..Point::default() };
+        for (column, (product, scale)) in products.iter().zip(self.scales(params)).enumerate() {
+            let stored = coefficients.row(column)[0];
+            let weight = if scale.factor > 0.0 { stored / scale.factor } else { 0.0 };
+            point.weights_square += weight * weight;
+            point.penalty += penalty.value(weight);
+            point.greatest = point.greatest.max((product / rows - penalty.l2 * weight).abs());
+        }
+        point
+    }
+
+    /// Returns the largest gap along the path, or 1 until the whole path is solved.
+    fn path_gap(&self, params: &Params) -> f64 {
+        let state = params.table::<f64>(STATE).row(0);
+        let is_known = if self.config.path == 1 {
+            state[HAS_GAP] > 0.0
+        } else {
+            state[SOLVED] >= self.config.path as f64
+        };
+        let path = params.table::<f64>(PATH);
+        let gaps = (0..path.rows()).map(|row| path.row(row)[3]);
+        if is_known { gaps.fold(0.0, f64::max) } else { 1.0 }
+    }
+
+    /// Returns the predictions for a block's rows.
+    fn predictions(&self, block: &Block, params: &Params) -> Vec<f64> {
+        let coefficients = params.table::<f64>(COEFFICIENTS).flat();
+        let mut out = vec![params.table::<f64>(INTERCEPT).row(0)[0]; block.rows()];
+        if let Contents::Dense(rows) = &block.contents {
+            let active: Vec<usize> =
+                (0..self.width.min(rows.width)).filter(|column| coefficients[*column] != 0.0).collect();
+            for (out, values) in out.iter_mut().zip(rows.values.chunks_exact(rows.width.max(1))) {
+                *out += active
+                    .iter()
+                    .map(|column| coefficients[*column] * f64::from(values[*column]))
+                    .sum::<f64>();
+            }
+            return out;
+        }
+        for_each_value(block, |row, column, value| {
+            if let (Some(out), Some(coefficient)) = (out.get_mut(row), coefficients.get(column)) {
+                *out += coefficient * value;
+            }
+        });
+        out
+    }
+
+    /// Returns the relative duality gap: from `train` if scheduled updates reported one, and otherwise from
+    /// the tables.
+    fn relative_gap(&self, objective: f64, train: &Sums, params: &Params) -> f64 {
+        let state = params.table::<f64>(STATE).row(0);
+        match self.solver {
+            _ if train.get("gaps") > 0.0 => train.get("gap"),
+            Solver::Proximal if self.cg.is_none() && state[HAS_GAP] > 0.0 => {
+                let penalty = Penalty::new(state[LAMBDA], self.config.l1_ratio);
+                let squares = [state[RESIDUAL_SUMS], state[RESIDUAL_SUMS + 1]];
+                let products = params.table::<f64>(CORRELATIONS).flat();
+                problem::relative_gap(
+                    objective,
+                    self.gap_terms(penalty, squares, products, params).dual(penalty),
+                )
+            }
+            _ => self.path_gap(params),
+        }
+    }
+
+    /// Formats the intercept and the nonzero coefficients as TSV.
+    fn coefficients_tsv(&self, shape: &Shape, names: &Names, params: &Params) -> String {
+        let coefficients = params.table::<f64>(COEFFICIENTS);
+        // Express the intercept in the file's coordinates, even if columns were read relative to an origin.
+        let offset: f64 =
+            names.origins.iter().zip(coefficients.flat()).map(|(origin, weight)| origin * weight).sum();
+        let intercept = params.table::<f64>(INTERCEPT).row(0)[0] + names.target_origin(shape) - offset;
+        let mut text = format!("feature\tcoefficient\n(intercept)\t{intercept}\n");
+        for (column, weight) in coefficients.flat().iter().enumerate() {
+            if *weight != 0.0 {
+                text += &format!("{}\t{weight}\n", names.column(column));
+            }
+        }
+        text
+    }
+
+    /// Formats the path as TSV, with one line per λ.
+    fn path_tsv(&self, params: &Params) -> String {
+        let path = params.table::<f64>(PATH);
+        let mut text = String::from("lambda\tnonzeros\tobjective\trelative_gap\n");
+        for row in 0..path.rows() {
+            let [lambda, nonzeros, objective, gap] = std::array::from_fn(|at| path.row(row)[at]);
+            text += &format!("{lambda}\t{nonzeros}\t{objective}\t{gap:e}\n");
+        }
+        text
     }
 }

@@ -11,7 +11,7 @@
 //!
 //! # Solvers
 //!
-//! - `newton` (`linear/primal.rs`), for the squared hinge: a quasi-Newton method that uses the curvature of
+//! - `newton` (`linear/quasi_newton.rs`), for the squared hinge: a quasi-Newton method that uses the curvature of
 //!   the data, so features can have any scale. It evaluates one point per clock and needs one clock per
 //!   epoch.
 //! - `dual` ([`ascent`]): dual coordinate ascent (Hsieh et al. 2008), which visits rows in random order and
@@ -34,7 +34,9 @@ pub use crate::linear::Bias;
 use crate::linear::losses::SquaredHinge;
 use crate::linear::plbfgs::{self, Plbfgs};
 use crate::linear::settings::{BaseConfig, Extended};
-use crate::linear::{check, check_rows, is_within_tolerance, per_row, primal, test_metrics, weights_text};
+use crate::linear::{
+    check, check_rows, is_within_tolerance, per_row, quasi_newton, test_metrics, weights_text,
+};
 use ascent::{Duals, Evaluation, Pass};
 use dunlin::algorithm::metadata::ModelInfo;
 use dunlin::algorithm::{Build, Measured, Plan, Settings, TrainingContext};
@@ -108,11 +110,11 @@ impl Default for Config {
 pub struct Svm {
     /// The settings with `auto` resolved, except as noted at `plbfgs`.
     config: Config,
-    examples: usize,
+    train_rows: usize,
     features: usize,
     labels: Vec<i64>,
     isa: Isa,
-    /// The solver, if it is `plbfgs`; [`Solver`] cannot name it and stays `Auto`.
+    /// The preconditioned L-BFGS solver, if it is in use. [`Solver`] has no variant for it and stays `Auto`.
     plbfgs: Option<Plbfgs>,
 }
 
@@ -120,7 +122,7 @@ pub struct Svm {
 pub const WEIGHTS: usize = 0;
 
 /// The key under which the loss is summed over rows.
-const HINGES: &str = "hinges";
+const HINGE_LOSS: &str = "hinges";
 
 impl Svm {
     fn plan(&self) -> Plan {
@@ -151,10 +153,10 @@ impl Svm {
     }
 
     /// Returns the problem that `newton` solves.
-    fn problem(&self) -> primal::Problem<SquaredHinge> {
+    fn problem(&self) -> quasi_newton::Problem<SquaredHinge> {
         let Config { c, bias, .. } = self.config;
-        let (columns, rows, isa) = (self.columns(), self.examples, self.isa);
-        primal::Problem {
+        let (columns, rows, isa) = (self.columns(), self.train_rows, self.isa);
+        quasi_newton::Problem {
             model: "svm",
             c,
             loss: SquaredHinge,
@@ -168,7 +170,7 @@ impl Svm {
 
     /// Returns the upper bound on a dual variable and the curvature D that the loss adds, for a row of weight
     /// 1.
-    fn limits(&self) -> (f32, f32) {
+    fn dual_parameters(&self) -> (f32, f32) {
         match self.config.loss {
             Loss::Hinge => (self.config.c as f32, 0.0),
             Loss::SquaredHinge => (f32::INFINITY, (0.5 / self.config.c) as f32),
@@ -200,12 +202,18 @@ impl Build<Svm> for Extended<Config> {
         let loss = if is_smooth { plbfgs::Loss::SquaredHinge } else { plbfgs::Loss::Hinge };
         let objective = self.objective("svm", loss, config.c, config.bias);
         let plbfgs = self.select(objective, config.solver == Solver::Auto, context)?;
-        let mut model =
-            Svm { config: config.clone(), examples: shape.rows, features, labels, isa: isa::level(), plbfgs };
+        let mut model = Svm {
+            config: config.clone(),
+            train_rows: shape.rows,
+            features,
+            labels,
+            isa: isa::level(),
+            plbfgs,
+        };
         let (rows, columns) = (model.rows(), model.columns());
         match config.solver {
             _ if plbfgs.is_some() => {}
-            Solver::Auto if is_smooth && primal::is_suitable(rows, columns, config.c, shape) => {
+            Solver::Auto if is_smooth && quasi_newton::is_suitable(rows, columns, config.c, shape) => {
                 model.config.solver = Solver::Newton
             }
             Solver::Auto => model.config.solver = Solver::Dual,
@@ -214,7 +222,7 @@ impl Build<Svm> for Extended<Config> {
                  solver = plbfgs or dual, or loss = squared_hinge";
                 return Err(Error::Usage(text.into()));
             }
-            Solver::Newton => primal::check("svm", rows, columns)?,
+            Solver::Newton => quasi_newton::check("svm", rows, columns)?,
             Solver::Dual => {}
         }
         model.config.bias =
@@ -242,7 +250,7 @@ impl Algorithm for Svm {
             return Ok(Duals::default());
         };
         let stride = params.table::<f32>(WEIGHTS).stride();
-        Ok(Duals::start(&mut rows, classes.len(), stride, self.config.bias.is_enabled()))
+        Ok(Duals::new(&mut rows, classes.len(), stride, self.config.bias.is_enabled()))
     }
 
     fn step(&self, unit: &Unit, params: &mut Params, duals: &mut Duals, sums: &mut Sums) -> Result<()> {
@@ -257,7 +265,7 @@ impl Algorithm for Svm {
         let order = duals.active_rows(unit.epoch, &mut unit.rng("svm order"));
         let weights = params.table_mut::<f32>(WEIGHTS);
         let stride = weights.stride();
-        let (max_dual, curvature) = self.limits();
+        let (max_dual, curvature) = self.dual_parameters();
         let pass = Pass {
             rows,
             classes,
@@ -294,22 +302,25 @@ impl Algorithm for Svm {
         let Some((rows, classes)) = Rows::new(unit.block) else { return };
         let weights = params.table::<f32>(WEIGHTS);
         let (columns, bias) = (self.columns(), self.bias());
-        let measure = Evaluation { rows, classes, weights, columns, bias, each: None };
-        let totals = dispatch_width(self.isa, weights.stride(), measure);
+        let evaluation = Evaluation { rows, classes, weights, columns, bias, on_row: None };
+        let totals = dispatch_width(self.isa, weights.stride(), evaluation);
         sums.add("rows", totals.rows);
         sums.add("known", totals.known);
         sums.add("correct", totals.correct);
         sums.add(
-            HINGES,
+            HINGE_LOSS,
             match self.config.loss {
                 Loss::Hinge => totals.hinge,
                 Loss::SquaredHinge => totals.squared,
             },
         );
         if let (Some(duals), Solver::Dual) = (local, self.config.solver) {
-            let (_, curvature) = self.limits();
+            let (_, curvature) = self.dual_parameters();
             let row_weights = unit.block.weights();
-            sums.add("duals", duals.value(columns, weights.stride(), f64::from(curvature), row_weights));
+            sums.add(
+                "duals",
+                duals.objective_term(columns, weights.stride(), f64::from(curvature), row_weights),
+            );
         }
     }
 
@@ -319,11 +330,11 @@ impl Algorithm for Svm {
         let flat = &weights.flat()[..penalized * weights.stride()];
         let penalty = 0.5 * flat.iter().map(|w| f64::from(*w) * f64::from(*w)).sum::<f64>();
         let dual = match self.config.solver {
-            Solver::Newton => primal::lower_bound(params),
+            Solver::Newton => quasi_newton::lower_bound(params),
             _ => train.get("duals") - penalty,
         };
         let (penalty, dual) = self.plbfgs.map_or((penalty, dual), |solver| solver.penalty_and_bound(params));
-        let primal = self.config.c * train.get(HINGES) + penalty;
+        let primal = self.config.c * train.get(HINGE_LOSS) + penalty;
         let mut metrics = vec![
             ("train_objective", primal),
             ("dual_objective", dual),
@@ -343,7 +354,7 @@ impl Algorithm for Svm {
         dispatch_width(
             self.isa,
             weights.stride(),
-            Evaluation { rows, classes, weights, columns, bias, each: Some(out) },
+            Evaluation { rows, classes, weights, columns, bias, on_row: Some(out) },
         );
         Ok(())
     }

@@ -1,93 +1,20 @@
 //! Tests of doubly separable softmax regression against softmax regression.
 
 use super::*;
+use crate::linear::testing::{data, rows};
 use crate::softmax::Softmax;
 use crate::testing::at;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
 use dunlin::comm::Cluster;
-use dunlin::data::Kind;
-use dunlin::data::{Contents, DenseRows, SparseRows};
-use dunlin::placement::share;
+use dunlin::data::Contents;
 use dunlin::run::Run;
 use dunlin::run::event::Event;
 use dunlin::train::Source;
 use std::sync::Mutex;
 
-/// A linear congruential generator that is easy to reproduce in Python:
-///
-/// ```text
-/// s = (s * 1103515245 + 12345) % 2**31; return (s >> 16) / 16384 - 1
-/// ```
-struct Draws(u64);
-impl Draws {
-    fn draw(&mut self) -> f32 {
-        self.0 = (self.0 * 1_103_515_245 + 12345) % (1 << 31);
-        (self.0 >> 16) as f32 / 16384.0 - 1.0
-    }
-}
-
-/// Returns random rows with values in [−1, 1), and labels that depend on them. Values of magnitude below 1/2
-/// are set to 0.
-fn rows(count: usize, width: usize, classes: usize) -> (Vec<Vec<f32>>, Vec<u32>) {
-    let mut draws = Draws(7);
-    let mut rows: Vec<Vec<f32>> = (0..count).map(|_| (0..width).map(|_| draws.draw()).collect()).collect();
-    rows.iter_mut().flatten().filter(|x| x.abs() < 0.5).for_each(|x| *x = 0.0);
-    let share = width / classes;
-    let label = |row: &Vec<f32>| {
-        let scores: Vec<f32> =
-            (0..classes).map(|k| row[k * share..][..share].iter().sum::<f32>() + draws.draw()).collect();
-        (0..classes).fold(0, |best, k| if scores[k] > scores[best] { k } else { best }) as u32
-    };
-    let labels = rows.iter().map(label).collect();
-    (rows, labels)
-}
-
-fn contents(rows: &[Vec<f32>], labels: &[u32], dense: bool) -> Contents {
-    if dense {
-        let width = rows[0].len();
-        return Contents::Dense(DenseRows {
-            width,
-            values: rows.concat(),
-            classes: labels.to_vec(),
-            ..DenseRows::default()
-        });
-    }
-    let mut sparse = SparseRows { offsets: vec![0], classes: labels.to_vec(), ..SparseRows::default() };
-    for row in rows {
-        for (column, value) in row.iter().enumerate().filter(|(_, value)| **value != 0.0) {
-            sparse.columns.push(column as u32);
-            sparse.values.push(*value);
-        }
-        sparse.offsets.push(sparse.columns.len() as u32);
-    }
-    Contents::Sparse(sparse)
-}
-
-fn data(rows: &[Vec<f32>], labels: &[u32], classes: usize, blocks: usize, dense: bool) -> Data {
-    let blocks = (0..blocks).map(|id| {
-        let range = share(labels.len(), blocks, id);
-        let contents = contents(&rows[range.clone()], &labels[range.clone()], dense);
-        Block { id: id as u32, first_row: range.start, end_row: range.end, contents }
-    });
-    let shape = Shape {
-        kind: Kind::Labelled,
-        rows: labels.len(),
-        columns: rows[0].len(),
-        entries: rows.concat().len(),
-        samples: labels.len(),
-        classes: (0..classes as i64).collect(),
-        mean_target: 0.0,
-        min_target: 0.0,
-        max_target: 0.0,
-        mean_square: 0.0,
-        total_weight: 0.0,
-    };
-    Data { shape, names: Default::default(), blocks: blocks.collect() }
-}
-
 /// Returns a dataset with six classes, one of which has no examples, and some empty rows.
-fn small(blocks: usize, dense: bool) -> Data {
+fn small_data(blocks: usize, dense: bool) -> Data {
     let (mut values, labels) = rows(240, 20, 5);
     values.iter_mut().step_by(40).for_each(|row| row.fill(0.0));
     data(&values, &labels, 6, blocks, dense)
@@ -98,7 +25,7 @@ fn optimum(c: f64) -> f64 {
     let solver = crate::softmax::Solver::Lbfgs;
     let bias = crate::linear::Bias::None;
     let config = crate::softmax::Config { c, solver, bias, tolerance: 1e-6, ..Default::default() };
-    let mut run = Serial::<Softmax>::new(&config, small(1, false), 1, 1, 3).expect("valid settings");
+    let mut run = Serial::<Softmax>::new(&config, small_data(1, false), 1, 1, 3).expect("valid settings");
     (0..80).for_each(|_| run.epoch().expect("finite"));
     run.metrics(None).into_iter().find(|(name, _)| *name == "train_objective").expect("a known metric").1
 }
@@ -107,7 +34,7 @@ fn outcome(config: &Config, lanes: usize, workers: usize, epochs: usize) -> dunl
     let mut run = Run { workers, lanes, ..crate::run("ds-softmax", "rows").expect("known") };
     run.settings = serde_json::to_value(config).expect("a value");
     run.stop.epochs = epochs;
-    let source = Source::new(small(lanes, false), Some(small(lanes, true)));
+    let source = Source::new(small_data(lanes, false), Some(small_data(lanes, true)));
     crate::train(&Cluster::Threads(workers), &run, &source).expect("trained")
 }
 
@@ -190,7 +117,7 @@ fn converges_under_async_rotation() {
     run.settings = serde_json::to_value(&config).expect("a value");
     run.stop.epochs = 200;
     let outcome =
-        crate::train(&Cluster::Threads(2), &run, &Source::new(small(2, false), None)).expect("trained");
+        crate::train(&Cluster::Threads(2), &run, &Source::new(small_data(2, false), None)).expect("trained");
     let found = outcome.metrics["train_objective"];
     assert!((-1e-5..2e-4).contains(&(found / best - 1.0)), "got {found}, expected {best}");
 }
@@ -199,7 +126,8 @@ fn converges_under_async_rotation() {
 fn weights_match_duals_on_one_lane() {
     let config = Config { c: 0.5, tolerance: 1e-6, solver: Solver::Dual, ..Config::default() };
     for dense in [false, true] {
-        let mut run = Serial::<DsSoftmax>::new(&config, small(1, dense), 1, 1, 3).expect("valid settings");
+        let mut run =
+            Serial::<DsSoftmax>::new(&config, small_data(1, dense), 1, 1, 3).expect("valid settings");
         (0..6).for_each(|_| run.epoch().expect("finite"));
         let (mut entries, labels) = Rows::new(&run.blocks()[0]).expect("labeled rows");
         let part = &run.locals[0].parts[0];
@@ -239,18 +167,18 @@ fn stochastic_solver_approaches_the_optimum() {
 
 #[test]
 fn single_class_and_invalid_settings_are_rejected() {
-    let shape = small(1, false).shape;
-    let one = Shape { classes: vec![7], ..shape.clone() };
+    let shape = small_data(1, false).shape;
+    let one_class = Shape { classes: vec![7], ..shape.clone() };
     let error_message = |config: Config, shape: &Shape| {
         DsSoftmax::new(&config, &at(shape)).expect_err("must be rejected").to_string()
     };
-    assert!(error_message(Config::default(), &one).contains("at least two classes"));
+    assert!(error_message(Config::default(), &one_class).contains("at least two classes"));
     assert!(error_message(Config { c: 0.0, ..Config::default() }, &shape).contains("c = 0"));
     assert!(error_message(Config { tolerance: 1.0, ..Config::default() }, &shape).contains("tolerance = 1"));
     assert!(error_message(Config { passes: 0, ..Config::default() }, &shape).contains("passes = 0"));
     assert!(error_message(Config { rate: f64::NAN, ..Config::default() }, &shape).contains("rate = NaN"));
-    let far = Config { solver: Solver::Stochastic, c: 1e-6, ..Config::default() };
-    assert!(error_message(far, &shape).contains("overshoots"));
+    let tiny_c = Config { solver: Solver::Stochastic, c: 1e-6, ..Config::default() };
+    assert!(error_message(tiny_c, &shape).contains("overshoots"));
 }
 
 #[test]
@@ -267,9 +195,9 @@ fn macro_f1_is_over_the_classes_that_occur_or_are_predicted() {
 
 #[test]
 fn test_metrics_are_omitted_without_rows_to_evaluate() {
-    let mut run = Serial::<DsSoftmax>::new(&Config::default(), small(1, false), 1, 1, 3).expect("valid");
+    let mut run = Serial::<DsSoftmax>::new(&Config::default(), small_data(1, false), 1, 1, 3).expect("valid");
     run.epoch().expect("finite");
-    let mut test = small(1, true);
+    let mut test = small_data(1, true);
     let names = |test: &Data| {
         let names = run.metrics(Some(test)).into_iter().map(|(name, _)| name);
         names.filter(|name| name.starts_with("test") || name.ends_with("f1")).collect::<Vec<_>>()
@@ -287,7 +215,7 @@ fn several_lanes_reject_c_too_large_for_single_precision() {
     let mut run = Run { workers: 1, lanes: 3, ..crate::run("ds-softmax", "rows").expect("known") };
     run.settings = serde_json::json!({ "c": 1e8 });
     run.stop.epochs = 3;
-    let result = crate::train(&Cluster::Threads(1), &run, &Source::new(small(3, false), None));
+    let result = crate::train(&Cluster::Threads(1), &run, &Source::new(small_data(3, false), None));
     let text = result.expect_err("must be rejected").to_string();
     assert!(text.contains("c = 100000000") && text.contains("--lanes 1"), "{text}");
 }

@@ -15,9 +15,9 @@ impl Loss for LogLoss {
         let sign = if class == 1 { 1.0 } else { -1.0 };
         let margin = sign * *score;
         // The exponential is at most 1 for either sign of the margin, so it cannot overflow.
-        let small = exp(-margin.abs());
-        let loss = (-margin).max(0.0) + (1.0 + small).ln();
-        let error_probability = if margin > 0.0 { small } else { 1.0 } / (1.0 + small);
+        let exp_neg_abs = exp(-margin.abs());
+        let loss = (-margin).max(0.0) + (1.0 + exp_neg_abs).ln();
+        let error_probability = if margin > 0.0 { exp_neg_abs } else { 1.0 } / (1.0 + exp_neg_abs);
         *score = -sign * error_probability;
         (loss, error_probability * (1.0 - error_probability))
     }
@@ -33,19 +33,19 @@ impl Loss for CrossEntropy {
     /// correct trace otherwise.
     #[inline(always)]
     fn evaluate<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
-        let own = scores.as_flattened()[class];
+        let label_score = scores.as_flattened()[class];
         scores.as_flattened_mut()[columns..].fill(f64::NEG_INFINITY);
-        let mut tops = [f64::NEG_INFINITY; W];
+        let mut maxima = [f64::NEG_INFINITY; W];
         for scores in &*scores {
             for k in 0..W {
-                tops[k] = if scores[k] > tops[k] { scores[k] } else { tops[k] };
+                maxima[k] = if scores[k] > maxima[k] { scores[k] } else { maxima[k] };
             }
         }
-        let top = tops.iter().fold(f64::NEG_INFINITY, |top, score| if *score > top { *score } else { top });
+        let max = maxima.iter().fold(f64::NEG_INFINITY, |max, score| if *score > max { *score } else { max });
         let mut totals = [0.0; W];
         for scores in &mut *scores {
             for k in 0..W {
-                scores[k] = exp(scores[k] - top);
+                scores[k] = exp(scores[k] - max);
                 totals[k] += scores[k];
             }
         }
@@ -58,9 +58,9 @@ impl Loss for CrossEntropy {
                 squares[k] = scores[k].mul_add(scores[k], squares[k]);
             }
         }
-        let rate = (1.0 - squares.iter().sum::<f64>()).max(0.0) / (columns - 1) as f64;
+        let curvature = (1.0 - squares.iter().sum::<f64>()).max(0.0) / (columns - 1) as f64;
         scores.as_flattened_mut()[class] -= 1.0;
-        (total.ln() + (top - own), rate)
+        (total.ln() + (max - label_score), curvature)
     }
 }
 
@@ -73,10 +73,10 @@ impl Loss for SquaredHinge {
 
     #[inline(always)]
     fn evaluate<const W: usize>(self, scores: &mut [[f64; W]], columns: usize, class: usize) -> (f64, f64) {
-        let own = positive_column(class as u32, columns);
+        let positive = positive_column(class as u32, columns);
         let (mut loss, mut curvature) = (0.0, 0.0);
         for (k, score) in scores.as_flattened_mut()[..columns].iter_mut().enumerate() {
-            let sign = if k == own { 1.0f64 } else { -1.0 };
+            let sign = if k == positive { 1.0f64 } else { -1.0 };
             let deficit = sign.mul_add(-*score, 1.0).max(0.0);
             loss += deficit * deficit;
             *score = -2.0 * sign * deficit;

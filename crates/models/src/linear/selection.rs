@@ -1,19 +1,21 @@
-//! Solver selection. `auto` uses `plbfgs` except where another solver reaches the optimum faster or with much less memory.
+//! Solver selection. `auto` uses `plbfgs` except where another solver reaches the optimum faster or with much
+//! less memory.
 
 use super::plbfgs::{Loss, Objective, Plbfgs};
 use super::settings::{Extended, Standardize};
-use super::{Bias, primal};
+use super::{Bias, quasi_newton};
 use dunlin::algorithm::{StrategyKind, TrainingContext};
 use dunlin::data::{ReadOptions, Units};
 use dunlin::{Error, Result, Shape};
 
-/// Dual ascent needs passes in proportion to lanes × curvature of the loss × C ‖x‖². Up to this value it needs few.
+/// Dual ascent needs passes in proportion to lanes × curvature of the loss × C ‖x‖². Up to this value it
+/// needs few.
 const MAX_DUAL_CONDITION: f64 = 6.0;
 /// Above this number of weights, the working memory of `plbfgs` for many classes exceeds 1.4 GB.
 const MAX_MULTICLASS_WEIGHTS: usize = 1 << 23;
 /// Above this value of C ‖x‖², solvers without a preconditioner end far from the optimum.
 const MAX_FIRST_ORDER_CONDITION: f64 = 1e4;
-/// Partly filled rows with more nonzeros than this are taken for images.
+/// Sparse rows with more nonzeros than this are assumed to be images rather than tabular data.
 const MAX_TABLE_NONZEROS: usize = 128;
 
 /// Returns the mean of C ‖x‖² over the rows.
@@ -27,7 +29,8 @@ pub(crate) fn is_normalized_text(shape: &Shape) -> bool {
 }
 
 impl<C> Extended<C> {
-    /// Returns the objective with an L2 penalty. An explicit `c` or `bias` turns automatic standardization off.
+    /// Returns the objective with an L2 penalty. An explicit `c` or `bias` turns automatic standardization
+    /// off.
     pub(crate) fn objective(&self, model: &'static str, loss: Loss, c: f64, bias: Bias) -> Objective {
         Objective { model, loss, c, is_l1: false, bias, standardize: self.standardize_with(bias) }
     }
@@ -68,7 +71,7 @@ impl<C> Extended<C> {
         if !is_required && (self.is_legacy || !is_solver_auto) {
             return Ok(None);
         }
-        let (place, fix, fallback) = match context.strategy {
+        let (situation, fix, fallback) = match context.strategy {
             StrategyKind::Rotation if context.lanes > 1 => {
                 (format!("on {} lanes", context.lanes), "train `softmax` instead, or use --lanes 1", "dual")
             }
@@ -81,12 +84,12 @@ impl<C> Extended<C> {
             other => (format!("under --strategy {}", other.word()), "use --strategy allreduce", "proximal"),
         };
         if is_required {
-            return fail(format!("solver=plbfgs and standardise=true are not supported {place}; {fix}"));
+            return fail(format!("solver=plbfgs and standardise=true are not supported {situation}; {fix}"));
         }
         let condition = condition(objective.c, context.shape);
         if condition > MAX_FIRST_ORDER_CONDITION {
             return fail(format!(
-                "the features are too large to converge {place}: c times the mean squared row norm is {condition:.1e}, and the limit \
+                "the features are too large to converge {situation}: c times the mean squared row norm is {condition:.1e}, and the limit \
                  is {MAX_FIRST_ORDER_CONDITION}; {fix}, or standardize the features (solver={fallback} skips this check)"
             ));
         }
@@ -103,15 +106,16 @@ fn has_better_solver(objective: &Objective, context: &TrainingContext) -> bool {
     if loss == Loss::Logistic && !bias.may_be_free() {
         // Newton's method without a free intercept handles a limited number of nonzero weights.
         let is_narrow = match objective.is_l1 {
-            true => inputs.min(shape.rows) <= primal::MAX_NARROW_ROWS,
-            false => inputs <= primal::MAX_NARROW_ROWS.min(shape.rows),
+            true => inputs.min(shape.rows) <= quasi_newton::MAX_NARROW_ROWS,
+            false => inputs <= quasi_newton::MAX_NARROW_ROWS.min(shape.rows),
         };
         if is_narrow && context.strategy == StrategyKind::AllReduce {
             return true;
         }
-    } else if loss != Loss::Hinge && !objective.is_l1 && primal::is_suitable(inputs, outputs, c, shape) {
+    } else if loss != Loss::Hinge && !objective.is_l1 && quasi_newton::is_suitable(inputs, outputs, c, shape)
+    {
         let is_image =
-            per_row > MAX_TABLE_NONZEROS && 2 * per_row < inputs && inputs > primal::MAX_NARROW_ROWS;
+            per_row > MAX_TABLE_NONZEROS && 2 * per_row < inputs && inputs > quasi_newton::MAX_NARROW_ROWS;
         return !may_standardize || is_image;
     }
     // Dual ascent supports neither the L1 penalty nor an unpenalized intercept.

@@ -22,21 +22,24 @@
 //! - `l1`: with g = ∇(C Σ loss) and s = min(1, 1/‖g‖∞), the dual variables s C p are feasible. Entropy is
 //!   concave, so F* ≥ s (C Σ loss(w) − w·g).
 
-use super::derivatives::{Derivatives, Sample};
-use super::pass::Losses;
-use super::step::{Curvature, coordinate_descent, factorize};
+mod direction;
+
+use super::kernel::Losses;
 use super::{Logistic, Penalty, WEIGHTS};
 use crate::kernel::Rows;
 use crate::linear::cholesky::row_start;
-use crate::linear::search::parabola_minimizer;
+use crate::linear::{dot, parabola_minimizer};
+use direction::{Hessian, l1_direction, l2_direction};
 use dunlin::table::Type;
-use dunlin::{Axis, Error, Params, Result, Sums, Table, TableSpec, Unit};
-use dunlin_math::isa::run_at;
+use dunlin::{Axis, Error, Params, Result, Sums, Table, TableMut, TableSpec, Unit};
+use dunlin_math::isa::{Kernel, run_at};
 
 /// The maximum number of weights for which this solver is the default under `l2`, and the maximum size of the
 /// working set under `l1`.
+#[doc(alias = "MAX_WORKING_SET")]
 pub const NARROW: usize = 512;
 /// The maximum number of weights under `l2`, at which H takes 16 MB.
+#[doc(alias = "MAX_L2_WEIGHTS")]
 pub const MOST_L2: usize = 2048;
 /// Initial number of sampled rows per weight in H. `l1` uses fewer, because its first steps only identify the
 /// relevant weights.
@@ -58,7 +61,7 @@ const SLOTS: usize = 4;
 const STATE: usize = 5;
 
 /// Returns the maximum number of weights in H.
-fn size(model: &Logistic) -> usize {
+fn hessian_size(model: &Logistic) -> usize {
     match model.config.penalty {
         Penalty::L2 => model.rows(),
         Penalty::L1 => model.rows().min(NARROW),
@@ -67,15 +70,15 @@ fn size(model: &Logistic) -> usize {
 
 /// Returns the tables of this solver.
 pub(super) fn tables(model: &Logistic) -> Vec<TableSpec> {
-    let (rows, size) = (model.rows(), size(model));
-    let double = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
+    let (rows, size) = (model.rows(), hessian_size(model));
+    let f64_table = |name: &str, rows, width| TableSpec::new(name, rows, width).element(Type::F64).working();
     vec![
         TableSpec::new("weights", rows, 1),
-        double("gradient", rows, 2),
-        double("hessian", 1, size * (size + 1) / 2).axis(Axis::Whole),
-        double("search", rows, 2),
+        f64_table("gradient", rows, 2),
+        f64_table("hessian", 1, size * (size + 1) / 2).axis(Axis::Whole),
+        f64_table("search", rows, 2),
         TableSpec::new("places", rows, 1).element(Type::I32).working(),
-        double("newton_state", 1, FIELDS).axis(Axis::Whole),
+        f64_table("newton_state", 1, FIELDS).axis(Axis::Whole),
     ]
 }
 
@@ -109,9 +112,16 @@ impl State {
     }
 
     fn store(&self, params: &mut Params) {
-        let s = self;
-        let fields: [f64; FIELDS] =
-            [s.evaluations, s.value, s.slope, s.length, s.trials, s.bound, s.finished, s.doublings];
+        let fields: [f64; FIELDS] = [
+            self.evaluations,
+            self.value,
+            self.slope,
+            self.length,
+            self.trials,
+            self.bound,
+            self.finished,
+            self.doublings,
+        ];
         params.table_mut(STATE).row_mut(0).copy_from_slice(&fields);
     }
 }
@@ -143,14 +153,15 @@ pub(super) fn evaluate(
     }
     let Some((rows, classes)) = Rows::new(unit.block) else { return Ok(()) };
     let mut slopes = scores;
-    let mut rates = vec![0.0; slopes.len()];
+    let mut curvatures = vec![0.0; slopes.len()];
     let weights = unit.block.weights();
-    let loss = run_at(model.isa, Losses { margins: &mut slopes, classes, weights, rates: &mut rates });
+    let loss =
+        run_at(model.isa, Losses { margins: &mut slopes, classes, weights, curvatures: &mut curvatures });
     if !loss.is_finite() && evaluations == 0.0 {
         return Err(model.diverged(&format!("the loss of block {} is {loss}", unit.block.id)));
     }
     let doublings = doublings as usize;
-    let size = size(model);
+    let size = hessian_size(model);
     let slots: Vec<u16> = match size < model.rows() {
         true => params.table::<i32>(SLOTS).flat().iter().map(|slot| *slot as u16).collect(),
         false => (1..=size as u16).collect(),
@@ -159,45 +170,47 @@ pub(super) fn evaluate(
         Penalty::L2 => (SAMPLES_PER_WEIGHT * size, 0.0),
         Penalty::L1 => {
             let active = slots.iter().filter(|slot| **slot > 0).count();
-            let mean = rates.iter().sum::<f32>() / rates.len().max(1) as f32;
+            let mean = curvatures.iter().sum::<f32>() / curvatures.len().max(1) as f32;
             (
                 SAMPLES_PER_WEIGHT_L1 * active.max(1),
                 MIN_RELATIVE_CURVATURE * mean * 0.25f32.powi(doublings as i32),
             )
         }
     };
-    let period = ((model.examples / sample_size) >> doublings).max(1);
+    let period = ((model.train_rows / sample_size) >> doublings).max(1);
     let offset = (period - (unit.block.first_row + unit.epoch) % period) % period;
     let sample = Sample { period, offset, min_curvature };
-    let sampled = add(model, rows, (&slopes, &rates), (&slots, sample), params);
+    let sampled = add_derivatives(model, rows, (&slopes, &curvatures), (&slots, sample), params);
     sums.add("sampled", sampled as f64);
     sums.add("loss", loss);
     sums.add("rows", classes.len() as f64);
     Ok(())
 }
 
-/// Adds a block's derivatives to the tables, given the first (`slopes`) and second (`rates`) derivatives of
-/// each row's loss. Returns the number of sampled rows.
-fn add(
+/// Adds a block's derivatives to the tables, given the first (`slopes`) and second (`curvatures`) derivatives
+/// of each row's loss. Returns the number of sampled rows.
+fn add_derivatives(
     model: &Logistic,
     rows: Rows,
-    (slopes, rates): (&[f32], &[f32]),
+    (slopes, curvatures): (&[f32], &[f32]),
     (slots, sample): (&[u16], Sample),
     params: &mut Params,
 ) -> usize {
     let [gradient, hessian] = params.tables_mut::<f64, 2>([GRADIENT, HESSIAN]);
     let (bias, c) = (model.bias(), model.config.c);
-    run_at(model.isa, Derivatives { rows, slopes, rates, slots, sample, bias, c, gradient, hessian })
+    run_at(model.isa, Derivatives { rows, slopes, curvatures, slots, sample, bias, c, gradient, hessian })
 }
 
 /// If H cannot hold all weights, accumulates the gradient at zero, from which `end_clock` selects the first
 /// working set.
 pub(super) fn begin(model: &Logistic, unit: &Unit, params: &mut Params) {
-    let Some((rows, classes)) = Rows::new(unit.block).filter(|_| size(model) < model.rows()) else { return };
-    let (mut slopes, mut rates) = (vec![0.0; classes.len()], vec![0.0; classes.len()]);
+    let Some((rows, classes)) = Rows::new(unit.block).filter(|_| hessian_size(model) < model.rows()) else {
+        return;
+    };
+    let (mut slopes, mut curvatures) = (vec![0.0; classes.len()], vec![0.0; classes.len()]);
     let weights = unit.block.weights();
-    run_at(model.isa, Losses { margins: &mut slopes, classes, weights, rates: &mut rates });
-    add(model, rows, (&slopes, &rates), (&[], Sample::NONE), params);
+    run_at(model.isa, Losses { margins: &mut slopes, classes, weights, curvatures: &mut curvatures });
+    add_derivatives(model, rows, (&slopes, &curvatures), (&[], Sample::NONE), params);
 }
 
 /// Accepts or rejects the point evaluated in this clock and sets the next trial point.
@@ -210,7 +223,7 @@ pub(super) fn end_clock(model: &Logistic, sums: &Sums, params: &mut Params) -> R
     let mut gradient: Vec<f64> = derivatives.chunks_exact(2).map(|pair| pair[0]).collect();
     if sums.get("rows") == 0.0 {
         // This is the clock that runs `begin`.
-        if size(model) < model.rows() {
+        if hessian_size(model) < model.rows() {
             select_working_set(model, params, &weights, &gradient);
             params.table_mut::<f64>(GRADIENT).flat_mut().fill(0.0);
         }
@@ -220,19 +233,19 @@ pub(super) fn end_clock(model: &Logistic, sums: &Sums, params: &mut Params) -> R
     let mut state = State::load(&params.table(STATE));
     let (value, bound) =
         objective_and_bound(model, model.config.c * sums.get("loss"), &weights, &mut gradient);
-    let first = state.evaluations == 0.0;
-    if first && !(value.is_finite() && bound.is_finite()) {
+    let is_first = state.evaluations == 0.0;
+    if is_first && !(value.is_finite() && bound.is_finite()) {
         return Err(model.diverged("the objective is not finite"));
     }
     state.evaluations += 1.0;
-    if first || bound > state.bound {
+    if is_first || bound > state.bound {
         state.bound = bound;
     }
     if state.finished == 0.0 {
         // Smaller differences in the objective are rounding error of the single-precision weights.
         let rounding = 1e-7 * state.value.abs();
-        if first || value <= state.value + SUFFICIENT_DECREASE * state.length * state.slope + rounding {
-            if !first && state.value - value < SAMPLE_DOUBLING_THRESHOLD * value {
+        if is_first || value <= state.value + SUFFICIENT_DECREASE * state.length * state.slope + rounding {
+            if !is_first && state.value - value < SAMPLE_DOUBLING_THRESHOLD * value {
                 state.doublings = (state.doublings + 1.0).min(32.0);
             }
             state.value = value;
@@ -263,17 +276,16 @@ pub(super) fn objective_and_bound(
     weights: &[f64],
     gradient: &mut [f64],
 ) -> (f64, f64) {
-    let inner = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
     match model.config.penalty {
         Penalty::L2 => {
             gradient.iter_mut().zip(weights).for_each(|(gradient, weight)| *gradient += weight);
-            let value = loss + 0.5 * inner(weights, weights);
-            (value, value - 0.5 * inner(gradient, gradient))
+            let value = loss + 0.5 * dot(weights, weights);
+            (value, value - 0.5 * dot(gradient, gradient))
         }
         Penalty::L1 => {
-            let steepest = gradient.iter().fold(1.0f64, |limit, slope| limit.max(slope.abs()));
+            let max_slope = gradient.iter().fold(1.0f64, |max, slope| max.max(slope.abs()));
             let value = loss + weights.iter().map(|w| w.abs()).sum::<f64>();
-            (value, (loss - inner(weights, gradient)) / steepest)
+            (value, (loss - dot(weights, gradient)) / max_slope)
         }
     }
 }
@@ -292,10 +304,10 @@ fn update_direction(
     let triangle = params.table::<f64>(HESSIAN).row(0);
     let slopes: Vec<f64> = working_set.iter().map(|weight| gradient[*weight]).collect();
     let current: Vec<f64> = working_set.iter().map(|weight| weights[*weight]).collect();
-    let curvature = Curvature::new(triangle, scale, &diagonal);
+    let curvature = Hessian::new(triangle, scale, &diagonal);
     let (direction, slope) = match model.config.penalty {
-        Penalty::L2 => factorize(model.isa, curvature, &slopes),
-        Penalty::L1 => coordinate_descent(model.isa, &curvature, &slopes, &current),
+        Penalty::L2 => l2_direction(model.isa, curvature, &slopes),
+        Penalty::L1 => l1_direction(model.isa, &curvature, &slopes, &current),
     };
     let mut search = params.table_mut::<f64>(SEARCH);
     for (pair, weight) in search.flat_mut().chunks_exact_mut(2).zip(weights) {
@@ -304,7 +316,8 @@ fn update_direction(
     for (weight, change) in working_set.iter().zip(&direction) {
         search.row_mut(*weight)[1] = *change;
     }
-    let has_set_changed = size(model) < model.rows() && select_working_set(model, params, weights, gradient);
+    let has_set_changed =
+        hessian_size(model) < model.rows() && select_working_set(model, params, weights, gradient);
     (state.slope, state.length, state.trials) = (slope, 1.0, 0.0);
     if slope >= 0.0 {
         state.length = 0.0;
@@ -315,7 +328,7 @@ fn update_direction(
 
 /// Returns the weights in the working set, in their order in H.
 fn working_set(model: &Logistic, params: &Params) -> Vec<usize> {
-    if size(model) == model.rows() {
+    if hessian_size(model) == model.rows() {
         return (0..model.rows()).collect();
     }
     let slots = params.table::<i32>(SLOTS);
@@ -326,7 +339,7 @@ fn working_set(model: &Logistic, params: &Params) -> Vec<usize> {
 /// weights that most violate the optimality conditions. The latter may outnumber the former by at most 32,
 /// because the cost of H is quadratic in its size.
 fn select_working_set(model: &Logistic, params: &mut Params, weights: &[f64], gradient: &[f64]) -> bool {
-    let size = size(model);
+    let size = hessian_size(model);
     let violation = |weight: &usize| match weights[*weight] {
         0.0 => (gradient[*weight].abs() - 1.0).max(0.0),
         value => (gradient[*weight] + value.signum()).abs(),
@@ -373,4 +386,126 @@ fn set_trial_point(params: &mut Params, length: f64) {
         .map(|pair| length.mul_add(pair[1], pair[0]) as f32)
         .collect();
     params.table_mut::<f32>(WEIGHTS).flat_mut().copy_from_slice(&new);
+}
+
+/// The rows of a block that contribute x xᵀ to the Hessian.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    /// The sampled rows are `offset`, `offset` + `period`, and so on.
+    period: usize,
+    offset: usize,
+    /// Sampled rows with p (1 − p) below this value are skipped. They still contribute to the diagonal.
+    min_curvature: f32,
+}
+
+impl Sample {
+    /// The empty sample.
+    const NONE: Sample = Sample { period: 1, offset: usize::MAX, min_curvature: 0.0 };
+}
+
+/// A kernel that accumulates first and second derivatives over a block and returns the number of sampled
+/// rows.
+struct Derivatives<'a, 'b> {
+    rows: Rows<'a>,
+    /// y σ(−y s) and p (1 − p) of each row.
+    slopes: &'a [f32],
+    curvatures: &'a [f32],
+    /// For each weight, its index in H plus 1, or 0 if it is not in the working set.
+    slots: &'a [u16],
+    sample: Sample,
+    bias: Option<usize>,
+    c: f64,
+    /// (weights, 2): C Σ −y σ(−y s) x, and C Σ p (1 − p) x².
+    gradient: TableMut<'b, f64>,
+    /// (1, size (size + 1) / 2): C Σ p (1 − p) x xᵀ of the sample, the lower triangle.
+    hessian: TableMut<'b, f64>,
+}
+
+impl Kernel for Derivatives<'_, '_> {
+    type Out = usize;
+
+    #[inline(always)]
+    fn run(mut self) -> usize {
+        let Sample { period, offset, min_curvature } = self.sample;
+        let (mut sampled, mut next) = (0, offset);
+        // Accumulate locally, because the table tracks every row that is written.
+        let mut totals = vec![[0.0f64; 2]; self.gradient.rows()];
+        let mut entries: Vec<(u32, f32)> = Vec::new();
+        let triangle = self.hessian.row_mut(0);
+        for (row, (slope, curvature)) in self.slopes.iter().zip(self.curvatures).enumerate() {
+            let is_negligible = *curvature < min_curvature;
+            let (slope, curvature) = (-self.c * f64::from(*slope), self.c * f64::from(*curvature));
+            let (columns, values) = self.rows.row(row);
+            if let Some(bias) = self.bias {
+                let sums = &mut totals[bias];
+                *sums = [sums[0] + slope, sums[1] + curvature];
+            }
+            if row == next {
+                (sampled, next) = (sampled + 1, next + period);
+                if !is_negligible {
+                    let mut count = add_and_select(
+                        (columns, values),
+                        [slope, curvature],
+                        &mut totals,
+                        self.slots,
+                        &mut entries,
+                    );
+                    if let Some(slot) = self.bias.and_then(|bias| u32::from(self.slots[bias]).checked_sub(1))
+                    {
+                        entries[count] = (slot, 1.0);
+                        count += 1;
+                    }
+                    add_outer_product(&entries[..count], curvature, triangle);
+                    continue;
+                }
+            }
+            for (column, value) in columns.iter().zip(values) {
+                let (value, sums) = (f64::from(*value), &mut totals[*column as usize]);
+                *sums = [slope.mul_add(value, sums[0]), (curvature * value).mul_add(value, sums[1])];
+            }
+        }
+        for (weight, sums) in totals.iter().enumerate().filter(|(_, sums)| **sums != [0.0; 2]) {
+            let [first, second] = self.gradient.array_mut::<2>(weight);
+            (*first, *second) = (*first + sums[0], *second + sums[1]);
+        }
+        sampled
+    }
+}
+
+/// Adds a row's derivatives to `totals` and writes the (index in H, value) pairs of its working-set entries
+/// to the front of `selected`. Returns the number of pairs. `selected` is grown so that it can hold one more.
+#[inline(always)]
+fn add_and_select(
+    (columns, values): (&[u32], &[f32]),
+    [slope, curvature]: [f64; 2],
+    totals: &mut [[f64; 2]],
+    slots: &[u16],
+    selected: &mut Vec<(u32, f32)>,
+) -> usize {
+    if selected.len() <= columns.len() {
+        selected.resize(columns.len() + 1, (0, 0.0));
+    }
+    let mut count = 0;
+    for (column, value) in columns.iter().zip(values) {
+        let (sums, slot) = (&mut totals[*column as usize], slots[*column as usize]);
+        // Write unconditionally, because a branch would be mispredicted half of the time.
+        selected[count] = (u32::from(slot).wrapping_sub(1), *value);
+        count += usize::from(slot > 0);
+        let value = f64::from(*value);
+        *sums = [slope.mul_add(value, sums[0]), (curvature * value).mul_add(value, sums[1])];
+    }
+    count
+}
+
+/// Adds curvature × x xᵀ to the lower triangle. The entries must be sorted by index.
+#[inline(always)]
+fn add_outer_product(entries: &[(u32, f32)], curvature: f64, triangle: &mut [f64]) {
+    for (index, (slot, value)) in entries.iter().enumerate() {
+        let (slot, scaled) = (*slot as usize, curvature * f64::from(*value));
+        let sums = &mut triangle[row_start(slot)..][..=slot];
+        for (other, value) in &entries[..=index] {
+            let sum = &mut sums[*other as usize];
+            *sum = scaled.mul_add(f64::from(*value), *sum);
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Tests of support vector machines against independent reference implementations.
 
 use super::*;
-use crate::softmax::tests::{data, rows};
+use crate::linear::testing::{data, metric, rows, train, weights};
 use crate::testing::at;
 use dunlin::Data;
 use dunlin::algorithm::serial::Serial;
@@ -19,18 +19,6 @@ fn config(loss: Loss) -> Config {
 
 fn serial(config: Config, data: Data, lanes: usize) -> Serial<Svm> {
     Serial::new(&config, data, lanes, 1, 3).expect("valid settings")
-}
-
-fn metric(run: &Serial<Svm>, name: &str) -> f64 {
-    run.metrics(None).into_iter().find(|(found, _)| *found == name).expect("a known metric").1
-}
-
-fn train(run: &mut Serial<Svm>, epochs: usize) {
-    (0..epochs).for_each(|_| run.epoch().expect("no divergence"));
-}
-
-fn weights(run: &Serial<Svm>) -> Vec<f32> {
-    run.params.table::<f32>(WEIGHTS).flat().to_vec()
 }
 
 /// Optimal objectives on the two-class version of the softmax tests' golden dataset, from
@@ -95,12 +83,12 @@ fn multiclass_columns_match_one_vs_rest_models() {
     train(&mut run, 300);
     let mut total = 0.0;
     for class in 0..5 {
-        let own: Vec<u32> = labels.iter().map(|label| u32::from(*label == class)).collect();
-        let mut two = serial(settings(), data(&rows, &own, 2, 2, false), 1);
-        train(&mut two, 300);
-        total += metric(&two, "train_objective");
+        let binary_labels: Vec<u32> = labels.iter().map(|label| u32::from(*label == class)).collect();
+        let mut binary_run = serial(settings(), data(&rows, &binary_labels, 2, 2, false), 1);
+        train(&mut binary_run, 300);
+        total += metric(&binary_run, "train_objective");
         let table = run.params.table::<f32>(WEIGHTS);
-        for (row, weight) in weights(&two).iter().enumerate() {
+        for (row, weight) in weights(&binary_run).iter().enumerate() {
             assert!((table.row(row)[class as usize] - weight).abs() < 1e-3, "class {class} row {row}");
         }
     }
@@ -158,11 +146,11 @@ fn one_lane_matches_serial_reference() {
                 let entries = || columns.iter().zip(values).map(|(c, v)| (*c as usize, f64::from(*v)));
                 let score: f64 = entries().map(|(c, v)| v * w[c]).sum();
                 let square: f64 = entries().map(|(_, v)| v * v).sum();
-                let (alpha, quiet) = &mut state[at][row as usize];
+                let (alpha, idle_visits) = &mut state[at][row as usize];
                 let max_dual = f64::from(0.3f32);
                 let new = (*alpha - (sign * score - 1.0) / square).clamp(0.0, max_dual);
                 let stays_at_bound = new == *alpha && (new == 0.0 || new == max_dual);
-                *quiet = if stays_at_bound { *quiet + 1 } else { 0 };
+                *idle_visits = if stays_at_bound { *idle_visits + 1 } else { 0 };
                 entries().for_each(|(c, v)| w[c] += sign * (new - *alpha) * v);
                 *alpha = new;
             }
